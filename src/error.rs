@@ -138,6 +138,12 @@ pub enum LogDirProblem {
     /// The directory contains an interrupted export, so records are missing.
     #[error("it contains an unfinished export; remove the directory and export again")]
     UnfinishedExport,
+    /// A repair of the metadata log was interrupted.
+    #[error("its repair was interrupted; call `Verifier::repair` again")]
+    UnfinishedRepair,
+    /// A directory without partitions was verified or repaired.
+    #[error("it contains neither a log nor a partition; check the path")]
+    NoPartitions,
     /// The directory of the only voter has no metadata log.
     #[error(
         "this node is the only voter, but the directory is not formatted; to create a new cluster, call `Log::format`; \
@@ -826,7 +832,7 @@ pub enum Error {
         reason: LogDirProblem,
     },
     /// A record in the metadata log cannot be read. Nothing was changed.
-    #[error("metadata log in {} is corrupt at offset {offset}: {reason}", path.display())]
+    #[error("metadata log in {} is corrupt at offset {offset}: {reason}; repair it with `Verifier::repair`", path.display())]
     CorruptMetadataLog {
         /// The directory of the metadata log.
         path: PathBuf,

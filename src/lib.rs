@@ -47,6 +47,7 @@
 //! | Embed a write-ahead log, without topics or threads | [`Partition`], [`BatchBuilder`] |
 //! | Work with Kafka's files directly | [`Segment`], [`OffsetIndex`], [`record`] |
 //! | Replace the file system or the clock | [`LogBuilder`], [`storage`], [`clock`] |
+//! | Find and repair corruption | [`verify::Verifier`] |
 //! | Handle failures | [`Error`], [`ErrorKind`] |
 //!
 //! # Cargo features
@@ -93,6 +94,7 @@ mod trace;
 pub mod transport;
 mod txn;
 pub mod types;
+pub mod verify;
 
 pub use config::{PartitionConfig, TopicConfig};
 pub use consumer::{Consumer, Reader};

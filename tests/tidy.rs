@@ -16,7 +16,7 @@ const LAYERS: &[&[&str]] = &[
     &["protocol", "segment", "epochs", "state_machine"],
     &["partition", "group", "txn", "controller", "replication", "quorum"],
     &["node"],
-    &["producer", "consumer", "lag"],
+    &["producer", "consumer", "lag", "verify"],
     &["log"],
     &["admin", "testkit", "guide"],
 ];

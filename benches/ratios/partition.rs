@@ -13,6 +13,7 @@ use taffrail::partition::FetchData;
 use taffrail::record::RecordView;
 use taffrail::storage::{FileStorage, ReadMode};
 use taffrail::types::{ProducerEpoch, ProducerId, Sequence};
+use taffrail::verify::Verifier;
 use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, ReadOptions, Record};
 
 use crate::data::{AppendParams, RecordSource, SyncParams, batch_bytes, touch};
@@ -153,6 +154,16 @@ pub(crate) fn read(log: &Path, read_mode: ReadMode) -> Workload {
 pub(crate) fn iterate(log: &Path, read_mode: ReadMode) -> Workload {
     let visit = |bytes: Option<&[u8]>| bytes.map_or(0, |slice| (slice.as_ptr().addr() ^ slice.len()) as u64);
     scan(log, read_mode, move |record| visit(record.key()).wrapping_add(visit(record.value())))
+}
+
+/// Verifies the partition that contains `log`.
+pub(crate) fn verify(log: &Path) -> Workload {
+    let directory = log.parent().expect("failed to find the partition directory").to_owned();
+    Box::new(move || {
+        let started = Instant::now();
+        assert_eq!(Verifier::new(&directory).verify().expect("failed to verify the partition").problems, []);
+        started.elapsed()
+    })
 }
 
 /// A partition with one sealed segment below the recovery point, followed by a tail that needs recovery.

@@ -48,6 +48,7 @@ pub(crate) fn all(arguments: &Arguments) -> Vec<Row> {
         read("iterate 1 KiB", 1024, ReadMode::Mapped, RecordAccess::SlicesOnly),
         read("iterate 100 B", 100, ReadMode::Mapped, RecordAccess::SlicesOnly),
         open_row("open after crash", log_bytes, noise),
+        verify_row(log_bytes, noise),
         producer_row("producer 1 KiB batch 1", 1, arguments.full_or_quick(256 << 10, 64 << 10), noise),
         producer_row("producer 1 KiB 200 partitions", 200, arguments.full_or_quick(1 << 20, 256 << 10), noise),
         transactions_row(arguments.full_or_quick(200, 50), noise),
@@ -376,4 +377,15 @@ fn open_row(name: &'static str, tail_bytes: usize, noise: bool) -> Row {
         Comparison { units: file_size(&tail), subject, baseline: with_directory(directory, raw::checksum_file(&tail)) }
     };
     Row { name, unit: Unit::Bytes, rounds: (15, 5), prepare: Box::new(prepare) }
+}
+
+/// Compares verifying a closed partition with checksumming its log file.
+fn verify_row(log_bytes: usize, noise: bool) -> Row {
+    let prepare = move || {
+        let directory = temp_dir();
+        let log = partition::create_filled_log(directory.path(), 1024, log_bytes);
+        let subject = if noise { raw::checksum_file(&log) } else { partition::verify(&log) };
+        Comparison { units: file_size(&log), subject, baseline: with_directory(directory, raw::checksum_file(&log)) }
+    };
+    Row { name: "verify", unit: Unit::Bytes, rounds: (15, 7), prepare: Box::new(prepare) }
 }

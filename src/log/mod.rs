@@ -358,7 +358,7 @@ impl LogBuilder {
     /// # Errors
     ///
     /// - [`Error::Locked`] if the log is already open, or one of its partitions is open as a standalone `Partition`.
-    /// - [`Error::InvalidLogDir`] if the path is a partition directory, or a subdirectory is not a topic partition.
+    /// - [`Error::InvalidLogDir`] if the path is a partition directory, or has unrelated subdirectories but no log.
     /// - [`Error::InvalidLogDir`] if the directory belongs to a Kafka broker or has an unfinished import. See
     ///   [`LogBuilder::import_from_kafka`].
     /// - [`Error::InvalidLogDir`] if a sole voter is not formatted, the directory belongs to another node id, or it was

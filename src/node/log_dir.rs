@@ -11,8 +11,9 @@
 //!   <log>/<topic>-<n>/             the partitions
 //! ```
 //!
-//! An unrecognized subdirectory fails the open before anything is modified. Directories that a Kafka broker has renamed
-//! to `*-delete`, `*-future` or `*-stray` are ignored.
+//! An existing log ignores subdirectories that are not partitions. A new log is not created beside them, because they
+//! suggest a wrong path. The exceptions are hidden directories, and those that a Kafka broker has renamed to `*-delete`,
+//! `*-future` or `*-stray`.
 
 use std::io;
 use std::ops::Range;
@@ -46,6 +47,10 @@ pub(super) const IMPORT_MARKER_FILE: &str = "import.taffrail";
 const RESERVED_PREFIX: &str = "__taffrail_";
 pub(super) const METADATA_DIR: &str = "__taffrail_metadata-0";
 pub(super) const NODE_STATE_FILE: &str = "node.taffrail";
+/// A voter's identity, in the directory of the metadata log.
+pub(super) const VOTER_FILE: &str = "voter.taffrail";
+/// Exists while a repair replaces the metadata log.
+pub(super) const REPAIR_MARKER_FILE: &str = "repair.taffrail";
 
 /// A locked log directory.
 #[derive(Debug)]
@@ -71,17 +76,17 @@ impl LogDir {
             entries = list(&*storage, directory)?;
         }
         reject_partition_dir(directory, &entries)?;
-        check_directories(directory, &entries)?;
         let [has_metadata_log, is_in_cluster] =
             [METADATA_DIR, NODE_STATE_FILE].map(|name| entries.iter().any(|entry| entry.name == name));
         if !is_in_cluster && !entries.iter().any(|entry| entry.name.starts_with(RESERVED_PREFIX)) {
+            check_directories(directory, &entries)?;
             check_importable(&*storage, directory, &entries)?;
         }
         // Check before locking, to avoid creating a lock file in another cluster's directory. The caller checks again,
         // because the current lock holder can still change the file.
         check_meta_properties(
             directory,
-            read_meta_properties(&*storage, directory, is_in_cluster)?.as_ref(),
+            read_meta_properties(&*storage, directory, is_in_cluster || has_metadata_log)?.as_ref(),
             cluster_id,
         )?;
         let path = directory.join(LOCK_FILE_NAME);
@@ -116,11 +121,15 @@ impl LogDir {
 
     /// Reads `meta.properties`, or returns `None` if it does not exist.
     pub(super) fn read_meta_properties(&self) -> Result<Option<MetaProperties>> {
-        read_meta_properties(&*self.storage, &self.directory, self.is_in_cluster)
+        read_meta_properties(&*self.storage, &self.directory, self.is_in_cluster || self.has_metadata_log)
     }
 
     pub(super) fn write_meta_properties(&self, cluster_id: &str, node_id: NodeId, directory_id: &str) -> Result<()> {
         properties::write(&*self.storage, &self.path(META_PROPERTIES_FILE), cluster_id, node_id, directory_id)
+    }
+
+    pub(super) fn has_unfinished_repair(&self) -> Result<bool> {
+        Ok(list(&*self.storage, &self.directory)?.iter().any(|entry| entry.name == REPAIR_MARKER_FILE))
     }
 
     pub(super) fn has_clean_shutdown_file(&self) -> Result<bool> {
@@ -150,6 +159,7 @@ impl LogDir {
     pub(super) fn list_partitions(&self) -> Result<Vec<TopicPartition>> {
         let entries = list(&*self.storage, &self.directory)?;
         let names = entries.iter().filter_map(|entry| parse_partition_dir(entry).ok().flatten());
+        let names = names.filter(|name| !name.topic.starts_with('.') || self.is_partition(name).unwrap_or(true));
         Ok(names.filter(|name| !name.topic.starts_with(RESERVED_PREFIX)).collect())
     }
 
@@ -178,9 +188,18 @@ impl LogDir {
             .map_err(|error| Error::io("add partitions to", &self.directory, error))
     }
 
-    /// Rejects a directory that is named like a partition but contains no partition files.
-    pub(super) fn check_is_partition(&self, name: &TopicPartition) -> Result<()> {
-        check_is_partition(&*self.storage, &self.path(&name.to_string()))
+    /// Returns `false` for a directory that is named like a partition but contains no partition files.
+    pub(super) fn is_partition(&self, name: &TopicPartition) -> Result<bool> {
+        match check_is_partition(&*self.storage, &self.path(&name.to_string())) {
+            Err(Error::InvalidLogDir { .. }) => Ok(false),
+            // For example, `.Trash-1000` is readable only by its owner.
+            Err(Error::Io { source, .. })
+                if source.kind() == io::ErrorKind::PermissionDenied && name.topic.starts_with('.') =>
+            {
+                Ok(false)
+            }
+            result => result.map(|()| true),
+        }
     }
 
     /// Checks that no file or non-empty directory has the name of one of `partitions`.
@@ -198,10 +217,13 @@ impl LogDir {
         Ok(())
     }
 
-    /// Reads the topic id from a partition's `partition.metadata`, if there is one.
+    /// Reads the topic id from a partition's `partition.metadata`, if there is a valid one.
     pub(super) fn read_topic_id(&self, name: &TopicPartition) -> Result<Option<TopicId>> {
         let path = self.path(&name.to_string()).join(partition_metadata::NAME);
-        Ok(partition_metadata::read(&*self.storage, &path)?.map(TopicId))
+        match partition_metadata::read(&*self.storage, &path) {
+            Err(Error::CorruptFile { .. }) => Ok(None),
+            result => Ok(result?.map(TopicId)),
+        }
     }
 
     /// Rewrites a `partition.metadata` that differs from that of `expected` in exactly one byte. Topic ids are random,
@@ -241,8 +263,7 @@ impl LogDir {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return self.sync().map(|()| true),
             entries => entries.map_err(|error| Error::io("list", &directory, error))?,
         };
-        let found = partition_metadata::read(&*self.storage, &directory.join(partition_metadata::NAME))?;
-        if found.is_some_and(|found| found != topic_id.0) {
+        if self.read_topic_id(name)?.is_some_and(|found| found != topic_id) {
             return Ok(false);
         }
         let remove = |name: &str| {
@@ -298,13 +319,9 @@ impl LogDir {
     }
 }
 
-/// In a cluster, a corrupt file counts as missing, because the node writes it again from its configuration.
-fn read_meta_properties(
-    storage: &dyn Storage,
-    directory: &Path,
-    is_in_cluster: bool,
-) -> Result<Option<MetaProperties>> {
-    let read = if is_in_cluster { properties::read_if_intact } else { properties::read };
+/// If `can_rebuild` is set, a corrupt file counts as missing. It is written again from the configuration or metadata.
+fn read_meta_properties(storage: &dyn Storage, directory: &Path, can_rebuild: bool) -> Result<Option<MetaProperties>> {
+    let read = if can_rebuild { properties::read_if_intact } else { properties::read };
     read(storage, &directory.join(META_PROPERTIES_FILE))
 }
 
@@ -346,10 +363,13 @@ fn lock_parent_log(storage: &dyn Storage, directory: &Path) -> Result<Option<Box
     lock.map(|lock| acquire_lock(storage, &lock, LockMode::Shared)).transpose()
 }
 
+/// Returns whether `entries` include a file that only a partition has.
+pub(super) fn is_partition_listing(entries: &[DirEntry]) -> bool {
+    entries.iter().any(|entry| !entry.is_directory && is_partition_file(&entry.name) && entry.name != LOCK_FILE_NAME)
+}
+
 pub(super) fn reject_partition_dir(directory: &Path, entries: &[DirEntry]) -> Result<()> {
-    let belongs_to_partition =
-        |entry: &DirEntry| !entry.is_directory && is_partition_file(&entry.name) && entry.name != LOCK_FILE_NAME;
-    if entries.iter().any(belongs_to_partition) {
+    if is_partition_listing(entries) {
         return Err(Error::InvalidLogDir { path: directory.to_owned(), reason: LogDirProblem::IsPartition });
     }
     Ok(())
@@ -357,7 +377,9 @@ pub(super) fn reject_partition_dir(directory: &Path, entries: &[DirEntry]) -> Re
 
 /// Checks, before the first open writes anything, that every directory named like a partition is one.
 fn check_importable(storage: &dyn Storage, directory: &Path, entries: &[DirEntry]) -> Result<()> {
-    let partitions = entries.iter().filter(|entry| matches!(parse_partition_dir(entry), Ok(Some(_))));
+    let partitions = entries
+        .iter()
+        .filter(|entry| !entry.name.starts_with('.') && matches!(parse_partition_dir(entry), Ok(Some(_))));
     partitions.map(|entry| directory.join(&entry.name)).try_for_each(|path| check_is_partition(storage, &path))
 }
 
@@ -377,7 +399,7 @@ fn is_partition_file(name: &str) -> bool {
 }
 
 fn check_directories(directory: &Path, entries: &[DirEntry]) -> Result<()> {
-    for entry in entries {
+    for entry in entries.iter().filter(|entry| !entry.name.starts_with('.')) {
         parse_partition_dir(entry).map_err(|rule| Error::InvalidLogDir {
             path: directory.join(&entry.name),
             reason: LogDirProblem::NotAPartition(rule),

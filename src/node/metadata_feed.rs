@@ -149,13 +149,19 @@ pub(super) fn encode_entry(events: &[Event]) -> Bytes {
 /// Applies the events of an entry. After an error, the image must be discarded.
 fn replay_entry(image: &mut MetadataImage, entry: &Entry) -> Result<(), String> {
     let context = EventContext { offset: entry.index, timestamp: None, producer: None };
-    let mut rest = &*entry.payload;
+    decode_entry(entry)?.iter().for_each(|event| image.apply(context, event));
+    Ok(())
+}
+
+/// Reverses [`encode_entry`].
+pub(super) fn decode_entry(entry: &Entry) -> Result<Vec<Event>, String> {
+    let (mut rest, mut events) = (&*entry.payload, Vec::new());
     while !rest.is_empty() {
         let (length, tail) = rest.split_first_chunk().ok_or("entry ends in the middle of an event length")?;
         let length = usize::try_from(u32::from_be_bytes(*length)).map_err(|_| "event length is out of range")?;
         let (event, tail) = tail.split_at_checked(length).ok_or("entry ends in the middle of an event")?;
-        image.apply(context, &MetadataImage::decode(event)?);
+        events.push(MetadataImage::decode(event)?);
         rest = tail;
     }
-    Ok(())
+    Ok(events)
 }

@@ -40,13 +40,13 @@ use crate::storage::checkpoint::{framed, partition_metadata, read_framed, write_
 use crate::sync;
 use crate::types::{LeaderEpoch, Offset, Timestamp, TopicId};
 
-const SNAPSHOT_FILE: &str = "catalogue.taffrail";
-const RECEIVED_SNAPSHOT_FILE: &str = "received.taffrail";
-const SNAPSHOT_VERSION: u16 = 0;
+pub(super) const SNAPSHOT_FILE: &str = "catalogue.taffrail";
+pub(super) const RECEIVED_SNAPSHOT_FILE: &str = "received.taffrail";
+pub(super) const SNAPSHOT_VERSION: u16 = 0;
 /// Enough for 100,000 topics with long names and every setting.
 pub(super) const MAX_SNAPSHOT_BYTES: u64 = 256 << 20;
 /// This id ends in 1, like the id of Kafka's metadata topic.
-const METADATA_TOPIC_ID: TopicId = TopicId(*b"taffrail\0\0\0\0\0\0\0\x01");
+pub(super) const METADATA_TOPIC_ID: TopicId = TopicId(*b"taffrail\0\0\0\0\0\0\0\x01");
 const SEGMENT_BYTES: u32 = 16 << 20;
 /// The approximate batch size for rewriting the Raft log after a snapshot.
 const REWRITE_BATCH_BYTES: usize = 512 << 10;
@@ -192,6 +192,12 @@ impl MetadataLog {
         self.write_snapshot_file(SNAPSHOT_FILE, last_included, snapshot)?;
         self.partition.roll()?;
         let new_start_offset = self.partition.log_end_offset();
+        self.append_all(raft_log)?;
+        self.partition.advance_log_start_offset(new_start_offset).map(drop)
+    }
+
+    /// Durably appends the records that reproduce `raft_log`.
+    pub(super) fn append_all(&mut self, raft_log: &RaftLog) -> Result<()> {
         let mut batch = Vec::new();
         let mut bytes = 0;
         for record in raft_log.records() {
@@ -205,8 +211,7 @@ impl MetadataLog {
         if !batch.is_empty() {
             self.append_records(&batch)?;
         }
-        self.partition.sync()?;
-        self.partition.advance_log_start_offset(new_start_offset).map(drop)
+        self.partition.sync()
     }
 
     /// Like [`Self::write_snapshot`], for a snapshot that includes entries that the stored log may lack.
@@ -288,7 +293,7 @@ fn encode_snapshot(last_included: EntryId, snapshot: &[u8]) -> Vec<u8> {
     [&last_included.index.to_i64().to_be_bytes()[..], &last_included.epoch.0.to_be_bytes(), snapshot].concat()
 }
 
-fn parse_snapshot(bytes: &Bytes) -> std::result::Result<Snapshot, String> {
+pub(super) fn parse_snapshot(bytes: &Bytes) -> std::result::Result<Snapshot, String> {
     let mut reader = FieldReader::new(bytes);
     let index = Offset::from_i64(reader.i64("the snapshot index")?).ok_or("the snapshot index is negative")?;
     let epoch = LeaderEpoch::from_i32(reader.i32("the snapshot epoch")?).ok_or("the snapshot epoch is negative")?;

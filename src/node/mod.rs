@@ -105,6 +105,7 @@ mod stored_log;
 mod topic_import;
 mod txn_coordinator;
 mod txn_marker;
+pub(crate) mod verify;
 
 use std::fmt;
 use std::path::Path;

@@ -16,7 +16,7 @@ use crate::partition::{OffsetCheckpoints, Partition};
 use crate::storage::Storage;
 use crate::storage::checkpoint::properties::MetaProperties;
 use crate::transport::Transport;
-use crate::types::NodeId;
+use crate::types::{NodeId, Offset};
 
 /// Options for opening a node.
 #[derive(Debug)]
@@ -105,7 +105,9 @@ impl Startup {
                 let member = LoadedMember { options: member.clone(), directory, voter_storage, voter };
                 return Ok((seed, StartupMode::Cluster(Box::new(member))));
             }
-            let controller = QuorumController::open(MetadataLog::open(&log_dir, &checkpoints, clock)?, node_id)?;
+            let controller = MetadataLog::open(&log_dir, &checkpoints, clock)
+                .and_then(|log| QuorumController::open(log, node_id))
+                .map_err(|error| as_metadata_error(&log_dir, error))?;
             let image = controller.image();
             if image.is_cluster() && image.nodes().next().is_none() {
                 return Err(log_dir.error(LogDirProblem::UnfinishedConversion));
@@ -119,6 +121,16 @@ impl Startup {
         let (seed, mode) = load().inspect_err(restore)?;
         Ok(Self { log_dir, meta, was_clean, checkpoints, node_id, seed, mode })
     }
+}
+
+/// Converts corruption in a file of the metadata log to the error that explains how to repair it.
+fn as_metadata_error(log_dir: &LogDir, error: Error) -> Error {
+    let (offset, reason) = match &error {
+        Error::Corrupt { offsets, reason, .. } => (offsets.start, reason.to_string()),
+        Error::CorruptFile { .. } => (Offset::ZERO, error.to_string()),
+        _ => return error,
+    };
+    Error::CorruptMetadataLog { path: log_dir.path(METADATA_DIR), offset, reason }
 }
 
 /// Prepares the directory of a new cluster's voter.
@@ -166,6 +178,9 @@ fn lock_directory(
             other => other,
         }
     })?;
+    if log_dir.has_unfinished_repair()? {
+        return Err(log_dir.error(LogDirProblem::UnfinishedRepair));
+    }
     let meta = log_dir.read_meta_properties()?;
     match check_meta_properties(&log_dir.directory, meta.as_ref(), cluster_id) {
         Err(_) if may_be_unused && ClusterDirectory::is_unused(&log_dir)? => Ok((log_dir, None)),

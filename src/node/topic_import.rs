@@ -32,15 +32,14 @@ pub(super) struct TopicImport {
 ///
 /// # Errors
 ///
-/// Returns [`Error::InvalidLogDir`] if a directory is named like a partition but is not one, or
-/// [`Error::InconsistentTopicId`] if the directories of a topic have different topic ids.
+/// Returns [`Error::InconsistentTopicId`] if the directories of a topic have different topic ids.
 pub(super) fn find_imports(log_dir: &LogDir, image: &MetadataImage) -> Result<Vec<TopicImport>> {
     let mut by_topic: BTreeMap<String, Vec<TopicPartition>> = BTreeMap::new();
     let is_in_metadata = |name: &TopicPartition| {
         image.topic(&name.topic).is_some_and(|existing| name.partition < existing.config.partitions)
     };
     for name in log_dir.list_partitions()?.into_iter().filter(|name| !is_in_metadata(name)) {
-        if !is_pending_deletion(log_dir, image, &name)? {
+        if log_dir.is_partition(&name)? && !is_pending_deletion(log_dir, image, &name)? {
             by_topic.entry(name.topic.clone()).or_default().push(name);
         }
     }
@@ -56,7 +55,6 @@ fn plan_import(
     let existing = image.topic(&topic).map(|existing| existing.id);
     let mut id = existing;
     for name in names {
-        log_dir.check_is_partition(name)?;
         let found = log_dir.read_topic_id(name)?;
         // Additional partitions of an existing topic must have its id. Those of a new topic may have none.
         if let Some(expected) = id

@@ -164,6 +164,12 @@ impl ManifestWriter {
         if result.is_ok() { sync_directory(&*self.storage, &self.directory) } else { self.invalidate() }
     }
 
+    /// Durably sets the synced offset of a closed partition.
+    pub(super) fn set_synced_offset(&self, synced_offset: Offset) -> Result<()> {
+        let manifest = Manifest { synced_offset, ..Manifest::read(&*self.storage, &self.directory)? };
+        self.write(&manifest).and_then(|file| file.sync()).map_err(|error| Error::io("write", self.path(), error))
+    }
+
     /// Records a completed sync. The log must not be truncated during the call.
     pub(super) fn record_sync(&self, end: Offset) {
         let mut synced_offset = self.synced_offset.lock();

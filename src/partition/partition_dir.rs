@@ -79,11 +79,11 @@ pub(super) const EPOCH_CHECKPOINT_FILE: &str = "leader-epoch-checkpoint";
 pub(super) const FLAGS_FILE: &str = "history.taffrail";
 pub(crate) const SYNC_FAILED_FILE: &str = "sync-failed.taffrail";
 /// Exists in an export directory until all other files are durable.
-const EXPORT_MARKER_FILE: &str = "export-unfinished.taffrail";
+pub(super) const EXPORT_MARKER_FILE: &str = "export-unfinished.taffrail";
 const EXPORT_VERSION: u16 = 1;
-const FLAGS_VERSION: u16 = 1;
+pub(super) const FLAGS_VERSION: u16 = 1;
 /// Larger than the current format needs, so that a newer file is reported as unsupported rather than corrupt.
-const MAX_FLAGS_BYTES: u64 = 4096;
+pub(super) const MAX_FLAGS_BYTES: u64 = 4096;
 
 /// Persistent facts about everything the partition has ever contained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -115,7 +115,7 @@ impl PartitionFlags {
         framed::frame(FLAGS_VERSION, &self.to_bytes())
     }
 
-    fn parse(bytes: &[u8]) -> Self {
+    pub(super) fn parse(bytes: &[u8]) -> Self {
         let Some((flags, rest)) = bytes.split_first() else { return Self::UNKNOWN };
         let highest_epoch = rest.first_chunk().and_then(|bytes| LeaderEpoch::from_i32(i32::from_be_bytes(*bytes)));
         // Transactions imply producers, even if bit 2 is clear.
@@ -579,11 +579,23 @@ impl PartitionDir {
         }
     }
 
-    /// Checks that the directory belongs to topic `id`, and writes the id if there is none.
+    /// Checks that the directory belongs to topic `id`, and writes the id if it is missing or corrupt.
     pub(super) fn ensure_topic_id(&self, id: TopicId) -> Result<()> {
-        match self.read_topic_id()? {
+        let found = match self.read_topic_id() {
+            // A replica's directory may be left over from a deleted topic with the same name.
+            Err(error @ Error::CorruptFile { .. }) if self.corruption.handling() != Handling::Repair => {
+                trace::warn(&self.path, || format!("restoring the topic id from the metadata: {error}"));
+                None
+            }
+            result => result?,
+        };
+        match found {
             None => self.write_topic_id(id.0),
             Some(found) if found == id.0 => Ok(()),
+            Some(found) if partition_metadata::is_corrupted_id(TopicId(found), id) => {
+                trace::warn(&self.path, || "restoring the corrupt topic id from the metadata");
+                self.write_topic_id(id.0)
+            }
             Some(found) => {
                 Err(Error::InconsistentTopicId { path: self.path.clone(), found: Some(TopicId(found)), expected: id })
             }

@@ -17,13 +17,14 @@
 //! older version, the indexes are trusted, as in Kafka.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 
 use super::partition_dir::PartitionDir;
 use crate::error::{Error, Result};
 use crate::segment::{AbortedTransaction, Segment, SegmentReader};
-use crate::storage::checkpoint;
 use crate::storage::checkpoint::framed;
+use crate::storage::{Storage, checkpoint};
 use crate::trace;
 use crate::types::Offset;
 
@@ -54,12 +55,19 @@ impl IndexChecksum {
 impl TxnIndexChecksums {
     /// Reads the file, treating a missing or corrupt one as empty.
     pub(super) fn read(dir: &PartitionDir) -> Result<Self> {
-        match checkpoint::read_framed(&*dir.storage, &dir.join(FILE_NAME), VERSION, MAX_FILE_BYTES) {
-            Ok(bytes) => Ok(Self::parse(&bytes.unwrap_or_default())),
+        match Self::read_file(&*dir.storage, &dir.path) {
             Err(Error::CorruptFile { path, reason }) => {
                 trace::warn(&path, || format!("ignoring corrupt transaction index checksums: {reason}"));
                 Ok(Self::default())
             }
+            result => result,
+        }
+    }
+
+    /// Like [`Self::read`], but fails if the file is corrupt.
+    pub(super) fn read_file(storage: &dyn Storage, directory: &Path) -> Result<Self> {
+        match checkpoint::read_framed(storage, &directory.join(FILE_NAME), VERSION, MAX_FILE_BYTES) {
+            Ok(bytes) => Ok(Self::parse(&bytes.unwrap_or_default())),
             // Version 1 has entry counts but no checksums.
             Err(Error::UnsupportedVersion { found, .. }) if found < VERSION.into() => Ok(Self::default()),
             Err(error) => Err(error),
@@ -83,13 +91,16 @@ impl TxnIndexChecksums {
         self.0.iter().flat_map(encode_entry).collect()
     }
 
+    /// Returns whether `entries` match the checksum of the segment at `base`, or `None` if it has none.
+    pub(super) fn matches(&self, base: Offset, entries: &[AbortedTransaction]) -> Option<bool> {
+        let checksum = self.0.get(&base)?;
+        Some(entries.get(..checksum.count as usize).is_some_and(|prefix| IndexChecksum::compute(prefix) == *checksum))
+    }
+
     /// Returns whether the segment's transaction index is corrupt or does not match its checksum.
     pub(super) fn needs_rebuild(&self, reader: &SegmentReader) -> Result<bool> {
         match reader.aborted_transactions() {
-            Ok(entries) => Ok(self.0.get(&reader.base_offset()).is_some_and(|checksum| {
-                let prefix = entries.get(..checksum.count as usize);
-                prefix.is_none_or(|prefix| IndexChecksum::compute(prefix) != *checksum)
-            })),
+            Ok(entries) => Ok(self.matches(reader.base_offset(), &entries) == Some(false)),
             Err(Error::CorruptFile { .. }) => Ok(true),
             Err(error) => Err(error),
         }

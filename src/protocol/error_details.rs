@@ -132,6 +132,8 @@ variants! {
         NotABackup,
         UnfinishedBackup,
         PendingBackup,
+        UnfinishedRepair,
+        NoPartitions,
     }
 }
 

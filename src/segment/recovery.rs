@@ -285,7 +285,7 @@ impl RecoveryScan<'_> {
     }
 
     fn inspect_tail(&mut self, position: u64, expected: ExpectedOffset, reason: Corruption) -> io::Result<InvalidTail> {
-        let all_zeros = self.is_zero_filled(position)?;
+        let all_zeros = self.cursor.is_zero_filled(position)?;
         let next_valid_position = if all_zeros { None } else { self.find_next_valid_batch(position, expected)? };
         Ok(InvalidTail {
             position,
@@ -301,7 +301,7 @@ impl RecoveryScan<'_> {
     fn is_complete_batch(&mut self, position: u64) -> io::Result<bool> {
         /// A complete batch can end in zeros too, for example a transaction marker.
         const MAX_TRAILING_ZEROS: usize = 16;
-        if self.is_zero_filled(position + HEADER_BYTES as u64)? {
+        if self.cursor.is_zero_filled(position + HEADER_BYTES as u64)? {
             return Ok(false);
         }
         let bytes = self.cursor.read_bytes(position, RECOVERY_CHUNK_BYTES)?;
@@ -313,24 +313,7 @@ impl RecoveryScan<'_> {
         if end == self.end || candidates.any(|data| crc32c(data) == header.checksum()) {
             return Ok(true);
         }
-        Ok(end < self.end && !self.is_zero_filled(end - MAX_TRAILING_ZEROS as u64)?)
-    }
-
-    fn is_zero_filled(&mut self, from: u64) -> io::Result<bool> {
-        static ZEROS: [u8; 4096] = [0; 4096];
-        let mut position = from;
-        while position < self.end {
-            let bytes = self.cursor.read_bytes(position, RECOVERY_CHUNK_BYTES)?;
-            if bytes.is_empty() {
-                break;
-            }
-            // Comparing slices is much faster than testing each byte.
-            if bytes.chunks(ZEROS.len()).any(|chunk| !ZEROS.starts_with(chunk)) {
-                return Ok(false);
-            }
-            position += bytes.len() as u64;
-        }
-        Ok(true)
+        Ok(end < self.end && !self.cursor.is_zero_filled(end - MAX_TRAILING_ZEROS as u64)?)
     }
 
     fn find_next_valid_batch(&self, position: u64, expected: ExpectedOffset) -> io::Result<Option<u64>> {

@@ -130,6 +130,24 @@ impl<'a> BatchCursor<'a> {
         }
     }
 
+    /// Returns whether all bytes from `from` onwards are zero.
+    pub(super) fn is_zero_filled(&mut self, from: u64) -> io::Result<bool> {
+        static ZEROS: [u8; 4096] = [0; 4096];
+        let mut position = from;
+        while position < self.end {
+            let bytes = self.read_bytes(position, self.chunk_bytes)?;
+            if bytes.is_empty() {
+                break;
+            }
+            // Comparing slices is much faster than testing each byte.
+            if bytes.chunks(ZEROS.len()).any(|chunk| !ZEROS.starts_with(chunk)) {
+                return Ok(false);
+            }
+            position += bytes.len() as u64;
+        }
+        Ok(true)
+    }
+
     /// Returns the magic byte if there is a valid v0 or v1 message at `position`.
     pub(super) fn legacy_magic(&mut self, position: u64) -> io::Result<Option<i8>> {
         let prefix = self.read_bytes(position, 17)?;
@@ -173,7 +191,7 @@ pub(super) fn conflicts_with_successors(
         // the expected offset, or if the second starts before that offset.
         return Ok(header.base_offset() != expected.offset && second.base_offset() >= expected.offset);
     };
-    Ok(if validator.contiguous { third != expected_third } else { third < header.next_offset() })
+    Ok(if validator.contiguous { third != expected_third } else { third < expected_third })
 }
 
 /// Returns the position of the next valid batch after the corrupt one at `position`, or `None` if there is none before

@@ -68,7 +68,6 @@ pub(crate) struct PartitionFiles {
     /// Whether the partition was shut down cleanly.
     pub(crate) is_clean: bool,
     pub(crate) unknown_files: Vec<String>,
-    pub(crate) problems: Vec<String>,
 }
 
 /// The file name and display label of each offset checkpoint.
@@ -81,13 +80,10 @@ const CHECKPOINTS: [(&str, &str); 4] = [
 const LEADER_EPOCH_FILE: &str = "leader-epoch-checkpoint";
 const METADATA_FILE: &str = "partition.metadata";
 const CLEAN_SHUTDOWN_FILE: &str = ".kafka_cleanshutdown";
-const UNFINISHED_EXPORT_FILE: &str = "export-unfinished.taffrail";
-const CORRUPTION_FILE: &str = "corruption.taffrail";
-const HISTORY_FILE: &str = "history.taffrail";
-const IGNORED_FILES: [&str; 3] = ["segments.taffrail", CLEAN_SHUTDOWN_FILE, ".lock"];
+const IGNORED_FILES: [&str; 2] = [CLEAN_SHUTDOWN_FILE, ".lock"];
 
 impl PartitionFiles {
-    /// Reads the directory. A corrupt metadata file is reported as a problem and treated as missing.
+    /// Reads the directory. A corrupt metadata file is treated as missing.
     pub(super) fn read(directory: &Path) -> Result<Self> {
         let path = fs::canonicalize(directory).map_err(|error| io_error("open", directory, error))?;
         let directory_name = path.file_name().unwrap_or_default().to_string_lossy();
@@ -102,7 +98,6 @@ impl PartitionFiles {
             topic_id: None,
             is_clean: false,
             unknown_files: Vec::new(),
-            problems: Vec::new(),
         };
         for name in list_files(&files.path)? {
             files.add_file(&name)?;
@@ -119,38 +114,18 @@ impl PartitionFiles {
                 let len = fs::metadata(&path).map_err(|error| io_error("stat", &path, error))?.len();
                 self.segments.push(SegmentFile { name: name.to_owned(), path, base, len });
             }
-            Some((_, "snapshot")) => match parse_snapshot(&read_file(&path)?) {
-                Ok(producers) => self.snapshots.push(Snapshot { name: name.to_owned(), producers }),
-                Err(reason) => self.problems.push(format!("{name}: {reason}")),
-            },
-            Some((_, "index" | "timeindex" | "txnindex")) => self.check_orphaned_index(name),
+            Some((_, "snapshot")) => {
+                let producers = parse_snapshot(&read_file(&path)?);
+                self.snapshots.extend(producers.map(|producers| Snapshot { name: name.to_owned(), producers }));
+            }
+            Some((_, "index" | "timeindex" | "txnindex")) => {}
             _ if name == LEADER_EPOCH_FILE => self.read_leader_epochs(&path)?,
-            _ if name == METADATA_FILE => match parse_topic_id(&read_file(&path)?) {
-                Ok(id) => self.topic_id = Some(id),
-                Err(reason) => self.problems.push(format!("{name}: {reason}")),
-            },
-            _ if name == HISTORY_FILE => self
-                .problems
-                .extend(check_taffrail_file(&read_file(&path)?).map(|problem| format!("{name}: {problem}"))),
-            _ if name == UNFINISHED_EXPORT_FILE => {
-                self.problems.push(format!("{name}: an export into this directory was not finished"));
-            }
-            _ if name == CORRUPTION_FILE => {
-                self.problems
-                    .push(format!("{name}: recovery found corrupt or missing data, which is not acknowledged"));
-            }
+            _ if name == METADATA_FILE => self.topic_id = parse_topic_id(&read_file(&path)?).ok(),
+            _ if name.ends_with(".taffrail") => {}
             _ if IGNORED_FILES.contains(&name) || CHECKPOINTS.iter().any(|(file, _)| *file == name) => {}
             _ => self.unknown_files.push(name.to_owned()),
         }
         Ok(())
-    }
-
-    /// Reports an index file whose `.log` file is missing.
-    fn check_orphaned_index(&mut self, name: &str) {
-        let log = Path::new(name).with_extension("log");
-        if !self.path.join(log).exists() {
-            self.problems.push(format!("{name}: the corresponding .log file is missing"));
-        }
     }
 
     fn read_leader_epochs(&mut self, path: &Path) -> Result<()> {
@@ -160,10 +135,7 @@ impl PartitionFiles {
         };
         let entries = parse_checkpoint(&read_file(path)?, parse)
             .and_then(|e| LeaderEpochCache::from_entries(e).map_err(|e| e.to_string()));
-        match entries {
-            Ok(epochs) => self.epochs = epochs,
-            Err(reason) => self.problems.push(format!("{LEADER_EPOCH_FILE}: {reason}")),
-        }
+        self.epochs = entries.unwrap_or_default();
         Ok(())
     }
 
@@ -180,13 +152,9 @@ impl PartitionFiles {
                 [topic, partition, offset] => Some((format!("{topic}-{partition}"), Offset(offset.parse().ok()?))),
                 _ => None,
             };
-            match parse_checkpoint(&read_file(&path)?, parse) {
-                Ok(entries) => {
-                    let entry = entries.into_iter().find(|(name, _)| *name == self.name.to_string());
-                    self.checkpoints.extend(entry.map(|(_, offset)| Checkpoint { label, offset, in_partition_dir }));
-                }
-                Err(reason) => self.problems.push(format!("{file}: {reason}")),
-            }
+            let entries = parse_checkpoint(&read_file(&path)?, parse).unwrap_or_default();
+            let entry = entries.into_iter().find(|(name, _)| *name == self.name.to_string());
+            self.checkpoints.extend(entry.map(|(_, offset)| Checkpoint { label, offset, in_partition_dir }));
         }
         Ok(())
     }
@@ -247,22 +215,6 @@ fn parse_topic_id(bytes: &[u8]) -> std::result::Result<TopicId, String> {
     let id = field("topic_id")?;
     let parsed = id.parse().ok().filter(|id| *id != TopicId([0; 16]));
     parsed.ok_or_else(|| format!("invalid topic id {id:?}: expected 16 bytes in base64url, not all zero"))
-}
-
-/// Validates a `.taffrail` file and returns the problem, if any. The layout is the magic `TAFF`, a CRC-32 of the
-/// remaining bytes, a version and the payload.
-fn check_taffrail_file(bytes: &[u8]) -> Option<String> {
-    let Some((header, rest)) = bytes.split_first_chunk::<8>() else {
-        return Some("the header is truncated".into());
-    };
-    let [m0, m1, m2, m3, c0, c1, c2, c3] = *header;
-    let (stored, computed) = (u32::from_be_bytes([c0, c1, c2, c3]), crc32fast::hash(rest));
-    match rest {
-        _ if [m0, m1, m2, m3] != *b"TAFF" => Some("the TAFF magic is missing".to_owned()),
-        _ if stored != computed => Some(format!("CRC-32 mismatch: computed {computed:08x}, stored {stored:08x}")),
-        [0, 1, ..] => None,
-        _ => Some("unsupported version, expected 1".to_owned()),
-    }
 }
 
 /// Parses a checkpoint file: the version (0), the entry count, then one line per entry.

@@ -3,7 +3,6 @@
 //! [`inspect`] makes one pass over the directory and emits [`Event`]s in offset order. The `text` and `json` modules
 //! format the events, and `export` copies a partition for a Kafka broker.
 
-mod check;
 mod directory;
 mod export;
 mod json;
@@ -13,11 +12,11 @@ mod text;
 use std::ops::Range;
 use std::path::Path;
 
-use taffrail::Offset;
 use taffrail::record::{Batch, BatchHeader};
-use taffrail::segment::{AbortedTransaction, IndexEntry, TimeIndexEntry};
+use taffrail::segment::{AbortedTransaction, IndexEntry, TimeIndex, TimeIndexEntry, TxnIndex};
+use taffrail::verify::Verifier;
+use taffrail::{Offset, OffsetIndex};
 
-use check::SegmentChecker;
 use directory::PartitionFiles;
 use log_file::{LogFile, Region};
 
@@ -60,25 +59,39 @@ pub(crate) struct Summary {
 /// Scans a partition directory, calling `on_event` for each item.
 pub(crate) fn inspect(directory: &Path, mut on_event: impl FnMut(Event<'_>)) -> taffrail::Result<Summary> {
     let files = PartitionFiles::read(directory)?;
-    let mut summary =
-        Summary { segments: files.segments.len(), problems: files.problems.clone(), ..Summary::default() };
+    let mut summary = Summary { segments: files.segments.len(), ..Summary::default() };
     on_event(Event::Directory(&files));
-    let mut previous_end = None;
-    for (index, segment) in files.segments.iter().enumerate() {
-        let next_base = files.segments.get(index + 1).map(|next| next.base);
-        let mut checker = SegmentChecker::new(segment, next_base, &files, previous_end.take());
+    for segment in &files.segments {
         on_event(Event::Segment(segment));
-        inspect_segment(segment, &mut checker, &mut summary, &mut on_event)?;
-        on_event(checker.check_indexes(directory)?);
-        summary.problems.append(&mut checker.problems);
-        previous_end = Some(checker.finish());
+        inspect_segment(segment, &mut summary, &mut on_event)?;
+        on_event(read_indexes(segment));
+    }
+    for mut problem in Verifier::new(&files.path).decode_records(true).verify()?.problems {
+        problem.path = problem.path.file_name().unwrap_or_default().into();
+        summary.problems.push(problem.to_string());
     }
     Ok(summary)
 }
 
+fn read_indexes(segment: &SegmentFile) -> Event<'static> {
+    let read = |extension, entry_bytes: usize| {
+        let mut bytes = std::fs::read(segment.path.with_extension(extension)).unwrap_or_default();
+        // A broker preallocates its indexes with zeros.
+        bytes.truncate(
+            bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| (last + 1).next_multiple_of(entry_bytes)),
+        );
+        bytes
+    };
+    let base = segment.base;
+    Event::Indexes {
+        offsets: OffsetIndex::from_bytes(base, &read("index", 8)).map(|index| index.entries()).unwrap_or_default(),
+        times: TimeIndex::from_bytes(base, &read("timeindex", 12)).map(|index| index.entries()).unwrap_or_default(),
+        aborted: TxnIndex::from_bytes(base, &read("txnindex", 34)).map(|index| index.entries()).unwrap_or_default(),
+    }
+}
+
 fn inspect_segment(
     segment: &SegmentFile,
-    checker: &mut SegmentChecker<'_>,
     summary: &mut Summary,
     on_event: &mut impl FnMut(Event<'_>),
 ) -> taffrail::Result<()> {
@@ -88,22 +101,17 @@ fn inspect_segment(
             Region::Batch { position, batches } => {
                 for batch in &batches {
                     summary.add_batch(batch.header());
-                    checker.check_batch(position, &batch);
                     on_event(Event::Batch { segment, position, batch });
                 }
             }
             Region::Undecodable { position, header, reason } => {
                 summary.add_batch(&header);
-                checker.check_header(position, &header);
-                checker.report(position, &format!("cannot decode the records: {reason}"));
                 on_event(Event::Undecodable { position, header, reason });
             }
             Region::Corrupt { bytes, reason } => {
-                checker.report_corruption(&bytes, &reason);
                 on_event(Event::Corrupt { bytes, reason });
             }
             Region::Preallocated { bytes } => {
-                checker.check_preallocation(&bytes);
                 on_event(Event::Preallocated { bytes });
             }
         }

@@ -21,7 +21,7 @@ use crate::config::ClusterConfig;
 use crate::controller::Command;
 use crate::error::{Corruption, Error, Result};
 use crate::node::controller::QuorumController;
-use crate::node::log_dir::{LogDir, METADATA_DIR};
+use crate::node::log_dir::{LogDir, METADATA_DIR, VOTER_FILE};
 use crate::node::metadata_feed::MetadataFeed;
 use crate::node::metadata_log::MetadataLog;
 use crate::partition::OffsetCheckpoints;
@@ -33,7 +33,6 @@ use crate::storage::directory::{list, list_or_create, sync_directory};
 use crate::trace;
 use crate::types::{LeaderEpoch, NodeId, TopicId, TopicPartition};
 
-const IDENTITY_FILE: &str = "voter.taffrail";
 const VERSION: u16 = 0;
 const MAX_FILE_BYTES: u64 = 4096;
 /// The maximum size of a message between the members of a quorum.
@@ -81,7 +80,7 @@ pub(super) struct VoterIdentity {
 
 impl VoterIdentity {
     pub(super) fn read(log_dir: &LogDir) -> Result<Option<Self>> {
-        let path = log_dir.path(METADATA_DIR).join(IDENTITY_FILE);
+        let path = log_dir.path(METADATA_DIR).join(VOTER_FILE);
         let bytes = read_framed(&*log_dir.storage, &path, VERSION, MAX_FILE_BYTES)?;
         let identity = bytes.map(|bytes| Self::decode(&bytes)).transpose();
         identity.map_err(|reason| Error::CorruptFile { path, reason: Corruption::Malformed(reason) })
@@ -90,7 +89,7 @@ impl VoterIdentity {
     pub(super) fn write(&self, log_dir: &LogDir) -> Result<()> {
         let mut bytes = self.directory_id.to_vec();
         put_node_ids(&self.initial_voters, &mut bytes);
-        write_framed(&*log_dir.storage, &log_dir.path(METADATA_DIR).join(IDENTITY_FILE), VERSION, &bytes)
+        write_framed(&*log_dir.storage, &log_dir.path(METADATA_DIR).join(VOTER_FILE), VERSION, &bytes)
     }
 
     fn decode(bytes: &[u8]) -> std::result::Result<Self, String> {
@@ -188,11 +187,11 @@ impl VoterStorage {
         });
         list_or_create(storage, &target)?;
         // The identity is kept only for diagnosis, and may be missing.
-        let identity = source.join(IDENTITY_FILE);
-        drop(storage.link(&identity, &target.join(IDENTITY_FILE)));
+        let identity = source.join(VOTER_FILE);
+        drop(storage.link(&identity, &target.join(VOTER_FILE)));
         // An empty identity is corrupt, so after a crash the next start continues instead of using a partial log.
         write_framed(storage, &identity, VERSION, &[])?;
-        for entry in list(storage, &source)?.iter().filter(|entry| entry.name != IDENTITY_FILE) {
+        for entry in list(storage, &source)?.iter().filter(|entry| entry.name != VOTER_FILE) {
             let path = source.join(&entry.name);
             storage.rename(&path, &target.join(&entry.name)).map_err(|error| Error::io("rename", path, error))?;
         }

@@ -405,7 +405,7 @@ fn log_owned_partition_rejects_close_and_set_config() {
 }
 
 #[test]
-fn rejects_unrelated_subdirectory() {
+fn only_a_new_log_rejects_unrelated_subdirectories() {
     let temp_dir = tempfile::tempdir().unwrap();
     for path in [temp_dir.path().join("new"), temp_dir.path().join("used")] {
         if path.ends_with("used") {
@@ -417,6 +417,11 @@ fn rejects_unrelated_subdirectory() {
             let foreign = path.join(foreign);
             std::fs::create_dir_all(&foreign).unwrap();
             std::fs::write(foreign.join("holiday.txt"), "sun").unwrap();
+            if path.ends_with("used") {
+                assert_eq!(Log::open(&path).unwrap().list_topics(), ["orders"]);
+                assert_eq!(std::fs::read(foreign.join("holiday.txt")).unwrap(), b"sun");
+                continue;
+            }
             let before = snapshot_directory(&path);
             let error = Log::open(&path).unwrap_err();
             assert!(
@@ -454,7 +459,7 @@ fn rejects_file_as_log_directory() {
 }
 
 #[test]
-fn rejects_invalid_meta_properties() {
+fn restores_corrupt_meta_properties_and_rejects_newer_versions() {
     let temp_dir = tempfile::tempdir().unwrap();
     let path = temp_dir.path().join("data");
     let log = Log::open(&path).unwrap();
@@ -470,8 +475,11 @@ fn rejects_invalid_meta_properties() {
         assert!(snapshot_directory(&copy) == before, "files were modified: {error}");
         std::fs::remove_dir_all(&copy).unwrap();
     };
-    check(b"version=1\n", &|error| matches!(error, Error::CorruptFile { .. }));
-    check(b"\xff\xfe", &|error| matches!(error, Error::CorruptFile { .. }));
+    for text in [&b"version=1\n"[..], b"\xff\xfe"] {
+        std::fs::write(path.join("meta.properties"), text).unwrap();
+        let cluster_id = Log::open(&path).unwrap().cluster_id();
+        assert!(std::fs::read_to_string(path.join("meta.properties")).unwrap().contains(&cluster_id));
+    }
     check(b"version=9\nnode.id=1\n", &|error| matches!(error, Error::UnsupportedVersion { found: 9, .. }));
 }
 

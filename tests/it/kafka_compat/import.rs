@@ -325,7 +325,7 @@ fn create_log(path: &Path) {
 
 /// A numeric suffix does not make a directory a partition: `photos-20231` must not create thousands of partitions.
 #[test]
-fn non_partition_directory_is_reported_and_left_intact() {
+fn non_partition_directory_is_left_intact() {
     for name in ["photos-20231", "backup-3", "orders-00", "orders-007", "orders-100000"] {
         for is_new in [true, false] {
             let temp_dir = tempfile::tempdir().unwrap();
@@ -338,8 +338,10 @@ fn non_partition_directory_is_reported_and_left_intact() {
             std::fs::create_dir(path.join(name)).unwrap();
             std::fs::write(path.join(name).join("letter.txt"), "dear").unwrap();
             let before = is_new.then(|| snapshot_directory(&path));
-            let error = Log::open(&path).unwrap_err();
-            assert!(error.to_string().contains(name), "{error}");
+            match Log::open(&path) {
+                Ok(log) => assert!(!is_new && log.list_topics() == ["bills", "orders"]),
+                Err(error) => assert!(is_new && error.to_string().contains(name), "{error}"),
+            }
             assert_eq!(std::fs::read(path.join(name).join("letter.txt")).unwrap(), b"dear");
             if let Some(before) = before {
                 assert_eq!(snapshot_directory(&path), before);

@@ -16,3 +16,4 @@ mod recovery_point;
 mod sparse_files;
 mod truncate_corruption;
 mod unrelated_files;
+mod verify;

@@ -1,0 +1,268 @@
+//! Recovers what is readable of a metadata log, and reconstructs the rest from the partition directories.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::report::LostSettings;
+use crate::config::TopicConfig;
+use crate::controller::{Event, MetadataImage, PRODUCER_ID_BLOCK_SIZE, is_internal};
+use crate::error::{Error, Result};
+use crate::node::metadata_feed::{Snapshot, decode_entry, encode_entry};
+use crate::node::metadata_log::{
+    MAX_SNAPSHOT_BYTES, RECEIVED_SNAPSHOT_FILE, SNAPSHOT_FILE, SNAPSHOT_VERSION, parse_snapshot,
+};
+use crate::partition::{Problem, ProblemKind, VerifiedPartition};
+use crate::quorum::record::RaftRecord;
+use crate::quorum::{Entry, HardState, RaftLog, RaftLogLoader};
+use crate::random::Random;
+use crate::record::batches::Batches;
+use crate::record::header::{BatchHeader, HEADER_BYTES, verify_checksum};
+use crate::state_machine::{EventContext, RaftStateMachine, StateMachine};
+use crate::storage::Storage;
+use crate::storage::checkpoint::framed::{read_correcting, read_framed};
+use crate::storage::checkpoint::read_all;
+use crate::types::{LeaderEpoch, Offset, ProducerId, TopicId};
+
+/// The search for a flipped bit takes quadratic time.
+const MAX_CORRECTABLE_BYTES: usize = 16 << 10;
+const MAX_SEGMENT_BYTES: u64 = 64 << 20;
+
+/// The readable content of a metadata log.
+#[derive(Default)]
+pub(super) struct RecoveredMetadata {
+    /// The Raft log, if nothing was lost.
+    pub(super) complete_log: Option<RaftLog>,
+    pub(super) snapshot: Option<Snapshot>,
+    pub(super) image: MetadataImage,
+    /// Includes topics whose creation was lost.
+    configs: BTreeMap<TopicId, KnownConfig>,
+    /// The number of records that the log has ever had.
+    record_count: u64,
+}
+
+struct KnownConfig {
+    config: TopicConfig,
+    imported: bool,
+    /// Whether a later entry was lost.
+    may_be_outdated: bool,
+}
+
+impl RecoveredMetadata {
+    /// Reads the metadata partition, and adds the problems of its content to `verified`.
+    pub(super) fn read(storage: &dyn Storage, verified: &mut VerifiedPartition) -> Result<Self> {
+        let mut records = Records::default();
+        for path in &verified.segments {
+            records.read_segment(&read_all(storage, path, MAX_SEGMENT_BYTES)?.unwrap_or_default());
+        }
+        let offsets = verified.summary.offsets.clone();
+        let mut loader = RaftLogLoader::default();
+        let mut log =
+            records.values.iter().try_for_each(|value| loader.replay_record(value)).and_then(|()| loader.finish());
+        let mut recovered = Self { record_count: offsets.end.0, ..Self::default() };
+        let marker = log.as_ref().ok().and_then(RaftLog::snapshot);
+        recovered.read_snapshot(storage, verified, SNAPSHOT_FILE)?;
+        if recovered.snapshot.as_ref().map(|(id, _)| *id) < marker {
+            recovered.read_snapshot(storage, verified, RECEIVED_SNAPSHOT_FILE)?;
+        }
+        if records.has_gap || (records.values.len() as u64) < offsets.end.0 - offsets.start.0 {
+            log = Err("records are missing".to_owned());
+        }
+        let entries = records.entries();
+        // An entry that cannot be decoded despite its checksum is from a newer release, and must not be discarded.
+        if let Err(reason) = entries.and_then(|entries| recovered.replay(entries.values())) {
+            verified.problems.push(Problem::new(ProblemKind::Unsupported, &verified.path, reason));
+        }
+        if records.last_entry_end < offsets.end {
+            recovered.mark_outdated();
+        }
+        for problem in verified.problems.iter_mut().filter(|problem| problem.kind == ProblemKind::Records) {
+            problem.kind = ProblemKind::Metadata;
+        }
+        match log.and_then(|log| recovered.join_snapshot(log)) {
+            Ok(log) => recovered.complete_log = Some(log),
+            Err(_) if verified.problems.iter().any(|problem| problem.kind == ProblemKind::Metadata) => {}
+            Err(reason) => verified.problems.push(Problem::new(ProblemKind::Metadata, &verified.path, reason)),
+        }
+        Ok(recovered)
+    }
+
+    fn read_snapshot(&mut self, storage: &dyn Storage, verified: &mut VerifiedPartition, name: &str) -> Result<()> {
+        let path = verified.path.join(name);
+        let mut content = read_framed(storage, &path, SNAPSHOT_VERSION, MAX_SNAPSHOT_BYTES);
+        if let Err(Error::CorruptFile { reason, .. }) = &content {
+            verified.problems.push(Problem::new(ProblemKind::Metadata, &path, reason.to_string()));
+            content = read_correcting(storage, &path, SNAPSHOT_VERSION, MAX_SNAPSHOT_BYTES);
+        }
+        let Some(bytes) = Problem::record_if_invalid(&mut Vec::new(), content)? else { return Ok(()) };
+        match parse_snapshot(&bytes).and_then(|snapshot| Ok((MetadataImage::restore(&snapshot.1)?, snapshot))) {
+            Ok((image, snapshot)) => (self.image, self.snapshot) = (image, Some(snapshot)),
+            Err(reason) => verified.problems.push(Problem::new(ProblemKind::Unsupported, &path, reason)),
+        }
+        Ok(())
+    }
+
+    /// Checks that the snapshot and `log` together have every entry.
+    fn join_snapshot(&self, mut log: RaftLog) -> std::result::Result<RaftLog, String> {
+        match self.snapshot.as_ref().map(|(id, _)| *id) {
+            id if id < log.snapshot() => Err(format!("{SNAPSHOT_FILE} is missing or outdated")),
+            Some(id) if id.index >= log.end_index() => Err(format!("the log ends before entry {id} of the snapshot")),
+            Some(id) => log.apply(log.snapshot_marker(id)).map(|()| log),
+            None => Ok(log),
+        }
+    }
+
+    fn replay<'a>(&mut self, entries: impl Iterator<Item = &'a Entry>) -> std::result::Result<(), String> {
+        let known = |config, imported| KnownConfig { config, imported, may_be_outdated: false };
+        self.configs =
+            self.image.topics().map(|topic| (topic.id, known(topic.config.clone(), topic.imported))).collect();
+        let start = self.snapshot.as_ref().map_or(Offset::ZERO, |(id, _)| id.index.plus(1));
+        let mut next_index = start;
+        for entry in entries.filter(|entry| entry.index >= start) {
+            if entry.index != next_index {
+                self.mark_outdated();
+            }
+            next_index = entry.index.plus(1);
+            for event in decode_entry(entry)? {
+                self.image.apply(EventContext { offset: entry.index, timestamp: None, producer: None }, &event);
+                self.configs.extend(match event {
+                    Event::TopicCreated { id, config, imported, .. } => Some((id, known(config, imported))),
+                    Event::ConfigChanged { id, config } => Some((id, known(config, false))),
+                    _ => None,
+                });
+            }
+        }
+        Ok(())
+    }
+
+    fn mark_outdated(&mut self) {
+        self.configs.values_mut().for_each(|known| known.may_be_outdated = true);
+    }
+
+    /// Returns a new Raft log for a standalone log that has `partitions`, which must be in name order. Sets their topic
+    /// ids. The next open takes the cluster id from `meta.properties` if it was lost.
+    pub(super) fn reconstruct(
+        &self,
+        partitions: &mut [VerifiedPartition],
+        lost: &mut Vec<LostSettings>,
+    ) -> Result<RaftLog> {
+        // Each lost record may have allocated a block of producer ids.
+        let skipped = i64::try_from(self.record_count).unwrap_or_default().saturating_mul(PRODUCER_ID_BLOCK_SIZE);
+        let mut events = vec![Event::ProducerIdsAllocated {
+            next: ProducerId(self.image.next_producer_id().0.saturating_add(skipped)),
+        }];
+        events.extend(self.image.cluster_id().map(|id| Event::Formatted { cluster_id: id.to_owned() }));
+        for (&id, deletion) in self.image.pending_deletions() {
+            let (name, config) = (deletion.name.clone(), TopicConfig::new().partitions(deletion.partitions));
+            if partitions.iter().all(|partition| partition.summary.partition.topic != name) {
+                events.extend([Event::TopicCreated { name, id, config, imported: false }, Event::TopicDeleted { id }]);
+            }
+        }
+        for topic in partitions.chunk_by_mut(|a, b| a.summary.partition.topic == b.summary.partition.topic) {
+            let Some(last) = topic.last().map(|partition| partition.summary.partition.clone()) else { continue };
+            let ids = topic.iter().filter_map(|partition| partition.topic_id);
+            let id = ids.max_by_key(|id| self.configs.contains_key(id));
+            let id = id
+                .or(self.image.topic(&last.topic).map(|topic| topic.id))
+                .unwrap_or_else(|| derive_topic_id(&last.topic));
+            for partition in topic {
+                partition.topic_id = Some(id);
+            }
+            let count = self.image.topic_by_id(id).map_or(0, |topic| topic.config.partitions).max(last.partition + 1);
+            let (config, imported) = match self.configs.get(&id) {
+                Some(known) if !known.may_be_outdated || is_internal(&last.topic) => {
+                    (known.config.clone(), known.imported)
+                }
+                known => {
+                    let last_known = known.map(|known| known.config.clone().partitions(count));
+                    lost.extend(
+                        (!is_internal(&last.topic)).then(|| LostSettings { topic: last.topic.clone(), last_known }),
+                    );
+                    (TopicConfig::with_unlimited_retention(), true)
+                }
+            };
+            events.push(Event::TopicCreated { name: last.topic, id, config: config.partitions(count), imported });
+        }
+        let (epoch, mut log) = (LeaderEpoch(1), RaftLog::default());
+        let entries = (0..).zip(events).map(|(index, event)| {
+            RaftRecord::Entry(Entry { index: Offset(index), epoch, payload: encode_entry(&[event]), voter_set: None })
+        });
+        for record in std::iter::once(RaftRecord::HardState(HardState { epoch, ..HardState::default() })).chain(entries)
+        {
+            log.apply(record).map_err(|_| Error::Internal("the reconstructed metadata log is invalid"))?;
+        }
+        Ok(log)
+    }
+}
+
+/// Returns an id for a topic that has none. A repeated repair chooses the same id.
+pub(super) fn derive_topic_id(topic: &str) -> TopicId {
+    TopicId(Random::seeded(crc32fast::hash(topic.as_bytes()).into()).uuid())
+}
+
+/// The record values of all batches that have a valid checksum, whatever their offsets and leader epochs are.
+#[derive(Default)]
+struct Records {
+    values: Vec<Vec<u8>>,
+    /// The offset after the last record that holds an entry.
+    last_entry_end: Offset,
+    is_skipping: bool,
+    /// Whether a valid batch follows unreadable bytes.
+    has_gap: bool,
+}
+
+impl Records {
+    fn read_segment(&mut self, bytes: &[u8]) {
+        let (mut position, end) = (0, bytes.iter().rposition(|byte| *byte != 0).unwrap_or_default());
+        while position < end {
+            let rest = &bytes[position..];
+            let batches = parse_batch(rest).or_else(|| if self.is_skipping { None } else { correct_batch(rest) });
+            self.has_gap |= self.is_skipping && batches.is_some();
+            self.is_skipping = batches.is_none();
+            position += batches.as_ref().map_or(1, Batches::size_bytes);
+            for record in batches.iter().flatten().flat_map(|batch| batch.records()) {
+                let value = record.value().unwrap_or_default();
+                if matches!(RaftRecord::decode(value), Ok(RaftRecord::Entry(_))) {
+                    self.last_entry_end = record.offset().plus(1);
+                }
+                self.values.push(value.to_vec());
+            }
+        }
+    }
+
+    fn entries(&self) -> std::result::Result<BTreeMap<Offset, Entry>, String> {
+        let mut entries = BTreeMap::new();
+        for value in &self.values {
+            if let RaftRecord::Entry(entry) = RaftRecord::decode(value)? {
+                entries.insert(entry.index, entry);
+            }
+        }
+        Ok(entries)
+    }
+}
+
+fn parse_batch(bytes: &[u8]) -> Option<Batches> {
+    let header = BatchHeader::parse(bytes).ok()?;
+    let batch = bytes.get(..usize::try_from(header.size()).ok()?)?;
+    verify_checksum(batch, &header).ok()?;
+    Batches::parse(Bytes::copy_from_slice(batch), MAX_CORRECTABLE_BYTES.max(batch.len())).ok()
+}
+
+/// Corrects one flipped bit in the first batch. The batch's checksum identifies the bit, and the records' checksums
+/// confirm it.
+fn correct_batch(bytes: &[u8]) -> Option<Batches> {
+    let mut candidate = bytes[..bytes.len().min(MAX_CORRECTABLE_BYTES)].to_vec();
+    let size = BatchHeader::parse(bytes).ok().and_then(|header| usize::try_from(header.size()).ok());
+    let is_confirmed = |batches: &Batches| {
+        batches
+            .iter()
+            .flat_map(|batch| batch.records())
+            .all(|record| RaftRecord::decode(record.value().unwrap_or_default()).is_ok())
+    };
+    (0..size.unwrap_or(HEADER_BYTES).min(candidate.len()) * 8).find_map(|bit| {
+        candidate[bit / 8] ^= 1 << (bit % 8);
+        let batches = parse_batch(&candidate).filter(is_confirmed);
+        candidate[bit / 8] ^= 1 << (bit % 8);
+        batches
+    })
+}

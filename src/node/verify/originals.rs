@@ -1,0 +1,73 @@
+//! Keeps the files that a repair changes in `.repair.<n>`, which has the same layout as the repaired directory.
+//!
+//! While the metadata log is being replaced, `repair.taffrail` holds the name of that directory. The log does not open
+//! in this state, and the next repair starts again from the saved metadata log.
+
+use std::io::{self, IoSlice};
+use std::path::{Path, PathBuf};
+
+use crate::error::{Error, Result};
+use crate::node::log_dir::REPAIR_MARKER_FILE;
+use crate::storage::Storage;
+use crate::storage::checkpoint::{read_framed, write_framed};
+use crate::storage::directory::{LOCK_FILE_NAME, list, list_or_create, sync_directory};
+
+const MARKER_VERSION: u16 = 0;
+const MAX_MARKER_BYTES: u64 = 255;
+const COPY_BYTES: u64 = 1 << 20;
+
+/// The directory for the original files of one repair.
+pub(super) struct Originals<'a> {
+    storage: &'a dyn Storage,
+    root: &'a Path,
+    name: String,
+}
+
+impl<'a> Originals<'a> {
+    pub(super) fn create(storage: &'a dyn Storage, root: &'a Path) -> Result<Self> {
+        let entries = list(storage, root)?;
+        let mut names = (1..=entries.len() + 1).map(|number| format!(".repair.{number}"));
+        let name = names.find(|name| entries.iter().all(|entry| entry.name != *name)).unwrap_or_default();
+        list_or_create(storage, &root.join(&name))?;
+        sync_directory(storage, root).map(|()| Self { storage, root, name })
+    }
+
+    /// Returns the originals of a repair that was interrupted while it replaced the metadata log.
+    pub(super) fn find_unfinished(storage: &dyn Storage, root: &Path) -> Result<Option<PathBuf>> {
+        let name = read_framed(storage, &root.join(REPAIR_MARKER_FILE), MARKER_VERSION, MAX_MARKER_BYTES)?;
+        let path = name.map(|name| root.join(&*String::from_utf8_lossy(&name)));
+        path.map(|path| list(storage, &path).map(|_| path)).transpose()
+    }
+
+    pub(super) fn path(&self) -> PathBuf {
+        self.root.join(&self.name)
+    }
+
+    pub(super) fn mark_unfinished(&self) -> Result<()> {
+        write_framed(self.storage, &self.root.join(REPAIR_MARKER_FILE), MARKER_VERSION, self.name.as_bytes())
+    }
+
+    /// Durably saves the selected files of `directory`, which is the root or one of its subdirectories.
+    pub(super) fn save(&self, directory: &Path, is_selected: &dyn Fn(&str) -> bool) -> Result<()> {
+        let mut target = self.path();
+        target.extend(directory.file_name().filter(|_| directory != self.root));
+        list_or_create(self.storage, &target)?;
+        for entry in list_or_create(self.storage, directory)? {
+            if !entry.is_directory && entry.name != LOCK_FILE_NAME && is_selected(&entry.name) {
+                let source = directory.join(&entry.name);
+                self.copy(&source, &target.join(&entry.name)).map_err(|error| Error::io("copy", source, error))?;
+            }
+        }
+        sync_directory(self.storage, &target)?;
+        sync_directory(self.storage, &self.path())
+    }
+
+    fn copy(&self, from: &Path, to: &Path) -> io::Result<()> {
+        let (source, copy) = (self.storage.open(from, 0)?, self.storage.create(to, 0)?);
+        let len = source.len()?;
+        for position in (0..len.div_ceil(COPY_BYTES)).map(|chunk| chunk * COPY_BYTES) {
+            copy.write(position, &[IoSlice::new(&source.read(position..len.min(position + COPY_BYTES))?)])?;
+        }
+        copy.sync()
+    }
+}

@@ -1,0 +1,189 @@
+//! Decides which problems can be repaired, and repairs them.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use super::metadata::derive_topic_id;
+use super::originals::Originals;
+use super::report::{Progress, RepairMode, RepairReport};
+use super::scan::{Layout, Scanner, VerifiedDirectory};
+use crate::clock::{Clock, SystemClock};
+use crate::error::{CloseReason, Error, Result};
+use crate::node::log_dir::{
+    LogDir, META_PROPERTIES_FILE, METADATA_DIR, NODE_STATE_FILE, REPAIR_MARKER_FILE, VOTER_FILE,
+};
+use crate::node::metadata_feed::Snapshot;
+use crate::node::metadata_log::MetadataLog;
+use crate::partition::{
+    LogContext, OffsetCheckpoints, PartitionVerifier, Problem, ProblemKind, StoredCheckpoints, VerifiedPartition,
+    is_affected_by_repair, repair_partition,
+};
+use crate::quorum::RaftLog;
+use crate::storage::directory::{LOCK_FILE_NAME, acquire_lock, list, list_or_create, parent_of, sync_directory};
+use crate::storage::{LockMode, Storage};
+use crate::trace;
+use crate::types::TopicPartition;
+
+pub(crate) fn repair(
+    storage: &Arc<dyn Storage>,
+    path: &Path,
+    mode: RepairMode,
+    on_progress: &mut dyn FnMut(Progress),
+) -> Result<RepairReport> {
+    let mut scanner = Scanner::new(&**storage, path, false)?;
+    let (path, is_partition) = (&scanner.path.clone(), scanner.layout == Layout::Partition);
+    let root = parent_of(path).filter(|_| is_partition).unwrap_or(path);
+    if scanner.layout == Layout::Partitions {
+        return Err(Error::PolicyViolation(
+            "cannot repair a directory without a metadata log; import it first, or repair each standalone partition",
+        ));
+    }
+    let log_files = [METADATA_DIR, NODE_STATE_FILE, META_PROPERTIES_FILE];
+    if is_partition && list(&**storage, root)?.iter().any(|entry| log_files.contains(&entry.name.as_str())) {
+        return Err(Error::PolicyViolation("cannot repair a single partition of a log; repair the log's directory"));
+    }
+    let (log_dir, partition_lock) = match mode {
+        RepairMode::DryRun => (None, None),
+        RepairMode::Write if is_partition => {
+            (None, Some(acquire_lock(&**storage, &path.join(LOCK_FILE_NAME), LockMode::Exclusive)?))
+        }
+        RepairMode::Write => (Some(LogDir::open(Arc::clone(storage), path, None)?), None),
+    };
+    let verified = scanner.scan(on_progress)?;
+    let mut plan = Plan::new(verified, scanner.layout)?;
+    if mode == RepairMode::DryRun || plan.report.repaired.is_empty() {
+        return Ok(plan.report);
+    }
+    let originals = Originals::create(&**storage, path)?;
+    for partition in &plan.partitions {
+        originals.save(&partition.path, &|name| is_affected_by_repair(partition, name))?;
+    }
+    plan.report.originals = Some(originals.path());
+    // The partition takes this lock itself when it is opened.
+    drop(partition_lock);
+    match &log_dir {
+        Some(log_dir) => plan.repair_log(log_dir, &originals),
+        None => plan.partitions.iter().try_for_each(|partition| repair_partition(storage, partition, None)),
+    }?;
+    plan.verify_result(&**storage, root)?;
+    plan.report.repaired.iter().for_each(|problem| trace::warn(path, || format!("repaired {problem}")));
+    plan.report.lost_settings.iter().for_each(|lost| trace::warn(path, || lost.to_string()));
+    Ok(plan.report)
+}
+
+/// The changes of a repair.
+#[derive(Default)]
+struct Plan {
+    /// The invalid files in the log's own directory. The next open writes them again.
+    invalid_files: Vec<Problem>,
+    new_metadata: Option<(RaftLog, Option<Snapshot>)>,
+    partitions: Vec<VerifiedPartition>,
+    report: RepairReport,
+}
+
+impl Plan {
+    fn new(mut verified: VerifiedDirectory, layout: Layout) -> Result<Self> {
+        let is_repairable =
+            |problem: &Problem| !matches!(problem.kind, ProblemKind::Directory | ProblemKind::Unsupported);
+        let mut plan = Self::default();
+        (plan.invalid_files, plan.report.remaining) = verified
+            .problems
+            .into_iter()
+            .partition(|problem| layout == Layout::StandaloneLog && is_repairable(problem));
+        plan.report.repaired.clone_from(&plan.invalid_files);
+        if let Some((partition, metadata)) = verified.metadata.filter(|(partition, _)| !partition.problems.is_empty()) {
+            plan.new_metadata = match metadata.complete_log {
+                _ if !partition.problems.iter().all(is_repairable) => None,
+                Some(log) => Some((log, metadata.snapshot)),
+                // The other nodes of a cluster depend on every entry. A reconstruction also needs every partition.
+                None if layout == Layout::ClusterNode || !plan.report.remaining.is_empty() => None,
+                None => Some((metadata.reconstruct(&mut verified.partitions, &mut plan.report.lost_settings)?, None)),
+            };
+            let list = if plan.new_metadata.is_some() { &mut plan.report.repaired } else { &mut plan.report.remaining };
+            list.extend(partition.problems);
+        }
+        for partition in verified.partitions.into_iter().filter(|partition| !partition.problems.is_empty()) {
+            // A replica must not discard offsets that it can restore from the other replicas.
+            if layout != Layout::ClusterNode && partition.problems.iter().all(is_repairable) {
+                plan.report.repaired.extend_from_slice(&partition.problems);
+                plan.partitions.push(partition);
+            } else {
+                plan.report.remaining.extend(partition.problems);
+            }
+        }
+        Ok(plan)
+    }
+
+    fn repair_log(&self, log_dir: &LogDir, originals: &Originals<'_>) -> Result<()> {
+        let storage = &log_dir.storage;
+        originals.save(&log_dir.directory, &|name| name.ends_with("-checkpoint") || name == META_PROPERTIES_FILE)?;
+        if self.new_metadata.is_some() && !log_dir.has_unfinished_repair()? {
+            originals.save(&log_dir.path(METADATA_DIR), &|_| true)?;
+            originals.mark_unfinished()?;
+        }
+        let was_clean = log_dir.remove_clean_shutdown_file()?;
+        self.invalid_files.iter().try_for_each(|problem| remove(&**storage, &problem.path))?;
+        let checkpoints = Arc::new(OffsetCheckpoints::open(Arc::clone(storage), &log_dir.directory, was_clean)?);
+        for partition in &self.partitions {
+            let context = LogContext {
+                checkpoints: Arc::clone(&checkpoints),
+                topic_id: partition.topic_id.unwrap_or_else(|| derive_topic_id(&partition.summary.partition.topic)),
+                flush_listener: None,
+                fail_on_corruption: false,
+                replicated: false,
+            };
+            repair_partition(storage, partition, Some(context))?;
+        }
+        if let Some((raft_log, snapshot)) = &self.new_metadata {
+            replace_metadata(log_dir, &checkpoints, raft_log, snapshot.as_ref())?;
+        }
+        checkpoints.save()?;
+        log_dir.sync()?;
+        if was_clean { log_dir.write_clean_shutdown_file() } else { Ok(()) }
+    }
+
+    /// Checks the repaired partitions again, so that the report does not claim more than was achieved.
+    fn verify_result(&mut self, storage: &dyn Storage, root: &Path) -> Result<()> {
+        let checkpoints = StoredCheckpoints::read(storage, root)?;
+        for VerifiedPartition { path, summary, topic_id, .. } in &self.partitions {
+            let verifier = PartitionVerifier {
+                storage,
+                path,
+                name: &summary.partition,
+                topic_id: *topic_id,
+                decode_records: false,
+            };
+            self.report.remaining.extend(verifier.run(&checkpoints, &mut |_| {})?.problems);
+        }
+        self.report.repaired.retain(|problem| !self.report.remaining.contains(problem));
+        Ok(())
+    }
+}
+
+fn replace_metadata(
+    log_dir: &LogDir,
+    checkpoints: &Arc<OffsetCheckpoints>,
+    raft_log: &RaftLog,
+    snapshot: Option<&Snapshot>,
+) -> Result<()> {
+    let (storage, directory) = (&*log_dir.storage, log_dir.path(METADATA_DIR));
+    for entry in
+        list_or_create(storage, &directory)?.iter().filter(|entry| !entry.is_directory && entry.name != VOTER_FILE)
+    {
+        remove(storage, &directory.join(&entry.name))?;
+    }
+    sync_directory(storage, &directory)?;
+    checkpoints.remove(&TopicPartition::from_directory_name(METADATA_DIR)?);
+    let mut log = MetadataLog::open(log_dir, checkpoints, &(Arc::new(SystemClock) as Arc<dyn Clock>))?;
+    match snapshot {
+        Some((last_included, bytes)) => log.write_snapshot(raft_log, *last_included, bytes),
+        None => log.append_all(raft_log),
+    }?;
+    log.partition().close_with_reason(CloseReason::LogClosed)?;
+    checkpoints.save()?;
+    remove(storage, &log_dir.path(REPAIR_MARKER_FILE))
+}
+
+fn remove(storage: &dyn Storage, path: &Path) -> Result<()> {
+    storage.remove(path).map_err(|error| Error::io("remove", path, error))
+}

@@ -1,0 +1,251 @@
+//! Finds and checks the partitions of a directory.
+//!
+//! No lock is taken, so a running log can delete or replace a file during a check. Unless the log is closed, a problem
+//! therefore counts only if repeated checks find it.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use super::metadata::RecoveredMetadata;
+use super::originals::Originals;
+use super::report::{Progress, VerifyReport};
+use crate::error::{Error, LogDirProblem, Result};
+use crate::node::log_dir::{
+    IMPORT_MARKER_FILE, META_PROPERTIES_FILE, METADATA_DIR, NODE_STATE_FILE, REPAIR_MARKER_FILE, is_partition_listing,
+    parse_partition_dir,
+};
+use crate::node::metadata_log::METADATA_TOPIC_ID;
+use crate::partition::{PartitionVerifier, Problem, ProblemKind, StoredCheckpoints, VerifiedPartition};
+use crate::storage::checkpoint::{partition_metadata, properties};
+use crate::storage::directory::{list, parent_of};
+use crate::storage::{DirEntry, Storage};
+use crate::types::{TopicId, TopicPartition};
+
+const MAX_REPEATED_CHECKS: usize = 2;
+const PROGRESS_INTERVAL_BYTES: u64 = 1 << 20;
+
+/// What a directory contains.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Layout {
+    Partition,
+    StandaloneLog,
+    ClusterNode,
+    /// Partitions without a metadata log, as in a broker's directory.
+    Partitions,
+}
+
+/// The result of checking a directory.
+#[derive(Default)]
+pub(super) struct VerifiedDirectory {
+    /// The problems that belong to neither `metadata` nor `partitions`.
+    pub(super) problems: Vec<Problem>,
+    pub(super) metadata: Option<(VerifiedPartition, RecoveredMetadata)>,
+    pub(super) partitions: Vec<VerifiedPartition>,
+}
+
+/// Checks one directory.
+pub(crate) struct Scanner<'a> {
+    storage: &'a dyn Storage,
+    pub(super) path: PathBuf,
+    pub(super) layout: Layout,
+    decode_records: bool,
+    checkpoints: StoredCheckpoints,
+}
+
+impl<'a> Scanner<'a> {
+    pub(crate) fn new(storage: &'a dyn Storage, path: &Path, decode_records: bool) -> Result<Self> {
+        let (entries, checkpoints) = (list(storage, path)?, StoredCheckpoints::read(storage, path)?);
+        let exists = |name: &str| entries.iter().any(|entry| entry.name == name);
+        if exists(IMPORT_MARKER_FILE) {
+            return Err(Error::InvalidLogDir { path: path.to_owned(), reason: LogDirProblem::UnfinishedImport });
+        }
+        let is_partition = |entry: &DirEntry| {
+            matches!(parse_partition_dir(entry), Ok(Some(_)))
+                && storage.list(&path.join(&entry.name)).is_ok_and(|entries| is_partition_listing(&entries))
+        };
+        let is_own_name = |name: &TopicPartition| path.ends_with(name.to_string());
+        let layout = if exists(NODE_STATE_FILE) {
+            Layout::ClusterNode
+        } else if exists(METADATA_DIR) || checkpoints.partitions().any(|name| name.to_string() == METADATA_DIR) {
+            Layout::StandaloneLog
+        } else if is_partition_listing(&entries) || checkpoints.partitions().any(is_own_name) {
+            Layout::Partition
+        } else if entries.iter().any(is_partition) {
+            Layout::Partitions
+        } else {
+            return Err(Error::InvalidLogDir { path: path.to_owned(), reason: LogDirProblem::NoPartitions });
+        };
+        // A path such as `.` does not contain the partition's name.
+        let is_unnamed = layout == Layout::Partition && path.file_name().is_none();
+        let path = is_unnamed.then(|| std::path::absolute(path).ok()).flatten().unwrap_or_else(|| path.to_owned());
+        Ok(Self { storage, path, layout, decode_records, checkpoints })
+    }
+
+    pub(crate) fn verify(mut self, on_progress: &mut dyn FnMut(Progress)) -> Result<VerifyReport> {
+        let VerifiedDirectory { problems, metadata, partitions } = self.scan(on_progress)?;
+        let mut report = VerifyReport { problems, partitions: Vec::new() };
+        report.problems.extend(metadata.into_iter().flat_map(|(partition, _)| partition.problems));
+        for partition in partitions {
+            report.problems.extend(partition.problems);
+            report.partitions.push(partition.summary);
+        }
+        Ok(report)
+    }
+
+    pub(super) fn scan(&mut self, on_progress: &mut dyn FnMut(Progress)) -> Result<VerifiedDirectory> {
+        let mut result = VerifiedDirectory { metadata: self.check_metadata()?, ..VerifiedDirectory::default() };
+        let metadata =
+            result.metadata.as_ref().map(|(_, metadata)| metadata).filter(|_| self.layout == Layout::StandaloneLog);
+        let root = parent_of(&self.path).filter(|_| self.layout == Layout::Partition).unwrap_or(&self.path).to_owned();
+        self.checkpoints = StoredCheckpoints::read(self.storage, &root)?;
+        result.problems.clone_from(&self.checkpoints.problems);
+        result.problems.extend(self.check_meta_properties(metadata)?);
+        let sizes = self.list_partitions(metadata)?;
+        let mut progress = Progress { bytes_done: 0, bytes_total: sizes.values().sum() };
+        on_progress(progress);
+        for (name, size) in sizes {
+            let (mut scanned, end) = (progress.bytes_done, progress.bytes_done + size);
+            let mut on_bytes = |bytes| {
+                scanned = end.min(scanned + bytes);
+                if scanned >= progress.bytes_done + PROGRESS_INTERVAL_BYTES {
+                    progress.bytes_done = scanned;
+                    on_progress(progress);
+                }
+            };
+            let path = if self.layout == Layout::Partition { self.path.clone() } else { root.join(name.to_string()) };
+            // A running log may have recreated the topic since its metadata was read.
+            let mut topic_id = expected_topic_id(metadata, &name);
+            let mut checked = self.check_partition(&path, &name, topic_id, &mut on_bytes);
+            if checked
+                .iter()
+                .flat_map(|partition| &partition.problems)
+                .any(|problem| problem.kind == ProblemKind::Directory)
+                && topic_id.is_some()
+            {
+                topic_id = expected_topic_id(self.check_metadata()?.as_ref().map(|(_, metadata)| metadata), &name);
+                self.checkpoints = StoredCheckpoints::read(self.storage, &root)?;
+                checked = self.check_partition(&path, &name, topic_id, &mut on_bytes);
+            }
+            match checked {
+                Ok(partition) => result.partitions.push(partition),
+                Err(error) => result.problems.push(Problem::new(ProblemKind::Directory, &path, error.to_string())),
+            }
+            progress.bytes_done = end;
+            on_progress(progress);
+        }
+        Ok(result)
+    }
+
+    /// Returns the partitions that exist or should exist, with the sizes of their segments.
+    fn list_partitions(&self, metadata: Option<&RecoveredMetadata>) -> Result<BTreeMap<TopicPartition, u64>> {
+        let is_log = |entry: &&DirEntry| Path::new(&entry.name).extension().is_some_and(|name| name == "log");
+        let size = |entries: &[DirEntry]| entries.iter().filter(is_log).map(|entry| entry.len).sum::<u64>();
+        let entries = list(self.storage, &self.path)?;
+        if self.layout == Layout::Partition {
+            let name =
+                TopicPartition::from_directory_name(&self.path.file_name().unwrap_or_default().to_string_lossy())?;
+            return Ok([(name, size(&entries))].into());
+        }
+        let expected = self.checkpoints.partitions().filter(|_| self.layout != Layout::Partitions);
+        let mut sizes: BTreeMap<_, _> = expected.map(|name| (name.clone(), 0)).collect();
+        for name in entries.iter().filter_map(|entry| parse_partition_dir(entry).ok().flatten()) {
+            match self.storage.list(&self.path.join(name.to_string())) {
+                Ok(entries) if !is_partition_listing(&entries) => {}
+                entries => _ = sizes.insert(name, size(&entries.unwrap_or_default())),
+            }
+        }
+        sizes.retain(|name, _| name.to_string() != METADATA_DIR);
+        for (id, deletion) in metadata.iter().flat_map(|metadata| metadata.image.pending_deletions()) {
+            let is_recreated = |name: &TopicPartition| {
+                let path = self.path.join(name.to_string()).join(partition_metadata::NAME);
+                matches!(partition_metadata::read(self.storage, &path), Ok(Some(found)) if found != id.0)
+            };
+            sizes.retain(|name, _| name.topic != deletion.name || is_recreated(name));
+        }
+        Ok(sizes)
+    }
+
+    fn check_meta_properties(&self, metadata: Option<&RecoveredMetadata>) -> Result<Option<Problem>> {
+        let path = self.path.join(META_PROPERTIES_FILE);
+        let expected = metadata.and_then(|metadata| metadata.image.cluster_id());
+        let description = match properties::read_if_intact(self.storage, &path)? {
+            None if self.storage.modified(&path).is_ok() => "the file is corrupt",
+            Some(meta)
+                if meta.cluster_id.as_deref().zip(expected).is_some_and(|(found, expected)| found != expected) =>
+            {
+                "the cluster id differs from that in the metadata log"
+            }
+            _ => return Ok(None),
+        };
+        Ok(Some(Problem::new(ProblemKind::DerivedFile, &path, description)))
+    }
+
+    fn check_metadata(&mut self) -> Result<Option<(VerifiedPartition, RecoveredMetadata)>> {
+        let storage = self.storage;
+        if self.layout != Layout::StandaloneLog
+            && !list(storage, &self.path)?.iter().any(|entry| entry.name == METADATA_DIR)
+        {
+            return Ok(None);
+        }
+        let unfinished = Originals::find_unfinished(storage, &self.path)?;
+        let root = unfinished.as_ref().unwrap_or(&self.path);
+        self.checkpoints = StoredCheckpoints::read(storage, root)?;
+        let (path, name) = (&root.join(METADATA_DIR), &TopicPartition::from_directory_name(METADATA_DIR)?);
+        let verifier =
+            PartitionVerifier { storage, path, name, topic_id: Some(METADATA_TOPIC_ID), decode_records: false };
+        let mut metadata = RecoveredMetadata::default();
+        let mut partition = self.confirm(&mut |checkpoints| {
+            let mut partition = verifier.run(checkpoints, &mut |_| {})?;
+            metadata = RecoveredMetadata::read(storage, &mut partition)?;
+            Ok(partition)
+        })?;
+        if unfinished.is_some() {
+            let marker = self.path.join(REPAIR_MARKER_FILE);
+            partition.problems.push(Problem::new(ProblemKind::Metadata, &marker, "a repair was interrupted"));
+        }
+        if metadata.image.is_cluster() {
+            self.layout = Layout::ClusterNode;
+        }
+        Ok(Some((partition, metadata)))
+    }
+
+    fn check_partition(
+        &mut self,
+        path: &Path,
+        name: &TopicPartition,
+        topic_id: Option<TopicId>,
+        on_bytes: &mut dyn FnMut(u64),
+    ) -> Result<VerifiedPartition> {
+        let verifier =
+            PartitionVerifier { storage: self.storage, path, name, topic_id, decode_records: self.decode_records };
+        self.confirm(&mut |checkpoints| verifier.run(checkpoints, on_bytes))
+    }
+
+    /// Runs `check`, and keeps only the problems that a concurrent change does not explain.
+    fn confirm(
+        &mut self,
+        check: &mut dyn FnMut(&StoredCheckpoints) -> Result<VerifiedPartition>,
+    ) -> Result<VerifiedPartition> {
+        let mut result = check(&self.checkpoints)?;
+        for _ in 0..MAX_REPEATED_CHECKS {
+            if result.problems.is_empty() {
+                break;
+            }
+            self.checkpoints = StoredCheckpoints::read(self.storage, parent_of(&result.path).unwrap_or(&result.path))?;
+            if result.is_clean
+                && (self.checkpoints.is_clean || StoredCheckpoints::read(self.storage, &result.path)?.is_clean)
+            {
+                break;
+            }
+            let earlier = std::mem::replace(&mut result, check(&self.checkpoints)?).problems;
+            result
+                .problems
+                .retain(|new| earlier.iter().any(|old| (&old.path, old.position) == (&new.path, new.position)));
+        }
+        Ok(result)
+    }
+}
+
+fn expected_topic_id(metadata: Option<&RecoveredMetadata>, name: &TopicPartition) -> Option<TopicId> {
+    Some(metadata.filter(|metadata| metadata.complete_log.is_some())?.image.topic(&name.topic)?.id)
+}

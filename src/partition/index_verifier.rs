@@ -1,0 +1,180 @@
+//! Compares the indexes of a segment with its batches, in one pass.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::path::Path;
+
+use super::producer_state::parse_control_record;
+use super::txn_index_checksums::TxnIndexChecksums;
+use crate::error::{Corruption, Error, Result};
+use crate::record::control::ControlRecord;
+use crate::record::header::BatchHeader;
+use crate::segment::{AbortedTransaction, IndexEntry, OffsetIndex, TimeIndex, TimeIndexEntry, TxnIndex};
+use crate::storage::Storage;
+use crate::storage::checkpoint::read_all;
+use crate::types::{Offset, ProducerId, Timestamp};
+
+/// Enough for a time index entry for every batch of the largest segment.
+const MAX_INDEX_BYTES: u64 = 512 << 20;
+const MAX_OPEN_TRANSACTIONS: usize = 100_000;
+
+/// The index entries of one segment that no batch has matched yet.
+#[derive(Default)]
+pub(super) struct IndexVerifier {
+    offsets: VecDeque<IndexEntry>,
+    times: VecDeque<TimeIndexEntry>,
+    aborted: VecDeque<AbortedTransaction>,
+    /// Whether a checksum covers the transaction index, which may then have entries for markers that were lost.
+    is_txn_index_confirmed: bool,
+    is_preallocated: bool,
+    last_offset_entry: Option<IndexEntry>,
+    last_time_entry: Option<TimeIndexEntry>,
+    max_timestamp: Option<Timestamp>,
+    /// The first problem of each index, by file extension.
+    problems: BTreeMap<&'static str, String>,
+}
+
+impl IndexVerifier {
+    /// Reads the indexes of the segment at `log`. `must_exist` does not apply to the transaction index.
+    pub(super) fn read(
+        storage: &dyn Storage,
+        log: &Path,
+        base: Offset,
+        checksums: &TxnIndexChecksums,
+        must_exist: bool,
+    ) -> Result<Self> {
+        let mut verifier = Self::default();
+        for (extension, entry_bytes) in [("index", 8), ("timeindex", 12), ("txnindex", 34)] {
+            let parsed = match read_all(storage, &log.with_extension(extension), MAX_INDEX_BYTES) {
+                Ok(Some(bytes)) => verifier.parse(extension, entry_bytes, base, &bytes),
+                Ok(None) if must_exist && extension != "txnindex" => {
+                    Err(Corruption::Malformed("the file is missing".into()))
+                }
+                Ok(None) => Ok(()),
+                Err(Error::CorruptFile { reason, .. }) => Err(reason),
+                Err(error) => return Err(error),
+            };
+            verifier.problems.extend(parsed.err().map(|reason| (extension, reason.to_string())));
+        }
+        match checksums.matches(base, verifier.aborted.make_contiguous()) {
+            Some(false) => verifier.report("txnindex", "the entries do not match their checksum".to_owned()),
+            result => verifier.is_txn_index_confirmed = result.is_some(),
+        }
+        verifier.last_offset_entry = verifier.offsets.back().copied();
+        verifier.last_time_entry = verifier.times.back().copied();
+        Ok(verifier)
+    }
+
+    fn parse(
+        &mut self,
+        extension: &str,
+        entry_bytes: usize,
+        base: Offset,
+        bytes: &[u8],
+    ) -> std::result::Result<(), Corruption> {
+        // A broker fills the offset index and the time index of its active segment with zeros.
+        let used = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| (last + 1).next_multiple_of(entry_bytes));
+        self.is_preallocated |= used + entry_bytes <= bytes.len();
+        let entries = bytes.get(..used).unwrap_or(bytes);
+        match extension {
+            "index" => self.offsets = OffsetIndex::from_bytes(base, entries)?.entries().into(),
+            "timeindex" => self.times = TimeIndex::from_bytes(base, entries)?.entries().into(),
+            _ => self.aborted = TxnIndex::from_bytes(base, bytes)?.entries().into(),
+        }
+        Ok(())
+    }
+
+    /// Checks the entries up to a batch. `aborted_from` is the result of [`OpenTransactions::apply`].
+    pub(super) fn check_batch(&mut self, position: u64, header: &BatchHeader, aborted_from: Option<Offset>) {
+        let (base, last) = (header.base_offset(), header.last_offset());
+        // One entry can cover several batches that were appended together.
+        while let Some(entry) = self.offsets.pop_front_if(|entry| entry.position <= position) {
+            if entry.position != position || entry.offset < base {
+                self.report_offset_entry(entry);
+            }
+        }
+        // A broker may name any offset in the batch that has the timestamp.
+        self.max_timestamp = self.max_timestamp.max(header.max_timestamp());
+        while let Some(entry) = self.times.pop_front_if(|entry| entry.offset <= last) {
+            if Some(entry.timestamp) != self.max_timestamp {
+                self.report_time_entry(entry);
+            }
+        }
+        let mut unindexed = aborted_from;
+        while let Some(entry) = self.aborted.pop_front_if(|entry| entry.last_offset <= last) {
+            if header.is_control() && entry.last_offset == last && header.producer_id() == Some(entry.producer_id) {
+                unindexed.take_if(|first| entry.first_offset <= *first);
+            } else if entry.last_offset >= base {
+                self.report_txn_entry(entry);
+            }
+        }
+        if unindexed.is_some() {
+            self.report("txnindex", format!("no entry matches the abort marker at offset {last}"));
+        }
+    }
+
+    /// Returns the problems by file extension. `end` is the offset at which the segment ends.
+    pub(super) fn finish(mut self, end: Offset, is_sealed: bool) -> BTreeMap<&'static str, String> {
+        if let Some(entry) = self.offsets.pop_front().or(self.last_offset_entry.filter(|entry| entry.offset >= end)) {
+            self.report_offset_entry(entry);
+        }
+        if let Some(entry) = self.times.pop_front() {
+            self.report_time_entry(entry);
+        }
+        if is_sealed && !self.is_preallocated && self.last_time_entry.map(|entry| entry.timestamp) < self.max_timestamp
+        {
+            self.report("timeindex", "the segment's largest timestamp has no entry".to_owned());
+        }
+        if let Some(entry) = self.aborted.pop_back().filter(|entry| entry.last_offset >= end) {
+            self.report_txn_entry(entry);
+        }
+        self.problems
+    }
+
+    fn report_offset_entry(&mut self, entry: IndexEntry) {
+        self.report("index", format!("no batch matches offset {} at byte {}", entry.offset, entry.position));
+    }
+
+    fn report_time_entry(&mut self, entry: TimeIndexEntry) {
+        self.report("timeindex", format!("the max timestamp up to offset {} is not {}", entry.offset, entry.timestamp));
+    }
+
+    fn report_txn_entry(&mut self, entry: AbortedTransaction) {
+        if !self.is_txn_index_confirmed {
+            self.report(
+                "txnindex",
+                format!("no abort marker at offset {} for producer {}", entry.last_offset, entry.producer_id.0),
+            );
+        }
+    }
+
+    fn report(&mut self, extension: &'static str, description: String) {
+        self.problems.entry(extension).or_insert(description);
+    }
+}
+
+/// The transactions that are known to be open during a scan.
+#[derive(Default)]
+pub(super) struct OpenTransactions {
+    first_offsets: BTreeMap<ProducerId, Offset>,
+    next_offset: Offset,
+}
+
+impl OpenTransactions {
+    /// Applies the next batch. If it aborts a transaction, returns the first offset seen of that transaction.
+    pub(super) fn apply(&mut self, header: &BatchHeader, bytes: &[u8]) -> Option<Offset> {
+        // A gap may have held markers.
+        if header.base_offset() != self.next_offset || self.first_offsets.len() >= MAX_OPEN_TRANSACTIONS {
+            self.first_offsets.clear();
+        }
+        self.next_offset = header.next_offset();
+        let producer = header.producer_id().filter(|_| header.is_transactional())?;
+        if header.is_control() {
+            let is_abort = matches!(parse_control_record(header, bytes), Some(ControlRecord::Abort { .. }));
+            return self.first_offsets.remove(&producer).filter(|_| is_abort);
+        }
+        if header.record_count() > 0 {
+            self.first_offsets.entry(producer).or_insert(header.base_offset());
+        }
+        None
+    }
+}

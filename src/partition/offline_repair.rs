@@ -1,0 +1,101 @@
+//! Repairs a closed partition: removes its invalid derived files, runs recovery, and acknowledges the loss.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use super::corruption_tracker::Handling;
+use super::findings::{FINDINGS_FILE, Findings};
+use super::manifest::ManifestWriter;
+use super::open::{LogContext, PartitionBuilder};
+use super::partition_dir::{PartitionDir, file_base_offset};
+use super::problem::{Problem, ProblemKind};
+use super::recovery_report::CorruptRange;
+use super::verifier::VerifiedPartition;
+use crate::config::{CorruptionPolicy, HighWatermarkMode, PartitionConfig};
+use crate::error::{CloseReason, Corruption, Error, Result};
+use crate::storage::Storage;
+use crate::storage::checkpoint::clean_shutdown_file;
+use crate::types::Offset;
+
+/// Returns whether a repair of `partition` may discard some of the content of the file `name`.
+pub(crate) fn is_affected_by_repair(partition: &VerifiedPartition, name: &str) -> bool {
+    let mut affected = partition.problems.iter().map(|problem| &problem.path).chain(partition.segments.last());
+    file_base_offset(name).is_none_or(|base| affected.any(|path| base_offset(path) == Some(base)))
+}
+
+/// Repairs the problems in `verified`. `log` is `None` for a standalone partition.
+pub(crate) fn repair_partition(
+    storage: &Arc<dyn Storage>,
+    verified: &VerifiedPartition,
+    log: Option<LogContext>,
+) -> Result<()> {
+    let (path, policy) = (&verified.path, CorruptionPolicy::Offline);
+    let dir = match &log {
+        Some(log) => {
+            PartitionDir::open_in_log(Arc::clone(storage), path, Arc::clone(&log.checkpoints), Handling::Report(policy))
+        }
+        None => PartitionDir::open_standalone(Arc::clone(storage), path, policy),
+    }?;
+    prepare_recovery(&dir, verified)?;
+    drop(dir);
+
+    // In this mode, recovery changes neither the high watermark nor the leader epoch, which the application may manage.
+    let config = PartitionConfig { high_watermark_mode: HighWatermarkMode::Manual, ..PartitionConfig::new() };
+    let builder = PartitionBuilder::new(path).config(config).storage(Arc::clone(storage));
+    let partition = log.into_iter().fold(builder, PartitionBuilder::in_log).open()?;
+    for problem in verified.problems.iter().filter(|problem| problem.kind == ProblemKind::Records) {
+        if let Some((base, position)) = base_offset(&problem.path).zip(problem.position) {
+            partition.inner.dir.corruption.add(&CorruptRange {
+                path: problem.path.clone(),
+                position,
+                offsets: problem.offsets.clone().unwrap_or(base..base),
+                reason: Corruption::Malformed(problem.description.clone()),
+                was_durable: true,
+            });
+        }
+    }
+    partition.acknowledge_corruption()?;
+    for segment in &partition.inner.published.view().segments {
+        // Using an index rebuilds it if it is missing.
+        segment.indexed_position(Offset::MAX)?;
+        segment.largest_timestamp()?;
+    }
+    // Recovery rebuilds the leader epochs, but stores them only if it also starts or removes one.
+    partition.inner.dir.write_epochs(&partition.inner.published.view().epochs)?;
+    partition.close_with_reason(CloseReason::LogClosed)?;
+    if !verified.is_clean {
+        // The next open must still start a new leader epoch.
+        clean_shutdown_file::remove(&**storage, &path.join(clean_shutdown_file::NAME))?;
+    }
+    Ok(())
+}
+
+fn prepare_recovery(dir: &PartitionDir, verified: &VerifiedPartition) -> Result<()> {
+    let invalid = || verified.problems.iter().filter(|problem| problem.kind == ProblemKind::DerivedFile);
+    let is_txn_index = |problem: &&Problem| problem.path.extension().is_some_and(|name| name == "txnindex");
+    let has_invalid_findings = invalid().any(|problem| problem.path.ends_with(FINDINGS_FILE));
+    if has_invalid_findings {
+        dir.remove(FINDINGS_FILE)?;
+    }
+    // A missing transaction index would expose aborted records, so its replay must be requested first.
+    if let Some(base) = invalid().filter(is_txn_index).filter_map(|problem| base_offset(&problem.path)).min() {
+        let mut findings = Findings::read(&*dir.storage, &dir.path)?;
+        findings.require_replay(base);
+        dir.write_file(FINDINGS_FILE, &findings.encode().unwrap_or_default())?;
+    }
+    let names = invalid().filter_map(|problem| problem.path.file_name()?.to_str());
+    names.filter(|name| *name != FINDINGS_FILE).try_for_each(|name| dir.remove(name))?;
+    if !verified.is_clean {
+        // Recovery would truncate the valid batches after a corrupt one, unless it knows them to be durable.
+        for path in &verified.segments {
+            dir.storage.open(path, 0).and_then(|file| file.sync()).map_err(|error| Error::io("sync", path, error))?;
+        }
+        dir.sync_directory()?;
+        ManifestWriter::new(&dir.storage, &dir.path).set_synced_offset(verified.summary.offsets.end)?;
+    }
+    dir.sync_directory()
+}
+
+fn base_offset(path: &Path) -> Option<Offset> {
+    file_base_offset(path.file_name()?.to_str()?)
+}

@@ -1,0 +1,93 @@
+//! The results of verifying the files of a partition or a log.
+
+use std::fmt;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use crate::error::{Error, Result};
+use crate::types::{Offset, TopicPartition};
+
+/// A file that is corrupt, missing or inconsistent with the others.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Problem {
+    /// What is affected.
+    pub kind: ProblemKind,
+    /// The file or directory.
+    pub path: PathBuf,
+    /// The byte position in the file, if the problem has one.
+    pub position: Option<u64>,
+    /// The offsets that cannot be read, if any.
+    pub offsets: Option<Range<Offset>>,
+    /// What is wrong, without the path, position and offsets.
+    pub description: String,
+}
+
+/// What a [`Problem`] affects, which determines how it is repaired.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ProblemKind {
+    /// Records are corrupt or missing. A repair leaves a gap in the offsets, which readers skip.
+    Records,
+    /// The metadata log is corrupt. A repair keeps all topics and their records, but may lose settings.
+    Metadata,
+    /// An index, a checkpoint or a similar file is invalid. A repair discards or rebuilds it, and loses no records.
+    DerivedFile,
+    /// A directory cannot be read, is incomplete, or belongs elsewhere. A repair leaves it unchanged.
+    Directory,
+    /// Data has a valid checksum, but this build cannot decode it. A repair leaves it unchanged.
+    Unsupported,
+}
+
+/// The totals of a partition's valid batches.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PartitionSummary {
+    /// The partition's name.
+    pub partition: TopicPartition,
+    /// The number of segments.
+    pub segments: usize,
+    /// The number of batches.
+    pub batches: u64,
+    /// The number of records, including aborted records and transaction markers.
+    pub records: u64,
+    /// The size of the batches, in bytes.
+    pub bytes: u64,
+    /// The log start offset and the log end offset. The range includes unreadable offsets.
+    pub offsets: Range<Offset>,
+}
+
+impl Problem {
+    pub(crate) fn new(kind: ProblemKind, path: &Path, description: impl Into<String>) -> Self {
+        Self { kind, path: path.to_owned(), position: None, offsets: None, description: description.into() }
+    }
+
+    /// Returns the content of a derived file. If the file is invalid, adds a problem and returns `None`.
+    pub(crate) fn record_if_invalid<T>(problems: &mut Vec<Self>, content: Result<Option<T>>) -> Result<Option<T>> {
+        let (path, description) = match content {
+            Err(Error::CorruptFile { path, reason }) => (path, reason.to_string()),
+            // Kafka's text files have no checksum that could confirm the version.
+            Err(Error::UnsupportedVersion { path, found, .. })
+                if path.extension().is_none_or(|name| name != "taffrail") =>
+            {
+                (path, format!("unsupported version {found}"))
+            }
+            other => return other,
+        };
+        problems.push(Self::new(ProblemKind::DerivedFile, &path, description));
+        Ok(None)
+    }
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.path.display())?;
+        if let Some(position) = self.position {
+            write!(f, " at byte {position}")?;
+        }
+        write!(f, ": {}", self.description)?;
+        self.offsets
+            .iter()
+            .try_for_each(|offsets| write!(f, "; offsets {}..{} are unreadable", offsets.start, offsets.end))
+    }
+}

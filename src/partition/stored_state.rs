@@ -1,0 +1,164 @@
+//! Reads everything in a partition directory except its segments, without locking or changing it.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use super::findings::Findings;
+use super::manifest::Manifest;
+use super::offset_checkpoints::CheckpointKind;
+use super::partition_dir::{
+    EPOCH_CHECKPOINT_FILE, EXPORT_MARKER_FILE, FLAGS_FILE, FLAGS_VERSION, MAX_FLAGS_BYTES, PartitionFlags,
+    parse_base_offset,
+};
+use super::problem::{Problem, ProblemKind};
+use super::snapshot_codec;
+use super::snapshot_files::MAX_SNAPSHOT_BYTES;
+use super::txn_index_checksums::TxnIndexChecksums;
+use crate::epochs::LeaderEpochCache;
+use crate::error::{Error, Result};
+use crate::storage::checkpoint::{
+    OffsetCheckpoint, clean_shutdown_file, partition_metadata, read_all, read_epochs, read_framed,
+};
+use crate::storage::directory::LOCK_FILE_NAME;
+use crate::storage::{DirEntry, Storage};
+use crate::types::{Offset, TopicId, TopicPartition};
+
+/// The offset checkpoints and the clean-shutdown file of a log or a standalone partition.
+#[derive(Default)]
+pub(crate) struct StoredCheckpoints {
+    by_kind: [Option<BTreeMap<TopicPartition, Offset>>; 4],
+    pub(crate) is_clean: bool,
+    pub(crate) problems: Vec<Problem>,
+}
+
+impl StoredCheckpoints {
+    pub(crate) fn read(storage: &dyn Storage, directory: &Path) -> Result<Self> {
+        let is_clean = clean_shutdown_file::is_present(storage, &directory.join(clean_shutdown_file::NAME))?;
+        let mut stored = Self { is_clean, ..Self::default() };
+        for kind in CheckpointKind::ALL {
+            let entries = OffsetCheckpoint::read(storage, &directory.join(kind.file_name()));
+            stored.by_kind[kind as usize] = Problem::record_if_invalid(&mut stored.problems, entries)?;
+        }
+        Ok(stored)
+    }
+
+    /// Returns the partitions that have a recovery point.
+    pub(crate) fn partitions(&self) -> impl Iterator<Item = &TopicPartition> {
+        self.by_kind[CheckpointKind::RecoveryPoint as usize].iter().flat_map(BTreeMap::keys)
+    }
+}
+
+/// What the auxiliary files of a partition say about its segments.
+pub(super) struct StoredState {
+    /// The base offset of each segment that should exist, and whether the segment is known to lack data.
+    pub(super) segments: BTreeMap<Offset, bool>,
+    pub(super) log_start: Offset,
+    pub(super) recovery_point: Offset,
+    /// No crash explains the loss of a record below this offset.
+    pub(super) durable_end: Offset,
+    pub(super) is_clean: bool,
+    pub(super) is_imported: bool,
+    pub(super) contiguous: bool,
+    pub(super) topic_id: Option<TopicId>,
+    pub(super) epochs: LeaderEpochCache,
+    pub(super) findings: Findings,
+    pub(super) txn_checksums: TxnIndexChecksums,
+    pub(super) problems: Vec<Problem>,
+}
+
+impl StoredState {
+    /// Reads a directory. A missing directory counts as empty, and an invalid file as missing.
+    pub(super) fn read(
+        storage: &dyn Storage,
+        path: &Path,
+        name: &TopicPartition,
+        parent: &StoredCheckpoints,
+    ) -> Result<Self> {
+        // Read the synced offsets before the listing, so that a running writer cannot make the log appear too short.
+        let (local, manifest) = (StoredCheckpoints::read(storage, path)?, Manifest::read(storage, path)?);
+        let entries = match storage.list(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            result => result.map_err(|error| Error::io("list", path, error))?,
+        };
+        let exists = |name: &str| entries.iter().any(|entry| entry.name == name);
+        let checkpoint = |kind: CheckpointKind| {
+            [&local, parent].iter().find_map(|stored| stored.by_kind[kind as usize].as_ref())?.get(name).copied()
+        };
+        let mut problems = local.problems.clone();
+        if exists(EXPORT_MARKER_FILE) {
+            let description = "an export into this directory was not finished";
+            problems.push(Problem::new(ProblemKind::Directory, &path.join(EXPORT_MARKER_FILE), description));
+        }
+        let flags = read_framed(storage, &path.join(FLAGS_FILE), FLAGS_VERSION, MAX_FLAGS_BYTES);
+        let flags = PartitionFlags::parse(&Problem::record_if_invalid(&mut problems, flags)?.unwrap_or_default());
+        let topic_id = partition_metadata::read(storage, &path.join(partition_metadata::NAME));
+        let epochs = read_epoch_cache(storage, path.join(EPOCH_CHECKPOINT_FILE));
+        let (findings, checksums) = (Findings::read(storage, path), TxnIndexChecksums::read_file(storage, path));
+        let recovery_point = checkpoint(CheckpointKind::RecoveryPoint).unwrap_or_default();
+        let active_base = manifest.active_base_offset().filter(|_| manifest.is_from_current_boot(storage));
+        let is_swapping = files(&entries, ".log.swap").next().is_some();
+        let mut state = Self {
+            segments: BTreeMap::new(),
+            log_start: checkpoint(CheckpointKind::LogStart).unwrap_or_default(),
+            recovery_point,
+            durable_end: recovery_point.max(manifest.synced_offset).max(active_base.unwrap_or_default()),
+            is_clean: local.is_clean || parent.is_clean && !exists(LOCK_FILE_NAME),
+            is_imported: !exists(FLAGS_FILE),
+            contiguous: !flags.has_gaps && checkpoint(CheckpointKind::Cleaner).is_none() && !is_swapping,
+            topic_id: Problem::record_if_invalid(&mut problems, topic_id)?.map(TopicId),
+            epochs: Problem::record_if_invalid(&mut problems, epochs)?.unwrap_or_default(),
+            findings: Problem::record_if_invalid(&mut problems, findings.map(Some))?.unwrap_or_default(),
+            txn_checksums: Problem::record_if_invalid(&mut problems, checksums.map(Some))?.unwrap_or_default(),
+            problems,
+        };
+        state.list_segments(&entries, &manifest);
+        state.check_snapshots(storage, path, &entries)?;
+        Ok(state)
+    }
+
+    fn list_segments(&mut self, entries: &[DirEntry], manifest: &Manifest) {
+        let logs: Vec<_> = files(entries, ".log").collect();
+        self.segments.extend(logs.iter().map(|(base, _)| (*base, false)));
+        let incomplete = manifest.incomplete_segments(&logs, self.log_start..self.durable_end);
+        self.segments.extend(incomplete.iter().map(|offsets| (offsets.start, true)));
+        // A broker has no manifest, but an index reveals a missing segment too.
+        let indexed = files(entries, ".index").map(|(base, _)| base).filter(|_| self.is_clean);
+        for base in indexed.chain(manifest.active_base_offset()) {
+            if (self.log_start..self.durable_end).contains(&base) {
+                self.segments.entry(base).or_insert(true);
+            }
+        }
+        if self.segments.is_empty() {
+            self.segments.insert(self.log_start, true);
+        }
+        match self.segments.range(..=self.log_start).next_back() {
+            Some((&first, _)) => self.segments.retain(|base, _| *base >= first),
+            None => self.log_start = self.segments.keys().copied().next().unwrap_or_default(),
+        }
+    }
+
+    fn check_snapshots(&mut self, storage: &dyn Storage, directory: &Path, entries: &[DirEntry]) -> Result<()> {
+        for (offset, _) in
+            files(entries, ".snapshot").filter(|(offset, _)| self.is_clean || *offset < self.recovery_point)
+        {
+            let path = directory.join(format!("{:020}.snapshot", offset.0));
+            let bytes = Problem::record_if_invalid(&mut self.problems, read_all(storage, &path, MAX_SNAPSHOT_BYTES))?;
+            if let Some(Err(reason)) = bytes.map(|bytes| snapshot_codec::parse(&bytes, offset)) {
+                self.problems.push(Problem::new(ProblemKind::DerivedFile, &path, reason.to_string()));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the offset and size of each file that is named after an offset and ends in `suffix`.
+fn files(entries: &[DirEntry], suffix: &str) -> impl Iterator<Item = (Offset, u64)> {
+    let files = entries.iter().filter(|entry| !entry.is_directory);
+    files.filter_map(move |entry| Some((parse_base_offset(&entry.name, suffix)?, entry.len)))
+}
+
+fn read_epoch_cache(storage: &dyn Storage, path: PathBuf) -> Result<Option<LeaderEpochCache>> {
+    let cache = read_epochs(storage, &path)?.map(LeaderEpochCache::from_entries).transpose();
+    cache.map_err(|reason| Error::CorruptFile { path, reason })
+}

@@ -1,0 +1,279 @@
+//! Checks all files of a partition without opening it, by the same rules as recovery and reads.
+
+use std::io;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+
+use super::findings::{FINDINGS_FILE, Findings};
+use super::index_verifier::{IndexVerifier, OpenTransactions};
+use super::offset_checkpoints::CheckpointKind;
+use super::partition_dir::EPOCH_CHECKPOINT_FILE;
+use super::problem::{PartitionSummary, Problem, ProblemKind};
+use super::stored_state::{StoredCheckpoints, StoredState};
+use crate::epochs::LeaderEpochCache;
+use crate::error::{Corruption, Error, Result};
+use crate::record::batches::Batches;
+use crate::record::header::BatchHeader;
+use crate::segment::{FileScan, ReadBounds, Region};
+use crate::storage::Storage;
+use crate::storage::checkpoint::partition_metadata;
+use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
+
+/// Beyond this many problems in one segment, a new one extends the last.
+const MAX_PROBLEMS_PER_SEGMENT: usize = 64;
+const MAX_DECOMPRESSED_BYTES: usize = 64 << 20;
+
+/// A partition directory to check.
+pub(crate) struct PartitionVerifier<'a> {
+    pub(crate) storage: &'a dyn Storage,
+    pub(crate) path: &'a Path,
+    pub(crate) name: &'a TopicPartition,
+    /// The topic id in the log's metadata, if it is known.
+    pub(crate) topic_id: Option<TopicId>,
+    pub(crate) decode_records: bool,
+}
+
+/// The result of checking a partition.
+pub(crate) struct VerifiedPartition {
+    pub(crate) path: PathBuf,
+    pub(crate) summary: PartitionSummary,
+    pub(crate) problems: Vec<Problem>,
+    /// The `.log` files that were scanned, in order.
+    pub(crate) segments: Vec<PathBuf>,
+    pub(crate) topic_id: Option<TopicId>,
+    pub(crate) is_clean: bool,
+}
+
+impl PartitionVerifier<'_> {
+    /// Checks the partition, and passes the size of each scanned region to `on_bytes`.
+    pub(crate) fn run(&self, parent: &StoredCheckpoints, on_bytes: &mut dyn FnMut(u64)) -> Result<VerifiedPartition> {
+        let state = StoredState::read(self.storage, self.path, self.name, parent)?;
+        let mut scan = Scan::run(self, &state, &state.epochs, on_bytes)?;
+        if let Some(mismatch) = scan.epoch_mismatch.take() {
+            // If the batches agree with each other, rebuilding the checkpoint keeps all of them.
+            let without_checkpoint = Scan::run(self, &state, &LeaderEpochCache::new(), on_bytes)?;
+            let keeps_more = without_checkpoint.result.summary.batches > scan.result.summary.batches;
+            if keeps_more && without_checkpoint.epoch_mismatch.is_none() {
+                scan = without_checkpoint;
+                scan.report_file(EPOCH_CHECKPOINT_FILE, &mismatch.to_string());
+            }
+        }
+        scan.check_auxiliary_files();
+        scan.add_findings(&state.findings);
+        scan.result.summary.offsets.end = scan.next_offset.max(state.durable_end).max(state.log_start);
+        Ok(scan.result)
+    }
+}
+
+/// One pass over the segments.
+struct Scan<'a> {
+    verifier: &'a PartitionVerifier<'a>,
+    state: &'a StoredState,
+    /// The offset after the last batch or reported range.
+    next_offset: Offset,
+    epoch: Option<LeaderEpoch>,
+    epoch_mismatch: Option<Corruption>,
+    transactions: OpenTransactions,
+    result: VerifiedPartition,
+}
+
+impl<'a> Scan<'a> {
+    fn run(
+        verifier: &'a PartitionVerifier<'a>,
+        state: &'a StoredState,
+        epochs: &LeaderEpochCache,
+        on_bytes: &mut dyn FnMut(u64),
+    ) -> Result<Self> {
+        let (partition, offsets) = (verifier.name.clone(), state.log_start..state.log_start);
+        let result = VerifiedPartition {
+            path: verifier.path.to_owned(),
+            summary: PartitionSummary { partition, segments: 0, batches: 0, records: 0, bytes: 0, offsets },
+            problems: state.problems.clone(),
+            segments: Vec::new(),
+            topic_id: verifier.topic_id.or(state.topic_id),
+            is_clean: state.is_clean,
+        };
+        let transactions = OpenTransactions::default();
+        let mut scan = Self {
+            verifier,
+            state,
+            next_offset: Offset::ZERO,
+            epoch: None,
+            epoch_mismatch: None,
+            transactions,
+            result,
+        };
+        let mut segments = state.segments.iter().peekable();
+        while let Some((&base, &is_incomplete)) = segments.next() {
+            let bounds = ReadBounds {
+                next_base_offset: segments.peek().map(|(base, _)| **base),
+                contiguous: state.contiguous,
+                leader_epochs: Some(epochs.entries()),
+                ..ReadBounds::default()
+            };
+            let path = verifier.path.join(format!("{:020}.log", base.0));
+            scan.next_offset = base;
+            let valid_bytes = scan.scan_segment(&path, is_incomplete, &bounds, on_bytes)?;
+            if let Some(end) = scan.missing_end(is_incomplete, &bounds) {
+                scan.report_unreadable(ProblemKind::Records, &path, valid_bytes, end, Corruption::Missing.to_string());
+            }
+        }
+        Ok(scan)
+    }
+
+    /// Returns the offset at which the scanned segment should end, if it ends earlier.
+    fn missing_end(&self, is_incomplete: bool, bounds: &ReadBounds<'_>) -> Option<Offset> {
+        let may_have_gap = bounds.next_base_offset.is_some() && !bounds.contiguous && !is_incomplete;
+        Some(bounds.next_base_offset.unwrap_or(self.state.durable_end))
+            .filter(|end| self.next_offset < *end && !may_have_gap)
+    }
+
+    /// Checks the segment that starts at `next_offset`, and returns the byte position after its last valid batch.
+    fn scan_segment(
+        &mut self,
+        path: &Path,
+        is_incomplete: bool,
+        bounds: &ReadBounds<'_>,
+        on_bytes: &mut dyn FnMut(u64),
+    ) -> Result<u64> {
+        let (storage, state, base, next_base) =
+            (self.verifier.storage, self.state, self.next_offset, bounds.next_base_offset);
+        let read_error = |error| Error::io("read", path, error);
+        let file = match storage.open(path, 0) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
+            result => result.map_err(read_error)?,
+        };
+        self.result.summary.segments += 1;
+        self.result.segments.push(path.to_owned());
+        // Recovery rebuilds the indexes above the recovery point, and a running writer is still changing them.
+        let is_final = state.is_clean || next_base.is_some_and(|next| next <= state.recovery_point);
+        let needs_indexes = state.is_clean && !file.is_empty().map_err(read_error)?;
+        // A backup has no indexes until it is opened.
+        let has_indexes = state.is_clean || is_final && storage.modified(&path.with_extension("index")).is_ok();
+        let mut indexes = has_indexes
+            .then(|| IndexVerifier::read(storage, path, base, &state.txn_checksums, needs_indexes))
+            .transpose()?;
+        let (end, mut valid_bytes) = (next_base.unwrap_or(state.durable_end), 0);
+        let mut regions = FileScan::new(&*file, base, bounds, state.is_imported).map_err(read_error)?;
+        while let Some((bytes, region)) = regions.next_region().map_err(read_error)? {
+            let (size, is_complete) = (bytes.end - bytes.start, self.next_offset >= end);
+            on_bytes(size);
+            if let Region::Corrupt { reason: reason @ Corruption::Epoch { .. }, .. } = &region {
+                self.epoch_mismatch = Some(reason.clone());
+            }
+            let (kind, resume_offset, description) = match region {
+                Region::Batch(header, batch) => {
+                    let aborted_from = self.transactions.apply(&header, batch);
+                    if let Some(indexes) = &mut indexes {
+                        indexes.check_batch(bytes.start, &header, aborted_from);
+                    }
+                    self.add_batch(path, bytes.start, &header, batch);
+                    valid_bytes = bytes.end;
+                    continue;
+                }
+                Region::Zeros if is_complete => break,
+                // The last write is in progress, or a crash has interrupted it.
+                Region::Corrupt { resume_offset: None, .. } if is_complete && !is_final => break,
+                Region::Corrupt { reason, resume_offset } => {
+                    (ProblemKind::Records, resume_offset, format!("{size} bytes are corrupt: {reason}"))
+                }
+                Region::Zeros => (ProblemKind::Records, None, format!("the last {size} bytes are zeros")),
+                Region::Legacy => (ProblemKind::Unsupported, None, "unsupported legacy message format".to_owned()),
+            };
+            indexes = None;
+            self.report_unreadable(kind, path, bytes.start, resume_offset.unwrap_or(end), description);
+        }
+        if let Some(indexes) = indexes.filter(|_| self.missing_end(is_incomplete, bounds).is_none()) {
+            for (extension, description) in
+                indexes.finish(end.max(self.next_offset), state.is_clean && next_base.is_some())
+            {
+                self.report_file(&format!("{:020}.{extension}", base.0), &description);
+            }
+        }
+        Ok(valid_bytes)
+    }
+
+    fn add_batch(&mut self, path: &Path, position: u64, header: &BatchHeader, bytes: &[u8]) {
+        self.next_offset = header.base_offset();
+        if let Some(found) = header.leader_epoch().filter(|found| Some(*found) < self.epoch) {
+            let reason =
+                self.epoch_mismatch.insert(Corruption::Epoch { found: found.0, expected: self.epoch }).to_string();
+            return self.report_unreadable(ProblemKind::Records, path, position, header.next_offset(), reason);
+        }
+        if self.verifier.decode_records
+            && let Err(error) = Batches::parse(Bytes::copy_from_slice(bytes), MAX_DECOMPRESSED_BYTES)
+        {
+            let description = format!("cannot decode the records: {error}");
+            self.report_unreadable(ProblemKind::Unsupported, path, position, header.next_offset(), description);
+        }
+        self.next_offset = header.next_offset();
+        if self.next_offset > self.state.log_start {
+            self.epoch = self.epoch.max(header.leader_epoch());
+        }
+        let summary = &mut self.result.summary;
+        summary.batches += 1;
+        summary.records += u64::from(header.record_count());
+        summary.bytes += header.size();
+    }
+
+    /// Reports the offsets from `next_offset` to `end`, and continues after them.
+    fn report_unreadable(&mut self, kind: ProblemKind, path: &Path, position: u64, end: Offset, description: String) {
+        let offsets = Some(self.next_offset.max(self.state.log_start)..end).filter(|offsets| !offsets.is_empty());
+        self.next_offset = self.next_offset.max(end);
+        let problems = &mut self.result.problems;
+        if problems.iter().rev().nth(MAX_PROBLEMS_PER_SEGMENT - 1).is_none_or(|problem| problem.path != path) {
+            problems.push(Problem { position: Some(position), offsets, ..Problem::new(kind, path, description) });
+        } else if let Some(last) = problems.last_mut() {
+            last.offsets = last.offsets.take().into_iter().chain(offsets).reduce(|first, last| first.start..last.end);
+            "many batches are invalid, although some in this range may be intact".clone_into(&mut last.description);
+        }
+    }
+
+    fn report_file(&mut self, name: &str, description: &str) {
+        let path = self.verifier.path.join(name);
+        if !self.result.problems.iter().any(|problem| problem.path == path) {
+            self.result.problems.push(Problem::new(ProblemKind::DerivedFile, &path, description));
+        }
+    }
+
+    fn check_auxiliary_files(&mut self) {
+        let state = self.state;
+        if state.is_clean && self.epoch.is_some() && state.epochs.latest().is_none() {
+            self.report_file(EPOCH_CHECKPOINT_FILE, "the file is missing or empty");
+        }
+        if state.is_clean && state.log_start > self.next_offset {
+            self.report_file(CheckpointKind::LogStart.file_name(), "the log start offset is after the end of the log");
+        }
+        match (state.topic_id, self.verifier.topic_id) {
+            (None, Some(_)) if state.is_clean => self.report_file(partition_metadata::NAME, "the file is missing"),
+            (Some(found), Some(expected)) if partition_metadata::is_corrupted_id(found, expected) => {
+                self.report_file(partition_metadata::NAME, &format!("the topic id is {found} instead of {expected}"));
+            }
+            (Some(found), Some(expected)) if found != expected => {
+                let description =
+                    format!("it belongs to topic id {found}, not {expected}; move it out of the log directory");
+                self.result.problems.push(Problem::new(ProblemKind::Directory, self.verifier.path, description));
+            }
+            _ => {}
+        }
+    }
+
+    /// Adds the losses that an earlier open has recorded, unless the scan has found them too.
+    fn add_findings(&mut self, findings: &Findings) {
+        let (path, problems) = (self.verifier.path.join(FINDINGS_FILE), &mut self.result.problems);
+        let problem = Problem::new(ProblemKind::Records, &path, "an earlier loss has not been acknowledged");
+        for offsets in findings.ranges.iter().map(|range| &range.offsets).chain(&findings.lost_offsets) {
+            let overlaps = |other: &Range<Offset>| other.start < offsets.end && offsets.start < other.end;
+            if !problems.iter().filter_map(|problem| problem.offsets.as_ref()).any(overlaps) {
+                let description =
+                    format!("the loss of offsets {}..{} was reported earlier", offsets.start, offsets.end);
+                problems.push(Problem { description, ..problem.clone() });
+            }
+        }
+        if findings.truncated_tail.is_some() || findings.restarted_at.is_some() {
+            problems.push(problem);
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! Checks every batch of a `.log` file without opening its segment, so that nothing is written.
+
+use std::io;
+use std::ops::Range;
+
+use crc_fast::{CrcAlgorithm, Digest};
+
+use super::bounds::ReadBounds;
+use super::scan::{BatchCursor, find_next_valid_batch};
+use super::validator::{BatchValidator, ExpectedOffset};
+use crate::error::Corruption;
+use crate::record::header::{BatchHeader, CRC_DATA_START};
+use crate::storage::StorageFile;
+use crate::types::Offset;
+
+/// Small enough to stay in the processor's cache between the read and the checksum.
+const CHUNK_BYTES: u64 = 512 << 10;
+/// A larger batch is loaded only after its checksum has confirmed its length field.
+const MAX_UNCONFIRMED_BYTES: u64 = 4 << 20;
+/// Limits the read for corrupt bytes that resemble a legacy message.
+const MAX_LEGACY_BYTES: u64 = 64 << 20;
+
+/// Splits a file into [`Region`]s.
+pub(crate) struct FileScan<'a> {
+    cursor: BatchCursor<'a>,
+    validator: BatchValidator<'a>,
+    expected: ExpectedOffset,
+    remaining: Range<u64>,
+    allows_overflow: bool,
+}
+
+/// A part of a `.log` file.
+pub(crate) enum Region<'a> {
+    Batch(BatchHeader, &'a [u8]),
+    /// Invalid bytes up to the next valid batch, whose base offset is `resume_offset`, or to the end of the file.
+    Corrupt {
+        reason: Corruption,
+        resume_offset: Option<Offset>,
+    },
+    /// Zeros up to the end of the file.
+    Zeros,
+    /// A message in Kafka's v0 or v1 format, which ends the scan.
+    Legacy,
+}
+
+impl<'a> FileScan<'a> {
+    /// `allows_overflow` accepts offsets that are too far from `base` to be indexed, as old brokers wrote them.
+    pub(crate) fn new(
+        file: &'a dyn StorageFile,
+        base: Offset,
+        bounds: &ReadBounds<'a>,
+        allows_overflow: bool,
+    ) -> io::Result<Self> {
+        let (len, validator) = (file.len()?, BatchValidator::with_bounds(base, bounds));
+        let (cursor, expected) = (BatchCursor::new(file, len, CHUNK_BYTES), validator.expected_at_start());
+        Ok(Self { cursor, validator, expected, remaining: 0..len, allows_overflow })
+    }
+
+    /// Returns the next region and its byte positions.
+    pub(crate) fn next_region(&mut self) -> io::Result<Option<(Range<u64>, Region<'_>)>> {
+        let Range { start, end } = self.remaining;
+        if start >= end {
+            return Ok(None);
+        }
+        let (next, region) = match self.verify(start)? {
+            Ok(header) => {
+                self.expected = self.validator.expected_after(&header);
+                (start + header.size(), Region::Batch(header, self.cursor.read_bytes(start, header.size())?))
+            }
+            Err(_) if self.cursor.is_zero_filled(start)? => (end, Region::Zeros),
+            Err(_) if self.is_legacy(start)? => (end, Region::Legacy),
+            Err(reason) => {
+                self.expected.exact = false;
+                let next =
+                    find_next_valid_batch(self.cursor.file(), end, start, &self.validator, self.expected, |_| None)?;
+                let header = next.map(|next| self.cursor.parse_header(next)).transpose()?.and_then(Result::ok);
+                (
+                    next.unwrap_or(end),
+                    Region::Corrupt { reason, resume_offset: header.map(|header| header.base_offset()) },
+                )
+            }
+        };
+        self.remaining.start = next;
+        Ok(Some((start..next, region)))
+    }
+
+    fn is_legacy(&self, position: u64) -> io::Result<bool> {
+        let end = self.remaining.end.min(position + MAX_LEGACY_BYTES);
+        Ok(BatchCursor::new(self.cursor.file(), end, 0).legacy_magic(position)?.is_some())
+    }
+
+    fn verify(&mut self, position: u64) -> io::Result<Result<BatchHeader, Corruption>> {
+        let Ok(header) = self.cursor.parse_header(position)? else { return self.cursor.parse_header(position) };
+        if header.size() > MAX_UNCONFIRMED_BYTES {
+            let mut digest = Digest::new(CrcAlgorithm::Crc32Iscsi);
+            let (mut from, end) = (position + CRC_DATA_START as u64, position + header.size());
+            while from < end {
+                digest.update(self.cursor.read_bytes(from, CHUNK_BYTES.min(end - from))?);
+                from += CHUNK_BYTES;
+            }
+            let (computed, stored) = (u32::try_from(digest.finalize()).unwrap_or_default(), header.checksum());
+            if computed != stored {
+                return Ok(Err(Corruption::Checksum { computed, stored }));
+            }
+        }
+        let mut validator = self.validator;
+        // A corrupt base offset looks like an overflow, unless the next batch continues from it.
+        if self.allows_overflow
+            && !self
+                .cursor
+                .parse_header(position + header.size())?
+                .is_ok_and(|next| next.base_offset() < header.next_offset())
+        {
+            validator.base_offset = header.base_offset();
+        }
+        self.cursor.verify_with_lookahead(position, &validator, self.expected)
+    }
+}
