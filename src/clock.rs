@@ -1,6 +1,9 @@
 //! The crate's only source of time: wall-clock time for timestamps, and [`MonotonicTime`] for timeouts.
 //!
 //! Wall-clock time can move backwards, so it is never used to decide how long to wait.
+//!
+//! If the wall clock jumps by more than 10 seconds relative to the monotonic clock, nothing is deleted or expired
+//! because of the jump until it has lasted for an hour.
 
 use std::fmt;
 use std::sync::OnceLock;
@@ -34,6 +37,55 @@ pub struct ClockReading {
     pub wall: Timestamp,
     /// Monotonic time, for intervals and timeouts.
     pub monotonic: MonotonicTime,
+}
+
+/// Changes of the wall clock up to this size count as drift, and take effect immediately.
+const MAX_DRIFT_MS: u64 = 10_000;
+/// How long a larger change must last before it takes effect.
+const JUMP_CONFIRMATION: Duration = Duration::from_secs(3600);
+
+/// The range in which the true time lies. The bounds differ only during an unconfirmed jump of the wall clock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct WallBounds {
+    /// The time for deciding whether something has expired.
+    pub(crate) earliest: Timestamp,
+    /// The time for starting a period after which something expires.
+    pub(crate) latest: Timestamp,
+}
+
+/// Detects jumps of the wall clock by tracking its *skew*: wall-clock time minus monotonic time, in milliseconds.
+///
+/// The first reading is trusted. A suspend looks like a forward jump, because the monotonic clock stops during it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct JumpDetector {
+    trusted_skew: Option<i64>,
+    /// The start of the unconfirmed jump, and its smallest size since then in milliseconds (negative if backwards).
+    jump: Option<(MonotonicTime, i64)>,
+}
+
+impl JumpDetector {
+    /// Records a reading, and returns the bounds of the true time.
+    pub(crate) fn observe(&mut self, now: ClockReading) -> WallBounds {
+        let skew = now.wall.0.saturating_sub((now.monotonic.0 / 1_000_000).cast_signed());
+        let trusted_skew = self.trusted_skew.get_or_insert(skew);
+        let size = skew.saturating_sub(*trusted_skew);
+        // Another jump in the same direction does not restart the wait, or frequent suspends would never take effect.
+        let ongoing = self.jump.take().filter(|(_, smallest)| smallest.signum() == size.signum());
+        let (start, smallest) = ongoing.unwrap_or((now.monotonic, size));
+        let smallest = std::cmp::min_by_key(smallest, size, |size| size.unsigned_abs());
+        if size.unsigned_abs() <= MAX_DRIFT_MS || now.monotonic.since(start) >= JUMP_CONFIRMATION {
+            *trusted_skew = trusted_skew.saturating_add(smallest);
+        } else {
+            self.jump = Some((start, smallest));
+        }
+        let expected = Timestamp(now.wall.0.saturating_sub(skew.saturating_sub(*trusted_skew)));
+        WallBounds { earliest: expected.min(now.wall), latest: expected.max(now.wall) }
+    }
+
+    /// Returns the size of the unconfirmed jump in milliseconds, if there is one.
+    pub(crate) fn unconfirmed_jump_ms(&self) -> Option<i64> {
+        self.jump.map(|(_, size)| size)
+    }
 }
 
 /// A source of wall-clock and monotonic time.
@@ -104,6 +156,8 @@ impl ManualClock {
     }
 
     /// Sets the wall-clock time, possibly to an earlier value. Monotonic time is unaffected.
+    ///
+    /// A log treats this as a [clock jump](crate::clock). Use [`advance`](Self::advance) to make records expire.
     pub fn set_wall(&self, wall: Timestamp) {
         self.wall.store(wall.0, Ordering::SeqCst);
     }

@@ -71,7 +71,11 @@ impl GroupConfig {
     /// Sets how long unused committed offsets are kept (Kafka: `offsets.retention.minutes`). Default: 7 days.
     ///
     /// For an empty group, the period starts when the last member leaves. For a topic that no member subscribes to, it
-    /// starts at the commit. As in Kafka, expiration uses the wall clock, so a forward jump can expire offsets early.
+    /// starts at the commit.
+    ///
+    /// Unlike in Kafka, downtime never expires offsets: the period starts again when the log is opened or the group's
+    /// coordinator moves. If that happens more often than offsets expire, remove abandoned groups with
+    /// [`Log::delete_group`](crate::Log::delete_group).
     #[doc(alias = "offsets.retention.minutes")]
     pub const fn offsets_retention(mut self, retention: Duration) -> Self {
         self.offsets_retention = retention;

@@ -9,6 +9,7 @@ use crate::types::Compression;
 /// The maximum number of partitions per topic.
 pub(crate) const MAX_PARTITIONS: u32 = 100_000;
 const WEEK: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+const DEFAULT_MAX_TIMESTAMP_AFTER: Option<Duration> = Some(Duration::from_secs(3600));
 const DEFAULT_RETENTION: Retention = Retention::forever().age(WEEK);
 /// Exclusive upper bound for durations, because Kafka uses `i64::MAX` milliseconds to mean unlimited.
 const UNLIMITED_MILLIS: u128 = i64::MAX as u128;
@@ -56,6 +57,7 @@ impl TopicConfig {
     pub const fn new() -> Self {
         let mut partition = PartitionConfig::new().max_segment_age(Some(WEEK));
         partition.retention.age = Some(WEEK);
+        partition.max_timestamp_after = DEFAULT_MAX_TIMESTAMP_AFTER;
         Self {
             partitions: 1,
             replication_factor: None,
@@ -134,11 +136,16 @@ impl TopicConfig {
     }
 
     /// Returns the effective configuration of each partition. As in Kafka, the default 7-day retention does not apply
-    /// under [`CleanupPolicy::Compact`].
+    /// under [`CleanupPolicy::Compact`], nor the default limit on timestamps under [`TimestampType::LogAppendTime`].
     pub fn partition_config(&self) -> PartitionConfig {
         let mut config = self.partition.clone();
         if !config.cleanup_policy.deletes() && config.retention == DEFAULT_RETENTION {
             config.retention = Retention::forever();
+        }
+        if config.timestamp_type == TimestampType::LogAppendTime
+            && config.max_timestamp_after == DEFAULT_MAX_TIMESTAMP_AFTER
+        {
+            config.max_timestamp_after = None;
         }
         config
     }
@@ -271,7 +278,9 @@ partition_setters! {
     #[doc(alias = "message.timestamp.before.max.ms")]
     max_timestamp_before: Option<Duration>;
     /// Sets how far in the future a record's timestamp may be (Kafka: `message.timestamp.after.max.ms`). Default:
-    /// `None` (unlimited).
+    /// 1 hour (KIP-1030). `None` means unlimited.
+    ///
+    /// A future timestamp delays retention by age for its segment and all later ones.
     #[doc(alias = "message.timestamp.after.max.ms")]
     max_timestamp_after: Option<Duration>;
     /// Sets the delay before a batch is synced if no caller waits for it. The sync makes the batch visible.
@@ -322,7 +331,10 @@ mod tests {
         assert!(config.validate().is_ok() && config.settings().is_empty());
         assert_eq!(
             config.partition_config(),
-            PartitionConfig::new().retention(DEFAULT_RETENTION).max_segment_age(Some(WEEK))
+            PartitionConfig::new()
+                .retention(DEFAULT_RETENTION)
+                .max_segment_age(Some(WEEK))
+                .max_timestamp_after(Some(Duration::from_secs(3600)))
         );
     }
 

@@ -8,6 +8,9 @@
 //!
 //! In all three cases an explicit expire timestamp, set by an old client, overrides the retention period. Nothing
 //! expires while the group is rebalancing or has pending transactional offsets.
+//!
+//! The coordinator must also have been running for the whole period. The log does not record when a coordinator was
+//! available, so any time before it was loaded may have been downtime, during which no consumer could join.
 
 use super::commits::offset_tombstone;
 use super::offsets::OffsetCommit;
@@ -21,9 +24,11 @@ use crate::types::Timestamp;
 pub(super) fn expire(state: &mut GroupCoordinatorShard, now: ClockReading) -> Vec<Event> {
     let mut resolver = state.transient.resolver.take();
     let retention_ms = i64::try_from(state.transient.config.offsets_retention.as_millis()).unwrap_or(i64::MAX);
+    let uptime = now.monotonic.since(state.transient.incarnation.0.monotonic);
+    let uptime_ms = i64::try_from(uptime.as_millis()).unwrap_or(i64::MAX);
     let mut events = Vec::new();
     for (name, group) in state.groups() {
-        events.extend(expire_group(name, group, now.wall, retention_ms, resolver.as_mut()));
+        events.extend(expire_group(name, group, now.wall, uptime_ms, retention_ms, resolver.as_mut()));
         if events.len() > MAX_RECORDS_PER_COMMAND {
             break;
         }
@@ -38,6 +43,7 @@ fn expire_group(
     name: &str,
     group: &GroupEntry,
     now: Timestamp,
+    uptime_ms: i64,
     retention_ms: i64,
     resolver: Option<&mut TopicResolver>,
 ) -> Vec<Event> {
@@ -56,7 +62,7 @@ fn expire_group(
         let retention_start = committed.commit_timestamp.max(empty_since.unwrap_or(committed.commit_timestamp));
         let expires_at =
             committed.expire_timestamp.map_or(retention_start.0.saturating_add(retention_ms), |expires| expires.0);
-        expires_at <= now.0
+        expires_at <= now.0 && expires_at.saturating_sub(retention_start.0) <= uptime_ms
     };
     let entries = offsets.iter();
     let expired =

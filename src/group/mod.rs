@@ -258,6 +258,9 @@ impl StateMachine for GroupCoordinatorShard {
 
     fn decide(&mut self, now: ClockReading, command: Command) -> Decision<Event, Result<Reply>> {
         self.transient.clock.step(now.monotonic);
+        let bounds = self.transient.jump_detector.observe(now);
+        let wall = if matches!(command, Command::Expire) { bounds.earliest } else { bounds.latest };
+        let now = ClockReading { wall, ..now };
         let producer = match &command {
             Command::CommitOffsets { producer, .. } => *producer,
             _ => None,

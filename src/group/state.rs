@@ -10,7 +10,7 @@ use super::offsets::{OffsetCommit, OffsetStore};
 use super::protocol::{GroupState, Incarnation};
 use super::stepped_clock::SteppedClock;
 use super::topics::TopicResolver;
-use crate::clock::{ClockReading, MonotonicTime};
+use crate::clock::{ClockReading, JumpDetector, MonotonicTime};
 use crate::config::GroupConfig;
 use crate::record::control::TransactionResult;
 use crate::state_machine::{EventContext, ProducerIdentity};
@@ -38,6 +38,7 @@ pub(super) struct TransientState {
     pub(super) config: GroupConfig,
     /// Measures timeouts. It skips time during which the process was suspended or stalled.
     pub(super) clock: SteppedClock,
+    pub(super) jump_detector: JumpDetector,
     /// Identifies this coordinator instance. Each load of the partition starts a new incarnation.
     pub(super) incarnation: Incarnation,
     /// Keyed by group id, then member id.
@@ -183,6 +184,7 @@ impl GroupCoordinatorShard {
     pub(super) fn start_sessions(&mut self, now: ClockReading) {
         let transient = &mut self.transient;
         transient.clock = SteppedClock::new(now.monotonic);
+        transient.jump_detector.observe(now);
         transient.incarnation = Incarnation(now);
         transient.next_tick = now.monotonic;
         transient.next_expiry = now.monotonic;

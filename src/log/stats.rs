@@ -24,6 +24,8 @@ pub struct LogStats {
     pub poisoned_partitions: usize,
     /// The number of segments.
     pub segments: usize,
+    /// The number of partitions that report a [`cleanup_stall`](crate::Partition::cleanup_stall).
+    pub stalled_partitions: usize,
     /// The total size of all segments, in bytes.
     pub bytes: u64,
     /// The size in bytes of deleted segments that readers still reference.
@@ -44,7 +46,8 @@ pub struct LogStats {
     /// The number of groups with members or committed offsets, or `None` if the groups cannot be loaded. In a cluster,
     /// counts only the groups that this node coordinates.
     pub groups: Option<usize>,
-    /// The number of open files, or `None` if the storage backend does not report it.
+    /// The number of open files, or `None` if the storage backend does not report it. Includes the files of all logs
+    /// that share the [limit](crate::storage::FileStorage::max_open_files).
     pub open_files: Option<usize>,
     /// The number of frames from other nodes that were dropped because they could not be decoded.
     pub malformed_frames: u64,
@@ -62,6 +65,7 @@ impl LogStats {
             partitions: totals.partitions,
             poisoned_partitions: totals.poisoned_partitions,
             segments: totals.segments,
+            stalled_partitions: totals.stalled_partitions,
             bytes: totals.bytes,
             pending_delete_bytes: totals.pending_delete_bytes,
             disk_reserve_bytes: node.log_manager().reserve().bytes(),

@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 use crate::clock::{Clock, ClockReading, MonotonicTime};
 use crate::config::ClusterConfig;
 use crate::error::{CloseReason, Error, Result};
+use crate::partition::ClockMonitor;
 use crate::random::Random;
 use crate::storage::Storage;
 use crate::sync::{Mutex, Notify};
@@ -18,6 +19,7 @@ pub(crate) struct Environment {
     directory: PathBuf,
     storage: Arc<dyn Storage>,
     clock: Arc<dyn Clock>,
+    clock_monitor: Arc<ClockMonitor>,
     random: Mutex<Random>,
     closed: OnceLock<CloseReason>,
     failure: OnceLock<Error>,
@@ -33,12 +35,14 @@ impl Environment {
         clock: Arc<dyn Clock>,
         seed: u64,
     ) -> Self {
+        let clock_monitor = Arc::new(ClockMonitor::new(&directory, clock.now()));
         Self {
             node_id,
             cluster,
             directory,
             storage,
             clock,
+            clock_monitor,
             random: Mutex::new(Random::seeded(seed)),
             closed: OnceLock::new(),
             failure: OnceLock::new(),
@@ -61,6 +65,10 @@ impl Environment {
 
     pub(super) fn clock(&self) -> &Arc<dyn Clock> {
         &self.clock
+    }
+
+    pub(super) fn clock_monitor(&self) -> &Arc<ClockMonitor> {
+        &self.clock_monitor
     }
 
     pub(super) fn now(&self) -> ClockReading {

@@ -373,6 +373,7 @@ impl LogManager {
             .config(self.partition_config(request.metadata))
             .storage(Arc::clone(&self.log_dir.storage))
             .clock(Arc::clone(self.env.clock()))
+            .clock_monitor(Arc::clone(self.env.clock_monitor()))
             .cleaner(self.cleaner.config())
             .corruption_policy(policy)
             .in_log(context)

@@ -40,6 +40,7 @@ pub(crate) struct LogTotals {
     pub(crate) internal_topics: usize,
     pub(crate) partitions: usize,
     pub(crate) poisoned_partitions: usize,
+    pub(crate) stalled_partitions: usize,
     pub(crate) segments: usize,
     pub(crate) bytes: u64,
     pub(crate) pending_delete_bytes: u64,
@@ -52,6 +53,7 @@ impl LogTotals {
         let stats = partition.stats();
         self.partitions += 1;
         self.poisoned_partitions += usize::from(partition.is_poisoned());
+        self.stalled_partitions += usize::from(partition.cleanup_stall().is_some());
         self.segments += stats.segments;
         self.bytes += stats.bytes;
         self.pending_delete_bytes += stats.pending_delete_bytes;
@@ -194,6 +196,7 @@ fn report_topic_gauges(topic: &Topic) -> Counters {
     }
     metrics::TOPIC_BYTES.set(&[name], metrics::to_f64(totals.bytes));
     metrics::TOPIC_SEGMENTS.set(&[name], metrics::to_f64(totals.segments as u64));
+    metrics::TOPIC_STALLED_PARTITIONS.set(&[name], metrics::to_f64(totals.stalled_partitions as u64));
     totals.counters
 }
 
@@ -210,6 +213,7 @@ fn reset_topic_gauges(topic: &DeletedTopic) {
     metrics::TOPIC_BYTES.set(&[name], 0.0);
     metrics::TOPIC_SEGMENTS.set(&[name], 0.0);
     metrics::CORRUPT_PARTITIONS.set(&[name], 0.0);
+    metrics::TOPIC_STALLED_PARTITIONS.set(&[name], 0.0);
     for index in 0..topic.partitions {
         reset_partition_gauges(name, &index.to_string());
     }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::clock_monitor::ClockMonitor;
 use super::flush_state::{FlushListener, FlushState};
 use super::health::Health;
 use super::high_watermark::HighWatermark;
@@ -20,6 +21,7 @@ use crate::types::Offset;
 pub(super) struct Handles {
     pub(super) dir: Arc<PartitionDir>,
     pub(super) clock: Arc<dyn Clock>,
+    pub(super) clock_monitor: Arc<ClockMonitor>,
     pub(super) settings: Arc<AtomicSettings>,
     pub(super) published: Arc<PublishedState>,
     pub(super) health: Arc<Health>,
@@ -50,6 +52,20 @@ impl Handles {
             Arc::new(HighWatermark::new(settings.high_watermark_mode(), &published, &flush, &producers));
         let role = settings.is_replicated().then(|| Arc::new(Role::new(&published)));
         let (pins, pending_deletes) = (Arc::new(PinRegistry::new()), Arc::new(PendingDeletes::new()));
-        Self { dir, clock, settings, published, health, flush, high_watermark, role, producers, pins, pending_deletes }
+        let clock_monitor = Arc::new(ClockMonitor::new(&dir.path, clock.now()));
+        Self {
+            dir,
+            clock,
+            clock_monitor,
+            settings,
+            published,
+            health,
+            flush,
+            high_watermark,
+            role,
+            producers,
+            pins,
+            pending_deletes,
+        }
     }
 }

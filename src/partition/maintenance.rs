@@ -5,8 +5,9 @@
 use std::time::Duration;
 
 use super::Partition;
+use super::cleanup_stall::CleanupStall;
 use super::compact::CompactionReport;
-use super::retention::{DeletedSegment, GroupProgress};
+use super::retention::{DeletedSegment, GroupProgress, RetentionPolicy};
 use crate::clock::ClockReading;
 use crate::error::Result;
 use crate::storage::checkpoint::skip_if_disk_full;
@@ -69,6 +70,8 @@ impl Partition {
     /// A [`Log`](crate::Log) maintains its own partitions. A direct call does not know the committed offsets, so
     /// [`Retention::hold_for_groups`](crate::config::Retention::hold_for_groups) treats all records as unread.
     ///
+    /// `now` should come from the partition's clock, because it is checked for [clock jumps](crate::clock).
+    ///
     /// # Errors
     ///
     /// Returns [`Error::Io`](crate::Error::Io) if a file operation fails, or any error from [`Partition::sync`].
@@ -86,6 +89,8 @@ impl Partition {
     ) -> Result<MaintenanceReport> {
         let inner = &*self.inner;
         inner.health.check_writable()?;
+        let wall = inner.clock_monitor.observe(now);
+        inner.settings.clear_cached_wall_time();
         let mut report = MaintenanceReport::default();
         if inner.flusher.state().flush_deadline().is_some_and(|deadline| deadline <= now.monotonic) {
             report.synced = skip_if_disk_full(inner.flusher.flush())?;
@@ -100,14 +105,26 @@ impl Partition {
             inner.health.check_writable()?;
             report.checkpointed = skip_if_disk_full(writer.write_checkpoints(now.monotonic))?;
         }
-        report.producers_expired = writer.expire_producers(now);
+        report.producers_expired = writer.expire_producers(ClockReading { wall: wall.earliest, ..now });
         report.index_unloaded = writer.unload_index_if_idle(now.monotonic);
         if inner.dir.corruption.rejects_clients() {
             return Ok(report);
         }
-        report.deleted_segments = inner.retention.apply_retention(writer, now.wall, progress)?;
+        let deletes_by_age = !writer.is_follower() && RetentionPolicy::from(writer.config()).max_age.is_some();
+        report.deleted_segments = inner.retention.apply_retention(writer, wall.earliest, progress)?;
+        let oldest = inner.published.view().segments.first().filter(|_| deletes_by_age).cloned();
+        inner.retention_stall.update(&inner.dir.path, oldest.as_deref(), wall.latest);
+        drop(oldest); // compaction can remove the segment only once it is unreferenced
         report.compaction = inner.cleaner.compact_standalone(now);
         Ok(report)
+    }
+
+    /// Returns the reason that retention or compaction could not make progress when it last ran, if any.
+    ///
+    /// Waiting for a retention pin, a group hold or an open transaction does not count as a stall.
+    #[must_use]
+    pub fn cleanup_stall(&self) -> Option<CleanupStall> {
+        self.inner.retention_stall.stall().or_else(|| self.inner.cleaner.stall())
     }
 
     /// Returns the partition's current statistics.

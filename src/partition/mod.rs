@@ -10,6 +10,8 @@
 
 mod append;
 mod batch_limits;
+mod cleanup_stall;
+mod clock_monitor;
 mod compact;
 mod compaction;
 mod corruption_tracker;
@@ -82,6 +84,7 @@ use crate::sync::{Mutex, MutexGuard};
 use crate::trace;
 use crate::types::{LeaderEpoch, Offset, TopicPartition};
 
+use cleanup_stall::StallTracker;
 use compact::Cleaner;
 use flusher::Flusher;
 use handles::Handles;
@@ -100,6 +103,8 @@ pub use crate::epochs::LeaderEpochCache;
 
 pub use append::AppendInfo;
 pub(crate) use batch_limits::BatchLimits;
+pub use cleanup_stall::CleanupStall;
+pub(crate) use clock_monitor::ClockMonitor;
 pub(crate) use compact::DirtyRatio;
 pub use compact::{CompactionReport, CompactionStatus, CompactionStopReason};
 pub(crate) use flush_state::FlushListener;
@@ -298,6 +303,7 @@ impl Partition {
 struct Components {
     dir: Arc<PartitionDir>,
     clock: Arc<dyn Clock>,
+    clock_monitor: Arc<ClockMonitor>,
     settings: Arc<AtomicSettings>,
     published: Arc<PublishedState>,
     health: Arc<Health>,
@@ -307,6 +313,7 @@ struct Components {
     writer: Arc<Mutex<Writer>>,
     flusher: Arc<Flusher>,
     retention: RetentionManager,
+    retention_stall: StallTracker,
     cleaner: Cleaner,
     recovery: Mutex<Arc<RecoveryReport>>,
     append_counter: Mutex<AppendCounter>,
@@ -318,12 +325,14 @@ impl Components {
         let flusher = Arc::new(Flusher::new(&handles, &writer));
         let retention = RetentionManager::new(&handles, &writer, &flusher);
         let cleaner = Cleaner::new(&handles, &writer, &flusher, cleaner);
-        let Handles { dir, clock, settings, published, health, high_watermark, role, producers, .. } = handles;
+        let Handles { dir, clock, clock_monitor, settings, published, health, high_watermark, role, producers, .. } =
+            handles;
         let recovery = Mutex::new(Arc::new(report));
         let append_counter = Mutex::new(AppendCounter::new(&published.view(), published.log_end()));
         Self {
             dir,
             clock,
+            clock_monitor,
             settings,
             published,
             health,
@@ -333,6 +342,7 @@ impl Components {
             writer,
             flusher,
             retention,
+            retention_stall: StallTracker::new("retention"),
             cleaner,
             recovery,
             append_counter,

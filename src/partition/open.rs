@@ -16,7 +16,7 @@ use super::reconfigure::check_no_group_hold;
 use super::recovery::LogLoader;
 use super::settings::AtomicSettings;
 use super::writer::Writer;
-use super::{Components, Partition};
+use super::{ClockMonitor, Components, Partition};
 use crate::clock::{Clock, SystemClock};
 use crate::config::{CleanerConfig, CorruptionPolicy, HighWatermarkMode, PartitionConfig};
 #[cfg(doc)]
@@ -51,6 +51,7 @@ pub struct PartitionBuilder {
     cleaner: CleanerConfig,
     corruption_policy: CorruptionPolicy,
     log: Option<LogContext>,
+    clock_monitor: Option<Arc<ClockMonitor>>,
 }
 
 /// Resources and options that a log passes to its partitions.
@@ -79,6 +80,7 @@ impl PartitionBuilder {
             cleaner,
             corruption_policy: CorruptionPolicy::default(),
             log: None,
+            clock_monitor: None,
         }
     }
 
@@ -90,8 +92,8 @@ impl PartitionBuilder {
 
     /// Sets the storage backend. Default: a new [`FileStorage`] for this partition.
     ///
-    /// Partitions that share a storage also share its limit on open files ([`FileStorage::max_open_files`]). A process
-    /// with many partitions should use one storage, and can open them in parallel:
+    /// By default, the whole process shares one limit on open files. To give some partitions a limit of their own, pass
+    /// them one storage with [`FileStorage::max_open_files`]. They can be opened in parallel:
     ///
     /// ```
     /// use std::sync::Arc;
@@ -136,6 +138,12 @@ impl PartitionBuilder {
     /// Makes the partition part of a log, which owns the lock and the checkpoints.
     pub(crate) fn in_log(mut self, log: LogContext) -> Self {
         self.log = Some(log);
+        self
+    }
+
+    /// Shares the log's monitor, which also knows about a clock jump that happened before the partition was opened.
+    pub(crate) fn clock_monitor(mut self, monitor: Arc<ClockMonitor>) -> Self {
+        self.clock_monitor = Some(monitor);
         self
     }
 
@@ -187,8 +195,11 @@ impl PartitionBuilder {
         .load()?;
         let published = PublishedState::new(loaded.view, loaded.offsets);
         let settings = AtomicSettings::new(&self.config, replicated);
-        let handles =
+        let mut handles =
             Handles::new(dir, self.clock, settings, published, loaded.producers, loaded.synced_offset, listener);
+        if let Some(monitor) = self.clock_monitor {
+            handles.clock_monitor = monitor;
+        }
         let writer = Writer::new(&handles, self.config, loaded.segment_files, loaded.metadata, loaded.producer_files);
         handles.high_watermark.refresh_last_stable();
         let inner = Components::new(handles, writer, self.cleaner, loaded.report);

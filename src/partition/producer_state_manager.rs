@@ -13,6 +13,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::clock_monitor::ClockMonitor;
 use super::handles::Handles;
 use super::health::Health;
 use super::partition_dir::{PartitionDir, PartitionFlags};
@@ -41,6 +42,7 @@ pub(super) struct ProducerStateManager {
     producers: Arc<Mutex<ProducerState>>,
     dir: Arc<PartitionDir>,
     clock: Arc<dyn Clock>,
+    clock_monitor: Arc<ClockMonitor>,
     published: Arc<PublishedState>,
     health: Arc<Health>,
 }
@@ -66,6 +68,7 @@ impl ProducerStateManager {
             producers: Arc::clone(&handles.producers),
             dir: Arc::clone(&handles.dir),
             clock: Arc::clone(&handles.clock),
+            clock_monitor: Arc::clone(&handles.clock_monitor),
             published: Arc::clone(&handles.published),
             health: Arc::clone(&handles.health),
         }
@@ -135,7 +138,7 @@ impl ProducerStateManager {
         headers: &[BatchHeader],
         indexed: Option<AbortedTransaction>,
     ) -> Result<()> {
-        let now = self.clock.wall();
+        let now = self.clock_monitor.latest(self.clock.wall());
         let mut position = 0_usize;
         let mut producers = self.producers.lock();
         for header in headers {

@@ -35,6 +35,8 @@ pub(super) struct AtomicSettings {
     flush_interval_nanos: AtomicU64,
     max_timestamp_before_ms: AtomicI64,
     max_timestamp_after_ms: AtomicI64,
+    /// A recent wall-clock time, or `i64::MIN`. Most timestamps can be accepted with it, without reading the clock.
+    cached_wall_time: AtomicI64,
 }
 
 impl AtomicSettings {
@@ -50,6 +52,7 @@ impl AtomicSettings {
             flush_interval_nanos: AtomicU64::new(0),
             max_timestamp_before_ms: AtomicI64::new(0),
             max_timestamp_after_ms: AtomicI64::new(0),
+            cached_wall_time: AtomicI64::new(i64::MIN),
         };
         settings.set(config);
         settings
@@ -170,6 +173,8 @@ impl AtomicSettings {
             return Ok(Some(clock.wall()));
         }
         if let Some((min, max)) = batch.timestamp_range() {
+            // A timestamp that the builder chose stands for the current time, even if `clock` is not the system's.
+            let max = if batch.system_timestamp() == Some(max) { Timestamp(0) } else { max };
             self.check_timestamps(min, max, clock)?;
         }
         Ok(None)
@@ -178,15 +183,25 @@ impl AtomicSettings {
     /// Checks that `min..=max` is within the configured timestamp bounds.
     pub(super) fn check_timestamps(&self, min: Timestamp, max: Timestamp, clock: &dyn Clock) -> Result<()> {
         let Some((max_before_ms, max_after_ms)) = self.timestamp_bounds() else { return Ok(()) };
+        let cached_limit = self.cached_wall_time.load(Ordering::Relaxed).saturating_add(max_after_ms);
+        if max_before_ms == i64::MAX && max.0 <= cached_limit {
+            return Ok(());
+        }
         let now = clock.wall().0;
+        self.cached_wall_time.store(now, Ordering::Relaxed);
         if min.0 < now.saturating_sub(max_before_ms) {
             let reason = "further in the past than max_timestamp_before allows";
             return Err(Error::InvalidTimestamp { timestamp: min, reason });
         }
         if max.0 > now.saturating_add(max_after_ms) {
-            let reason = "further in the future than max_timestamp_after allows";
+            let reason = "further in the future than max_timestamp_after allows; timestamps are in milliseconds";
             return Err(Error::InvalidTimestamp { timestamp: max, reason });
         }
         Ok(())
+    }
+
+    /// Makes the next timestamp check read the clock, which may have moved backwards.
+    pub(super) fn clear_cached_wall_time(&self) {
+        self.cached_wall_time.store(i64::MIN, Ordering::Relaxed);
     }
 }

@@ -142,6 +142,7 @@ struct BatchState {
     max_timestamp: Timestamp,
     first_null_key: Option<u32>,
     default_timestamp: Option<Timestamp>,
+    system_timestamp: Option<Timestamp>,
     producer: Option<(ProducerId, ProducerEpoch, Sequence)>,
     transactional: bool,
     base_offset: Offset,
@@ -201,6 +202,11 @@ impl BatchBuilder {
         self.encoder.unseal();
     }
 
+    /// Returns the time that the builder read from the system clock for records without a timestamp, if it did.
+    pub(crate) fn system_timestamp(&self) -> Option<Timestamp> {
+        self.batch.system_timestamp
+    }
+
     /// Appends a record to the batch.
     ///
     /// # Errors
@@ -212,7 +218,7 @@ impl BatchBuilder {
         let timestamp = match record.timestamp.or(self.batch.default_timestamp) {
             Some(timestamp) if timestamp.0 < 0 => return Err(negative_timestamp_error(timestamp)),
             Some(timestamp) => timestamp,
-            None => SystemClock.wall(),
+            None => *self.batch.system_timestamp.insert(SystemClock.wall()),
         };
         let base = if self.batch.count == 0 { timestamp } else { self.batch.base_timestamp };
         let parts = RecordParts {

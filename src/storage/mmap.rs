@@ -33,6 +33,7 @@ use std::os::unix::fs::MetadataExt;
 
 use bytes::Bytes;
 use memmap2::{MmapOptions, MmapRaw};
+use rustix::process::{Resource, getrlimit};
 
 use super::lease::MmapLease;
 use crate::sync::StaticMutex;
@@ -42,14 +43,62 @@ use crate::sync::StaticMutex;
 pub(super) struct FileMap {
     raw: MmapRaw,
     _count_guard: MapCountGuard,
+    _reservation: MapReservation,
 }
 
 impl FileMap {
     /// Maps `len` bytes from the start of the file. `len` may exceed the file's length.
+    ///
+    /// Fails if the map does not fit in the process's budget.
     pub(super) fn new(file: &File, len: u64) -> io::Result<Self> {
         let len = usize::try_from(len).map_err(|_| io::Error::from(io::ErrorKind::OutOfMemory))?;
+        let reservation = MapReservation::new(len).ok_or(io::ErrorKind::OutOfMemory)?;
         let guard = MapCountGuard::new(&file.metadata()?);
-        Ok(Self { raw: MmapOptions::new().len(len).map_raw_read_only(file)?, _count_guard: guard })
+        Ok(Self {
+            raw: MmapOptions::new().len(len).map_raw_read_only(file)?,
+            _count_guard: guard,
+            _reservation: reservation,
+        })
+    }
+}
+
+/// The limit on live maps in the process. Linux allows about twice as many by default (`vm.max_map_count`).
+const MAX_MAPS: usize = 32_768;
+
+/// The number and total length of the live maps in the process, including those that only a lease keeps alive.
+static MAP_USAGE: StaticMutex<MapUsage> = StaticMutex::new(MapUsage { maps: 0, bytes: 0 });
+
+struct MapUsage {
+    maps: usize,
+    bytes: usize,
+}
+
+/// Counts one map in [`MAP_USAGE`] until dropped.
+#[derive(Debug)]
+struct MapReservation {
+    bytes: usize,
+}
+
+impl MapReservation {
+    /// Returns `None` if the maps would exceed [`MAX_MAPS`] or a quarter of the process's address space.
+    fn new(bytes: usize) -> Option<Self> {
+        let address_space = getrlimit(Resource::As).current.and_then(|limit| usize::try_from(limit).ok());
+        let max_bytes = address_space.unwrap_or(usize::MAX) / 4;
+        let mut usage = MAP_USAGE.lock();
+        if usage.maps >= MAX_MAPS || usage.bytes.saturating_add(bytes) > max_bytes {
+            return None;
+        }
+        usage.maps += 1;
+        usage.bytes += bytes;
+        Some(Self { bytes })
+    }
+}
+
+impl Drop for MapReservation {
+    fn drop(&mut self) {
+        let mut usage = MAP_USAGE.lock();
+        usage.maps -= 1;
+        usage.bytes -= self.bytes;
     }
 }
 

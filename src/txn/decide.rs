@@ -290,7 +290,10 @@ impl TransactionCoordinatorShard {
         });
         let has_ids = self.transactions().next().is_some();
         let expiry = (has_ids && self.next_expiry <= now.monotonic).then(|| {
-            let expired = self.transactions().filter(|(_, entry)| is_expired(&entry.metadata, now.wall));
+            // The resulting command records the reading, so a copy of the detector is enough here.
+            let mut jump_detector = self.jump_detector;
+            let wall = jump_detector.observe(now).earliest;
+            let expired = self.transactions().filter(|(_, entry)| is_expired(&entry.metadata, wall));
             Action::Expire { ids: expired.map(|(id, _)| id.clone()).take(MAX_EXPIRED_PER_BATCH).collect() }
         });
         markers.chain(timed_out).chain(expiry).collect()
@@ -302,7 +305,8 @@ impl TransactionCoordinatorShard {
         let ongoing = self.transactions().filter(|(_, entry)| entry.metadata.state == TransactionState::Ongoing);
         let deadlines = ongoing.map(|(id, entry)| (id.clone(), timeout_deadline(&entry.metadata, now))).collect();
         self.deadlines = deadlines;
-        self.next_expiry = now.monotonic;
+        // The delay lets producers return after downtime, and outlasts a clock jump that began before the load.
+        self.next_expiry = now.monotonic.after(EXPIRY_INTERVAL);
     }
 }
 

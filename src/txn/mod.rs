@@ -151,7 +151,9 @@ impl StateMachine for TransactionCoordinatorShard {
     type Action = Action;
 
     fn decide(&mut self, now: ClockReading, command: Command) -> Decision<Event, Result<Reply>> {
-        match decide::decide(self, now, command) {
+        let bounds = self.jump_detector.observe(now);
+        let wall = if matches!(command, Command::Expire { .. }) { bounds.earliest } else { bounds.latest };
+        match decide::decide(self, ClockReading { wall, ..now }, command) {
             Ok((events, reply)) => {
                 debug_assert!(events.iter().all(|event| self.is_valid_transition(event)), "{events:?}");
                 Decision::events(events, Ok(reply))
@@ -165,6 +167,7 @@ impl StateMachine for TransactionCoordinatorShard {
     }
 
     fn on_loaded(&mut self, now: ClockReading) {
+        self.jump_detector.observe(now);
         self.restore_deadlines(now);
     }
 

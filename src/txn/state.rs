@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::Event;
-use crate::clock::MonotonicTime;
+use crate::clock::{JumpDetector, MonotonicTime};
 use crate::record::control::TransactionResult;
 use crate::state_machine::ProducerIdentity;
 use crate::types::{ProducerEpoch, ProducerId, Timestamp, TopicPartition};
@@ -100,6 +100,7 @@ pub(crate) struct TransactionCoordinatorShard {
     pub(super) deadlines: BTreeMap<String, MonotonicTime>,
     /// The time of the next scan for expired ids.
     pub(super) next_expiry: MonotonicTime,
+    pub(super) jump_detector: JumpDetector,
 }
 
 impl TransactionCoordinatorShard {

@@ -20,4 +20,5 @@ mod record;
 mod recovery;
 mod segment;
 mod storage;
+mod time;
 mod transactions;

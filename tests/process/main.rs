@@ -20,4 +20,6 @@ mod kill_log;
 mod kill_partition;
 mod many_partitions;
 mod readme;
+#[cfg(target_os = "linux")]
+mod resource_limits;
 mod working_directory;

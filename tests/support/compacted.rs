@@ -101,8 +101,9 @@ pub fn append_marker(partition: &Partition, id: i64, result: TransactionResult, 
 }
 
 pub fn at_millis(millis: i64) -> ClockReading {
-    let now = ManualClock::at(Timestamp(millis)).now();
-    ClockReading { wall: Timestamp(millis), ..now }
+    let clock = ManualClock::default();
+    clock.advance(std::time::Duration::from_millis(millis.try_into().unwrap()));
+    clock.now()
 }
 
 /// Returns every batch up to the log end offset.

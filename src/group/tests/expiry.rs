@@ -39,7 +39,6 @@ fn retention_starts_when_group_becomes_empty() {
     a.leave(&mut harness, HeartbeatIntent::Leave);
     harness.advance_clock(WEEK.saturating_sub(SECOND));
     harness.commit(None, "bills", 1).unwrap();
-    harness.restart();
     assert_eq!(expire(&mut harness), 0);
     harness.advance_clock(SECOND);
     assert_eq!(
@@ -49,6 +48,18 @@ fn retention_starts_when_group_becomes_empty() {
     harness.advance_clock(WEEK);
     expire(&mut harness);
     assert!(compact(&harness.log).is_empty());
+}
+
+#[test]
+fn retention_restarts_when_coordinator_is_loaded() {
+    let mut harness = Harness::new(&[("orders", 4)]);
+    harness.commit(None, "orders", 1).unwrap();
+    harness.advance_clock(2 * WEEK);
+    harness.restart();
+    harness.advance_clock(WEEK.saturating_sub(SECOND));
+    assert_eq!(expire(&mut harness), 0);
+    harness.advance_clock(SECOND);
+    assert_eq!(expire(&mut harness), 2);
 }
 
 #[test]

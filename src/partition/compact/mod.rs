@@ -34,6 +34,8 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use super::cleanup_stall::{CleanupStall, StallTracker};
+use super::clock_monitor::ClockMonitor;
 use super::flusher::Flusher;
 use super::handles::Handles;
 use super::health::{Health, Status};
@@ -44,10 +46,11 @@ use super::producer_state::ProducerState;
 use super::published::PublishedState;
 use super::settings::AtomicSettings;
 use super::writer::Writer;
-use crate::clock::{ClockReading, MonotonicTime};
+use crate::clock::{ClockReading, MonotonicTime, WallBounds};
 use crate::config::CleanerConfig;
 use crate::error::{Error, ErrorKind, Result};
 use crate::random::Random;
+use crate::sync::atomic::{AtomicBool, Ordering};
 use crate::sync::{Mutex, MutexGuard};
 use crate::trace;
 use crate::types::Offset;
@@ -55,6 +58,7 @@ use crate::types::Offset;
 use copy_pass::{CleanedGroup, CopyPass, CopyStatus};
 use map_pass::{MapPass, MapStatus, RecordCounter};
 use plan::{CompactionPlan, Planner, TimestampCache};
+use select::CleanableRange;
 
 pub use report::{CompactionReport, CompactionStatus, CompactionStopReason};
 pub(super) use segment_writer::CleanedSegmentWriter;
@@ -72,6 +76,10 @@ pub(super) struct Cleaner {
     state: Mutex<CleanerState>,
     /// The most recent failure. It has its own lock, so that it can be read during a step.
     failure: Mutex<Option<CleanerFailure>>,
+    /// Whether the last round ran out of disk space.
+    is_disk_full: AtomicBool,
+    stall_tracker: StallTracker,
+    clock_monitor: Arc<ClockMonitor>,
     writer: Arc<Mutex<Writer>>,
     flusher: Arc<Flusher>,
     dir: Arc<PartitionDir>,
@@ -187,6 +195,9 @@ impl Cleaner {
         Self {
             state: Mutex::new(CleanerState::new(config)),
             failure: Mutex::new(None),
+            is_disk_full: AtomicBool::new(false),
+            stall_tracker: StallTracker::new("compaction"),
+            clock_monitor: Arc::clone(&handles.clock_monitor),
             writer: Arc::clone(writer),
             flusher: Arc::clone(flusher),
             dir: Arc::clone(&handles.dir),
@@ -262,7 +273,7 @@ impl Cleaner {
         if state.retry_at.is_some_and(|retry_at| now.monotonic < retry_at) {
             return Ok(None);
         }
-        let selected = self.planner().select(&self.dir, &state.timestamp_cache, now.wall);
+        let selected = self.select(&self.planner(), &state, self.clock_monitor.observe(now));
         // Compaction would hit the same error, so count it as a failure.
         let selected = selected.inspect_err(|error| self.record_failure(&mut state, now, error))?;
         let selection = selected.filter(|selection| selection.needs_compaction);
@@ -287,6 +298,24 @@ impl Cleaner {
             Ok(CompactionStatus::Finished(report)) => Some(*report),
             Ok(CompactionStatus::Idle | CompactionStatus::InProgress { .. }) | Err(_) => None,
         }
+    }
+
+    /// Returns the reason that compaction cannot make progress, if any.
+    pub(super) fn stall(&self) -> Option<CleanupStall> {
+        match () {
+            () if !self.settings.is_compacted() => None,
+            () if self.failure.lock().is_some() => Some(CleanupStall::CompactionFailed),
+            () if self.is_disk_full.load(Ordering::Relaxed) => Some(CleanupStall::DiskFull),
+            () => self.stall_tracker.stall(),
+        }
+    }
+
+    /// Selects the cleanable range, and records whether a future timestamp limits it.
+    fn select(&self, planner: &Planner, state: &CleanerState, wall: WallBounds) -> Result<Option<CleanableRange>> {
+        let selected = planner.select(&self.dir, &state.timestamp_cache, wall.earliest)?;
+        let next = selected.and_then(|selection| planner.next_delayed_segment(selection));
+        self.stall_tracker.update(&self.dir.path, next, wall.latest);
+        Ok(selected)
     }
 
     fn is_uncleanable(&self) -> bool {
@@ -367,11 +396,12 @@ impl Cleaner {
             RoundTrigger::IfNeeded => false,
         };
         let planner = self.planner();
-        let selected = planner.select(&self.dir, &state.timestamp_cache, now.wall)?;
+        let wall = self.clock_monitor.observe(now);
+        let selected = self.select(&planner, state, wall)?;
         let Some(selection) = selected.filter(|selection| selection.needs_compaction || is_forced) else {
             return Ok(None);
         };
-        let Some(plan) = planner.plan(&self.producers, selection, now.wall)? else { return Ok(None) };
+        let Some(plan) = planner.plan(&self.producers, selection, wall)? else { return Ok(None) };
         state.last_started_round += 1;
         let phase = Phase::Count(RecordCounter::new(&plan));
         let report = CompactionReport { rounds: 1, ..self.empty_report() };
@@ -381,6 +411,7 @@ impl Cleaner {
     fn end_round(&self, state: &mut CleanerState, stop_reason: CompactionStopReason) -> CompactionStatus {
         let Some(round) = state.round.take() else { return CompactionStatus::Idle };
         state.reset();
+        self.is_disk_full.store(false, Ordering::Relaxed);
         if stop_reason == CompactionStopReason::Complete {
             state.last_completed_round = round.id;
         }
@@ -495,6 +526,7 @@ impl Cleaner {
         let report = state.round.take().map_or_else(|| self.empty_report(), |round| round.report);
         state.reset();
         if let Some(path) = disk_full_path(&error) {
+            self.is_disk_full.store(true, Ordering::Relaxed);
             state.retry_at = Some(now.monotonic.after(state.config.backoff));
             let report = CompactionReport { stop_reason: CompactionStopReason::DiskFull { path }, ..report };
             return Ok(CompactionStatus::Finished(Box::new(self.log_report(report))));

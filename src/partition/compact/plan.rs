@@ -12,6 +12,7 @@ use super::super::published::{LogOffsets, LogSegments, PublishedState};
 use super::super::writer::Writer;
 use super::record_filter::AbortedTransactions;
 use super::select::{self, CleanableRange, CleanerOffsets, CompactionPolicy, SegmentSize, SegmentTimestamps};
+use crate::clock::WallBounds;
 use crate::config::PartitionConfig;
 use crate::error::Result;
 use crate::segment::{ReadBounds, SegmentConfig, SegmentReader};
@@ -144,6 +145,12 @@ impl Planner {
         Self { view, offsets, state, config, fully_replicated, is_replicated, rewind_count: writer.rewind_count() }
     }
 
+    /// Returns the sealed segment that follows `selection`, if `min.compaction.lag.ms` applies to it.
+    pub(super) fn next_delayed_segment(&self, selection: CleanableRange) -> Option<&SegmentReader> {
+        let (_, sealed) = self.view.segments.split_last().filter(|_| !self.config.min_compaction_lag.is_zero())?;
+        sealed.iter().map(Arc::as_ref).find(|segment| segment.base_offset() == selection.first_uncleanable)
+    }
+
     /// Returns the cleanable range at `now`, or `None` if the cleanup policy does not compact.
     pub(super) fn select(
         &self,
@@ -170,7 +177,7 @@ impl Planner {
         self,
         producers: &Mutex<ProducerState>,
         selection: CleanableRange,
-        now: Timestamp,
+        now: WallBounds,
     ) -> Result<Option<CompactionPlan>> {
         let count = self.view.segments.partition_point(|segment| segment.base_offset() < selection.first_uncleanable);
         let count = count.min(self.view.segments.len().saturating_sub(1));
@@ -200,8 +207,8 @@ impl Planner {
             delete_retention: self.config.delete_retention,
             epochs: self.view.epochs.clone(),
             segment_config: SegmentConfig::from(&self.config),
-            now,
-            delete_horizon: Timestamp(now.0.saturating_add(delete_retention_ms)),
+            now: now.earliest,
+            delete_horizon: Timestamp(now.latest.0.saturating_add(delete_retention_ms)),
             fully_replicated: self.fully_replicated,
             is_replicated: self.is_replicated,
             aborted: AbortedTransactions::new(entries),

@@ -6,7 +6,9 @@ use crate::storage::Fault;
 use crate::types::Compression;
 
 fn after_days(days: i64) -> ClockReading {
-    ClockReading { wall: Timestamp(NOW.0 + days * 86_400_000), ..ClockReading::default() }
+    let clock = ManualClock::at(NOW);
+    clock.advance(std::time::Duration::from_secs(days.unsigned_abs() * 86_400));
+    crate::clock::Clock::now(&clock)
 }
 
 fn catch_up(follower: &Partition, leader: &Partition) {

@@ -192,6 +192,19 @@ impl FileHandle {
         if same_identity && same_length { Ok(()) } else { Err(file_replaced_error()) }
     }
 
+    /// Returns the length for a new map. On Linux a map can extend past the end of the file and reflects later appends,
+    /// so a growing file is remapped only when it has doubled in size.
+    fn map_len(&self, has_grown: bool) -> u64 {
+        let length = self.mmap_slot.length();
+        let doubled = length.saturating_mul(2).max(MIN_MAPPED_BYTES);
+        match () {
+            () if !cfg!(target_os = "linux") => length,
+            () if length <= self.capacity => doubled.min(self.capacity),
+            () if has_grown => doubled,
+            () => length,
+        }
+    }
+
     /// Returns the memory map, creating a new one if there is none or `remap` is set. Returns `None` if the file cannot
     /// be mapped.
     fn get_or_map(&self, remap: bool) -> io::Result<Option<sync::Arc<Mapping<FileMap>>>> {
@@ -201,9 +214,7 @@ impl FileHandle {
             return Ok(Some(map));
         }
         let file = self.descriptor_locked(&location)?;
-        let length = self.mmap_slot.length();
-        // On Linux a map can extend past the end of the file and reflects later appends.
-        let len = if cfg!(target_os = "linux") { self.capacity.max(length) } else { length };
+        let len = self.map_len(remap);
         let Ok(map) = FileMap::new(&file, len) else { return Ok(None) };
         let map = self.mmap_slot.install(map, len);
         if self.file.read().is_none() {

@@ -37,6 +37,9 @@ use pool::DescriptorPool;
 /// - Bytes that were already verified are not verified again if their page is evicted and reloaded.
 ///
 /// Use [`Buffered`](Self::Buffered) if the application must survive a bad sector.
+///
+/// A map is at most twice as large as its file, or 64 KiB. All storages together keep at most 32,768 maps, which take
+/// at most a quarter of the process's address space (`ulimit -v`). Beyond that, reads are buffered.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ReadMode {
@@ -96,7 +99,7 @@ impl FileStorage {
     pub fn new() -> Self {
         Self {
             read_mode: ReadMode::Auto,
-            pool: Arc::new(DescriptorPool::new(system::default_max_open_files())),
+            pool: DescriptorPool::shared(system::default_max_open_files()),
             base_dir: BaseDir::current(),
             local_devices: Mutex::new(BTreeMap::new()),
             fork_detector: Arc::new(ForkDetector::new()),
@@ -110,9 +113,10 @@ impl FileStorage {
         self
     }
 
-    /// Sets the maximum number of open file descriptors. A value of 0 is treated as 1.
+    /// Gives this storage its own limit on open file descriptors. A value of 0 is treated as 1.
     ///
-    /// The default is half of the process's soft limit, clamped to between 8 and 16,384.
+    /// By default, all storages in the process share one limit: half of the process's soft limit, clamped to between 8
+    /// and 16,384. The lock file of each log or standalone partition is not counted.
     ///
     /// Any number of files can be in use: the least recently used ones are closed, and reopened on demand. Files with
     /// unsynced writes are closed last, after being synced. Concurrent calls can briefly exceed the limit by one file

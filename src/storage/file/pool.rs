@@ -13,10 +13,10 @@
 
 use std::collections::VecDeque;
 use std::fmt;
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 
-use crate::sync::Mutex;
 use crate::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use crate::sync::{Mutex, StaticMutex};
 
 /// The result of an attempt to close a pooled file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,7 +47,7 @@ struct QueueEntry {
 
 /// Tracks open files and evicts them to stay within a limit.
 pub(super) struct DescriptorPool {
-    max_open: usize,
+    max_open: AtomicUsize,
     open_count: AtomicUsize,
     tick: AtomicU64,
     queue: Mutex<VecDeque<QueueEntry>>,
@@ -65,11 +65,25 @@ impl fmt::Debug for DescriptorPool {
 impl DescriptorPool {
     pub(super) fn new(max_open: usize) -> Self {
         Self {
-            max_open: max_open.max(1),
+            max_open: AtomicUsize::new(max_open.max(1)),
             open_count: AtomicUsize::new(0),
             tick: AtomicU64::new(0),
             queue: Mutex::new(VecDeque::new()),
         }
+    }
+
+    /// Returns the pool that the whole process shares, and sets its limit.
+    ///
+    /// A forked child gets a new pool, because threads that do not exist in the child may hold locks of the old one.
+    pub(super) fn shared(max_open: usize) -> Arc<Self> {
+        static SHARED: StaticMutex<(u32, Weak<DescriptorPool>)> = StaticMutex::new((0, Weak::new()));
+        let process_id = std::process::id();
+        let (owner_id, shared) = &mut *SHARED.lock();
+        let existing = shared.upgrade().filter(|_| *owner_id == process_id);
+        let pool = existing.unwrap_or_else(|| Arc::new(Self::new(max_open)));
+        pool.max_open.store(max_open, Ordering::Relaxed);
+        (*owner_id, *shared) = (process_id, Arc::downgrade(&pool));
+        pool
     }
 
     pub(super) fn open_count(&self) -> usize {
@@ -99,7 +113,7 @@ impl DescriptorPool {
 
     /// Closes files until one more may be opened, or until none can be closed.
     pub(super) fn evict_if_full(&self) {
-        while self.open_count.load(Ordering::Relaxed) >= self.max_open && self.evict_one() {}
+        while self.open_count() >= self.max_open.load(Ordering::Relaxed) && self.evict_one() {}
     }
 
     /// Closes the least recently used file that can be closed. Returns `false` if there is none.
@@ -159,8 +173,6 @@ impl DescriptorPool {
 
 #[cfg(all(test, not(loom)))]
 mod tests {
-    use std::sync::Arc;
-
     use super::*;
     use crate::sync::atomic::AtomicBool;
 

@@ -135,7 +135,10 @@ fn produce_rate_requires_monitor() {
 #[test]
 fn open_files_are_counted_for_file_storage() {
     let temp_dir = tempfile::tempdir().unwrap();
-    let log = Log::builder(temp_dir.path().join("data")).background_threads(false).seed(1).open().unwrap();
+    // By default, the count would include the files of other tests.
+    let storage = Arc::new(taffrail::storage::FileStorage::new().max_open_files(100));
+    let log =
+        Log::builder(temp_dir.path().join("data")).storage(storage).background_threads(false).seed(1).open().unwrap();
     log.create_topic("orders", TopicConfig::new().partitions(3)).unwrap();
     let before = log.stats().unwrap().open_files.unwrap();
     assert!(before >= 3, "{before}");

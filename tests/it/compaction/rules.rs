@@ -610,6 +610,7 @@ fn full_disk_leaves_old_segments_intact() {
     assert_eq!((report.segments_before, report.cleaned_offset), (0, Offset(0)));
     assert_eq!((batches(&partition), partition.stats().segments), before);
     assert!(partition.compaction_error().is_none());
+    assert_eq!(partition.cleanup_stall(), Some(taffrail::partition::CleanupStall::DiskFull));
     storage.clear_disk_full();
     assert!(matches!(partition.compact(clock.now(), 1), Ok(CompactionStatus::Idle)), "the backoff has not elapsed");
     clock.advance(Duration::from_secs(15));
@@ -664,6 +665,7 @@ fn corrupt_partition_is_uncleanable_until_reopened() {
     let error = partition.compact_all(clock.now()).unwrap_err();
     assert!(matches!(error, Error::Corrupt { .. }), "{error}");
     assert!(matches!(partition.compaction_error(), Some(Error::Corrupt { .. })));
+    assert_eq!(partition.cleanup_stall(), Some(taffrail::partition::CleanupStall::CompactionFailed));
     assert!(
         matches!(partition.compact_all(clock.now()), Err(Error::Corrupt { .. })),
         "a retry must return the same error"

@@ -1,0 +1,77 @@
+//! Reports retention and compaction that cannot make progress.
+
+use std::fmt;
+use std::path::Path;
+
+use crate::segment::SegmentReader;
+use crate::sync::Mutex;
+use crate::trace;
+use crate::types::{Offset, Timestamp};
+
+/// A timestamp counts as a stall if it is further ahead than this.
+const MAX_AHEAD_MS: i64 = 3_600_000;
+
+/// The reason that retention or compaction cannot make progress, returned by
+/// [`Partition::cleanup_stall`](crate::Partition::cleanup_stall).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum CleanupStall {
+    /// The next segment to delete or compact has a timestamp more than an hour in the future. Retention by age and
+    /// `min_compaction_lag` keep that segment and all later ones until the timestamp is old enough.
+    FutureTimestamp {
+        /// The segment's base offset.
+        base_offset: Offset,
+        /// The segment's largest timestamp.
+        timestamp: Timestamp,
+    },
+    /// Compaction failed with [`Partition::compaction_error`](crate::Partition::compaction_error).
+    CompactionFailed,
+    /// The disk has no space for the output of compaction.
+    DiskFull,
+}
+
+impl fmt::Display for CleanupStall {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::FutureTimestamp { base_offset, timestamp } => write!(
+                f,
+                "the segment at offset {base_offset} has the future timestamp {} ms; delete its records, or set \
+                 min_compaction_lag to zero if the topic is compacted",
+                timestamp.0
+            ),
+            Self::CompactionFailed => f.write_str("compaction failed; see Partition::compaction_error"),
+            Self::DiskFull => f.write_str("the disk is too full for compaction; free some space"),
+        }
+    }
+}
+
+/// Tracks whether a future timestamp stalls a task, and logs once for each segment that does.
+pub(super) struct StallTracker {
+    task: &'static str,
+    /// The base offset and largest timestamp of the segment.
+    segment: Mutex<Option<(Offset, Timestamp)>>,
+}
+
+impl StallTracker {
+    pub(super) fn new(task: &'static str) -> Self {
+        Self { task, segment: Mutex::new(None) }
+    }
+
+    pub(super) fn stall(&self) -> Option<CleanupStall> {
+        self.segment.lock().map(|(base_offset, timestamp)| CleanupStall::FutureTimestamp { base_offset, timestamp })
+    }
+
+    /// Checks `next`, the segment that must become old enough before the task can continue.
+    pub(super) fn update(&self, directory: &Path, next: Option<&SegmentReader>, now: Timestamp) {
+        let current = next.filter(|segment| segment.size() > 0).and_then(|segment| {
+            // The task itself reports read errors.
+            let timestamp = segment.largest_timestamp().ok()??;
+            (timestamp.0 > now.0.saturating_add(MAX_AHEAD_MS)).then_some((segment.base_offset(), timestamp))
+        });
+        let previous = std::mem::replace(&mut *self.segment.lock(), current);
+        let is_new = previous.map(|(base_offset, _)| base_offset) != current.map(|(base_offset, _)| base_offset);
+        if is_new && let Some(stall) = self.stall() {
+            trace::warn(directory, || format!("{} is stalled: {stall}", self.task));
+        }
+    }
+}

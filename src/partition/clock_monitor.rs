@@ -1,0 +1,49 @@
+//! Keeps jumps of the wall clock from deleting segments, tombstones and producer state.
+
+use std::path::{Path, PathBuf};
+
+use crate::clock::{ClockReading, JumpDetector, WallBounds};
+use crate::sync::Mutex;
+use crate::sync::atomic::{AtomicI64, Ordering};
+use crate::trace;
+use crate::types::Timestamp;
+
+/// A [`JumpDetector`] that the partitions of a log share. It logs each jump once.
+#[derive(Debug)]
+pub(crate) struct ClockMonitor {
+    directory: PathBuf,
+    detector: Mutex<JumpDetector>,
+    /// [`WallBounds::latest`] of the last reading.
+    latest: AtomicI64,
+}
+
+impl ClockMonitor {
+    pub(crate) fn new(directory: &Path, now: ClockReading) -> Self {
+        let mut detector = JumpDetector::default();
+        let latest = AtomicI64::new(detector.observe(now).latest.0);
+        Self { directory: directory.to_path_buf(), detector: Mutex::new(detector), latest }
+    }
+
+    /// Records a reading, and returns the bounds of the true time.
+    pub(super) fn observe(&self, now: ClockReading) -> WallBounds {
+        let mut detector = self.detector.lock();
+        let previous_jump = detector.unconfirmed_jump_ms();
+        let bounds = detector.observe(now);
+        let jump = detector.unconfirmed_jump_ms();
+        self.latest.store(bounds.latest.0, Ordering::Relaxed);
+        drop(detector);
+        match (previous_jump, jump) {
+            (None, Some(millis)) => trace::warn(&self.directory, || {
+                format!("the wall clock jumped by {millis} ms; retention will follow it if the jump lasts for an hour")
+            }),
+            (Some(_), None) => trace::info(&self.directory, || "retention follows the wall clock again"),
+            _ => {}
+        }
+        bounds
+    }
+
+    /// Returns `wall`, or the time of the last reading if the clock has jumped backwards. Takes no lock.
+    pub(super) fn latest(&self, wall: Timestamp) -> Timestamp {
+        wall.max(Timestamp(self.latest.load(Ordering::Relaxed)))
+    }
+}
