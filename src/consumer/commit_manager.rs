@@ -15,8 +15,9 @@
 //! retry would overwrite. All later requests are therefore resent as well, one at a time, and their callbacks are
 //! delayed until the resent requests complete.
 //!
-//! In a cluster, concurrent requests can be reordered, so only one is in flight. The asynchronous commits that wait for
-//! it are merged. A poll must not block on the coordinator, so its automatic commits are asynchronous too.
+//! In a cluster, concurrent requests can be reordered, so only one is in flight. Asynchronous commits that are queued
+//! behind that request are merged into one. A poll must not block on the coordinator, so its automatic commits are
+//! asynchronous too.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -395,6 +396,7 @@ impl InFlightCommit {
 struct CommitRequest {
     offsets: PartitionOffsets,
     topic_ids: Vec<TopicId>,
+    /// The member id and epoch with which the request was last sent.
     member: Option<MemberIdentity>,
     /// `None` while the request is waiting to be sent or resent.
     response: Option<PendingReply<()>>,
@@ -458,8 +460,8 @@ impl CommitRequest {
         if let Some(membership) = session.membership().filter(|_| blocking) {
             membership.wait_for_new_epoch(self.member.as_ref(), self.deadline);
         }
-        let may_wait = !blocking && self.member.is_some() && fetcher.now() < self.deadline;
-        if may_wait && session.member_identity()? == self.member {
+        let can_wait_for_new_epoch = !blocking && self.member.is_some() && fetcher.now() < self.deadline;
+        if can_wait_for_new_epoch && session.member_identity()? == self.member {
             return Ok(false);
         }
         self.send(fetcher, session).map(|()| true)

@@ -379,7 +379,7 @@ impl Fetcher {
             Err(Error::OffsetOutOfRange { log_start_offset, .. })
                 if state.fetch_position == FetchPosition::Earliest =>
             {
-                (state.prefetch.log_start_offset, state.prefetch.may_wait) = (log_start_offset, false);
+                (state.prefetch.log_start_offset, state.prefetch.can_long_poll) = (log_start_offset, false);
                 Ok(FetchOutcome::Retry)
             }
             Err(error @ Error::OffsetOutOfRange { .. }) => self.apply_reset_policy(index, error),

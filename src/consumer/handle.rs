@@ -341,7 +341,7 @@ impl Consumer {
     /// revokes partitions.
     ///
     /// In a cluster, one commit is in flight at a time. Commits made meanwhile are merged, and a later poll or commit
-    /// sends them. This call blocks only if 100,000 are waiting.
+    /// sends them. This call blocks only if 100,000 commits are waiting.
     #[doc(alias = "commitAsync")]
     pub fn commit_async(&mut self, callback: impl FnOnce(Result<()>) + Send + 'static) {
         self.core.commits.commit_async(&mut self.core.fetcher, &self.core.session, Box::new(callback));
@@ -389,7 +389,7 @@ impl Consumer {
     ///
     /// Partitions without a committed offset are omitted. Offsets pending in an open transaction are ignored. In a
     /// cluster, they stay pending until the commit marker arrives, which can be shortly after the commit returns.
-    /// [`Consumer::seek_to_committed`] and new assignments resume only after that.
+    /// [`Consumer::seek_to_committed`] and new assignments wait for that marker before reading.
     ///
     /// # Errors
     ///

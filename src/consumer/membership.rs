@@ -92,7 +92,8 @@ impl MembershipManager {
         self.member.lock().identity()
     }
 
-    /// Returns the owner of offsets that are taken now.
+    /// Returns a handle through which a transaction gets this member's new epoch after a rebalance. The handle is valid
+    /// until the member next releases a partition.
     pub(super) fn offsets_owner(self: &Arc<Self>) -> Arc<dyn OffsetsOwner> {
         let release_count = self.release_count.load(Ordering::Relaxed);
         Arc::new(Ownership { membership: Arc::downgrade(self), release_count })
@@ -149,7 +150,8 @@ impl MembershipManager {
         leave
     }
 
-    /// Stops retrying heartbeats whose responses would be ignored. A retried join could also overtake a leave request.
+    /// Cancels the heartbeats numbered below `sequence`. Their responses would be ignored, and a retried join could
+    /// arrive after a leave request.
     fn abandon_heartbeats_before(&self, sequence: u64) {
         if !self.node.groups().is_standalone() {
             self.in_flight.lock().retain(|(other, _)| *other >= sequence);
@@ -262,7 +264,8 @@ impl OffsetsOwner for Ownership {
             if node.groups().is_standalone() || now >= deadline || node.check_open().is_err() {
                 return None;
             }
-            // The membership's signal belongs to the consumer, which may be waiting for it on another thread.
+            // Sleep on a new signal, because waiting on the membership's signal could consume a wake-up meant for the
+            // consumer's thread.
             node.scheduler().wait(&Signal::new(), now.after(COMPLETION_POLL_INTERVAL));
         }
     }

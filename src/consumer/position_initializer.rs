@@ -66,7 +66,7 @@ impl PositionInitializer {
     }
 
     pub(super) fn schedule_now(&mut self) {
-        // A lookup from before an assignment or a seek may miss later commits.
+        // Discard any lookup in flight. It predates the assignment or seek, so it may miss later commits.
         self.lookup = None;
         self.next_attempt = Some(MonotonicTime::default());
     }
@@ -127,8 +127,9 @@ impl PositionInitializer {
         Ok(())
     }
 
-    /// Reduces the sorted `partitions` to those whose stable offsets were fetched, and returns those offsets. Returns
-    /// `None` if the coordinator has not answered yet.
+    /// Fetches the committed offsets of the sorted `partitions`. Removes from `partitions` those that must be looked up
+    /// later, for example because a transactional commit is pending. Returns `None` if the coordinator has not answered
+    /// yet.
     fn fetch_stable_offsets(
         &mut self,
         fetcher: &Fetcher,

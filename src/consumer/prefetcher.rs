@@ -4,14 +4,14 @@
 //! results.
 //!
 //! A partition with a preferred follower is fetched from that node, under the same rules as from a leader. Lookups
-//! always go to the leader, and so does a fetch that the follower has failed.
+//! always go to the leader. A fetch that fails on the follower is repeated on the leader.
 //!
 //! Invariants:
 //!
 //! - A result is used only if the partition would still send the same query. A seek, pause, revocation or leader change
 //!   therefore discards it.
-//! - A partition has at most one buffered result, and a leader gets no fetch while [`MAX_FETCH_BYTES`] from it are
-//!   buffered.
+//! - A partition has at most one buffered result, and no fetch is sent to a leader while its buffered results total
+//!   [`MAX_FETCH_BYTES`] or more.
 //! - A long poll covers every partition that can be fetched from its leader. It starts only once the leader's buffered
 //!   results are consumed, and is replaced as soon as another partition becomes fetchable.
 
@@ -43,8 +43,9 @@ pub(super) struct Prefetcher {
     retry_backoff: Duration,
     fetches: BTreeMap<NodeId, InFlight<FetchSpec, RawFetch>>,
     lookups: BTreeMap<NodeId, InFlight<Lookup, Offset>>,
-    /// Increases whenever responses are received. Used to order partitions by when they last received records.
-    responses: u64,
+    /// Counts the calls to `receive` that found a completed request. Each partition remembers the round in which it
+    /// last received records, so that the least recently served partitions are fetched first.
+    receive_round: u64,
     /// The revision of the assignment for which all requests have been sent.
     sent_revision: Option<u64>,
 }
@@ -77,18 +78,19 @@ impl<T: Copy + PartialEq, R> InFlight<T, R> {
     }
 
     /// If the request has completed, passes its results to `accept` and returns `true`. A result is discarded unless
-    /// `wanted` still returns the same query for its partition.
-    fn complete(
+    /// `current_query` still returns the same query for its partition.
+    fn poll_results(
         &mut self,
         assignment: &mut SubscriptionState,
-        wanted: impl Fn(&TopicPartitionState) -> Option<PartitionQuery<T>>,
+        current_query: impl Fn(&TopicPartitionState) -> Option<PartitionQuery<T>>,
         accept: impl Fn(&mut TopicPartitionState, Result<R>),
         waker: &Waker,
     ) -> bool {
         let Poll::Ready(results) = Pin::new(&mut self.task).poll(&mut Context::from_waker(waker)) else { return false };
         let mut results: Vec<_> = results.into_iter().map(Some).collect();
         for state in assignment.states_mut() {
-            if let Some(result) = wanted(state).and_then(|query| results.get_mut(self.index_of(&query)?)?.take()) {
+            if let Some(result) = current_query(state).and_then(|query| results.get_mut(self.index_of(&query)?)?.take())
+            {
                 accept(state, result);
             }
         }
@@ -98,15 +100,15 @@ impl<T: Copy + PartialEq, R> InFlight<T, R> {
 
 /// The requests that the assigned partitions need from one leader.
 #[derive(Default)]
-struct Demand {
-    /// The fetch queries, each paired with its partition's `Prefetch::last_served`, by which they are sorted.
+struct NodeRequests {
+    /// The fetch queries, each paired with its partition's `Prefetch::last_served_round`, by which they are sorted.
     fetches: Vec<(u64, PartitionQuery<FetchSpec>)>,
     /// Whether the leader is expected to have a result for one of the fetches already.
     has_backlog: bool,
     /// The size of the records from this leader that no poll has returned yet, or `None` if no results are buffered.
     buffered_bytes: Option<usize>,
     lookups: Vec<PartitionQuery<Lookup>>,
-    /// Whether one of the lookups is not a retry.
+    /// Whether any lookup is a first attempt, in which case the request is sent without the retry backoff.
     has_new_lookup: bool,
 }
 
@@ -128,26 +130,26 @@ impl Prefetcher {
             retry_backoff: cluster.retry_backoff,
             fetches: BTreeMap::new(),
             lookups: BTreeMap::new(),
-            responses: 0,
+            receive_round: 0,
             sent_revision: None,
         })
     }
 
-    /// Stores the results of completed requests in `assignment`, and returns whether there were any. The other requests
-    /// raise the signal on completion.
+    /// Stores the results of completed requests in `assignment`, and returns whether there were any. Requests that are
+    /// still in flight wake the idle poll when they complete.
     pub(super) fn receive(&mut self, assignment: &mut SubscriptionState) -> bool {
-        let in_flight = self.fetches.len() + self.lookups.len();
+        let in_flight_count = self.fetches.len() + self.lookups.len();
         self.fetches.retain(|_, fetch| {
-            let wanted = |state: &TopicPartitionState| fetch_query(state, self.max_partition_bytes);
+            let current_query = |state: &TopicPartitionState| fetch_query(state, self.max_partition_bytes);
             let accept = |state: &mut _, result| {
-                accept_fetch(state, result, self.limits.isolation, self.responses + 1, self.executor.now());
+                accept_fetch(state, result, self.limits.isolation, self.receive_round + 1, self.executor.now());
             };
-            !fetch.complete(assignment, wanted, accept, &self.waker)
+            !fetch.poll_results(assignment, current_query, accept, &self.waker)
         });
-        self.lookups.retain(|_, lookup| !lookup.complete(assignment, lookup_query, accept_lookup, &self.waker));
-        let any_completed = self.fetches.len() + self.lookups.len() < in_flight;
+        self.lookups.retain(|_, lookup| !lookup.poll_results(assignment, lookup_query, accept_lookup, &self.waker));
+        let any_completed = self.fetches.len() + self.lookups.len() < in_flight_count;
         if any_completed {
-            self.responses += 1;
+            self.receive_round += 1;
             assignment.bump_revision();
         }
         any_completed
@@ -158,19 +160,19 @@ impl Prefetcher {
         if self.sent_revision.replace(assignment.revision()) == Some(assignment.revision()) {
             return;
         }
-        let demands = self.demands(assignment);
-        self.fetches.retain(|node, _| demands.contains_key(node));
-        self.lookups.retain(|node, _| demands.contains_key(node));
-        Arc::clone(&self.executor).run_with(|| {
-            for (node, demand) in demands {
-                self.send_lookup(node, &demand);
-                self.send_fetch(node, demand);
+        let requests_by_node = self.requests_by_node(assignment);
+        self.fetches.retain(|node, _| requests_by_node.contains_key(node));
+        self.lookups.retain(|node, _| requests_by_node.contains_key(node));
+        Arc::clone(&self.executor).call_then_poll_tasks(|| {
+            for (node, requests) in requests_by_node {
+                self.send_lookup(node, &requests);
+                self.send_fetch(node, requests);
             }
         });
     }
 
-    fn demands(&self, assignment: &SubscriptionState) -> BTreeMap<NodeId, Demand> {
-        let mut demands: BTreeMap<_, Demand> = BTreeMap::new();
+    fn requests_by_node(&self, assignment: &SubscriptionState) -> BTreeMap<NodeId, NodeRequests> {
+        let mut requests_by_node: BTreeMap<_, NodeRequests> = BTreeMap::new();
         for state in assignment.states() {
             let Some(leader) = state.route().ok().and_then(|route| route.state.leader) else { continue };
             let lookup = lookup_query(state);
@@ -178,33 +180,33 @@ impl Prefetcher {
                 Some(Target::Remote(follower)) if lookup.is_none() => follower,
                 _ => leader,
             };
-            let (demand, prefetch) = (demands.entry(node).or_default(), &state.prefetch);
+            let (requests, prefetch) = (requests_by_node.entry(node).or_default(), &state.prefetch);
             if let Some(query) = lookup {
-                demand.lookups.push(query);
-                demand.has_new_lookup |= !prefetch.has_lookup_failed;
+                requests.lookups.push(query);
+                requests.has_new_lookup |= !prefetch.has_lookup_failed;
             } else if let Some(query) = fetch_query(state, self.max_partition_bytes) {
-                demand.fetches.push((prefetch.last_served, query));
-                demand.has_backlog |= !prefetch.may_wait;
+                requests.fetches.push((prefetch.last_served_round, query));
+                requests.has_backlog |= !prefetch.can_long_poll;
             } else if let Some(Buffered::Ready(result)) = prefetch.buffered.as_ref().filter(|_| !state.paused) {
-                *demand.buffered_bytes.get_or_insert(0) += result.as_ref().map_or(0, |fetched| fetched.records.len());
+                *requests.buffered_bytes.get_or_insert(0) += result.as_ref().map_or(0, |fetched| fetched.records.len());
             }
         }
-        demands
+        requests_by_node
     }
 
-    fn send_fetch(&mut self, node: NodeId, mut demand: Demand) {
+    fn send_fetch(&mut self, node: NodeId, mut requests: NodeRequests) {
         // The leader stops at the size limit, so the partitions that have waited longest go first (KIP-74).
-        demand.fetches.sort_by_key(|(last_served, _)| *last_served);
-        let queries: Vec<_> = demand.fetches.into_iter().map(|(_, query)| query).collect();
+        requests.fetches.sort_by_key(|(last_served_round, _)| *last_served_round);
+        let queries: Vec<_> = requests.fetches.into_iter().map(|(_, query)| query).collect();
         if let Some(fetch) = self.fetches.get(&node) {
-            let included = fetch.count_included(&queries);
-            if included > 0 && (included == queries.len() || !fetch.is_long_poll) {
+            let included_count = fetch.count_included(&queries);
+            if included_count > 0 && (included_count == queries.len() || !fetch.is_long_poll) {
                 return;
             }
             self.fetches.remove(&node);
         }
-        let is_long_poll = !demand.has_backlog;
-        if queries.is_empty() || demand.buffered_bytes.is_some_and(|bytes| is_long_poll || bytes >= MAX_FETCH_BYTES) {
+        let is_long_poll = !requests.has_backlog;
+        if queries.is_empty() || requests.buffered_bytes.is_some_and(|bytes| is_long_poll || bytes >= MAX_FETCH_BYTES) {
             return;
         }
         let limits = if is_long_poll { self.limits } else { FetchLimits { max_wait: Duration::ZERO, ..self.limits } };
@@ -213,26 +215,26 @@ impl Prefetcher {
         self.fetches.insert(node, InFlight::new(&queries, task, is_long_poll));
     }
 
-    fn send_lookup(&mut self, node: NodeId, demand: &Demand) {
-        if self.lookups.get(&node).is_some_and(|lookup| lookup.count_included(&demand.lookups) > 0) {
+    fn send_lookup(&mut self, node: NodeId, requests: &NodeRequests) {
+        if self.lookups.get(&node).is_some_and(|lookup| lookup.count_included(&requests.lookups) > 0) {
             return;
         }
         self.lookups.remove(&node);
-        if demand.lookups.is_empty() {
+        if requests.lookups.is_empty() {
             return;
         }
         let without_id = |&PartitionQuery { topic_id, partition, leader_epoch, spec: (spec, _) }: &PartitionQuery<
             Lookup,
         >| PartitionQuery { topic_id, partition, leader_epoch, spec };
-        let queries: Vec<_> = demand.lookups.iter().map(without_id).collect();
-        let delay = if demand.has_new_lookup { Duration::ZERO } else { self.retry_backoff };
+        let queries: Vec<_> = requests.lookups.iter().map(without_id).collect();
+        let delay = if requests.has_new_lookup { Duration::ZERO } else { self.retry_backoff };
         let (client, executor, isolation) =
             (Arc::clone(&self.client), Arc::clone(&self.executor), self.limits.isolation);
         let task = self.executor.spawn(async move {
             executor.sleep(delay).await;
             client.list_offsets_on(node, &queries, isolation).await
         });
-        self.lookups.insert(node, InFlight::new(&demand.lookups, task, false));
+        self.lookups.insert(node, InFlight::new(&requests.lookups, task, false));
     }
 }
 
@@ -256,7 +258,7 @@ fn fetch_query(state: &TopicPartitionState, max_bytes: usize) -> Option<Partitio
 fn lookup_query(state: &TopicPartitionState) -> Option<PartitionQuery<Lookup>> {
     let spec = match (&state.prefetch.buffered, state.fetch_position) {
         // A leader returns the latest offset only after confirming its epoch, so this lookup detects a stale leader.
-        (Some(Buffered::Unconfirmed(_)), _) => OffsetSpec::Latest,
+        (Some(Buffered::UnconfirmedError(_)), _) => OffsetSpec::Latest,
         (None, FetchPosition::AwaitingLookup(spec)) => spec,
         _ => return None,
     };
@@ -272,10 +274,10 @@ fn accept_fetch(
     state: &mut TopicPartitionState,
     result: Result<RawFetch>,
     isolation: IsolationLevel,
-    response: u64,
+    receive_round: u64,
     now: MonotonicTime,
 ) {
-    state.prefetch.may_wait = true;
+    state.prefetch.can_long_poll = true;
     match result {
         Ok(fetched) => {
             state.prefetch.use_leader_until.take_if(|time| *time <= now);
@@ -285,7 +287,8 @@ fn accept_fetch(
             };
             let advanced = state.remote_position().is_some_and(|position| fetched.next_offset > position.offset);
             if advanced {
-                (state.prefetch.may_wait, state.prefetch.last_served) = (fetched.next_offset >= end, response);
+                (state.prefetch.can_long_poll, state.prefetch.last_served_round) =
+                    (fetched.next_offset >= end, receive_round);
             }
             if advanced || state.fetch_position == FetchPosition::Earliest {
                 state.prefetch.buffered = Some(Buffered::Ready(Ok(fetched)));
@@ -304,8 +307,8 @@ fn accept_lookup(state: &mut TopicPartitionState, result: Result<Offset>) {
     }
     match (result, state.prefetch.buffered.take()) {
         // The log has since grown to include the fetch position, so the error no longer applies.
-        (Ok(end), Some(Buffered::Unconfirmed(Error::OffsetOutOfRange { requested, .. }))) if requested <= end => {}
-        (Err(error), _) | (Ok(_), Some(Buffered::Unconfirmed(error))) => {
+        (Ok(end), Some(Buffered::UnconfirmedError(Error::OffsetOutOfRange { requested, .. }))) if requested <= end => {}
+        (Err(error), _) | (Ok(_), Some(Buffered::UnconfirmedError(error))) => {
             state.prefetch.buffered = Some(Buffered::Ready(Err(error)));
         }
         (Ok(offset), _) => state.fetch_position = FetchPosition::At(offset.into()),

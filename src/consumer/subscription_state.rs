@@ -27,7 +27,8 @@ use crate::types::{Offset, TopicId, TopicPartition};
 
 /// How long a partition is fetched from its leader after a follower has returned an error.
 const FOLLOWER_BACKOFF: Duration = Duration::from_secs(1);
-/// Replaces [`FOLLOWER_BACKOFF`] if the follower did not respond, because each further attempt delays the consumer.
+/// Replaces [`FOLLOWER_BACKOFF`] if the follower did not respond. This backoff is longer, because each further attempt
+/// could stall the partition until the request times out.
 const UNREACHABLE_FOLLOWER_BACKOFF: Duration = Duration::from_secs(60);
 
 /// Selects the partitions that an operation applies to.
@@ -101,9 +102,9 @@ pub(super) struct Prefetch {
     /// The log start offset that the leader last reported. [`FetchPosition::Earliest`] fetches from here.
     pub(super) log_start_offset: Offset,
     /// Whether the leader had nothing more to return, so that the next fetch can be a long poll.
-    pub(super) may_wait: bool,
-    /// The value of the prefetcher's response counter when this partition last received records.
-    pub(super) last_served: u64,
+    pub(super) can_long_poll: bool,
+    /// The prefetcher's `receive_round` when this partition last received records.
+    pub(super) last_served_round: u64,
     /// Changes with each seek, so that the result of an identical lookup from before the seek is discarded.
     pub(super) lookup_id: u64,
     pub(super) has_lookup_failed: bool,
@@ -112,12 +113,13 @@ pub(super) struct Prefetch {
 }
 
 impl Prefetch {
-    /// Repeats a follower's failed fetch on the leader. Only the leader can tell whether the position is valid.
+    /// Redirects fetches to the leader after a fetch from a follower has failed. Only the leader can tell whether the
+    /// position is valid.
     pub(super) fn fall_back_to_leader(&mut self, error: &Error, now: MonotonicTime) {
         let is_unreachable = matches!(error, Error::RequestTimedOut { .. });
         self.use_leader_until =
             Some(now.after(if is_unreachable { UNREACHABLE_FOLLOWER_BACKOFF } else { FOLLOWER_BACKOFF }));
-        self.may_wait = false;
+        self.can_long_poll = false;
     }
 }
 
@@ -127,7 +129,7 @@ pub(super) enum Buffered {
     Ready(Result<RawFetch>),
     /// The leader reported that the position is beyond its log end or was truncated. The error is withheld until that
     /// node confirms that it is still the leader.
-    Unconfirmed(Error),
+    UnconfirmedError(Error),
 }
 
 impl Buffered {
@@ -137,7 +139,7 @@ impl Buffered {
             error => matches!(error, Error::LogTruncation { .. }),
         };
         if is_beyond_log && !mutants::is_enabled(mutants::CLUSTER_TRUSTS_STALE_LEADER) {
-            Self::Unconfirmed(error)
+            Self::UnconfirmedError(error)
         } else {
             Self::Ready(Err(error))
         }
@@ -333,8 +335,11 @@ impl SubscriptionState {
         self.bump_revision();
         let state = &mut self.states[index];
         state.fetch_position = position;
-        state.prefetch =
-            Prefetch { lookup_id: self.revision, last_served: state.prefetch.last_served, ..Prefetch::default() };
+        state.prefetch = Prefetch {
+            lookup_id: self.revision,
+            last_served_round: state.prefetch.last_served_round,
+            ..Prefetch::default()
+        };
     }
 
     /// Returns the assigned partitions in sorted order.

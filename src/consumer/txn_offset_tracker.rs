@@ -31,7 +31,8 @@ impl TxnOffsetTracker {
         self.revoked_before_commit.as_ref()
     }
 
-    /// Forgets the revocation. The consumer cannot observe an abort, so a commit or rewind is taken to imply one.
+    /// Forgets the revocation. The consumer is not notified of aborts, so it calls this after a non-transactional
+    /// commit or a `seek_to_committed`, assuming that the application has aborted the transaction by then.
     pub(super) fn clear_revoked(&mut self) {
         self.revoked_before_commit = None;
     }

@@ -299,8 +299,8 @@ fn finish_heartbeat(
     if let Some(timers) = transient.timers.get_mut(group).and_then(|group_timers| group_timers.get_mut(member_id)) {
         let details = member.and_then(|member| member.details.as_ref());
         let rebalance_timeout = details.map_or(Duration::ZERO, |details| details.rebalance_timeout);
-        // If this response is lost, the member keeps its partitions until its session expires, so the deadline must
-        // not be earlier.
+        // If this response is lost, the member keeps its partitions until its session expires, so the revocation
+        // deadline must not precede the session deadline.
         let deadline = timers.session_deadline.max(elapsed + rebalance_timeout);
         timers.revocation_deadline = match timers.revocation_deadline {
             _ if !member.is_some_and(ConsumerGroupMember::is_revoking) => None,
@@ -401,7 +401,7 @@ impl TransientState {
         let group_timers = self.timers.entry(group.to_owned()).or_default();
         let previous = group_timers.get(member_id);
         // An earlier response may have granted a longer session, which the member relies on until this response
-        // arrives.
+        // arrives. The deadline therefore never moves earlier.
         let granted_deadline = previous.map_or(Duration::ZERO, |timers| timers.session_deadline);
         let session_deadline = granted_deadline.max(self.clock.elapsed() + session_timeout);
         let revocation_deadline = previous.and_then(|timers| timers.revocation_deadline);

@@ -90,6 +90,7 @@ pub(crate) struct MemberStateMachine {
     /// Whether a heartbeat with the current `id` may have reached the coordinator.
     has_sent_id: bool,
     state: State,
+    /// The sequence number of the latest heartbeat.
     sequence: u64,
     /// Identifies the coordinator instance that sent the latest response.
     last_incarnation: Option<Incarnation>,
@@ -110,8 +111,8 @@ pub(crate) struct MemberStateMachine {
     lease_expiry: Option<MonotonicTime>,
     /// Reading must stop at this time while a revocation is pending.
     revocation_lease_expiry: Option<MonotonicTime>,
-    /// The member leaves and rejoins if a revocation is still pending when `clock.elapsed()` reaches this.
-    /// Unlike `revocation_lease_expiry`, it is postponed by a suspension, as the coordinator's deadline is.
+    /// The member leaves and rejoins if a revocation is still pending when `clock.elapsed()` reaches this. Unlike
+    /// `revocation_lease_expiry`, this deadline excludes time during which the process was suspended.
     revocation_deadline: Option<Duration>,
     /// An unsent leave request, for the current or a previous member id.
     pending_leave: Option<HeartbeatRequest>,
@@ -141,6 +142,7 @@ enum State {
 struct InFlightHeartbeat {
     sequence: u64,
     sent_at: MonotonicTime,
+    /// The partitions that the heartbeat reported as owned.
     reported: PartitionSet,
 }
 
@@ -236,11 +238,12 @@ impl MemberStateMachine {
         self.on_poll(now, &owned)
     }
 
-    /// Records a poll and applies pending assignment changes. Only partitions in `prepared`, which comes from
-    /// [`Self::pending_changes`], are revoked. Revocations that arrived since then wait for the next poll.
+    /// Records a poll and applies pending assignment changes. Revokes only the partitions in `ready_to_revoke`, which
+    /// the consumer got from [`Self::pending_changes`]. Revocations that arrived after that call wait for the next
+    /// poll.
     ///
     /// After an error the member owns nothing. A failed member stays failed until [`Self::subscribe`] is called.
-    pub(crate) fn on_poll(&mut self, now: MonotonicTime, prepared: &PartitionSet) -> Result<AssignmentChanges> {
+    pub(crate) fn on_poll(&mut self, now: MonotonicTime, ready_to_revoke: &PartitionSet) -> Result<AssignmentChanges> {
         self.check_timeouts(now);
         self.last_poll = self.clock.elapsed();
         let lost = std::mem::take(&mut self.lost);
@@ -250,7 +253,7 @@ impl MemberStateMachine {
             State::Joining | State::Joined(_) => {}
         }
         let AssignmentChanges { revoked, assigned, .. } = self.assignment_diff(now);
-        let revoked = revoked.intersection(prepared);
+        let revoked = revoked.intersection(ready_to_revoke);
         if !revoked.is_empty() {
             self.next_heartbeat = now;
             self.in_flight = None;

@@ -20,9 +20,10 @@
 //! A partition is assigned only if no member has it assigned or pending revocation. It is released when a heartbeat
 //! stops reporting it, or when its member leaves or exceeds the session or rebalance timeout.
 //!
-//! The network can delay, duplicate and reorder heartbeats, and the coordinator can be reloaded. A heartbeat therefore
-//! releases partitions only if its sequence number is the highest so far and it follows a response from the
-//! coordinator's current `Incarnation`. Each reload starts a new incarnation.
+//! The network can delay, duplicate and reorder heartbeats, and the coordinator can be reloaded. Each reload starts a
+//! new `Incarnation`. To rule out stale heartbeats, a heartbeat releases partitions only under two conditions: its
+//! sequence number is the member's highest so far, and the member has already received a response from the current
+//! incarnation.
 //!
 //! # Leases
 //!
@@ -33,9 +34,9 @@
 //!
 //! # Time
 //!
-//! Session and rebalance timeouts use a clock that advances by at most one second per step, so groups survive the
-//! suspension of the process. Members expire only on [`Command::Tick`], which must be handled after all commands that
-//! have already arrived.
+//! Session and rebalance timeouts use a clock that advances by at most one second between two commands, so groups
+//! survive the suspension of the process. Members expire only on [`Command::Tick`], which must be handled after all
+//! commands that have already arrived.
 //!
 //! # Static membership
 //!

@@ -181,8 +181,8 @@ pub struct TransactionOffsets {
 
 /// The group member from which [`TransactionOffsets`] were taken.
 ///
-/// Every rebalance advances the epochs of all members. That need not abort the transactions of the members that keep
-/// their partitions, so their commits are repeated with the new epoch.
+/// Every rebalance advances the epochs of all members. If a member keeps its partitions, its transaction need not
+/// abort: the offset commit is retried with the new member epoch.
 pub(crate) trait OffsetsOwner: Send + Sync + fmt::Debug {
     /// Waits for the identity that replaces `stale`. Returns `None` if there is none by `deadline`, or if the member has
     /// released a partition since the offsets were taken.

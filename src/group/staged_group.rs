@@ -36,7 +36,7 @@ impl StagedGroup {
 
     /// Applies `event` to the copy without recording it. A later event for the same key must follow.
     pub(super) fn apply_unrecorded(&mut self, event: &Event) {
-        // The event will be appended after all existing records.
+        // The event has no offset yet. `Offset::MAX` orders it after all existing records.
         self.consumer_group.apply(Offset::MAX, Some(self.timestamp), event);
     }
 

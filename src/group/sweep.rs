@@ -79,6 +79,7 @@ fn remove_expired_members(state: &mut GroupCoordinatorShard, timestamp: Timestam
         let expired = group_timers.iter().filter(|(_, timers)| {
             timers.session_deadline <= elapsed || timers.revocation_deadline.is_some_and(|deadline| deadline <= elapsed)
         });
+        // Removing a member writes three tombstones.
         let expired: Vec<_> = expired
             .map(|(member_id, _)| member_id.clone())
             .take((MAX_RECORDS_PER_COMMAND - events.len()) / 3)
@@ -99,6 +100,7 @@ fn remove_expired_members(state: &mut GroupCoordinatorShard, timestamp: Timestam
             staged.bump_group_epoch();
         }
         events.extend(staged.into_events());
+        // Another group needs room for at least three tombstones and an epoch bump.
         if MAX_RECORDS_PER_COMMAND - events.len().min(MAX_RECORDS_PER_COMMAND) < 4 {
             break;
         }
@@ -122,7 +124,8 @@ fn sweep(state: &mut GroupCoordinatorShard, timestamp: Timestamp, limit: usize) 
             events.extend(staged.into_events());
         }
         let deleted = group.offsets.partitions().filter(|partition| match &resolver {
-            // A tombstone also removes pending offsets, so none of them may belong to the current topic.
+            // A tombstone also removes pending offsets, so write one only if no committed or pending offset belongs to
+            // the current topic id.
             Some(resolver) if state.transient.uses_topic_ids => {
                 let current_id = resolver.topics().id(&partition.topic);
                 current_id.is_none_or(|id| !group.offsets.all_for(partition).any(|offset| offset.applies_to(id)))

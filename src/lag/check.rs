@@ -25,6 +25,7 @@ pub(super) struct MonitorState {
     alerts: AlertTracker,
     hot_partitions: HotPartitionDetector,
     /// The end offset of the last retention loss that a leader reported, by topic, partition and group.
+    /// A retention loss is a range of unread records that was deleted because a retention hold exceeded its limit.
     seen_losses: BTreeMap<(TopicId, u32, String), Offset>,
     pub(super) cache: CheckCache,
     pub(super) gauges: LagGauges,
@@ -33,7 +34,7 @@ pub(super) struct MonitorState {
 /// Data that one check caches for the next.
 #[derive(Debug, Default)]
 pub(super) struct CheckCache {
-    /// The last list of groups. Listing fails while any coordinator is down, but the other groups are still checked.
+    /// The last successfully listed groups. Listing fails while any coordinator is down, and checks then use this list.
     groups: BTreeSet<String>,
     timestamps: TimestampCache,
 }
@@ -89,25 +90,28 @@ impl LagCheck {
         let holds = fetch_holds(&node, &targets).await;
 
         let mut queries: Vec<_> = targets.iter().map(|target| target.query(&cache.timestamps)).collect();
-        let mut names = Vec::new();
+        let mut user_partitions = Vec::new();
         for topic in user_topics(&topics) {
             for index in 0..topic.partition_count() {
                 queries.push(PartitionQuery::new(topic.id, index, None));
-                names.push(TopicPartition::from((&*topic.name, index)));
+                user_partitions.push(TopicPartition::from((&*topic.name, index)));
             }
         }
         let now = node.clock().now();
-        let mut answers = node.partitions().stats(&queries, RetryPolicy::BestEffort).await.into_iter();
+        let mut responses = node.partitions().stats(&queries, RetryPolicy::BestEffort).await.into_iter();
 
         let mut entries: BTreeMap<String, Vec<_>> = BTreeMap::new();
-        for (target, answer) in targets.iter().zip(&mut answers) {
-            let Ok(answer) = answer else { continue };
-            let inputs = target.inputs(&answer, &holds, &cache.timestamps);
-            target.remember(&inputs, &mut next_cache.timestamps);
+        for (target, response) in targets.iter().zip(&mut responses) {
+            let Ok(response) = response else { continue };
+            let inputs = target.inputs(&response, &holds, &cache.timestamps);
+            target.cache_timestamp(&inputs, &mut next_cache.timestamps);
             entries.entry(target.group.to_owned()).or_default().push(PartitionEntry { inputs, result: None });
         }
-        let partitions =
-            names.into_iter().zip(answers).filter_map(|(name, answer)| Some((name, answer.ok()?))).collect();
+        let partitions = user_partitions
+            .into_iter()
+            .zip(responses)
+            .filter_map(|(name, response)| Some((name, response.ok()?)))
+            .collect();
         let offsets = committed.into_iter().map(|(group, offsets)| {
             let entries = entries.remove(&group).unwrap_or_default();
             (group, (offsets, entries))

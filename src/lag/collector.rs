@@ -55,7 +55,7 @@ impl<'a> LagTarget<'a> {
     }
 
     /// Caches the timestamp in `inputs`. An absent timestamp is not cached, because a record may be appended later.
-    pub(super) fn remember(&self, inputs: &LagInputs, cache: &mut TimestampCache) {
+    pub(super) fn cache_timestamp(&self, inputs: &LagInputs, cache: &mut TimestampCache) {
         if let Some(timestamp) = inputs.next_timestamp {
             cache.insert(self.cache_key(), (resume_offset(inputs.committed, &inputs.location), timestamp));
         }

@@ -30,7 +30,7 @@ const NEVER: u64 = u64::MAX;
 
 type AlertCallback = Box<dyn FnMut(&LagAlert) + Send>;
 /// A future that collects the inputs of one check.
-type Collection = BoxFuture<'static, (LagCheck, CheckCache)>;
+type PendingCheck = BoxFuture<'static, (LagCheck, CheckCache)>;
 
 /// Builder for a [`LagMonitor`].
 #[must_use]
@@ -132,7 +132,7 @@ impl LagMonitorBuilder {
             callback: Mutex::new(self.callback),
             next_check: AtomicU64::new(started_at.0),
             started_at,
-            collection: Mutex::new(None),
+            pending_check: Mutex::new(None),
             waker: Arc::new(CheckWaker {
                 is_woken: AtomicBool::new(false),
                 signal: sync::Arc::clone(&signal),
@@ -187,7 +187,7 @@ pub(super) struct MonitorTask {
     settings: Arc<MonitorSettings>,
     started_at: MonotonicTime,
     /// The check that is waiting for other nodes.
-    collection: Mutex<Option<Collection>>,
+    pending_check: Mutex<Option<PendingCheck>>,
     waker: Arc<CheckWaker>,
     losses: Arc<RetentionLossQueue>,
     samples: Mutex<RateSampler>,
@@ -229,7 +229,7 @@ impl fmt::Debug for MonitorTask {
 
 impl MonitorTask {
     /// Starts a check if one is due.
-    fn start_check(&self, now: MonotonicTime) -> Option<Collection> {
+    fn start_check(&self, now: MonotonicTime) -> Option<PendingCheck> {
         let deadline = Some(self.next_check.load(Ordering::Acquire)).filter(|deadline| *deadline <= now.0)?;
         // A very long interval must not saturate to `NEVER`, which marks the monitor as stopped.
         let next = now.after(self.settings.interval).0.min(NEVER - 1);
@@ -274,7 +274,7 @@ impl ScheduledTask for MonitorTask {
         let deadline = self.next_check.load(Ordering::Acquire);
         if deadline == NEVER || self.running.load(Ordering::Acquire) {
             None
-        } else if self.collection.lock().is_some() {
+        } else if self.pending_check.lock().is_some() {
             self.waker.is_woken.load(Ordering::Acquire).then(MonotonicTime::default)
         } else {
             Some(MonotonicTime(deadline))
@@ -285,14 +285,14 @@ impl ScheduledTask for MonitorTask {
         if self.running.swap(true, Ordering::AcqRel) {
             return;
         }
-        let waiting = self.collection.lock().take();
+        let waiting = self.pending_check.lock().take();
         if self.node.check_open().is_ok()
-            && let Some(mut collection) = waiting.or_else(|| self.start_check(now.monotonic))
+            && let Some(mut pending_check) = waiting.or_else(|| self.start_check(now.monotonic))
         {
             self.waker.is_woken.swap(false, Ordering::AcqRel);
-            match collection.as_mut().poll(&mut Context::from_waker(&Waker::from(Arc::clone(&self.waker)))) {
+            match pending_check.as_mut().poll(&mut Context::from_waker(&Waker::from(Arc::clone(&self.waker)))) {
                 Poll::Ready((check, cache)) => self.finish_check(check, cache, now.monotonic),
-                Poll::Pending => *self.collection.lock() = Some(collection),
+                Poll::Pending => *self.pending_check.lock() = Some(pending_check),
             }
         }
         self.running.store(false, Ordering::Release);

@@ -42,18 +42,18 @@ pub(super) struct RateSampler {
     window: Duration,
     produced: BTreeMap<TopicPartition, Series>,
     /// In a cluster, the leader epoch in which each partition was sampled.
-    epochs: BTreeMap<TopicPartition, LeaderEpoch>,
+    leader_epochs: BTreeMap<TopicPartition, LeaderEpoch>,
     consumed: BTreeMap<String, GroupSamples>,
 }
 
 impl RateSampler {
     pub(super) fn new(window: Duration) -> Self {
-        Self { window, produced: BTreeMap::new(), epochs: BTreeMap::new(), consumed: BTreeMap::new() }
+        Self { window, produced: BTreeMap::new(), leader_epochs: BTreeMap::new(), consumed: BTreeMap::new() }
     }
 
     /// Discards a partition's samples from other leader epochs, because each leader has its own counters.
     pub(super) fn set_leader_epoch(&mut self, partition: &TopicPartition, epoch: LeaderEpoch) {
-        if self.epochs.insert(partition.clone(), epoch) != Some(epoch) {
+        if self.leader_epochs.insert(partition.clone(), epoch) != Some(epoch) {
             self.produced.remove(partition);
             for consumed in self.consumed.values_mut() {
                 consumed.series.remove(partition);
@@ -107,7 +107,7 @@ impl RateSampler {
         let window = self.window;
         let is_fresh = |series: &Series| series.is_fresh(now, window);
         self.produced.retain(|_, series| is_fresh(series));
-        self.epochs.retain(|partition, _| self.produced.contains_key(partition));
+        self.leader_epochs.retain(|partition, _| self.produced.contains_key(partition));
         for consumed in self.consumed.values_mut() {
             consumed.series.retain(|_, series| is_fresh(series));
         }

@@ -17,7 +17,8 @@ const SAMPLES_PER_WINDOW: u32 = 12;
 pub(super) struct Sample {
     pub(super) time: MonotonicTime,
     pub(super) records: u64,
-    /// The count may be negative. Only differences between samples are meaningful.
+    /// May be negative, because consumed bytes are computed as appended bytes minus lag. Only differences between
+    /// samples are meaningful.
     pub(super) bytes: i64,
 }
 
@@ -80,6 +81,7 @@ mod tests {
         MonotonicTime::default().after(Duration::from_secs(second))
     }
 
+    /// Returns a sample of the cumulative counts at time `seconds`.
     fn sample(seconds: u64, records: u64, bytes: i64) -> Sample {
         Sample { time: second(seconds), records, bytes }
     }
@@ -90,6 +92,7 @@ mod tests {
         series
     }
 
+    /// Returns `(records per second, bytes per second)` at `now` seconds.
     fn rate(series: &Series, now: u64) -> Option<(f64, f64)> {
         series.rate(second(now), WINDOW).map(|rate| (rate.records, rate.bytes))
     }

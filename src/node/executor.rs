@@ -198,7 +198,7 @@ impl Executor {
 
     /// Calls `wake_tasks`, then polls the ready tasks on this thread unless another thread is doing so. This saves
     /// waking the timer thread. The caller must hold no locks.
-    pub(crate) fn run_with<T>(&self, wake_tasks: impl FnOnce() -> T) -> T {
+    pub(crate) fn call_then_poll_tasks<T>(&self, wake_tasks: impl FnOnce() -> T) -> T {
         let runner = self.queue.try_start();
         let output = wake_tasks();
         self.poll_control_tasks();
@@ -225,7 +225,7 @@ impl Executor {
 
     /// Fires the expired timers and polls the ready tasks.
     pub(super) fn run(&self, now: MonotonicTime) {
-        self.run_with(|| self.fire_timers(now));
+        self.call_then_poll_tasks(|| self.fire_timers(now));
     }
 
     /// Returns the time at which [`Self::run`] must next be called.
@@ -548,7 +548,7 @@ mod tests {
         let task = executor.spawn(async move { waiter.0.until(|| *waiter.1.lock()).await });
         executor.run(executor.now());
         *shared.1.lock() = Some(7);
-        executor.run_with(|| shared.0.notify());
+        executor.call_then_poll_tasks(|| shared.0.notify());
         assert_eq!(task.try_take(), Some(7));
     }
 

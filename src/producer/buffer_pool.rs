@@ -43,8 +43,9 @@ pub(super) struct Buffer {
     capacity: usize,
     /// False for the buffer of an oversized record, which is freed instead of reused.
     is_poolable: bool,
-    /// Whether the compression buffer was already returned. The builder then holds a small copy, which is not pooled.
-    is_detached: bool,
+    /// Whether the compression buffer was already returned to the pool. The builder then holds only a copy of the
+    /// compressed bytes, which is not pooled.
+    is_compression_buffer_detached: bool,
     pool: Arc<BufferPool>,
 }
 
@@ -80,7 +81,7 @@ impl BufferPool {
             builder,
             capacity,
             is_poolable: capacity == batch_size,
-            is_detached: false,
+            is_compression_buffer_detached: false,
             pool: Arc::clone(self),
         })
     }
@@ -142,7 +143,7 @@ impl Buffer {
         if self.is_poolable && state.compression_buffers.len() < MAX_POOLED_COMPRESSION_BUFFERS {
             state.compression_buffers.push(compression_buffer);
         }
-        self.is_detached = true;
+        self.is_compression_buffer_detached = true;
     }
 }
 
@@ -159,7 +160,7 @@ impl Drop for Buffer {
             state.free_lists.entry(self.capacity).or_default().push(builder);
             state.pooled += self.capacity;
             if compression_buffer.is_allocated()
-                && !self.is_detached
+                && !self.is_compression_buffer_detached
                 && state.compression_buffers.len() < MAX_POOLED_COMPRESSION_BUFFERS
             {
                 state.compression_buffers.push(std::mem::take(&mut compression_buffer));

@@ -77,8 +77,8 @@ impl ClusterSender {
 
     /// Returns a future that waits until the batches sent before this call are complete.
     pub(super) fn completion(self: &Arc<Self>) -> impl Future<Output = ()> + use<> {
-        let (sender, pushed) = (Arc::clone(self), self.state.lock().window.pushed());
-        async move { sender.until(|| sender.state.lock().window.completed() >= pushed).await }
+        let (sender, pushed_count) = (Arc::clone(self), self.state.lock().window.pushed_count());
+        async move { sender.until(|| sender.state.lock().window.completed_count() >= pushed_count).await }
     }
 
     async fn run(self: Arc<Self>) {
@@ -87,15 +87,15 @@ impl ClusterSender {
         let _subscription = node.local_topics().changed().subscribe(waker.clone());
         self.state.lock().task_waker = Some(waker);
         let mut timer = None;
-        poll_fn(|task| {
+        poll_fn(|cx| {
             let mut state = self.state.lock();
-            self.poll_window(&mut state.window, task.waker());
+            self.poll_window(&mut state.window, cx.waker());
             let Some(deadline) = state.window.deadline() else {
                 state.task_waker = None;
                 return Poll::Ready(());
             };
-            if Pin::new(timer.insert(node.scheduler().executor().sleep_until(deadline))).poll(task).is_ready() {
-                task.waker().wake_by_ref();
+            if Pin::new(timer.insert(node.scheduler().executor().sleep_until(deadline))).poll(cx).is_ready() {
+                cx.waker().wake_by_ref();
             }
             Poll::Pending
         })
@@ -103,9 +103,9 @@ impl ClusterSender {
     }
 
     fn poll_window(&self, window: &mut SendWindow, waker: &Waker) {
-        let before = (window.completed(), window.has_backlog());
+        let before = (window.completed_count(), window.has_backlog());
         window.poll(&mut Context::from_waker(waker));
-        if before != (window.completed(), window.has_backlog()) {
+        if before != (window.completed_count(), window.has_backlog()) {
             self.progressed.notify();
         }
     }

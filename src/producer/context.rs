@@ -77,12 +77,12 @@ impl ProducerContext {
     }
 
     /// Returns the number of failures reported so far.
-    pub(super) fn reported_failures(&self) -> u64 {
+    pub(super) fn reported_failure_count(&self) -> u64 {
         self.failures.lock().reported
     }
 
-    /// Marks all failures as reported, and returns the latest one if there are more than `already_reported`. Always
-    /// succeeds with [`Acks::None`].
+    /// Marks all failures as reported. Returns the latest failure if the total count exceeds `already_reported`, which
+    /// is the `reported_failure_count` at the start of the flush. Always succeeds with [`Acks::None`].
     pub(super) fn report_failures(&self, already_reported: u64) -> Result<()> {
         let mut failures = self.failures.lock();
         failures.reported = failures.count;

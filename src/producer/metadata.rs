@@ -72,8 +72,8 @@ impl ProducerMetadata {
             return Err(Error::InvalidName { name: name.to_owned(), reason: "cannot produce to an internal topic" });
         }
         let mut routes = self.routes.write();
-        // Look up under the lock, so that an outdated result cannot discard a live topic's queues. Their replacements
-        // would reuse sequences, and the leader would acknowledge new batches as duplicates.
+        // Look up under the lock, so that an outdated result cannot discard a live topic's queues. New queues would
+        // reuse sequence numbers, and the leader would acknowledge new batches as duplicates.
         let topic = match self.accumulator.context.node.local_topics().get(name) {
             Ok(topic) => topic,
             Err(error) => {

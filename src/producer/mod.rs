@@ -176,17 +176,18 @@ impl Producer {
     ///
     /// # Errors
     ///
-    /// Returns the latest failure that no flush had reported when this call began, even if a delivery has already
-    /// returned it. See [`Delivery::wait`] for the possible errors. The other batches are still flushed. With
-    /// [`Acks::None`](crate::Acks::None), no failures are reported.
+    /// Returns an error if any batch has failed since the previous flush, even if a delivery has already returned that
+    /// error. If several batches failed, returns the latest error. See [`Delivery::wait`] for the possible errors. The
+    /// other batches are still flushed. With [`Acks::None`](crate::Acks::None), no failures are reported.
     ///
     /// A failure is reported to the next flush on any thread. If several threads flush, use a record's delivery to
     /// learn its result.
     pub fn flush(&self) -> Result<()> {
-        let already_reported = self.context.reported_failures();
+        let already_reported = self.context.reported_failure_count();
         if self.is_in_cluster() {
             let scheduler = self.context.node.scheduler();
-            let completed = scheduler.block_on(scheduler.executor().run_with(|| self.accumulator.send_all()));
+            let completed =
+                scheduler.block_on(scheduler.executor().call_then_poll_tasks(|| self.accumulator.send_all()));
             return self.context.report_failures(already_reported).and(completed);
         }
         self.accumulator.flush_open_batches();
@@ -254,12 +255,12 @@ impl Producer {
         timestamp: Timestamp,
         accepted: AcceptedRecord,
     ) -> Result<Delivery> {
-        let AcceptedRecord { batch, index, bytes, full_batch, is_deadline_earlier } = accepted;
+        let AcceptedRecord { batch, index, bytes, full_batch, must_wake_scheduler } = accepted;
         let delivery = Delivery::new(batch, index, timestamp);
         if is_sticky {
             route.update_sticky(&self.context.config, partition, bytes, full_batch.is_some());
         }
-        if is_deadline_earlier {
+        if must_wake_scheduler {
             self.context.node.scheduler().wake();
         }
         if let Some(batch_id) = full_batch {

@@ -49,7 +49,7 @@ enum Sender {
     Standalone(StandaloneSender),
     Cluster {
         sender: Arc<ClusterSender>,
-        /// Holds the task that flushes the open batch once the backlog is cleared.
+        /// Holds the task that flushes the open batch once no earlier batch is waiting to be sent.
         send_lock: Mutex<Option<Task<()>>>,
     },
 }
@@ -81,8 +81,8 @@ pub(super) struct AcceptedRecord {
     pub(super) bytes: usize,
     /// Set if the record filled its batch.
     pub(super) full_batch: Option<BatchId>,
-    /// Whether a new batch moved the linger deadline earlier, so that the scheduler must be woken.
-    pub(super) is_deadline_earlier: bool,
+    /// Whether the record opened a batch whose linger time expires before the linger queue's previous deadline.
+    pub(super) must_wake_scheduler: bool,
 }
 
 impl PartitionQueue {
@@ -161,7 +161,7 @@ impl PartitionQueue {
         buffer: &mut Option<Buffer>,
     ) -> Result<PushResult> {
         let mut open_batch = self.open_batch.lock();
-        let mut is_deadline_earlier = false;
+        let mut must_wake_scheduler = false;
         let batch = match &mut *open_batch {
             Some(batch) if !self.has_room(batch, record, timestamp) => {
                 return Ok(PushResult::BatchFull(batch.completion.id));
@@ -169,8 +169,8 @@ impl PartitionQueue {
             Some(batch) => batch,
             slot => {
                 let Some(buffer) = buffer.take() else { return Ok(PushResult::NeedsBuffer) };
-                let (batch, is_earlier) = self.new_batch(buffer, compression)?;
-                is_deadline_earlier = is_earlier;
+                let (batch, is_earliest_deadline) = self.new_batch(buffer, compression)?;
+                must_wake_scheduler = is_earliest_deadline;
                 slot.insert(batch)
             }
         };
@@ -190,7 +190,7 @@ impl PartitionQueue {
             index,
             bytes: size - size_before,
             full_batch,
-            is_deadline_earlier,
+            must_wake_scheduler,
         }))
     }
 
@@ -207,11 +207,12 @@ impl PartitionQueue {
         self.batch_size(batch.compression).min(batch.buffer.capacity())
     }
 
-    /// Opens a batch. Also returns whether the batch moved the linger deadline earlier.
+    /// Opens a batch. Also returns whether the scheduler must be woken to meet the batch's linger deadline.
     fn new_batch(self: &Arc<Self>, mut buffer: Buffer, compression: Compression) -> Result<(ProducerBatch, bool)> {
         buffer.builder = std::mem::take(&mut buffer.builder).compression(compression);
         let now = self.context.node.clock().monotonic();
-        let (id, is_earlier) = self.linger_queue.insert(now, self).ok_or_else(|| self.context.closed_error())?;
+        let (id, is_earliest_deadline) =
+            self.linger_queue.insert(now, self).ok_or_else(|| self.context.closed_error())?;
         // Threads waiting for memory can flush the new batch to reclaim its buffer.
         self.context.buffer_pool.notify();
         Ok((
@@ -221,7 +222,7 @@ impl PartitionQueue {
                 compression,
                 filled_by_one_record: false,
             },
-            is_earlier,
+            is_earliest_deadline,
         ))
     }
 
@@ -245,7 +246,8 @@ impl PartitionQueue {
         result
     }
 
-    /// Like [`Self::flush_batch`], but returns `None` if another batch is in flight, whose memory will be freed first.
+    /// Like [`Self::flush_batch`], but returns `None` if another batch is in flight. A caller that needs memory can
+    /// wait for that batch instead.
     pub(super) fn try_flush_batch(&self, batch_id: BatchId) -> Option<Result<()>> {
         let batch_id = Some(batch_id);
         let result = match &self.sender {
@@ -462,7 +464,7 @@ impl BatchCompletion {
             let flush = || drop(self.queue.flush_batch(Some(self.id)));
             if let Some(sender) = self.queue.cluster_sender() {
                 let scheduler = self.queue.context.node.scheduler();
-                scheduler.executor().run_with(flush);
+                scheduler.executor().call_then_poll_tasks(flush);
                 scheduler.block_on(sender.until(|| self.result.get().is_some()))?;
             } else {
                 flush();

@@ -5,7 +5,8 @@
 //!
 //! These rules prevent duplicates and reordering:
 //!
-//! - A batch in doubt keeps its producer id, epoch and sequence. If it has none, or the leader rejects them, it fails.
+//! - A batch in doubt keeps its producer id, epoch and sequence. The batch fails if the leader rejects those values, or
+//!   if the producer is not idempotent.
 //! - Batches are pipelined only after an acknowledgement in the same leader epoch and producer epoch, because a
 //!   partition accepts any first sequence from an unknown producer.
 //! - An error of a pipelined attempt is never final, because the cause may be a missing predecessor.
@@ -41,14 +42,14 @@ pub(super) struct SendWindow {
     topic_id: TopicId,
     partition: TopicPartition,
     batches: VecDeque<Batch>,
-    completed: u64,
+    completed_count: u64,
     /// The current identity and its next sequence. `None` without idempotence, or while a new id is needed.
-    next: Option<(ProducerIdentity, Sequence)>,
+    next_sequence: Option<(ProducerIdentity, Sequence)>,
     new_producer_id: Option<BoxFuture<'static, Result<ProducerId>>>,
     leader: Option<(NodeId, LeaderEpoch)>,
     /// The leader epoch and producer identity of the latest acknowledged batch. Batches are pipelined only while these
     /// are current. Cleared when the head fails.
-    confirmed: Option<(LeaderEpoch, ProducerIdentity)>,
+    last_acknowledged: Option<(LeaderEpoch, ProducerIdentity)>,
     /// The outstanding request of an expired batch that a new producer epoch cannot fence. It must finish before the
     /// next batch is sent, or the two could be reordered.
     expired_attempt: Option<Attempt>,
@@ -77,7 +78,7 @@ enum Progress {
     },
     Acknowledged(Acknowledgement, LeaderEpoch),
     /// A pipelined attempt failed. The batch is queued again when the head completes.
-    Held,
+    AwaitingHead,
     /// An attempt that was not pipelined failed. The error determines whether the batch is retried.
     Rejected(Error),
 }
@@ -89,11 +90,11 @@ impl SendWindow {
             topic_id,
             partition,
             batches: VecDeque::new(),
-            completed: 0,
-            next: context.producer_id.map(first_sequence),
+            completed_count: 0,
+            next_sequence: context.producer_id.map(first_sequence),
             new_producer_id: None,
             leader: None,
-            confirmed: None,
+            last_acknowledged: None,
             expired_attempt: None,
             backoff: context.node.router().backoff(),
             retry_at: None,
@@ -107,18 +108,18 @@ impl SendWindow {
     }
 
     /// Returns the number of batches pushed so far.
-    pub(super) fn pushed(&self) -> u64 {
-        self.completed + self.batches.len() as u64
+    pub(super) fn pushed_count(&self) -> u64 {
+        self.completed_count + self.batches.len() as u64
     }
 
     /// Returns the number of batches completed so far.
-    pub(super) const fn completed(&self) -> u64 {
-        self.completed
+    pub(super) const fn completed_count(&self) -> u64 {
+        self.completed_count
     }
 
     /// Returns `true` if the newest batch is waiting to be sent or resent.
     pub(super) fn has_backlog(&self) -> bool {
-        self.batches.back().is_some_and(|batch| matches!(batch.progress, Progress::Queued | Progress::Held))
+        self.batches.back().is_some_and(|batch| matches!(batch.progress, Progress::Queued | Progress::AwaitingHead))
     }
 
     /// Returns the time at which [`Self::poll`] must next be called, or `None` if there are no batches.
@@ -128,10 +129,10 @@ impl SendWindow {
     }
 
     /// Makes all progress that is possible now. It must also be called when the metadata changes.
-    pub(super) fn poll(&mut self, task: &mut Context<'_>) {
+    pub(super) fn poll(&mut self, cx: &mut Context<'_>) {
         let now = self.context.node.clock().monotonic();
-        self.batches.iter_mut().take(MAX_IN_FLIGHT).for_each(|batch| batch.poll(task));
-        while self.settle_head(now) {}
+        self.batches.iter_mut().take(MAX_IN_FLIGHT).for_each(|batch| batch.poll(cx));
+        while self.process_head(now) {}
         let leader = match self.find_leader() {
             Ok(leader) => leader,
             Err(error) => return self.fail_all(&error),
@@ -139,15 +140,15 @@ impl SendWindow {
         self.set_leader(leader.as_ref().map(|leader| (leader.node, leader.epoch)));
         self.retry_at.take_if(|retry_at| *retry_at <= now);
         for _ in 0..MAX_ROUNDS_PER_POLL {
-            while self.settle_head(now) {}
+            while self.process_head(now) {}
             if let Some(leader) = &leader {
-                self.send_queued(leader, task);
+                self.send_queued(leader, cx);
             }
-            if !self.settle_head(now) {
+            if !self.process_head(now) {
                 return;
             }
         }
-        task.waker().wake_by_ref();
+        cx.waker().wake_by_ref();
     }
 
     /// Completes all batches, with `error` unless they are acknowledged.
@@ -169,7 +170,8 @@ impl SendWindow {
         }
     }
 
-    /// Records the current leader, and abandons the attempts sent to a previous one. Their leader epoch fences them.
+    /// Records the current leader, and abandons the attempts sent to a previous one. Abandoning them is safe, because
+    /// they carry an outdated leader epoch.
     fn set_leader(&mut self, leader: Option<(NodeId, LeaderEpoch)>) {
         let previous = std::mem::replace(&mut self.leader, leader);
         if previous == leader {
@@ -194,16 +196,16 @@ impl SendWindow {
     }
 
     /// Handles the result or the expiry of the head. Returns `false` if there is neither.
-    fn settle_head(&mut self, now: MonotonicTime) -> bool {
+    fn process_head(&mut self, now: MonotonicTime) -> bool {
         let Some(head) = self.batches.front_mut() else { return false };
         match std::mem::replace(&mut head.progress, Progress::Queued) {
             Progress::Acknowledged(acknowledgement, epoch) => {
-                self.confirmed = head.producer.map(|producer| (epoch, producer));
+                self.last_acknowledged = head.producer.map(|producer| (epoch, producer));
                 self.reset_retries();
                 self.complete_head(Ok(acknowledgement));
             }
             Progress::Rejected(error) => self.on_rejection(error, now),
-            Progress::Held => {}
+            Progress::AwaitingHead => {}
             progress if now < head.deadline => {
                 head.progress = progress;
                 return false;
@@ -236,9 +238,11 @@ impl SendWindow {
         let Some(&Batch { producer, is_in_doubt, .. }) = self.batches.front() else { return };
         let can_renumber = self.context.producer_id.is_some() && !is_in_doubt;
         match error {
-            Error::OutOfOrderSequence { .. } if can_renumber => self.retire_epoch(producer),
-            // Another writer is using the producer id.
-            Error::ProducerFenced { .. } | Error::InvalidTransactionState(_) if can_renumber => self.next = None,
+            Error::OutOfOrderSequence { .. } if can_renumber => self.bump_epoch_if_current(producer),
+            // Another writer is using the producer id, so allocate a new id before the retry.
+            Error::ProducerFenced { .. } | Error::InvalidTransactionState(_) if can_renumber => {
+                self.next_sequence = None;
+            }
             _ if is_retriable(&error) && (producer.is_some() || !is_in_doubt) => {}
             _ if is_in_doubt && !ends_transaction(&self.context, &error) => {
                 let partition = self.partition.clone();
@@ -246,7 +250,7 @@ impl SendWindow {
             }
             _ => return self.fail_head(error),
         }
-        self.confirmed = None;
+        self.last_acknowledged = None;
         self.retry_at = Some(now.after(self.backoff.next_delay()));
         self.last_error = Some(error);
     }
@@ -257,16 +261,16 @@ impl SendWindow {
     }
 
     fn fail_head(&mut self, error: Error) {
-        self.confirmed = None;
-        self.retire_epoch(self.batches.front().and_then(|head| head.producer));
+        self.last_acknowledged = None;
+        self.bump_epoch_if_current(self.batches.front().and_then(|head| head.producer));
         self.complete_head(Err(error));
     }
 
     fn complete_head(&mut self, result: Result<Acknowledgement>) {
         let Some(Batch { buffer, on_complete, .. }) = self.batches.pop_front() else { return };
-        self.completed += 1;
+        self.completed_count += 1;
         for batch in
-            self.batches.iter_mut().take(MAX_IN_FLIGHT).filter(|batch| matches!(batch.progress, Progress::Held))
+            self.batches.iter_mut().take(MAX_IN_FLIGHT).filter(|batch| matches!(batch.progress, Progress::AwaitingHead))
         {
             batch.progress = Progress::Queued;
         }
@@ -276,66 +280,69 @@ impl SendWindow {
 
     /// Bumps the producer epoch if `used` is still the current identity. A transactional producer gets its new epoch
     /// from the abort instead.
-    fn retire_epoch(&mut self, used: Option<ProducerIdentity>) {
-        if let Some((current, _)) = self.next
+    fn bump_epoch_if_current(&mut self, used: Option<ProducerIdentity>) {
+        if let Some((current, _)) = self.next_sequence
             && used == Some(current)
             && self.context.txn_manager.is_none()
         {
             let epoch = current.epoch.0.checked_add(1).map(ProducerEpoch);
-            self.next = epoch.map(|epoch| (ProducerIdentity { epoch, ..current }, Sequence(0)));
+            self.next_sequence = epoch.map(|epoch| (ProducerIdentity { epoch, ..current }, Sequence(0)));
         }
     }
 
-    fn send_queued(&mut self, leader: &Leader, task: &mut Context<'_>) {
-        self.expired_attempt.take_if(|attempt| attempt.as_mut().poll(task).is_ready());
+    fn send_queued(&mut self, leader: &Leader, cx: &mut Context<'_>) {
+        self.expired_attempt.take_if(|attempt| attempt.as_mut().poll(cx).is_ready());
         if self.retry_at.is_some() || self.expired_attempt.is_some() {
             return;
         }
-        let confirmed = self.confirmed.filter(|(epoch, _)| *epoch == leader.epoch).map(|(_, producer)| producer);
+        let acknowledged_producer =
+            self.last_acknowledged.filter(|(epoch, _)| *epoch == leader.epoch).map(|(_, producer)| producer);
         for index in 0..self.batches.len().min(MAX_IN_FLIGHT) {
             if matches!(self.batches[index].progress, Progress::Queued) {
-                match self.poll_identity(self.batches[index].deadline, task) {
-                    Poll::Ready(Ok(())) => self.batches[index].assign_sequence(&mut self.next),
+                match self.poll_identity(self.batches[index].deadline, cx) {
+                    Poll::Ready(Ok(())) => self.batches[index].assign_sequence(&mut self.next_sequence),
                     Poll::Ready(Err(error)) if index == 0 => self.batches[0].progress = Progress::Rejected(error),
                     _ => return,
                 }
             }
             let (batch, is_pipelined) = (&mut self.batches[index], index > 0);
-            let is_confirmed = confirmed.is_some() && batch.producer == confirmed;
-            if matches!(batch.progress, Progress::Queued) && (is_confirmed || !is_pipelined) {
+            let can_pipeline = acknowledged_producer.is_some() && batch.producer == acknowledged_producer;
+            if matches!(batch.progress, Progress::Queued) && (can_pipeline || !is_pipelined) {
                 let (topic_id, partition) = (self.topic_id, self.partition.partition);
                 let to = Destination { topic_id, partition, leader, is_pipelined, is_retry: batch.is_in_doubt };
                 let attempt = self.context.client.send(to, &mut batch.buffer.builder);
                 batch.progress = Progress::InFlight { attempt, epoch: leader.epoch, is_pipelined };
-                batch.poll(task);
+                batch.poll(cx);
             }
-            if !is_confirmed || !matches!(batch.progress, Progress::InFlight { .. } | Progress::Acknowledged(..)) {
+            if !can_pipeline || !matches!(batch.progress, Progress::InFlight { .. } | Progress::Acknowledged(..)) {
                 return;
             }
         }
     }
 
-    /// Updates `self.next` from the open transaction, or with a new producer id if one is needed.
-    fn poll_identity(&mut self, deadline: MonotonicTime, task: &mut Context<'_>) -> Poll<Result<()>> {
+    /// Updates `self.next_sequence` from the open transaction, or with a new producer id if one is needed.
+    fn poll_identity(&mut self, deadline: MonotonicTime, cx: &mut Context<'_>) -> Poll<Result<()>> {
         if let Some(txn_manager) = &self.context.txn_manager {
-            let producer = txn_manager.enlist()?;
-            self.next = self.next.filter(|(current, _)| *current == producer).or(Some((producer, Sequence(0))));
-        } else if self.context.producer_id.is_some() && self.next.is_none() {
+            let producer = txn_manager.prepare_implicit_add()?;
+            self.next_sequence =
+                self.next_sequence.filter(|(current, _)| *current == producer).or(Some((producer, Sequence(0))));
+        } else if self.context.producer_id.is_some() && self.next_sequence.is_none() {
             let ids = Arc::clone(self.context.node.producer_ids());
             let executor = self.context.node.scheduler().executor();
             let allocate = || Box::pin(executor.spawn(async move { ids.allocate_async(deadline).await })) as _;
-            let id = ready!(self.new_producer_id.get_or_insert_with(allocate).as_mut().poll(task));
+            let id = ready!(self.new_producer_id.get_or_insert_with(allocate).as_mut().poll(cx));
             self.new_producer_id = None;
-            self.next = Some(first_sequence(id?));
+            self.next_sequence = Some(first_sequence(id?));
         }
         Poll::Ready(Ok(()))
     }
 }
 
 impl Batch {
-    /// Takes the `next` sequence, unless the batch has one that is still valid or that it must keep.
-    fn assign_sequence(&mut self, next: &mut Option<(ProducerIdentity, Sequence)>) {
-        let Some((producer, sequence)) = next else { return };
+    /// Numbers the batch from `next_sequence`. A batch keeps its existing sequence if it is in doubt, or if the
+    /// producer id and epoch have not changed.
+    fn assign_sequence(&mut self, next_sequence: &mut Option<(ProducerIdentity, Sequence)>) {
+        let Some((producer, sequence)) = next_sequence else { return };
         let keeps_sequence = self.is_in_doubt || self.producer == Some(*producer);
         if !keeps_sequence || (self.is_in_doubt && mutants::is_enabled(CLUSTER_RETRY_WITH_NEW_SEQUENCE)) {
             self.producer = Some(*producer);
@@ -345,14 +352,14 @@ impl Batch {
         }
     }
 
-    fn poll(&mut self, task: &mut Context<'_>) {
+    fn poll(&mut self, cx: &mut Context<'_>) {
         let Progress::InFlight { attempt, epoch, is_pipelined } = &mut self.progress else { return };
-        self.progress = match attempt.as_mut().poll(task) {
+        self.progress = match attempt.as_mut().poll(cx) {
             Poll::Pending => return,
             Poll::Ready(Ok(acknowledgement)) => Progress::Acknowledged(acknowledgement, *epoch),
             Poll::Ready(Err(error)) => {
                 self.is_in_doubt |= may_have_been_written(&error);
-                if *is_pipelined { Progress::Held } else { Progress::Rejected(error) }
+                if *is_pipelined { Progress::AwaitingHead } else { Progress::Rejected(error) }
             }
         };
     }
@@ -362,7 +369,8 @@ const fn first_sequence(id: ProducerId) -> (ProducerIdentity, Sequence) {
     (ProducerIdentity { id, epoch: ProducerEpoch(0) }, Sequence(0))
 }
 
-/// Returns `true` if a retry may succeed. That includes a poisoned or closed replica, which loses its leadership.
+/// Returns `true` if a retry may succeed. A poisoned or closed replica loses its leadership, so its errors are
+/// retriable too.
 fn is_retriable(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::Retriable | ErrorKind::Poisoned)
         || is_routing_error(error)

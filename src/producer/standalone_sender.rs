@@ -21,7 +21,7 @@ pub(super) struct StandaloneSender {
     context: Arc<ProducerContext>,
     topic: Arc<str>,
     topic_id: TopicId,
-    index: u32,
+    partition_index: u32,
     leader: StandaloneLeader,
     /// The partition queue's send lock.
     pub(super) send_state: Mutex<SendState>,
@@ -43,12 +43,17 @@ pub(super) struct SendState {
 }
 
 impl StandaloneSender {
-    pub(super) fn new(context: &Arc<ProducerContext>, topic: &Topic, index: u32, leader: StandaloneLeader) -> Self {
+    pub(super) fn new(
+        context: &Arc<ProducerContext>,
+        topic: &Topic,
+        partition_index: u32,
+        leader: StandaloneLeader,
+    ) -> Self {
         Self {
             context: Arc::clone(context),
             topic: Arc::clone(&topic.name),
             topic_id: topic.id,
-            index,
+            partition_index,
             leader,
             send_state: Mutex::default(),
         }
@@ -140,8 +145,8 @@ impl StandaloneSender {
     /// Adds the partition to the open transaction if necessary, and sets the batch's producer id, epoch and sequence.
     fn join_transaction(&self, state: &mut SendState, builder: &mut BatchBuilder) -> Result<()> {
         let Some(txn_manager) = &self.context.txn_manager else { return Ok(()) };
-        let added_as = state.txn_sequence.map(|(producer, _)| producer);
-        let producer = txn_manager.maybe_add_partition(&self.context.node, added_as, || self.txn_partition())?;
+        let last_added_by = state.txn_sequence.map(|(producer, _)| producer);
+        let producer = txn_manager.maybe_add_partition(&self.context.node, last_added_by, || self.txn_partition())?;
         let (_, next_sequence) = *match &mut state.txn_sequence {
             Some(current) if current.0 == producer => current,
             other => other.insert((producer, Sequence(0))),
@@ -156,7 +161,7 @@ impl StandaloneSender {
     }
 
     pub(super) fn txn_partition(&self) -> TxnPartition {
-        let name = TopicPartition { topic: self.topic.to_string(), partition: self.index };
+        let name = TopicPartition { topic: self.topic.to_string(), partition: self.partition_index };
         TxnPartition { topic_id: self.topic_id, name, leader: Some(self.leader.clone()) }
     }
 

@@ -256,7 +256,7 @@ impl TransactionalProducer {
     fn end_transaction(&mut self, outcome: TransactionResult) -> Result<ProducerIdentity> {
         self.state = SessionState::EndInDoubt(outcome);
         let response = match self.request_end(outcome) {
-            // The coordinator has reloaded, so retry against its durable state.
+            // A failed write makes the coordinator reload its state from the log, so one retry may succeed.
             Err(error) if is_transient(&error) => self.request_end(outcome),
             other => other,
         };
@@ -314,6 +314,7 @@ impl TransactionalProducer {
         let identity = self.txn_manager.producer();
         let partitions: Vec<_> =
             self.producer.metadata.queues().iter().filter_map(|queue| queue.pending_txn_partition(identity)).collect();
+        // A single partition is added when its batch is appended, so there is no request to save.
         if partitions.len() < 2 {
             return Ok(());
         }
@@ -353,7 +354,7 @@ impl TransactionalProducer {
         }
         let identity = if self.node().env().cluster().is_some() {
             // The group coordinator adds its partition to the transaction.
-            self.txn_manager.enlist()?
+            self.txn_manager.prepare_implicit_add()?
         } else {
             let (topic_id, name) = self.node().groups().offsets_partition_for(&group)?;
             self.txn_manager.maybe_add_partition(self.node(), None, || TxnPartition { topic_id, name, leader: None })?
@@ -391,7 +392,8 @@ impl TransactionalProducer {
         Ok(true)
     }
 
-    /// Aborts without waiting for another node. In a cluster, the next `begin` repeats the request to get its epoch.
+    /// Aborts without waiting for another node. In a cluster, the abort runs in the background, and the next `begin`
+    /// reinitializes the producer to get a new epoch.
     fn abort_dropped(&mut self) -> Result<()> {
         if self.node().env().cluster().is_none() {
             return self.abort();
@@ -497,9 +499,9 @@ impl Transaction<'_> {
     ///
     /// - [`Error::UnknownMemberId`], [`Error::FencedMemberEpoch`] or [`Error::FencedInstanceId`] if the consumer was
     ///   removed from the group or replaced.
-    /// - [`Error::StaleMemberEpoch`] if it has released a partition since the offsets were taken. Other rebalances do
-    ///   not affect the transaction.
-    /// - [`Error::RevokedBeforeCommit`] if a later poll revoked a partition that it had consumed from.
+    /// - [`Error::StaleMemberEpoch`] if the consumer has released a partition since the offsets were taken. Other
+    ///   rebalances do not affect the transaction.
+    /// - [`Error::RevokedBeforeCommit`] if a later poll revoked a partition that the consumer had read from.
     /// - [`Error::UnknownTopic`] if one of the topics was deleted or belongs to another log.
     /// - [`Error::InvalidConfig`] if the consumer uses
     ///   [`ConsumerBuilder::auto_commit`](crate::consumer::ConsumerBuilder::auto_commit).

@@ -40,8 +40,9 @@ struct State {
     partitions: BTreeSet<(TopicId, u32)>,
     /// Set if a request to add partitions failed, but may still have taken effect.
     has_unconfirmed_partitions: bool,
-    /// Set once a produce or offset commit request was sent, since its receiver adds a partition to the transaction.
-    is_enlisted: bool,
+    /// Set once a produce or offset commit request was sent in a cluster. The node that receives such a request adds
+    /// its partition to the transaction implicitly.
+    has_implicit_add: bool,
     /// The error that prevents the open transaction from committing.
     failure: Option<Error>,
 }
@@ -68,7 +69,7 @@ impl TransactionManager {
             phase: Phase::Idle,
             partitions: BTreeSet::new(),
             has_unconfirmed_partitions: false,
-            is_enlisted: false,
+            has_implicit_add: false,
             failure: None,
         };
         Arc::new(Self { id, state: Mutex::new(state) })
@@ -90,7 +91,7 @@ impl TransactionManager {
             phase: Phase::Open,
             partitions: BTreeSet::new(),
             has_unconfirmed_partitions: false,
-            is_enlisted: false,
+            has_implicit_add: false,
             failure: None,
         };
     }
@@ -99,19 +100,20 @@ impl TransactionManager {
     pub(super) fn end(&self) -> bool {
         let mut state = self.state.lock();
         state.phase = Phase::Idle;
-        state.is_enlisted || state.has_unconfirmed_partitions || !state.partitions.is_empty()
+        state.has_implicit_add || state.has_unconfirmed_partitions || !state.partitions.is_empty()
     }
 
     /// Returns `true` if the transaction includes any partition. Valid only if all of its requests succeeded.
     pub(super) fn has_partitions(&self) -> bool {
         let state = self.state.lock();
-        state.is_enlisted || !state.partitions.is_empty()
+        state.has_implicit_add || !state.partitions.is_empty()
     }
 
-    /// Returns the producer id and epoch for a request whose receiver adds a partition to the open transaction.
-    pub(super) fn enlist(&self) -> Result<ProducerIdentity> {
+    /// Records that a produce or offset commit request is about to add a partition implicitly. Returns the producer id
+    /// and epoch for that request.
+    pub(super) fn prepare_implicit_add(&self) -> Result<ProducerIdentity> {
         let mut state = self.state.lock();
-        state.check_open().inspect(|_| state.is_enlisted = true)
+        state.check_open().inspect(|_| state.has_implicit_add = true)
     }
 
     /// Marks the open transaction as failed. Only the first error is kept.
@@ -129,15 +131,15 @@ impl TransactionManager {
 
     /// Adds a partition to the open transaction if necessary, and returns the transaction's producer id and epoch.
     ///
-    /// `added_as` is the producer id and epoch under which the caller last added this partition.
+    /// `last_added_by` is the producer id and epoch under which the caller last added this partition.
     pub(super) fn maybe_add_partition(
         &self,
         node: &Node,
-        added_as: Option<ProducerIdentity>,
+        last_added_by: Option<ProducerIdentity>,
         entry: impl FnOnce() -> TxnPartition,
     ) -> Result<ProducerIdentity> {
         let producer = self.state.lock().check_open()?;
-        if added_as == Some(producer) {
+        if last_added_by == Some(producer) {
             return Ok(producer);
         }
         let entry = entry();

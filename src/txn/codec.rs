@@ -59,7 +59,7 @@ pub(super) fn decode(key: &[u8], value: Option<&[u8]>) -> DecodeResult<Option<Ev
     reader.finish()?;
     let Some(value) = value else { return Ok(Some(Event::Removed { id })) };
     let metadata = decode_value(value)?;
-    Ok(Some(Event::Updated { id, metadata, bump: Some(BumpReason::Unknown) }))
+    Ok(Some(Event::Updated { id, metadata, bump_reason: Some(BumpReason::Unknown) }))
 }
 
 fn encode_value(metadata: &TransactionMetadata) -> Vec<u8> {

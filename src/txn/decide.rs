@@ -1,5 +1,5 @@
 //! Command handlers of the transaction coordinator. Each returns events and a reply, or an error. The only state that
-//! they modify is deadlines.
+//! they modify is deadlines. A string named `id` is a transactional id.
 
 use std::time::Duration;
 
@@ -54,18 +54,18 @@ fn init_producer_id(
     match metadata.state {
         TransactionState::Prepared(_) => Err(Error::ConcurrentTransactions),
         TransactionState::Ongoing => {
-            let bump = match expected {
+            let bump_reason = match expected {
                 None => BumpReason::Takeover,
                 Some(expected) if expected == identity(metadata) => BumpReason::OwnerRequest(expected.epoch),
                 Some(expected) => return Err(fenced_error(metadata, expected)),
             };
             Ok((
-                vec![update_event(id, prepare_end(metadata, now, TransactionResult::Aborted, None), Some(bump))],
+                vec![update_event(id, prepare_end(metadata, now, TransactionResult::Aborted, None), Some(bump_reason))],
                 Reply::Aborting,
             ))
         }
         TransactionState::Empty | TransactionState::Complete(_) => {
-            let bump = match expected {
+            let bump_reason = match expected {
                 None => BumpReason::Takeover,
                 Some(expected) if expected == identity(metadata) => BumpReason::OwnerRequest(expected.epoch),
                 Some(expected) if caused_last_bump(transaction, expected) && !metadata.is_epoch_reserved() => {
@@ -77,7 +77,7 @@ fn init_producer_id(
             let Some(next) = next_producer_metadata(metadata, now, new_producer_id) else {
                 return Ok(NEEDS_PRODUCER_ID);
             };
-            Ok(reply_with_identity(id, TransactionMetadata { timeout_ms, ..next }, bump))
+            Ok(reply_with_identity(id, TransactionMetadata { timeout_ms, ..next }, bump_reason))
         }
     }
 }
@@ -85,17 +85,17 @@ fn init_producer_id(
 /// Returns `true` if the current epoch resulted from this producer's last request or from the timeout of its
 /// transaction. No other producer holds the epoch in that case.
 fn caused_last_bump(transaction: &TransactionEntry, producer: ProducerIdentity) -> bool {
-    let TransactionEntry { metadata, bump } = transaction;
+    let TransactionEntry { metadata, bump_reason } = transaction;
     let is_same_id = metadata.producer_id == producer.id || metadata.previous_producer_id == Some(producer.id);
-    match bump {
+    match bump_reason {
         BumpReason::OwnerRequest(epoch) | BumpReason::Timeout(epoch) => is_same_id && *epoch == producer.epoch,
         BumpReason::Takeover => false,
         BumpReason::Unknown => owns_last_ended_txn(metadata, producer),
     }
 }
 
-/// Returns `true` if the persisted state shows that the last ended transaction was this producer's. Had another
-/// producer acquired the id since, the state would be `Empty` or reflect that producer's transaction.
+/// Returns `true` if the persisted state shows that the last ended transaction was this producer's. If another producer
+/// had acquired the transactional id since, the state would be `Empty` or describe the other producer's transaction.
 fn owns_last_ended_txn(metadata: &TransactionMetadata, producer: ProducerIdentity) -> bool {
     let is_ended = matches!(metadata.state, TransactionState::Prepared(_) | TransactionState::Complete(_));
     is_ended && metadata.is_successor_of(producer)
@@ -185,7 +185,7 @@ fn end_txn(
 
 /// Returns `true` if `producer` is asking to end the transaction that was most recently prepared.
 fn is_end_retry(transaction: &TransactionEntry, producer: ProducerIdentity) -> bool {
-    owns_last_ended_txn(&transaction.metadata, producer) && transaction.bump != BumpReason::Takeover
+    owns_last_ended_txn(&transaction.metadata, producer) && transaction.bump_reason != BumpReason::Takeover
 }
 
 fn handle_end_retry(
@@ -212,7 +212,9 @@ fn handle_end_retry(
         {
             Err(Error::TransactionAborted)
         }
-        TransactionState::Complete(_) if metadata.is_epoch_reserved() && transaction.bump == BumpReason::Unknown => {
+        TransactionState::Complete(_)
+            if metadata.is_epoch_reserved() && transaction.bump_reason == BumpReason::Unknown =>
+        {
             Err(Error::TransactionAborted)
         }
         TransactionState::Complete(_) if metadata.is_epoch_reserved() => Err(fenced_error(metadata, producer)),
@@ -369,13 +371,13 @@ fn empty_metadata(producer_id: ProducerId, producer_epoch: ProducerEpoch, wall: 
     }
 }
 
-fn update_event(id: String, metadata: TransactionMetadata, bump: Option<BumpReason>) -> Event {
-    Event::Updated { id, metadata, bump }
+fn update_event(id: String, metadata: TransactionMetadata, bump_reason: Option<BumpReason>) -> Event {
+    Event::Updated { id, metadata, bump_reason }
 }
 
-fn reply_with_identity(id: String, metadata: TransactionMetadata, bump: BumpReason) -> (Vec<Event>, Reply) {
+fn reply_with_identity(id: String, metadata: TransactionMetadata, bump_reason: BumpReason) -> (Vec<Event>, Reply) {
     let reply = Reply::Identity(identity(&metadata));
-    (vec![update_event(id, metadata, Some(bump))], reply)
+    (vec![update_event(id, metadata, Some(bump_reason))], reply)
 }
 
 const NEEDS_PRODUCER_ID: (Vec<Event>, Reply) = (Vec::new(), Reply::NeedsProducerId);
@@ -398,7 +400,7 @@ fn check_owner(id: &str, transaction: &TransactionEntry, producer: ProducerIdent
         return Err(timed_out_error(id, metadata));
     }
     // No takeover is known, so assume that the coordinator aborted the transaction.
-    if transaction.bump == BumpReason::Unknown && owns_last_ended_txn(metadata, producer) {
+    if transaction.bump_reason == BumpReason::Unknown && owns_last_ended_txn(metadata, producer) {
         return Err(Error::TransactionAborted);
     }
     let next_identity = ProducerIdentity { epoch: ProducerEpoch(0), ..producer };
@@ -412,7 +414,7 @@ fn check_owner(id: &str, transaction: &TransactionEntry, producer: ProducerIdent
 }
 
 fn is_timed_out(transaction: &TransactionEntry, producer: ProducerIdentity) -> bool {
-    transaction.metadata.producer_id == producer.id && transaction.bump == BumpReason::Timeout(producer.epoch)
+    transaction.metadata.producer_id == producer.id && transaction.bump_reason == BumpReason::Timeout(producer.epoch)
 }
 
 fn timed_out_error(id: &str, metadata: &TransactionMetadata) -> Error {

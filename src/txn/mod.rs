@@ -68,7 +68,7 @@ const ID_EXPIRATION: Duration = Duration::from_secs(7 * 24 * 3600);
 /// The interval between scans for expired ids (Kafka: `transaction.remove.expired.transaction.cleanup.interval.ms`).
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// A request to the transaction coordinator.
+/// A request to the transaction coordinator. The `id` and `ids` fields are transactional ids.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Command {
     /// Acquires the transactional id and fences its previous producer.
@@ -120,7 +120,7 @@ pub(crate) enum Event {
         id: String,
         metadata: TransactionMetadata,
         /// The reason for the epoch bump, if there was one. Not persisted.
-        bump: Option<BumpReason>,
+        bump_reason: Option<BumpReason>,
     },
     /// Removes an expired transactional id.
     Removed { id: String },

@@ -73,7 +73,7 @@ pub(super) const TRANSACTION_VERSION: i16 = 2;
 pub(crate) struct TransactionEntry {
     pub(crate) metadata: TransactionMetadata,
     /// The reason for the latest epoch bump.
-    pub(super) bump: BumpReason,
+    pub(super) bump_reason: BumpReason,
 }
 
 /// The reason why a producer epoch was bumped.
@@ -134,7 +134,7 @@ impl TransactionCoordinatorShard {
 
     pub(super) fn apply_event(&mut self, event: &Event) {
         match event {
-            Event::Updated { id, metadata, bump } => {
+            Event::Updated { id, metadata, bump_reason } => {
                 if matches!(metadata.state, TransactionState::Prepared(_)) {
                     self.prepared.insert(id.clone());
                 } else {
@@ -143,9 +143,9 @@ impl TransactionCoordinatorShard {
                 if metadata.state != TransactionState::Ongoing {
                     self.deadlines.remove(id);
                 }
-                let previous = self.transactions.get(id).map_or(BumpReason::Unknown, |previous| previous.bump);
-                let bump = bump.unwrap_or(previous);
-                self.transactions.insert(id.clone(), TransactionEntry { metadata: metadata.clone(), bump });
+                let previous = self.transactions.get(id).map_or(BumpReason::Unknown, |previous| previous.bump_reason);
+                let bump_reason = bump_reason.unwrap_or(previous);
+                self.transactions.insert(id.clone(), TransactionEntry { metadata: metadata.clone(), bump_reason });
             }
             Event::Removed { id } => {
                 self.transactions.remove(id);

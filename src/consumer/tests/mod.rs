@@ -46,6 +46,7 @@ impl Fixture {
     }
 
     /// Creates a topic, or adds partitions to it if it already exists with this id.
+    /// The topic id is the byte `id` repeated 16 times.
     fn ensure_topic(&self, name: &str, id: u8, partitions: usize) {
         let mut topics = Topics::clone(&self.node.local_topics().snapshot());
         let existing = topics.get(name).filter(|topic| topic.id == TopicId([id; 16]));

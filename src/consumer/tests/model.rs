@@ -14,6 +14,8 @@ use crate::partition::Partition;
 use crate::record::control::TransactionResult;
 use crate::types::{IsolationLevel, Offset, Timestamp};
 
+/// A random operation. `partition` and `to` are reduced modulo the range that applies when the step runs. A `partition`
+/// of `None` selects all partitions.
 #[derive(Clone, Debug)]
 enum Step {
     Append { partition: u8, records: u8 },
@@ -158,7 +160,7 @@ struct Model {
     partitions: Vec<PartitionModel>,
     /// Incremented for every batch, so that record timestamps are monotonic.
     time: u16,
-    producer: i64,
+    last_producer_id: i64,
 }
 
 impl Model {
@@ -168,7 +170,7 @@ impl Model {
         fixture.ensure_topic("b", 2, 1);
         let builder = fixture.reader().topics(["a"]).partitions([("b", 0)]);
         let reader = builder.isolation_level(isolation).max_bytes(max_bytes).open().unwrap();
-        let mut model = Self { fixture, reader, isolation, partitions: Vec::new(), time: 0, producer: 0 };
+        let mut model = Self { fixture, reader, isolation, partitions: Vec::new(), time: 0, last_producer_id: 0 };
         for (topic, index) in [("a", 0), ("a", 1), ("b", 0)] {
             model.add_partition(topic, index);
         }
@@ -194,6 +196,7 @@ impl Model {
         usize::from(partition) % self.partitions.len()
     }
 
+    /// Returns the reader's selector for one or all partitions, and the matching indexes in `self.partitions`.
     fn select(&self, partition: Option<u8>) -> (PartitionSelector<'static>, Vec<usize>) {
         match partition.map(|partition| self.pick(partition)) {
             Some(index) => {
@@ -242,8 +245,8 @@ impl Model {
 
     fn begin_transaction(&mut self, partition: u8, records: u8) {
         let (index, (time, timestamp)) = (self.pick(partition), self.next_timestamp());
-        self.producer += 1;
-        let (producer, model) = (self.producer, &mut self.partitions[index]);
+        self.last_producer_id += 1;
+        let (producer, model) = (self.last_producer_id, &mut self.partitions[index]);
         append_transactional(&model.partition, producer, records.into(), timestamp);
         model.open_transactions.insert(producer, model.end());
         model.entries.extend((0..records).map(|_| Entry::Pending { producer, timestamp: time }));

@@ -54,7 +54,13 @@ impl TestClient {
         request
     }
 
-    fn respond_to(&mut self, sequence: u64, epoch: u32, assignment: Option<PartitionSet>, timeout: Option<Duration>) {
+    fn respond_to(
+        &mut self,
+        sequence: u64,
+        epoch: u32,
+        assignment: Option<PartitionSet>,
+        revocation_timeout: Option<Duration>,
+    ) {
         let response = HeartbeatResponse {
             sequence,
             epoch: Epoch(epoch),
@@ -62,14 +68,15 @@ impl TestClient {
             heartbeat_interval: 5 * SECOND,
             session_timeout: SESSION_TIMEOUT,
             assignment,
-            revocation_timeout: timeout,
+            revocation_timeout,
         };
         self.member.handle_response(self.now, sequence, Ok(response));
     }
 
-    fn respond(&mut self, epoch: u32, assignment: Option<PartitionSet>, timeout: Option<Duration>) {
+    /// Responds to the last heartbeat with the given member epoch. An `assignment` of `None` means unchanged.
+    fn respond(&mut self, epoch: u32, assignment: Option<PartitionSet>, revocation_timeout: Option<Duration>) {
         let sequence = self.last_request.as_ref().unwrap().report.sequence;
-        self.respond_to(sequence, epoch, assignment, timeout);
+        self.respond_to(sequence, epoch, assignment, revocation_timeout);
     }
 
     fn reject(&mut self, error: Error) {

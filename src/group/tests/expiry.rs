@@ -144,6 +144,7 @@ fn empty_group_without_offsets_is_deleted() {
     let mut a = TestMember::join(&mut harness, "a", details(&["orders"]));
     assert_eq!(expire(&mut harness), 0);
     a.leave(&mut harness, HeartbeatIntent::Leave);
+    // One tombstone each for the target epoch, the partition metadata and the group epoch.
     assert_eq!(expire(&mut harness), 3);
     assert_eq!(harness.run(Command::List).unwrap(), Reply::Groups(Vec::new()));
     assert!(compact(&harness.log).is_empty());

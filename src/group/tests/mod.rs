@@ -162,6 +162,7 @@ fn commit_command(
     Command::CommitOffsets { group: GROUP.to_owned(), member, offsets, producer }
 }
 
+/// Returns partition 0 of `topic`.
 fn partition(topic: &str) -> TopicPartition {
     TopicPartition { topic: topic.to_owned(), partition: 0 }
 }
@@ -179,6 +180,7 @@ fn topic(name: &str, partitions: u32) -> AssignableTopic {
     AssignableTopic { id: id(name), partitions, racks: Vec::new(), is_internal: name.starts_with("__") }
 }
 
+/// Derives a topic id from a topic name.
 fn id(name: &str) -> TopicId {
     let mut bytes = [0; 16];
     for (byte, letter) in bytes.iter_mut().zip(name.bytes()) {
@@ -195,6 +197,7 @@ fn subscription_to(topics: &[&str]) -> Subscription {
     Subscription { topics: topics.iter().map(|name| (*name).to_owned()).collect(), pattern: None }
 }
 
+/// Returns the details of a dynamic member that subscribes to `topics`.
 fn details(topics: &[&str]) -> MemberDetails {
     MemberDetails { subscription: subscription_to(topics), rebalance_timeout: POLL_TIMEOUT, ..MemberDetails::default() }
 }

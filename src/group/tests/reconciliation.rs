@@ -120,6 +120,7 @@ fn group_recovers_from_missing_member_records() {
     let mut harness = Harness::new(&[("orders", 4)]);
     let mut a = TestMember::join(&mut harness, "a", details(&["orders"]));
     a.reconcile(&mut harness);
+    // The key types of the member metadata (5), target assignment (7) and current assignment (8) records.
     for lost_key_type in [5, 7, 8] {
         let log: Vec<_> = harness.log.clone();
         let surviving =

@@ -73,12 +73,12 @@ impl Fixture {
     fn append(&self, index: usize) -> AppendTicket {
         let mut batch = BatchBuilder::new();
         batch.push(&Record::new("a").timestamp(Timestamp(0))).unwrap();
-        self.executor.run_with(|| self.replicas[index].partition().append(&mut batch).unwrap().ticket())
+        self.executor.call_then_poll_tasks(|| self.replicas[index].partition().append(&mut batch).unwrap().ticket())
     }
 
     fn send(&self, from: NodeId, request: FetchRequest) -> Task<Result<FetchResponse>> {
         let sessions = Arc::clone(&self.sessions);
-        self.executor.run_with(|| self.executor.spawn(async move { sessions.fetch(from, request).await }))
+        self.executor.call_then_poll_tasks(|| self.executor.spawn(async move { sessions.fetch(from, request).await }))
     }
 
     fn fetch_as(&self, from: NodeId, request: FetchRequest) -> Result<Vec<FetchPartitionData>> {
@@ -155,7 +155,7 @@ fn interrupt_ends_the_wait_even_if_it_overtakes_the_fetch() {
     long_poll(1).try_take().unwrap().unwrap();
     let waiting = long_poll(2);
     assert!(waiting.try_take().is_none());
-    node.executor.run_with(|| node.sessions.interrupt(FOLLOWER, 1, 2));
+    node.executor.call_then_poll_tasks(|| node.sessions.interrupt(FOLLOWER, 1, 2));
     waiting.try_take().unwrap().unwrap();
 }
 

@@ -389,7 +389,7 @@ impl NetworkPoller for Router {
         };
         let decoded = envelope::decode(frame, self.cluster_id());
         self.dispatch_sequence.fetch_add(1, Ordering::Relaxed);
-        self.executor.run_with(|| self.on_frame(from, decoded));
+        self.executor.call_then_poll_tasks(|| self.on_frame(from, decoded));
         self.dispatch_sequence.fetch_add(1, Ordering::Relaxed);
         true
     }

@@ -118,7 +118,7 @@ fn sync_failure_is_reported_only_with_acks_all() {
 fn failure_is_reported_to_all_concurrent_flushes() {
     let fixture = Fixture::unsynced(1);
     let producer = fixture.lingering_producer();
-    let already_reported = producer.context.reported_failures();
+    let already_reported = producer.context.reported_failure_count();
     send(&producer, "a");
     fixture.storage.set_disk_full();
     assert!(producer.flush().is_err());

@@ -65,7 +65,7 @@ fn encoding_matches_kafka() {
         ..ongoing
     };
     assert_eq!(prepared, expected);
-    let event = Event::Updated { id: "tx-1".to_owned(), metadata: prepared, bump: None };
+    let event = Event::Updated { id: "tx-1".to_owned(), metadata: prepared, bump_reason: None };
     assert_eq!(
         TransactionCoordinatorShard::encode(&event),
         CoordinatorRecord { key: hex(KEY), value: Some(hex(bytes)) }
@@ -98,12 +98,12 @@ fn previous_and_next_producer_ids_are_tagged_fields() {
     let value = TransactionCoordinatorShard::encode(&Event::Updated {
         id: "a".to_owned(),
         metadata: metadata.clone(),
-        bump: None,
+        bump_reason: None,
     })
     .value;
     let bytes = value.unwrap();
     assert!(bytes.ends_with(&hex("03 00 08 0000000000000005 01 08 0000000000000009 02 02 0002")));
-    // Unknown tags are skipped.
+    // Replace the 25 bytes of tagged fields with one unknown tag, which the decoder must skip.
     let with_unknown_tag = [&bytes[..bytes.len() - 25], &hex("01 09 02 aabb")].concat();
     let metadata = TransactionMetadata { previous_producer_id: None, next_producer_id: None, version: 0, ..metadata };
     let Ok(Some(Event::Updated { metadata: decoded, .. })) =
@@ -187,7 +187,7 @@ fn assert_round_trips_if_valid(key: &[u8], value: Option<&[u8]>) {
 proptest! {
     #[test]
     fn metadata_round_trips(id in "[a-zé\u{1f600}]{0,50}", metadata in any_metadata()) {
-        let event = Event::Updated { id, metadata, bump: Some(BumpReason::Unknown) };
+        let event = Event::Updated { id, metadata, bump_reason: Some(BumpReason::Unknown) };
         let CoordinatorRecord { key, value } = TransactionCoordinatorShard::encode(&event);
         prop_assert_eq!(TransactionCoordinatorShard::decode(&key, value.as_deref()), Ok(Some(event)));
     }
@@ -198,7 +198,7 @@ proptest! {
         position in any::<usize>(),
         mask in 1_u8..,
     ) {
-        let event = Event::Updated { id: "tx".to_owned(), metadata, bump: None };
+        let event = Event::Updated { id: "tx".to_owned(), metadata, bump_reason: None };
         let CoordinatorRecord { key, value } = TransactionCoordinatorShard::encode(&event);
         let mut value = value.unwrap();
         let position = position % value.len();

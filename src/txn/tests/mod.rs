@@ -115,7 +115,7 @@ impl Fixture {
         let ProducerIdentity { id, .. } = self.init();
         let mut metadata = self.coordinator.transaction("tx").unwrap().metadata.clone();
         metadata.producer_epoch = ProducerEpoch(epoch);
-        self.apply(&Event::Updated { id: "tx".to_owned(), metadata, bump: Some(BumpReason::Unknown) });
+        self.apply(&Event::Updated { id: "tx".to_owned(), metadata, bump_reason: Some(BumpReason::Unknown) });
         ProducerIdentity { id, epoch: ProducerEpoch(epoch) }
     }
 }
@@ -321,7 +321,7 @@ fn timeout_is_reported_as_abort_after_reload() {
         fixture.advance(MINUTE);
         fixture.run_actions();
         let metadata = fixture.coordinator.transaction("tx").unwrap().metadata.clone();
-        fixture.apply(&Event::Updated { id: "tx".to_owned(), metadata, bump: Some(BumpReason::Unknown) });
+        fixture.apply(&Event::Updated { id: "tx".to_owned(), metadata, bump_reason: Some(BumpReason::Unknown) });
         let is_aborted = |result: Result<Reply>| matches!(result, Err(Error::TransactionAborted));
         assert!(is_aborted(fixture.add(first, "orders", 0)));
         assert!(is_aborted(fixture.end(first, TransactionResult::Committed)));

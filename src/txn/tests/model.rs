@@ -34,7 +34,7 @@ impl Model {
         Self { fixture: Fixture::new(), random: Random::seeded(seed), histories, log: Vec::new() }
     }
 
-    fn below(&mut self, bound: u64) -> usize {
+    fn random_below(&mut self, bound: u64) -> usize {
         usize::try_from(self.random.below(bound)).unwrap()
     }
 
@@ -62,19 +62,19 @@ impl Model {
 
     /// Returns the owner's identity most of the time, and otherwise an old or made-up one.
     fn pick_identity(&mut self, id: &'static str) -> ProducerIdentity {
-        let choice = self.below(10);
+        let choice = self.random_below(10);
         let history = &self.histories[id];
         let issued: Vec<_> = history.issued.iter().copied().collect();
         match (choice, history.owner) {
             (0..=6, Some(owner)) => owner,
-            (7..=8, _) if !issued.is_empty() => issued[self.below(issued.len() as u64)],
+            (7..=8, _) if !issued.is_empty() => issued[self.random_below(issued.len() as u64)],
             _ => producer(i64::try_from(choice).unwrap(), 0),
         }
     }
 
     fn step(&mut self) {
-        let id = IDS[self.below(3)];
-        match self.below(12) {
+        let id = IDS[self.random_below(3)];
+        match self.random_below(12) {
             0 => self.init(id),
             1..=4 => self.add(id),
             5..=7 => self.end(id),
@@ -93,12 +93,12 @@ impl Model {
         let Some(metadata) = self.fixture.coordinator.transaction(id).map(|entry| entry.metadata.clone()) else {
             return;
         };
-        if metadata.state != TransactionState::Empty || metadata.producer_epoch.0 > 100 || self.below(8) > 0 {
+        if metadata.state != TransactionState::Empty || metadata.producer_epoch.0 > 100 || self.random_below(8) > 0 {
             return;
         }
         let metadata = TransactionMetadata { producer_epoch: ProducerEpoch(i16::MAX - 4), ..metadata };
         let identity = ProducerIdentity { id: metadata.producer_id, epoch: metadata.producer_epoch };
-        let event = Event::Updated { id: id.to_owned(), metadata, bump: Some(BumpReason::Takeover) };
+        let event = Event::Updated { id: id.to_owned(), metadata, bump_reason: Some(BumpReason::Takeover) };
         self.log.push(TransactionCoordinatorShard::encode(&event));
         self.fixture.apply(&event);
         self.record_issued(id, identity);
@@ -113,7 +113,7 @@ impl Model {
     }
 
     fn init(&mut self, id: &'static str) {
-        let expected = (self.below(3) == 0).then(|| self.pick_identity(id));
+        let expected = (self.random_below(3) == 0).then(|| self.pick_identity(id));
         let owner = self.histories[id].owner;
         let reply = self.run_with_producer_id(|new_producer_id| Command::InitProducerId {
             id: id.to_owned(),
@@ -137,7 +137,7 @@ impl Model {
 
     fn add(&mut self, id: &'static str) {
         let producer = self.pick_identity(id);
-        let partition = u32::try_from(self.below(3)).unwrap();
+        let partition = u32::try_from(self.random_below(3)).unwrap();
         let partitions = vec![TopicPartition { topic: "t".to_owned(), partition }];
         let reply = self.run(Command::AddPartitions { id: id.to_owned(), producer, partitions });
         let history = &self.histories[id];
@@ -160,7 +160,7 @@ impl Model {
 
     fn end(&mut self, id: &'static str) {
         let producer = self.pick_identity(id);
-        let outcome = if self.below(2) == 0 { TransactionResult::Committed } else { TransactionResult::Aborted };
+        let outcome = if self.random_below(2) == 0 { TransactionResult::Committed } else { TransactionResult::Aborted };
         let reply = self.run_with_producer_id(|new_producer_id| Command::EndTxn {
             id: id.to_owned(),
             producer,
@@ -199,7 +199,7 @@ impl Model {
         if actions.is_empty() {
             return;
         }
-        let action = actions[self.below(actions.len() as u64)].clone();
+        let action = actions[self.random_below(actions.len() as u64)].clone();
         let command = match action {
             Action::WriteMarkers { id, producer, outcome, is_epoch_bumped, .. } => {
                 assert!(is_epoch_bumped);
@@ -211,7 +211,7 @@ impl Model {
                 assert!(
                     acknowledged.map_or(outcome == TransactionResult::Aborted, |acknowledged| *acknowledged == outcome)
                 );
-                if self.below(3) == 0 {
+                if self.random_below(3) == 0 {
                     return;
                 }
                 Command::Complete { id, producer }
@@ -240,7 +240,7 @@ impl Model {
         assert_eq!(persisted_state(&full), persisted_state(&self.fixture.coordinator));
         assert_eq!(persisted_state(&compacted), persisted_state(&full));
         let now = self.fixture.now;
-        let mut reloaded = if self.below(2) == 0 { full } else { compacted };
+        let mut reloaded = if self.random_below(2) == 0 { full } else { compacted };
         reloaded.on_loaded(now);
         let markers = |coordinator: &TransactionCoordinatorShard| {
             let actions = coordinator.actions(now).into_iter();

@@ -87,11 +87,12 @@ fn seed_count() -> u64 {
     std::env::var("TAFFRAIL_SEEDS").ok().and_then(|seeds| seeds.parse().ok()).unwrap_or(300)
 }
 
+/// Returns each member's load, which is its partition count.
 fn loads(targets: &[PartitionSet]) -> Vec<usize> {
     targets.iter().map(PartitionSet::count).collect()
 }
 
-fn spread(targets: &[PartitionSet]) -> usize {
+fn load_spread(targets: &[PartitionSet]) -> usize {
     let loads = loads(targets);
     loads.iter().max().unwrap_or(&0) - loads.iter().min().unwrap_or(&0)
 }

@@ -11,7 +11,7 @@ fn balances_identical_subscriptions() {
         let members = usize::try_from(1 + random.below(9)).unwrap();
         let mut group = TestGroup::homogeneous(&counts, members);
         let targets = group.assign(Assignor::Uniform);
-        assert!(spread(&targets) <= 1, "seed {seed}: {:?}", loads(&targets));
+        assert!(load_spread(&targets) <= 1, "seed {seed}: {:?}", loads(&targets));
     }
 }
 
@@ -40,7 +40,7 @@ fn minimizes_moves() {
         assert_eq!(moves, if is_joining { received } else { orphaned }, "seed {seed}");
         let share = (partitions + partitions / 2) as usize / group.members.len();
         assert!(received <= share, "seed {seed}: a new member should get the smaller share");
-        assert!(spread(&targets) <= 1);
+        assert!(load_spread(&targets) <= 1);
     }
 }
 
@@ -82,6 +82,7 @@ fn try_all(partitions: &[(Vec<usize>, Option<usize>)], loads: &mut [usize], move
     }
 }
 
+/// Returns the sum of the squared partition counts, which is lowest for the most even assignment.
 fn imbalance(loads: &[usize]) -> usize {
     loads.iter().map(|load| load * load).sum()
 }
@@ -177,7 +178,7 @@ fn prefers_replica_racks_and_stays_balanced() {
         .iter()
         .enumerate()
         .flat_map(|(index, target)| target.iter().map(move |(_, partition)| (index, partition)));
-    assert_eq!((spread(&targets), assignments.filter(|partition| is_rack_local(*partition)).count()), (0, 12));
+    assert_eq!((load_spread(&targets), assignments.filter(|partition| is_rack_local(*partition)).count()), (0, 12));
     // Assigned partitions stay with their owners when replicas move.
     let before = owners(&group.members);
     group.topics.get_mut(&id(0)).unwrap().racks.reverse();
@@ -215,5 +216,5 @@ fn work_is_bounded_for_large_groups() {
     group.members[0].previous_target = partitions;
     let (rebalance_visits, targets) = run_plan(&group);
     assert!(rebalance_visits < 6_000_000, "{rebalance_visits}");
-    assert_eq!(spread(&targets), 0);
+    assert_eq!(load_spread(&targets), 0);
 }

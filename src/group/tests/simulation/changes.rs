@@ -4,7 +4,7 @@ use super::*;
 
 impl Simulation {
     pub(super) fn inject_change(&mut self) {
-        match self.below(26) {
+        match self.random_below(26) {
             0..=3 => self.start_random_client(),
             4 => self.close_client(),
             5 => self.kill_client(),
@@ -21,8 +21,8 @@ impl Simulation {
     }
 
     pub(super) fn change_topics(&mut self) {
-        let name = TOPIC_NAMES[self.below(TOPIC_NAMES.len())];
-        let added = 1 + u32::try_from(self.below(3)).unwrap();
+        let name = TOPIC_NAMES[self.random_below(TOPIC_NAMES.len())];
+        let added = 1 + u32::try_from(self.random_below(3)).unwrap();
         match self.topics.get_mut(name) {
             Some(topic) if self.random.one_in(2) => {
                 topic.partitions = (topic.partitions + added).min(9);
@@ -51,7 +51,7 @@ impl Simulation {
     /// Reloads the coordinator from the committed log plus a random prefix of the uncommitted batches.
     pub(super) fn restart_coordinator(&mut self) {
         let candidate_ends: Vec<_> = self.batch_boundaries.range(self.high_watermark..).copied().collect();
-        let end = candidate_ends[self.below(candidate_ends.len())];
+        let end = candidate_ends[self.random_below(candidate_ends.len())];
         if end < self.harness.log.len() {
             self.mark_covered("uncommitted records lost");
         } else {

@@ -227,7 +227,7 @@ impl Simulation {
         }
     }
 
-    pub(super) fn cover_errors(&mut self, result: &Result<Reply>) {
+    pub(super) fn record_error_coverage(&mut self, result: &Result<Reply>) {
         match result {
             Err(Error::FencedMemberEpoch { .. }) => self.mark_covered("fenced member epoch"),
             Err(Error::UnknownMemberId { .. }) => self.mark_covered("unknown member id"),
@@ -239,7 +239,7 @@ impl Simulation {
     }
 
     /// Records which timeouts caused a tick to remove members.
-    pub(super) fn cover_timeouts(&mut self, before: &BTreeMap<String, state::MemberTimers>) {
+    pub(super) fn record_timeout_coverage(&mut self, before: &BTreeMap<String, state::MemberTimers>) {
         let elapsed = self.harness.coordinator.transient.clock.elapsed();
         for (member, timers) in before {
             let is_member = self.harness.coordinator.transient.member_timers(GROUP, member).is_some();

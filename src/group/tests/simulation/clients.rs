@@ -60,7 +60,7 @@ impl Simulation {
             self.send(Packet::Commit(identity, 7));
         }
         if !self.clients[index].old_identities.is_empty() && self.one_in(4) {
-            let old = self.below(self.clients[index].old_identities.len());
+            let old = self.random_below(self.clients[index].old_identities.len());
             let identity = self.clients[index].old_identities[old].clone();
             self.send(Packet::Commit(identity, 9));
         }
@@ -68,7 +68,7 @@ impl Simulation {
 
     pub(super) fn pick_client(&mut self) -> Option<usize> {
         let alive: Vec<_> = self.live_clients().collect();
-        (!alive.is_empty()).then(|| alive[self.below(alive.len())])
+        (!alive.is_empty()).then(|| alive[self.random_below(alive.len())])
     }
 
     /// Returns the indexes of clients that are running and have not failed permanently.
@@ -81,9 +81,9 @@ impl Simulation {
         if self.live_clients().count() >= 6 {
             return;
         }
-        let instance_id = self.one_in(3).then(|| format!("instance-{}", self.below(3)));
+        let instance_id = self.one_in(3).then(|| format!("instance-{}", self.random_below(3)));
         let subscription = self.pick_subscription();
-        let assignor = [None, Some(Assignor::Uniform), Some(Assignor::Range)][self.below(3)];
+        let assignor = [None, Some(Assignor::Uniform), Some(Assignor::Range)][self.random_below(3)];
         let session_timeout = self.one_in(3).then(|| Duration::from_secs(8));
         self.start_client(MemberDetails {
             instance_id,
@@ -142,7 +142,7 @@ impl Simulation {
 
     /// Possibly makes one client fail permanently, without notifying the coordinator.
     pub(super) fn fail_client_permanently(&mut self) {
-        let (failure_mode, never, now) = (self.below(5), MonotonicTime(u64::MAX), self.now());
+        let (failure_mode, never, now) = (self.random_below(5), MonotonicTime(u64::MAX), self.now());
         let Some(index) = self.pick_client() else { return };
         let client = &mut self.clients[index];
         (client.paused_until, client.disconnected_until) = (now, now);

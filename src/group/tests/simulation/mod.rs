@@ -115,7 +115,7 @@ impl Simulation {
         }
     }
 
-    fn below(&mut self, bound: usize) -> usize {
+    fn random_below(&mut self, bound: usize) -> usize {
         below(&mut self.random, bound)
     }
 
@@ -128,7 +128,7 @@ impl Simulation {
     }
 
     fn random_delay(&mut self, bound: usize) -> Duration {
-        Duration::from_millis(self.below(bound) as u64)
+        Duration::from_millis(self.random_below(bound) as u64)
     }
 
     fn mark_covered(&mut self, scenario: &'static str) {
@@ -144,10 +144,10 @@ impl Simulation {
             _ => None,
         };
         let reply = self.harness.run(command);
-        self.cover_timeouts(&timers.unwrap_or_default());
+        self.record_timeout_coverage(&timers.unwrap_or_default());
         self.batch_boundaries.insert(self.harness.log.len());
         self.check_released(&before);
-        self.cover_errors(&reply);
+        self.record_error_coverage(&reply);
         let consumer_group = self.harness.coordinator.group(GROUP).map(|group| &group.consumer_group);
         if consumer_group.is_some_and(|consumer_group| {
             consumer_group.members().any(|(member, _)| consumer_group.is_replaced(member))
@@ -239,9 +239,9 @@ fn run(seed: u64) -> Coverage {
     for _ in 0..2 {
         simulation.start_random_client();
     }
-    let changes = 10 + simulation.below(30);
+    let changes = 10 + simulation.random_below(30);
     for _ in 0..changes {
-        let steps = 1 + simulation.below(40);
+        let steps = 1 + simulation.random_below(40);
         for _ in 0..steps {
             simulation.step(700);
         }

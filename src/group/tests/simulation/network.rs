@@ -25,7 +25,7 @@ impl Simulation {
         }
         let copies = if !self.faults_stopped && self.one_in(10) { 2 } else { 1 };
         for packet in vec![packet; copies] {
-            let max_delay_ms = if self.faults_stopped { 50 } else { [20, 200, 3_000, 20_000][self.below(4)] };
+            let max_delay_ms = if self.faults_stopped { 50 } else { [20, 200, 3_000, 20_000][self.random_below(4)] };
             let arrival = self.now().after(self.random_delay(max_delay_ms));
             self.packets_sent += 1;
             self.network.push((arrival, self.packets_sent, packet));
@@ -107,7 +107,7 @@ impl Simulation {
         let should_succeed = !consumer_group.is_replaced(&identity.member_id)
             && current.is_some_and(|current| current.presence == Presence::Active(identity.epoch));
         let producer =
-            (self.has_transactions && self.one_in(3)).then(|| producer(i64::try_from(self.below(3)).unwrap()));
+            (self.has_transactions && self.one_in(3)).then(|| producer(i64::try_from(self.random_below(3)).unwrap()));
         let result = self.submit(commit_command(Some(identity), "orders", offset, producer));
         assert_eq!(result.is_ok(), should_succeed, "{result:?}");
         if let Some(producer) = producer.filter(|_| result.is_ok()) {

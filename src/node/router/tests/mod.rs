@@ -108,7 +108,7 @@ impl Pair {
     fn call<R: Request>(&self, to: NodeId, request: R) -> Task<Result<R::Response>> {
         let router = Arc::clone(&self.routers[&CALLER]);
         let (executor, deadline) = (Arc::clone(&router.executor), self.clock.monotonic().after(TIMEOUT));
-        executor.run_with(|| executor.spawn(async move { router.call(to, &request, deadline).await }))
+        executor.call_then_poll_tasks(|| executor.spawn(async move { router.call(to, &request, deadline).await }))
     }
 
     fn take_frames(&self) -> Vec<(NodeId, Frame)> {
@@ -118,7 +118,9 @@ impl Pair {
     fn deliver(&self, frames: impl IntoIterator<Item = (NodeId, Frame)>) {
         for (to, frame) in frames {
             let (router, from) = (&self.routers[&to], if to == CALLER { CALLEE } else { CALLER });
-            router.executor.run_with(|| router.on_frame(from, envelope::decode(frame, router.cluster_id())));
+            router
+                .executor
+                .call_then_poll_tasks(|| router.on_frame(from, envelope::decode(frame, router.cluster_id())));
         }
     }
 
