@@ -1,6 +1,7 @@
 //! Binary encoding of controller events.
 //!
-//! Integers are big-endian and sizes are in bytes. A `string` is a 2-byte length followed by UTF-8.
+//! Integers are big-endian. The number before a field is its size in bytes.
+//! A `string` is a 2-byte length followed by UTF-8.
 //!
 //! ```text
 //!  byte  0  1  version: 0
@@ -22,7 +23,8 @@
 //!  19 PartitionsChanged     16 topic id, 4 count; for each: 4 index, partition
 //!  50 NodeCordoned          4 node id, 1 cordoned (0 or 1)
 //!  51 NodeUnregistered      4 node id, 16 directory id
-//!  60 LossReportChanged     16 topic id, 4 index; each or -1: 4 acknowledged epoch, 8 first offset, 8 end offset
+//!  60 LossReportChanged     16 topic id, 4 index, 4 acknowledged epoch, 8 first offset, 8 end offset
+//!                           (each of the last three is -1 if absent)
 //!
 //!  registration   4  node id
 //!                 16 incarnation id

@@ -14,7 +14,8 @@ pub(crate) enum Command {
     /// Sets the cluster id, unless one is already set.
     Format { cluster_id: String },
     /// Turns a standalone log into a cluster, unless it already is one. Existing partitions get `node` as their only
-    /// replica. `leader_epoch` must be at least the highest epoch in their logs. `log_id` must be random.
+    /// replica. `leader_epoch` must be at least the highest leader epoch in those partitions. `log_id` identifies the
+    /// metadata log, and must be random.
     EnableCluster { log_id: [u8; 16], node: NodeId, leader_epoch: LeaderEpoch },
     /// Like `EnableCluster`, but also replaces the cluster id and skips the producer ids below `min_producer_id`.
     ConvertToCluster {
@@ -71,9 +72,9 @@ pub(crate) enum Command {
     ReportReplicas { node: NodeId, node_epoch: u64, reports: Vec<ReplicaReport> },
     /// Gives an offline partition a leader that may lack committed records. An outdated command is ignored.
     ElectUncleanLeader(UncleanElection),
-    /// Records offsets that were lost in the unclean election that started `epoch`.
+    /// Records offsets that were lost in the unclean election that started the leader epoch `epoch`.
     ReportLoss { partition: (TopicId, u32), epoch: LeaderEpoch, first_offset: Offset, end_offset: Option<Offset> },
-    /// Clears a partition's loss report if `epoch` is that of its latest unclean election.
+    /// Clears a partition's loss report, provided that its latest unclean election started the leader epoch `epoch`.
     AcknowledgeLoss { partition: (TopicId, u32), epoch: LeaderEpoch },
     /// Moves the leadership of every partition to its first replica, if that replica is in sync.
     ElectPreferredLeaders,
@@ -134,11 +135,12 @@ pub(crate) struct UncleanElection {
     pub(crate) node_epoch: u64,
     /// The log end offset of the chosen replica.
     pub(crate) log_end_offset: Offset,
-    /// Whether the election needs the topic setting `unclean.leader.election.enable`.
+    /// `false` if an operator requested the election. An automatic election requires the topic setting
+    /// `unclean.leader.election.enable`.
     pub(crate) is_automatic: bool,
 }
 
-/// A leader's proposal for a new ISR. The epochs are those of the state that it replaces.
+/// A leader's proposal for a new ISR. Both epochs identify the partition state on which the proposal is based.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct IsrChange {
     pub(crate) topic_id: TopicId,
@@ -195,7 +197,8 @@ pub(crate) struct ReplicaReport {
     pub(crate) condition: ReplicaCondition,
 }
 
-/// What is wrong with a replica. Unless it is `Corrupt`, it leaves the ISR and the eligible leader replicas.
+/// The problem with a reported replica. Every condition except `Corrupt` removes the replica from the ISR and from the
+/// eligible leader replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReplicaCondition {
     /// The replica is unusable. It can neither lead nor join the ISR until it is reported as `Incomplete` or `Empty`,
@@ -205,6 +208,7 @@ pub(crate) enum ReplicaCondition {
     Incomplete,
     /// The replica has lost all records, so any other replica is a better leader.
     Empty,
-    /// The replica is restoring a range within its log. It hands its leadership to another replica if it can.
+    /// The replica is repairing a corrupt range of its log. If it is the leader, another replica takes over if
+    /// possible.
     Corrupt,
 }

@@ -22,13 +22,14 @@ pub(super) fn decide(image: &mut MetadataImage, now: MonotonicTime, command: Com
             events.extend([Event::Formatted { cluster_id }, Event::ProducerIdsAllocated { next: min_producer_id }]);
             Ok((events, reply))
         }
+        // A topic with the same name and id was created by an earlier attempt of this command.
         Command::CreateTopic { name, id, .. } | Command::EnsureTopic { name, id, .. }
             if image.is_cluster() && image.topic_name(id) == Some(name.as_str()) =>
         {
             Ok((Vec::new(), Reply::Created { id }))
         }
         Command::CreateTopic { name, id, config } => {
-            check_available(image, &name, id)?;
+            check_name_and_id(image, &name, id)?;
             reject_internal(&name)?;
             create_topic(image, name, id, config)
         }
@@ -102,7 +103,7 @@ fn format_cluster(image: &MetadataImage, cluster_id: String) -> ControllerResult
 }
 
 fn create_topic(image: &MetadataImage, name: String, id: TopicId, config: TopicConfig) -> ControllerResult {
-    check_available(image, &name, id)?;
+    check_name_and_id(image, &name, id)?;
     if let Some(existing) = image.topics().find(|topic| names_collide(&topic.name, &name)) {
         return Err(Error::TopicNameCollision { name, existing: existing.name.clone() });
     }
@@ -144,10 +145,11 @@ fn check_single_replica(config: &TopicConfig) -> Result<()> {
 /// Registers a topic found on disk. As in Kafka, name collisions are allowed for topics that already exist.
 fn import_topic(image: &MetadataImage, name: String, id: TopicId, partitions: u32) -> ControllerResult {
     if image.is_cluster() {
-        // The directories may belong to a topic that was deleted while their node was down.
+        // A cluster does not import directories, because they may belong to a topic that was deleted while their node
+        // was down.
         return Err(Error::UnknownTopic { name });
     }
-    check_available(image, &name, id)?;
+    check_name_and_id(image, &name, id)?;
     let config = TopicConfig::with_unlimited_retention().partitions(partitions);
     config.validate()?;
     Ok((vec![Event::TopicCreated { name, id, config, imported: true }], Reply::Created { id }))
@@ -207,7 +209,7 @@ fn invalid_partitions(topic: &TopicImage, requested: u32) -> Error {
 }
 
 /// Checks that the name and id are valid and unused.
-fn check_available(image: &MetadataImage, name: &str, id: TopicId) -> Result<()> {
+fn check_name_and_id(image: &MetadataImage, name: &str, id: TopicId) -> Result<()> {
     check_allowed_topic_name(name).map_err(|reason| Error::InvalidName { name: name.to_owned(), reason })?;
     check_topic_id(id).map_err(|reason| Error::InvalidName { name: id.to_string(), reason })?;
     if image.topic(name).is_some() {

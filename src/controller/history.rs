@@ -9,9 +9,10 @@ use std::collections::VecDeque;
 /// The number of registrations to remember. A node that has missed this many cannot detect a rollback.
 const MAX_REGISTRATIONS: usize = 1024;
 
-/// Identifies an image and the events that led to it.
+/// Identifies a metadata image and the events that led to it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct MetadataPosition {
+    /// The image version, which is the number of events applied.
     pub(crate) version: u64,
     /// The incarnation id of the latest registration of any node, or zeros if no node has registered.
     pub(crate) incarnation_id: [u8; 16],

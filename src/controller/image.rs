@@ -27,6 +27,7 @@ pub(crate) struct MetadataImage {
     log_id: Option<[u8; 16]>,
     nodes: BTreeMap<NodeId, NodeImage>,
     cordoned_nodes: BTreeSet<NodeId>,
+    /// The last directory id of each node that was unregistered.
     unregistered_nodes: BTreeMap<NodeId, [u8; 16]>,
     topics: BTreeMap<TopicId, Arc<TopicImage>>,
     topic_ids: BTreeMap<String, TopicId>,
@@ -52,8 +53,8 @@ pub(crate) struct TopicImage {
     pub(crate) imported: bool,
     /// The state of each partition. Empty in a standalone log.
     pub(crate) partitions: Vec<PartitionImage>,
-    /// Whether every configuration that the topic has had in a cluster syncs records before they are committed. If so,
-    /// a replica that loses its unsynced writes still has all committed records.
+    /// Whether the topic's replicas have always synced records to disk before committing them. If so, a replica that
+    /// loses its unsynced writes still has all committed records. Always `false` in a standalone log.
     pub(super) always_synced: bool,
     /// The loss reports of the partitions that have had an unclean election, by partition index.
     loss_reports: BTreeMap<u32, LossReport>,
@@ -77,7 +78,8 @@ impl TopicImage {
         self.loss_reports.get(&index).copied().unwrap_or_default()
     }
 
-    /// Returns the epoch of a partition's latest unclean election and its report, unless it was acknowledged.
+    /// Returns the leader epoch and the loss report of a partition's latest unclean election. Returns `None` if there
+    /// was no such election, or if the operator has acknowledged the loss.
     pub(crate) fn unacknowledged_loss(&self, index: u32) -> Option<(LeaderEpoch, LossReport)> {
         let (epoch, report) = (self.partitions.get(index as usize)?.unclean_leader_epoch?, self.loss_report(index));
         (Some(epoch) > report.acknowledged_epoch).then_some((epoch, report))
@@ -100,8 +102,8 @@ impl TopicImage {
 
     /// Replaces the partition at `index`, or appends it if `index` is the next unused one. Ignores any other index.
     fn set_partition(&mut self, index: u32, partition: PartitionImage) {
-        // A partition gains replicas before the replication factor changes. While it moves to a single replica, all of
-        // its replicas sync.
+        // `Durability::Auto` syncs only while a partition has a single target replica. Check the target instead of the
+        // replication factor, which changes only after a reassignment is complete.
         self.always_synced &=
             partition.target_replicas().len() == 1 || self.config.partition.durability == Durability::Sync;
         if let Some(existing) = self.partitions.get_mut(index as usize) {
@@ -135,7 +137,8 @@ impl MetadataImage {
         MetadataPosition { version: self.version, incarnation_id }
     }
 
-    /// Returns `false` if this image lacks events that led to `position`.
+    /// Returns `false` if this image lacks events that led to `position`, because the image is older or the metadata
+    /// log was rolled back.
     pub(crate) fn includes(&self, position: MetadataPosition) -> bool {
         position.version <= self.version
             && self.history.incarnation_at(position.version).is_none_or(|id| id == position.incarnation_id)
@@ -213,7 +216,7 @@ impl MetadataImage {
         self.nodes().filter(|node| node.is_active()).map(|node| node.registration.id).collect()
     }
 
-    /// Returns a node, or an error unless `epoch` is that of its current registration.
+    /// Returns a registered node, or `StaleNodeEpoch` if `epoch` is not its current node epoch.
     pub(super) fn node_in_epoch(&self, id: NodeId, epoch: u64) -> Result<&NodeImage, Error> {
         self.node(id).filter(|node| node.epoch == epoch).ok_or(Error::StaleNodeEpoch { node: id })
     }
@@ -226,9 +229,9 @@ impl MetadataImage {
         }
     }
 
-    /// Counts the time for which a node has already been silent towards its session, so that a failed controller is
-    /// fenced as quickly as any other node. The node keeps half of its session, in which it can find the new
-    /// controller.
+    /// Shortens a node's session by `silence`, the time for which the node has already been unresponsive. This lets a
+    /// new controller fence its failed predecessor as quickly as any other node. At least half of the session timeout
+    /// remains, so that a running node has time to find the new controller.
     pub(crate) fn shorten_session(&mut self, id: NodeId, silence: Duration, now: MonotonicTime) {
         if let Some(node) = self.nodes.get(&id) {
             let timeout = node.registration.session_timeout;
@@ -400,9 +403,9 @@ impl MetadataImage {
         cluster_id: Option<String>,
         topics: Vec<TopicImage>,
         pending_deletions: Vec<(TopicId, PendingDeletion)>,
-        next: ProducerId,
+        next_producer_id: ProducerId,
     ) -> Result<Self, String> {
-        let mut image = Self { cluster_id, version, next_producer_id: next.0, ..Self::default() };
+        let mut image = Self { cluster_id, version, next_producer_id: next_producer_id.0, ..Self::default() };
         for (id, deletion) in pending_deletions {
             if image.pending_deletions.insert(id, deletion).is_some() {
                 return Err(format!("duplicate topic id {id} among pending deletions"));

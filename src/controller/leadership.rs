@@ -56,7 +56,8 @@ pub(super) fn alter_partition(
         check_isr_change(image, node, partition, request)?;
         let state = changes.change(request.topic_id, request.partition, &|change| {
             change.set_isr(|replica| request.isr.iter().any(|(member, _)| member == replica));
-            // Even if the ISR is the same, no other request for this epoch may succeed later.
+            // Bump the partition epoch even if the ISR is unchanged, so that delayed requests with the old partition
+            // epoch are rejected.
             change.bump_partition_epoch();
         });
         state.ok_or(IsrRejection::UnknownPartition)
@@ -65,8 +66,8 @@ pub(super) fn alter_partition(
     Ok((changes.into_events(), Reply::PartitionsAltered { results }))
 }
 
-/// Validates an ISR change. The epochs must be checked first, because the leader concludes from the other rejections
-/// that its view of the ISR is still current.
+/// Validates an ISR change. The leader epoch and the partition epoch are checked before the members, so
+/// `InvalidRequest` and `IneligibleReplica` imply that the sender's partition state is current.
 fn check_isr_change(
     image: &MetadataImage,
     sender: NodeId,
@@ -113,8 +114,8 @@ pub(super) fn report_replicas(
                     ReplicaCondition::Offline | ReplicaCondition::Incomplete => change.disqualify(node),
                 }
                 change.set_offline(node, condition == ReplicaCondition::Offline);
-                // The node epoch stays the same, so a fetch from before the failure could otherwise restore the replica
-                // to the ISR.
+                // A report does not change the node epoch. Start a new leader epoch instead, so that a fetch from
+                // before the failure cannot bring the replica back into the ISR.
                 change.bump_leader_epoch();
             });
         }

@@ -2,7 +2,7 @@
 
 use crate::types::{LeaderEpoch, Offset};
 
-/// Covers the losses of all unclean elections of one partition after `acknowledged_epoch`.
+/// One offset range that spans the losses of all of a partition's unacknowledged unclean elections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LossReport {
     /// The leader epoch of the latest unclean election that the operator has acknowledged.

@@ -37,7 +37,8 @@ pub(super) fn register(
     if let Some(previous) = previous.filter(|previous| previous.registration == registration) {
         return Ok((Vec::new(), Reply::Registered { node_epoch: previous.epoch }));
     }
-    // A directory is locked while it is in use, so the previous incarnation in the same directory has stopped.
+    // Only a node with a different directory can be a duplicate. A directory is locked while in use, so a registration
+    // from the same directory proves that the previous incarnation has stopped.
     let is_new_directory = previous.is_some_and(|node| node.registration.directory_id != registration.directory_id);
     if is_new_directory && image.sessions.is_live(node, now) {
         // A node that keeps receiving `DuplicateNodeId` stops. Return that error only if the previous incarnation has
@@ -104,7 +105,7 @@ pub(super) fn heartbeat(
     } else {
         image.sessions.renew(&node.registration, now);
     }
-    // Heartbeats that change nothing else drive the controller's periodic work.
+    // Heartbeats also serve as a periodic trigger for adding replicas to the internal topics.
     let events = if status == node.status { grow_internal_topics(image) } else { set_status(image, &[id], status) };
     let metadata_version = image.version_after(&events);
     Ok((events, Reply::Heartbeat { is_fenced: status != NodeStatus::Active, metadata_version }))

@@ -95,7 +95,7 @@ pub(crate) enum Event {
     ClusterEnabled {
         log_id: [u8; 16],
     },
-    /// Replaces any earlier registration of the node. The node is fenced.
+    /// Replaces any earlier registration of the node. The node starts out fenced, with the node epoch `epoch`.
     NodeRegistered {
         registration: Registration,
         epoch: u64,

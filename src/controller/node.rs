@@ -36,7 +36,7 @@ pub(crate) enum NodeStatus {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Sessions {
     deadlines: BTreeMap<NodeId, MonotonicTime>,
-    /// The nodes that have not contacted this controller since it became active.
+    /// The nodes that are only presumed to be running, because they have not contacted this controller yet.
     presumed: BTreeSet<NodeId>,
 }
 

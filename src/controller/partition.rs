@@ -1,8 +1,9 @@
 //! The metadata of a replicated partition, and the rules for changing its ISR and electing its leader.
 //!
-//! Every member of the ISR and of the eligible leader replicas (ELR, KIP-966) has all committed records. A replica
-//! enters the ELR only by leaving an ISR that is then smaller than the minimum. A leader that knows about the change
-//! stops advancing the high watermark, and a leader that does not know still waits for that replica.
+//! Every member of the ISR and of the eligible leader replicas (ELR, KIP-966) has all committed records. A replica that
+//! leaves the ISR enters the ELR only if the remaining ISR is smaller than `min.insync.replicas`. No record can then be
+//! committed without that replica: the leader waits for it until the ISR change arrives, and afterwards stops advancing
+//! the high watermark.
 //!
 //! Invariants:
 //!
@@ -80,7 +81,7 @@ impl PartitionImage {
     }
 
     /// Returns the replicas that satisfy `predicate`, in assignment order.
-    fn select(&self, predicate: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
+    fn filter_replicas(&self, predicate: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
         self.state.replicas.iter().copied().filter(predicate).collect()
     }
 }
@@ -101,11 +102,12 @@ impl<'a> PartitionChange<'a> {
 
     /// Replaces the ISR and updates the ELR to match.
     pub(super) fn set_isr(&mut self, is_member: impl Fn(&NodeId) -> bool) {
-        let isr = self.next.select(is_member);
+        let isr = self.next.filter_replicas(is_member);
         let state = &self.next.state;
         let has_committed_records = |node: &NodeId| state.isr.contains(node) || state.eligible_leaders.contains(node);
-        self.next.state.eligible_leaders =
-            self.next.select(|node| isr.len() < self.min_isr && has_committed_records(node) && !isr.contains(node));
+        self.next.state.eligible_leaders = self
+            .next
+            .filter_replicas(|node| isr.len() < self.min_isr && has_committed_records(node) && !isr.contains(node));
         self.next.state.isr = isr;
     }
 
@@ -113,14 +115,15 @@ impl<'a> PartitionChange<'a> {
     pub(super) fn reassign(&mut self, target: &[NodeId], throttle: Option<NonZeroU64>, version: u64) {
         let (original, state) = (self.current.assigned_replicas(), &self.current.state);
         let mut added = self.next.reassignment.take().map_or_else(BTreeMap::new, |running| running.added.clone());
-        // A replica of an earlier target stays until the end if it may be needed as the leader.
+        // Drop the replicas that only the previous target needed. Electable ones stay until the reassignment is
+        // complete, because they may have to become the leader.
         added.retain(|node, _| target.contains(node) || self.current.is_electable(*node));
         added.extend(target.iter().filter(|node| !state.replicas.contains(node)).map(|node| (*node, version)));
         self.set_replicas(original.iter().chain(added.keys()).copied().collect());
         self.next.reassignment = Some(Arc::new(Reassignment { target: target.to_vec(), added, throttle }));
     }
 
-    /// Restores the original replicas. Returns `false` and changes nothing if the added replicas are needed.
+    /// Restores the original replicas. Returns `false` and changes nothing if removing the added replicas is unsafe.
     pub(super) fn cancel_reassignment(&mut self) -> bool {
         let original = self.current.assigned_replicas();
         let is_safe = self.can_keep_only(original);
@@ -135,10 +138,10 @@ impl<'a> PartitionChange<'a> {
     fn try_complete_reassignment(&mut self) {
         let Some(reassignment) = self.next.reassignment.clone() else { return };
         let (Reassignment { target, added, .. }, isr) = (&*reassignment, &self.next.state.isr);
-        let in_sync = |nodes: &[NodeId]| nodes.iter().filter(|node| isr.contains(node)).count();
+        let count_in_sync = |nodes: &[NodeId]| nodes.iter().filter(|node| isr.contains(node)).count();
         let is_ready = target.iter().all(|node| isr.contains(node) || !added.contains_key(node))
             // As in Kafka, a lower replication factor must not give up an in-sync replica for one that lags.
-            && in_sync(target) >= in_sync(self.next.assigned_replicas()).min(target.len())
+            && count_in_sync(target) >= count_in_sync(self.next.assigned_replicas()).min(target.len())
             && self.can_keep_only(target);
         if is_ready || mutants::is_enabled(mutants::CLUSTER_REPLICA_DROPPED_EARLY) {
             self.next.reassignment = None;
@@ -148,14 +151,15 @@ impl<'a> PartitionChange<'a> {
         }
     }
 
-    /// Returns `true` if `kept` includes the minimum number of in-sync replicas, or all replicas that can be elected.
+    /// Returns `true` if it is safe to remove the replicas outside `kept`: either `min_isr` in-sync replicas remain, or
+    /// none of the removed replicas is electable.
     fn can_keep_only(&self, kept: &[NodeId]) -> bool {
         let state = &self.next.state;
         state.isr.iter().filter(|node| kept.contains(node)).count() >= self.min_isr
             || state.replicas.iter().all(|node| kept.contains(node) || !self.next.is_electable(*node))
     }
 
-    /// Replaces the replicas. A change starts a new leader epoch, so the replicas never change within one.
+    /// Replaces the replicas. Any change bumps the leader epoch, so each leader epoch has a fixed set of replicas.
     fn set_replicas(&mut self, replicas: Vec<NodeId>) {
         if replicas == self.next.state.replicas {
             return;
@@ -190,7 +194,8 @@ impl<'a> PartitionChange<'a> {
         }
     }
 
-    /// If `node` leads, replaces it with another available replica that has all committed records, if there is one.
+    /// Moves the leadership from `node` to an available member of the ISR or the ELR. Does nothing if `node` is not the
+    /// leader or has no such successor.
     pub(super) fn hand_over_leadership(&mut self, node: NodeId) {
         let state = &self.next.state;
         let mut candidates = state.isr.iter().chain(&state.eligible_leaders).copied();
@@ -205,7 +210,7 @@ impl<'a> PartitionChange<'a> {
     pub(super) fn set_offline(&mut self, node: NodeId, is_offline: bool) {
         let offline = &self.next.offline_replicas;
         self.next.offline_replicas =
-            self.next.select(|replica| if *replica == node { is_offline } else { offline.contains(replica) });
+            self.next.filter_replicas(|replica| if *replica == node { is_offline } else { offline.contains(replica) });
     }
 
     /// Makes the first replica the leader if it is in sync.
@@ -246,7 +251,7 @@ impl<'a> PartitionChange<'a> {
 
     /// Removes unavailable replicas from the ISR, and elects a leader if one is needed.
     fn update_leader(&mut self) {
-        let isr = self.next.select(|node| self.next.state.isr.contains(node) && self.is_available(*node));
+        let isr = self.next.filter_replicas(|node| self.next.state.isr.contains(node) && self.is_available(*node));
         self.set_isr(|node| isr.contains(node));
         let leader = self.next.state.leader.filter(|leader| isr.contains(leader)).or_else(|| self.elect());
         self.next.state.leader = leader;

@@ -17,9 +17,9 @@ struct Candidate {
     rack: NodeId,
     index_in_rack: usize,
     is_fenced: bool,
-    leaders_in_topic: usize,
-    leaders: usize,
-    replicas: usize,
+    leader_count_in_topic: usize,
+    leader_count: usize,
+    replica_count: usize,
 }
 
 /// The replicas that have been chosen for one partition.
@@ -61,9 +61,9 @@ fn candidates(image: &MetadataImage, topic_id: TopicId) -> Vec<Candidate> {
             topic.partitions.iter().flat_map(|partition| partition.target_replicas().iter().enumerate())
         {
             let Some(node) = nodes.get_mut(id) else { continue };
-            node.replicas += 1;
-            node.leaders += usize::from(position == 0);
-            node.leaders_in_topic += usize::from(position == 0 && topic.id == topic_id);
+            node.replica_count += 1;
+            node.leader_count += usize::from(position == 0);
+            node.leader_count_in_topic += usize::from(position == 0 && topic.id == topic_id);
         }
     }
     let mut nodes: Vec<_> = nodes.into_values().collect();
@@ -72,13 +72,13 @@ fn candidates(image: &MetadataImage, topic_id: TopicId) -> Vec<Candidate> {
 }
 
 fn place_leader(nodes: &mut [Candidate]) -> Option<Assignment> {
-    let other_nodes = nodes.len().saturating_sub(1).max(1);
-    let rank = |node: &Candidate| (node.is_fenced, node.leaders_in_topic, node.leaders, node.replicas);
+    let other_node_count = nodes.len().saturating_sub(1).max(1);
+    let rank = |node: &Candidate| (node.is_fenced, node.leader_count_in_topic, node.leader_count, node.replica_count);
     let (index, leader) = nodes.iter_mut().enumerate().min_by_key(|(_, node)| rank(node))?;
-    let search_start = index + 1 + leader.leaders % other_nodes;
-    leader.leaders_in_topic += 1;
-    leader.leaders += 1;
-    leader.replicas += 1;
+    let search_start = index + 1 + leader.leader_count % other_node_count;
+    leader.leader_count_in_topic += 1;
+    leader.leader_count += 1;
+    leader.replica_count += 1;
     Some(Assignment { replicas: vec![index], search_start })
 }
 
@@ -86,11 +86,11 @@ fn place_follower(nodes: &mut [Candidate], assignment: &mut Assignment) {
     let rank = |index: &usize| {
         let node = &nodes[*index];
         let replicas_in_rack = assignment.replicas.iter().filter(|other| nodes[**other].rack == node.rack).count();
-        (replicas_in_rack, node.is_fenced, node.replicas)
+        (replicas_in_rack, node.is_fenced, node.replica_count)
     };
     let indexes = (0..nodes.len()).map(|step| (assignment.search_start + step) % nodes.len());
     if let Some(index) = indexes.filter(|index| !assignment.replicas.contains(index)).min_by_key(rank) {
-        nodes[index].replicas += 1;
+        nodes[index].replica_count += 1;
         assignment.replicas.push(index);
     }
 }

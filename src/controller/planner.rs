@@ -107,6 +107,7 @@ enum Role {
 #[derive(Default)]
 struct Load {
     total: usize,
+    /// The partitions of each topic, as indexes into `Planner::partitions`.
     by_topic: BTreeMap<TopicId, BTreeSet<usize>>,
 }
 
@@ -209,8 +210,10 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Returns the exchanges that shift one unit of load. Changing a leader copies nothing, so if the two nodes share
-    /// no suitable partition, a third one of `nodes` can take one leadership and give up another.
+    /// Returns the moves, as (partition, source, destination), that shift one unit of load from `from` to `to`.
+    ///
+    /// If no leadership can move directly, two moves through a third node have the same effect. Replicas only move
+    /// directly, because each move copies a log.
     fn find_moves(
         &self,
         role: Role,
@@ -254,7 +257,7 @@ impl<'a> Planner<'a> {
         })
     }
 
-    /// Counts the replicas in the rack of `node`, except for `ignored`. A node without a rack shares it with no other.
+    /// Counts the partition's replicas in the rack of `node`, except for `ignored`. Returns 0 if `node` has no rack.
     fn replicas_in_rack(&self, partition: usize, node: NodeId, ignored: Option<NodeId>) -> usize {
         let rack_of = |node| self.image.node(node)?.registration.rack.as_ref();
         let Some(rack) = rack_of(node) else { return 0 };
@@ -298,6 +301,7 @@ impl<'a> Planner<'a> {
     }
 }
 
+/// Returns a `Replica` entry for each node, and a `Leader` entry for the preferred leader.
 fn roles(replicas: &[NodeId]) -> impl Iterator<Item = (Role, NodeId)> {
     replicas.iter().map(|node| (Role::Replica, *node)).chain(replicas.first().map(|node| (Role::Leader, *node)))
 }

@@ -1,7 +1,7 @@
 //! Decides reassignments (KIP-455), and the cordoning and removal of nodes.
 //!
-//! A reassignment first adds the new replicas, and removes the old ones in the change that brings the last new one into
-//! the ISR. Its whole state is part of the partition's metadata, so a new controller has nothing to resume.
+//! A reassignment first adds the new replicas. As soon as all of them are in the ISR, it removes the old replicas. Its
+//! whole state is part of the partition's metadata, so it continues after a controller failover.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
@@ -96,20 +96,22 @@ fn check_target(
 /// Gives the default replication factor to internal topics that were created with fewer nodes.
 pub(super) fn grow_internal_topics(image: &MetadataImage) -> Vec<Event> {
     let default = default_replication_factor(image);
-    let small_topics =
+    let topics_to_grow =
         || image.topics().filter(|topic| topic.replication_factor() < default && is_internal(&topic.name));
-    let mut partitions = small_topics().flat_map(|topic| &topic.partitions);
+    let mut partitions = topics_to_grow().flat_map(|topic| &topic.partitions);
     if partitions.any(|partition| partition.target_replicas().len() < default as usize) {
         let targets = planner::plan_internal_topics(image).into_iter().map(|(name, target)| (name, Some(target)));
         // If the metadata would become too large, the topics keep their replicas.
         return alter(image, &targets.collect(), None).map_or_else(|_| Vec::new(), |(events, _)| events);
     }
-    // Older metadata logs add these replicas without a reassignment.
+    // Earlier versions added replicas to internal topics without a reassignment. Raise the replication factor of such a
+    // topic once those replicas are in sync.
     let is_in_sync = |topic: &&TopicImage| topic.partitions.iter().all(|it| it.state.isr.len() >= default as usize);
-    small_topics().filter(is_in_sync).flat_map(|topic| update_replica_counts(image, topic)).collect()
+    topics_to_grow().filter(is_in_sync).flat_map(|topic| update_replica_counts(image, topic)).collect()
 }
 
-/// Adds configuration changes for the topics in which `events` change the replica count of a partition.
+/// Finds the topics in which `events` change a partition's replica count, and appends the events that update their
+/// replication factors.
 pub(super) fn update_resized_topics(image: &MetadataImage, events: &mut Vec<Event>) {
     let resized_topic = |event: &Event| {
         let Event::PartitionsChanged { id, partitions } = event else { return None };
@@ -132,8 +134,11 @@ pub(super) fn update_resized_topics(image: &MetadataImage, events: &mut Vec<Even
     events.extend(topics.flat_map(|topic| update_replica_counts(&next, topic)));
 }
 
-/// Sets the replication factor to the lowest replica count of the partitions. If that raises the default for the
-/// minimum ISR size, the minimum follows. Replicas that are still copying do not count, so writes never wait for them.
+/// Sets a topic's replication factor to the lowest replica count of its partitions. If the new factor has a higher
+/// default `min.insync.replicas`, also raises the topic's setting to that default.
+///
+/// Replicas that a running reassignment has added are not counted, so that a higher minimum never makes writes wait for
+/// them.
 fn update_replica_counts(image: &MetadataImage, topic: &TopicImage) -> Vec<Event> {
     let counts = topic.partitions.iter().map(|partition| partition.assigned_replicas().len());
     let factor = counts.min().and_then(|count| u32::try_from(count).ok());

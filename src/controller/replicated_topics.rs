@@ -25,7 +25,8 @@ pub(super) fn enable_cluster(
         return Ok((Vec::new(), Reply::Done));
     }
     check_capacity(image, 0)?;
-    let partition = PartitionChange::new(&PartitionImage::new(node, &[], leader_epoch), 1, &[]).finish();
+    let (min_isr, active_nodes) = (1, &[]);
+    let partition = PartitionChange::new(&PartitionImage::new(node, &[], leader_epoch), min_isr, active_nodes).finish();
     let mut events = vec![Event::ClusterEnabled { log_id }];
     for topic in image.topics() {
         check_config(&topic.config).map_err(|error| match error {
@@ -132,6 +133,7 @@ fn check_config(config: &TopicConfig) -> Result<()> {
 pub(super) fn check_capacity(image: &MetadataImage, added_bytes: u64) -> Result<()> {
     let size = |topic: &TopicImage| {
         if image.is_cluster() {
+            // The event's header, plus its partitions.
             codec::partitions_changed_bytes(0, 0) + topic.partitions.iter().map(codec::partition_bytes).sum::<u64>()
         } else {
             codec::partitions_changed_bytes(topic.config.partitions, 1)

@@ -19,7 +19,8 @@
 //!                     4  node count; for each, in id order: registration, 8 node epoch, 1 status
 //!                     4  count of recently deleted topics; for each, oldest first: 16 id
 //!                     4  count of recent registrations; for each, oldest first: 8 image version, 16 incarnation id
-//!                     .. events with the remaining state, up to the end; for each: 4 length, event
+//!                     .. events that restore cordoned nodes, unregistered nodes and loss reports;
+//!                        for each, until the content ends: 4 length, event
 //! ```
 //!
 //! Version 0 is also readable. It has no producer id field, which means that no ids were allocated.

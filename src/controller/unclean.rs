@@ -4,7 +4,8 @@ use super::partition::PartitionChange;
 use super::{Event, LossReport, MetadataImage, UncleanElection};
 use crate::types::{LeaderEpoch, Offset, TopicId};
 
-/// Elects the candidate, unless the partition or the candidate's node has changed since the logs were compared.
+/// Elects the replica that was chosen by comparing the replicas' logs. Returns `None` if the topic does not allow the
+/// election, or if the leader epoch or the chosen node's epoch has changed since the comparison.
 pub(super) fn elect(image: &MetadataImage, election: &UncleanElection) -> Option<Vec<Event>> {
     let UncleanElection { topic_id: id, partition: index, leader_epoch, node, node_epoch, .. } = *election;
     let topic = image.topic_by_id(id)?;
@@ -23,30 +24,30 @@ pub(super) fn elect(image: &MetadataImage, election: &UncleanElection) -> Option
     Some(vec![elected, Event::LossReportChanged { id, index, report }])
 }
 
-/// Adds offsets to the report for the election in `epoch`, unless that report was acknowledged.
+/// Adds offsets to a partition's loss report. Does nothing if the election in `election_epoch` is already acknowledged.
 pub(super) fn report_loss(
     image: &MetadataImage,
     (id, index): (TopicId, u32),
-    epoch: LeaderEpoch,
+    election_epoch: LeaderEpoch,
     first_offset: Offset,
     end_offset: Option<Offset>,
 ) -> Option<Event> {
     let (_, current) = image.topic_by_id(id)?.unacknowledged_loss(index)?;
     let report = current.including(first_offset, end_offset);
-    (report != current && Some(epoch) > current.acknowledged_epoch).then_some(Event::LossReportChanged {
+    (report != current && Some(election_epoch) > current.acknowledged_epoch).then_some(Event::LossReportChanged {
         id,
         index,
         report,
     })
 }
 
-/// Clears a partition's report, unless there was another unclean election after `epoch`.
+/// Clears a partition's loss report, unless there was another unclean election after `election_epoch`.
 pub(super) fn acknowledge_loss(
     image: &MetadataImage,
     (id, index): (TopicId, u32),
-    epoch: LeaderEpoch,
+    election_epoch: LeaderEpoch,
 ) -> Option<Event> {
     let (latest, _) = image.topic_by_id(id)?.unacknowledged_loss(index)?;
-    let report = LossReport { acknowledged_epoch: Some(epoch), ..LossReport::default() };
-    (latest == epoch).then_some(Event::LossReportChanged { id, index, report })
+    let report = LossReport { acknowledged_epoch: Some(election_epoch), ..LossReport::default() };
+    (latest == election_epoch).then_some(Event::LossReportChanged { id, index, report })
 }

@@ -79,7 +79,7 @@ impl<'a> Decoder<'a> {
         Ok(bytes)
     }
 
-    /// Consumes `prefix` if the input starts with it.
+    /// Consumes `prefix` and returns `true` if the input starts with it.
     pub(super) fn skip_prefix(&mut self, mut prefix: &[u8]) -> bool {
         let mut input = self.input;
         while !prefix.is_empty() {
@@ -107,7 +107,7 @@ impl<'a> Decoder<'a> {
         Err(DecodeError::new("varint exceeds 32 bits"))
     }
 
-    /// Reads a number of bytes or elements, which is at most the number of remaining bytes.
+    /// Reads the length of a string or an array. Rejects a length that exceeds the number of remaining bytes.
     pub(super) fn length(&mut self, length_type: LengthType) -> Result<usize, DecodeError> {
         let length = match length_type {
             _ if self.is_flexible => self.unsigned_varint()?.checked_sub(1),

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-/// The size from which a byte string becomes its own chunk. Shorter ones are cheaper to copy.
+/// Byte strings of at least this size become separate chunks instead of being copied. Shorter ones are cheaper to copy.
 const MIN_SHARED_BYTES: usize = 512;
 
 /// An encoded message.

@@ -1,7 +1,8 @@
 //! Encodes the fields of errors.
 //!
-//! Unlike the fields of messages, these keep their full range, because an error often reports an invalid value. Numbers
-//! are varints, strings have a length prefix, and an enum is the name of its variant followed by the fields.
+//! Message fields are clamped to the range of their Kafka type. Error fields are not, because an error often reports an
+//! out-of-range value. Numbers are varints, strings have a length prefix, and an enum is the name of its variant
+//! followed by the fields.
 
 use std::collections::BTreeSet;
 use std::io;

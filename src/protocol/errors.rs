@@ -4,8 +4,8 @@
 //! the code again, and the length-prefixed details. An error whose details are missing or not understood becomes
 //! [`Error::Remote`].
 //!
-//! Entries are matched to codes by their order. Adding an error code to a released message therefore needs a new
-//! version, even in a tagged field.
+//! Entries are matched to codes by their order. Adding an error field to a released message therefore needs a new
+//! message version. This applies even to a tagged field, because an older node would skip the code but not its entry.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ const MAX_DEPTH: u8 = 4;
 /// Once the side table has this size, further errors keep only their code.
 const MAX_TABLE_BYTES: usize = 4 << 20;
 
-/// The codes that Kafka retries, and those whose variants are retriable here.
+/// The error codes that are retriable in Kafka or in this crate. They classify errors that arrive without details.
 const RETRIABLE_CODES: &[i16] = &[
     2, 3, 5, 6, 7, 8, 9, 13, 14, 15, 16, 19, 20, 41, 51, 56, 70, 71, 72, 74, 75, 77, 78, 80, 83, 84, 88, 89, 95, 100,
     103, 106, 107, 113, 122, 123, 133,
@@ -127,8 +127,8 @@ macro_rules! error_codes {
         fn error_code(error: &Error) -> i16 {
             match error {
                 $($(Error::$variant { .. })|+ => $name,)*
-                // The receiver would mistake these for the state of its own log. They have no details, so they arrive
-                // as `NodeUnavailable`.
+                // The receiver would wrongly conclude that its own log is closed, forked or locked. These errors are
+                // therefore sent without details, and arrive as `NodeUnavailable`.
                 Error::Closed { .. } | Error::Forked | Error::Locked { .. } => BROKER_NOT_AVAILABLE,
                 Error::Remote { code: 0, .. } => UNKNOWN_SERVER_ERROR,
                 Error::Remote { code, .. } => *code,

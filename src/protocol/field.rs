@@ -53,7 +53,7 @@ pub(crate) enum Null {
     Sentinel(&'static [u8]),
     /// A length of −1.
     Length(LengthType),
-    /// A byte that is −1, or 1 if a value follows. A tagged field has no such byte, because it is omitted instead.
+    /// A prefix byte: −1 for `None`, or 1 if a value follows. Tagged fields have no prefix, and are omitted if `None`.
     Marker,
 }
 
@@ -286,7 +286,7 @@ impl<T: Nullable> Field for Option<T> {
     #[cfg(feature = "testkit")]
     fn randomize(&mut self, sampler: &mut Sampler) {
         *self = None;
-        if !sampler.is_null() {
+        if !sampler.choose_null() {
             self.insert(T::initial()).randomize(sampler);
         }
     }

@@ -20,12 +20,14 @@ impl Sampler {
         self.values
     }
 
+    /// Runs `generate` with `name` appended to the current field path.
     pub(super) fn nested(&mut self, name: &dyn Display, generate: &mut dyn FnMut(&mut Self)) {
         self.path.push(name.to_string());
         generate(self);
         self.path.pop();
     }
 
+    /// Runs `generate` without recording its values, for fields that the other codec does not know.
     pub(super) fn unrecorded(&mut self, generate: impl FnOnce(&mut Self)) {
         let count = self.values.len();
         generate(self);
@@ -57,7 +59,8 @@ impl Sampler {
         length
     }
 
-    pub(super) fn is_null(&mut self) -> bool {
+    /// Decides at random whether a nullable field is null.
+    pub(super) fn choose_null(&mut self) -> bool {
         let is_null = self.random.below(4) == 0;
         if is_null {
             self.record(&"None");

@@ -35,13 +35,14 @@ fn round_trip<M: Message>(message: &M) -> M {
     M::decode(PEER, &encoded.body, &encoded.error_details).unwrap()
 }
 
-fn transfer(error: &Error) -> Error {
+fn round_trip_error(error: &Error) -> Error {
     decode_error(PEER, &encode_error(error)).unwrap()
 }
 
 #[test]
 fn version_selects_fields_and_length_encoding() {
     let request = TestRequest { name: Some("a".into()), count: 2, offset: None, records: vec!["b".into()] };
+    // Each case is (version, encoded bytes, `count` after decoding).
     let layouts: [(i16, &[u8], u32); 3] = [
         (0, &[0, 1, b'a'], 9),
         (1, &[2, b'a', 0, 0, 0, 2, 0], 2),
@@ -60,6 +61,7 @@ fn version_selects_fields_and_length_encoding() {
 
 #[test]
 fn unknown_tags_are_skipped() {
+    // The message has two tagged fields: the unknown tag 0, and tag 1 with the offset.
     let request: TestRequest = decode(&[0, 0, 0, 0, 0, 2, 0, 2, 9, 9, 1, 8, 0, 0, 0, 0, 0, 0, 0, 5]).unwrap();
     assert_eq!(request.offset, Some(Offset(5)));
 }
@@ -140,7 +142,7 @@ fn errors_keep_their_variants_and_fields() {
         Error::Remote { code: 0, kind: ErrorKind::Poisoned, message: "m".into() },
     ];
     for error in &errors {
-        assert_eq!(format!("{:?}", transfer(error)), format!("{error:?}"));
+        assert_eq!(format!("{:?}", round_trip_error(error)), format!("{error:?}"));
     }
     let response = TestResponse { errors: errors.into_iter().flat_map(|error| [None, Some(error)]).collect() };
     assert_eq!(format!("{:?}", round_trip(&response)), format!("{response:?}"));
@@ -150,7 +152,7 @@ fn errors_keep_their_variants_and_fields() {
 fn io_errors_keep_their_message_and_category() {
     for number in 1..100 {
         let error = Error::io("write", "a", io::Error::from_raw_os_error(number));
-        let received = transfer(&error);
+        let received = round_trip_error(&error);
         assert_eq!((received.to_string(), received.kind()), (error.to_string(), error.kind()));
     }
 }
@@ -159,7 +161,7 @@ fn io_errors_keep_their_message_and_category() {
 fn errors_about_the_peers_process_become_node_unavailable() {
     let locked = Error::Locked { path: "a".into(), owner: None };
     for error in [Error::closed("a", CloseReason::LogClosed), Error::Forked, locked] {
-        assert!(matches!(transfer(&error), Error::NodeUnavailable { node: PEER }));
+        assert!(matches!(round_trip_error(&error), Error::NodeUnavailable { node: PEER }));
         let response = round_trip(&TestResponse { errors: vec![Some(error), Some(Error::TimedOut)] });
         assert!(matches!(response.errors[..], [Some(Error::NodeUnavailable { node: PEER }), Some(Error::TimedOut)]));
     }
@@ -179,7 +181,7 @@ fn errors_without_usable_details_keep_their_code() {
 #[test]
 fn error_details_are_bounded() {
     let nested = (0..50).fold(Error::TimedOut, |cause, _| Error::TransactionAbortable { cause: Arc::new(cause) });
-    assert_eq!(format!("{:?}", transfer(&nested)).matches("TransactionAbortable").count(), 4);
+    assert_eq!(format!("{:?}", round_trip_error(&nested)).matches("TransactionAbortable").count(), 4);
 
     let errors = vec![Some(Error::UnknownGroup { group: "g".repeat(1 << 20) }); 5];
     let errors = round_trip(&TestResponse { errors }).errors;

@@ -107,6 +107,7 @@ impl<'a> Record<'a> {
 const MAX_RECORD_OVERHEAD: u64 = 36;
 
 fn max_header_size(header: &Header<'_>) -> u64 {
+    // The two length prefixes take at most 5 bytes each.
     header.name().len() as u64 + header.value().map_or(0, <[u8]>::len) as u64 + 10
 }
 

@@ -306,6 +306,7 @@ impl<'a> RawRecord<'a> {
         let (value_length, value_bits) = varint::decode_short(u64::from(u16::from_le_bytes(*rest.first_chunk()?)))?;
         let (value, rest) = split_nullable(rest.get(value_bits as usize / 8..)?, value_length)?;
         let (&header_count, headers) = rest.split_first()?;
+        // Bit 0 marks a negative zigzag value, and bit 7 a varint with more bytes. The slow path handles both.
         if offset & 1 != 0 || header_count & 0x81 != 0 || (header_count == 0 && !headers.is_empty()) {
             return None;
         }

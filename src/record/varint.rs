@@ -32,6 +32,7 @@ const fn unzigzag64(value: u64) -> i64 {
 #[inline]
 pub(crate) const fn size(value: u64) -> usize {
     let bits = 64 - (value | 1).leading_zeros();
+    // Equal to `bits.div_ceil(7)` for 1 to 64 bits, but needs only a multiplication and a shift.
     ((bits * 9 + 64) / 64) as usize
 }
 

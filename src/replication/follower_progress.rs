@@ -12,7 +12,7 @@ use crate::types::Offset;
 pub(super) struct FollowerProgress {
     /// The node epoch of the latest fetch.
     node_epoch: u64,
-    /// `None` unless the latest fetch matched the leader's log.
+    /// The follower's durable offset, or `None` unless its latest fetch matched the leader's log.
     durable_offset: Option<Offset>,
     /// `None` while the whole log is durable on the follower.
     lag: Option<Lag>,
@@ -63,15 +63,16 @@ impl FollowerProgress {
         if fetch.node_epoch < self.node_epoch {
             return;
         }
-        let written = fetch.position.offset;
-        let durable = fetch.position.durable_offset.min(written);
-        let durable = if mutants::is_enabled(mutants::CLUSTER_WRITTEN_AS_DURABLE) { written } else { durable };
-        if self.durable_offset.is_some_and(|previous| written < previous) {
+        let written_offset = fetch.position.offset;
+        let durable_offset = fetch.position.durable_offset.min(written_offset);
+        let durable_offset =
+            if mutants::is_enabled(mutants::CLUSTER_WRITTEN_AS_DURABLE) { written_offset } else { durable_offset };
+        if self.durable_offset.is_some_and(|previous| written_offset < previous) {
             // The follower has lost records that may be committed, so it is out of sync immediately.
             self.lag = Some(Lag::new(log_end, now));
         }
         self.node_epoch = fetch.node_epoch;
-        self.durable_offset = is_prefix.then_some(durable);
+        self.durable_offset = is_prefix.then_some(durable_offset);
     }
 
     /// Updates the deadline after a fetch or an append.

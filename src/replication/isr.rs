@@ -34,6 +34,7 @@ pub struct IsrReplication {
 #[derive(Debug)]
 enum Role {
     Leader(Leader),
+    // `has_fetched` is used only by a mutant, which is a deliberate bug that the tests must detect.
     Follower { has_fetched: bool },
 }
 
@@ -125,7 +126,7 @@ struct Leader {
     max_lag: Duration,
     /// `None` if this node is not active.
     node_epoch: Option<u64>,
-    /// An earlier leader may have committed any record below this offset.
+    /// The log end offset when this leader was elected. An earlier leader may have committed any record below it.
     epoch_start_offset: Offset,
     /// The latest high watermark that `poll` returned. The log may not have applied it yet.
     high_watermark: Offset,
@@ -158,7 +159,7 @@ impl Leader {
         }
     }
 
-    /// Adopts the state of a new partition epoch, in which no earlier proposal can succeed.
+    /// Applies the state of a new partition epoch. Earlier ISR proposals can no longer succeed, so they are forgotten.
     fn apply_state(&mut self, state: &PartitionState, log: &LogView<'_>, now: MonotonicTime) {
         self.proposal = Proposal::Idle;
         self.followers.retain(|follower| state.replicas.contains(&follower.id));
@@ -209,12 +210,12 @@ impl Leader {
         self.high_watermark
     }
 
-    /// Returns the ISR to propose, if a change is needed and none is pending.
+    /// Returns the ISR to propose, as (node id, node epoch) pairs, if a change is needed and none is pending.
     fn propose(&mut self, now: MonotonicTime) -> Option<Vec<(NodeId, u64)>> {
-        let required = self.high_watermark.max(self.epoch_start_offset);
+        let required_offset = self.high_watermark.max(self.epoch_start_offset);
         let needs_change = |follower: &Follower| match follower.membership {
-            Membership::Member => !follower.belongs_in_isr(required, now),
-            Membership::Outside => follower.belongs_in_isr(required, now),
+            Membership::Member => !follower.belongs_in_isr(required_offset, now),
+            Membership::Outside => follower.belongs_in_isr(required_offset, now),
             // An earlier proposal may still succeed until the partition epoch changes. Force that change by proposing
             // even an unchanged ISR.
             Membership::Proposed | Membership::InDoubt => true,
@@ -223,7 +224,7 @@ impl Leader {
             return None;
         }
         let mut isr = vec![(self.id, self.node_epoch?)];
-        for follower in self.followers.iter_mut().filter(|follower| follower.belongs_in_isr(required, now)) {
+        for follower in self.followers.iter_mut().filter(|follower| follower.belongs_in_isr(required_offset, now)) {
             isr.extend(follower.node_epoch.map(|node_epoch| (follower.id, node_epoch)));
             if follower.membership == Membership::Outside {
                 follower.membership = Membership::Proposed;
@@ -284,12 +285,13 @@ impl Follower {
         self.membership != Membership::Outside || self.is_candidate(now)
     }
 
-    /// Returns `true` if the next proposal should include the follower. A new member must have reached `required`.
-    fn belongs_in_isr(&self, required: Offset, now: MonotonicTime) -> bool {
+    /// Returns `true` if the next proposal should include the follower. A new member must have reached
+    /// `required_offset`.
+    fn belongs_in_isr(&self, required_offset: Offset, now: MonotonicTime) -> bool {
         if self.membership == Membership::Member {
             self.node_epoch.is_some() && self.progress.is_in_sync(now)
         } else {
-            self.is_candidate(now) && self.progress.durable_offset() >= Some(required)
+            self.is_candidate(now) && self.progress.durable_offset() >= Some(required_offset)
         }
     }
 }

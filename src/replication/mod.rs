@@ -44,8 +44,8 @@ pub use log_view::LogView;
 ///   arrives only if the follower's log still ends at the offset that it fetched.
 /// - Fetch sessions are incremental (KIP-227). A fetch is certain to arrive only when the follower's position, its node
 ///   epoch or the leader epoch has changed, so silence does not mean failure. A fetch may also be repeated.
-/// - Each [`IsrChange`] is sent at most once and gets one [`IsrOutcome`] if the leader epoch lasts. The outcome may
-///   arrive after newer metadata.
+/// - Each [`IsrChange`] is sent at most once and gets one [`IsrOutcome`], unless the leader epoch changes first. The
+///   outcome may arrive after newer metadata.
 ///
 /// # Rules for implementations
 ///

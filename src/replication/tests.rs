@@ -3,7 +3,7 @@
 use super::isr::RETRY_BACKOFF;
 use super::*;
 
-const MAX_LAG: u64 = 30_000;
+const MAX_LAG_MS: u64 = 30_000;
 
 fn at(millis: u64) -> MonotonicTime {
     MonotonicTime(millis * 1_000_000)
@@ -29,7 +29,7 @@ fn log(start: u64, end: u64, entries: &[(i32, u64)]) -> LogView<'static> {
 }
 
 fn protocol(node: u32) -> IsrReplication {
-    IsrReplication::new(&ReplicationContext::new(NodeId(node), ("orders", 0).into(), Duration::from_millis(MAX_LAG)))
+    IsrReplication::new(&ReplicationContext::new(NodeId(node), ("orders", 0).into(), Duration::from_millis(MAX_LAG_MS)))
 }
 
 fn response(decision: FetchDecision, leader: &LogView<'_>) -> FetchResponse {
@@ -37,6 +37,7 @@ fn response(decision: FetchDecision, leader: &LogView<'_>) -> FetchResponse {
     FetchResponse { decision, log_start_offset, log_end_offset, high_watermark }
 }
 
+/// Returns the follower's action after one fetch from the leader.
 fn reconcile(leader: LogView<'_>, follower: LogView<'_>) -> FollowerAction {
     follower.follow(&response(leader.check_fetch(&follower.fetch_position()), &leader))
 }
@@ -105,25 +106,26 @@ impl Leader {
         self.apply_metadata();
     }
 
-    fn append_to(&mut self, end: u64) {
+    fn append_up_to(&mut self, end: u64) {
         (self.log.log_end_offset, self.log.durable_offset) = (Offset(end), Offset(end));
         self.poll();
     }
 
-    fn advance_to(&mut self, millis: u64) {
+    fn advance_clock_to(&mut self, millis: u64) {
         self.now = at(millis);
         self.poll();
     }
 
-    fn receive(&mut self, node: u32, node_epoch: u64, position: FetchPosition) -> FetchDecision {
+    fn receive_fetch(&mut self, node: u32, node_epoch: u64, position: FetchPosition) -> FetchDecision {
         let fetch = Fetch { follower: NodeId(node), node_epoch, position };
         let decision = self.protocol.on_fetch(&fetch, &self.log, self.now);
         self.poll();
         decision
     }
 
+    /// Delivers a valid fetch from `node`, whose log is durable up to `offset`.
     fn fetch(&mut self, node: u32, offset: u64) {
-        assert_eq!(self.receive(node, 1, position(offset, offset)), FetchDecision::Serve);
+        assert_eq!(self.receive_fetch(node, 1, position(offset, offset)), FetchDecision::Serve);
     }
 
     /// Reports an outcome and waits for the backoff.
@@ -164,10 +166,10 @@ fn position(offset: u64, durable: u64) -> FetchPosition {
 /// rejected its addition. Node 2 has not fetched yet.
 fn leader_with_recently_caught_up_follower() -> Leader {
     let mut leader = Leader::new(&[1, 2]);
-    leader.append_to(12);
+    leader.append_up_to(12);
     leader.fetch(3, 12);
-    leader.append_to(20);
-    leader.advance_to(5_000);
+    leader.append_up_to(20);
+    leader.advance_clock_to(5_000);
     let change = leader.expect_proposal(&[1, 2, 3]);
     leader.protocol.on_isr_outcome(&change, IsrOutcome::Rejected, leader.now);
     leader
@@ -176,7 +178,7 @@ fn leader_with_recently_caught_up_follower() -> Leader {
 /// The log ends at 20, node 2 is at 15, and node 3 is at 12. Node 3 was fenced after its addition was proposed.
 fn leader_with_pending_expansion() -> (Leader, IsrChange) {
     let mut leader = Leader::new(&[1, 2]);
-    leader.append_to(20);
+    leader.append_up_to(20);
     leader.fetch(3, 12);
     let change = leader.expect_proposal(&[1, 2, 3]);
     leader.fence(3);
@@ -205,9 +207,9 @@ fn pending_expansion_counts_until_rejected() {
 #[test]
 fn pending_shrink_counts_until_confirmed() {
     let mut leader = Leader::new(&[1, 2]);
-    leader.append_to(20);
+    leader.append_up_to(20);
     leader.fetch(2, 15);
-    leader.advance_to(MAX_LAG);
+    leader.advance_clock_to(MAX_LAG_MS);
     let change = leader.expect_proposal(&[1]);
     leader.finish(&change, IsrOutcome::Unknown);
     leader.expect_proposal(&[1]);
@@ -245,7 +247,7 @@ fn diverging_follower_truncates_by_epoch_and_is_not_counted() {
     let diverged = log(0, 15, &[(1, 0), (2, 10)]);
     let first = follower.fetch_position(&diverged);
     assert_eq!((first.offset, first.last_fetched_epoch), (Offset(15), Some(LeaderEpoch(2))));
-    let decision = leader.receive(2, 1, first);
+    let decision = leader.receive_fetch(2, 1, first);
     assert_eq!(decision, FetchDecision::Diverging { epoch: LeaderEpoch(1), end_offset: Offset(10) });
     assert_eq!(leader.high_watermark(), 0);
     let action = follower.on_fetch_response(&response(decision, &leader.log), &diverged);
@@ -254,7 +256,7 @@ fn diverging_follower_truncates_by_epoch_and_is_not_counted() {
     let truncated = log(0, 10, &[(1, 0)]);
     let second = follower.fetch_position(&truncated);
     assert_eq!((second.offset, second.last_fetched_epoch), (Offset(10), Some(LeaderEpoch(1))));
-    let decision = leader.receive(2, 1, second);
+    let decision = leader.receive_fetch(2, 1, second);
     let action = follower.on_fetch_response(&response(decision, &leader.log), &truncated);
     assert_eq!(action, FollowerAction::Append { high_watermark: Offset(10), log_start_offset: Offset(0) });
 }
@@ -295,13 +297,13 @@ fn lag_of_idle_follower_starts_at_first_missing_append() {
     let mut leader = Leader::new(&[1, 2]);
     leader.fetch(2, 0);
     assert_eq!(leader.deadline, None);
-    leader.advance_to(100_000);
-    leader.append_to(1);
-    leader.advance_to(100_000 + MAX_LAG - 1);
-    leader.append_to(2);
-    assert_eq!(leader.deadline, Some(at(100_000 + MAX_LAG)));
+    leader.advance_clock_to(100_000);
+    leader.append_up_to(1);
+    leader.advance_clock_to(100_000 + MAX_LAG_MS - 1);
+    leader.append_up_to(2);
+    assert_eq!(leader.deadline, Some(at(100_000 + MAX_LAG_MS)));
     leader.expect_no_proposal();
-    leader.advance_to(100_000 + MAX_LAG);
+    leader.advance_clock_to(100_000 + MAX_LAG_MS);
     leader.expect_proposal(&[1]);
 }
 
@@ -311,9 +313,9 @@ fn follower_that_never_syncs_is_removed_until_it_syncs() {
     leader.min_isr = 2;
     for second in 0..=30 {
         leader.expect_no_proposal();
-        leader.advance_to(second * 1_000);
-        leader.append_to(second + 1);
-        leader.receive(2, 1, position(second + 1, 0));
+        leader.advance_clock_to(second * 1_000);
+        leader.append_up_to(second + 1);
+        leader.receive_fetch(2, 1, position(second + 1, 0));
     }
     leader.expect_proposal(&[1]);
     leader.set_isr(&[1]);
@@ -328,13 +330,13 @@ fn slow_follower_delays_no_record_beyond_the_lag_limit() {
     let mut leader = Leader::new(&[1, 2]);
     // Record n is appended at second n, and the follower copies at half that rate.
     for second in 0.. {
-        leader.advance_to(second * 1_000);
+        leader.advance_clock_to(second * 1_000);
         if !leader.proposals.is_empty() {
             break;
         }
-        leader.append_to(second + 1);
+        leader.append_up_to(second + 1);
         leader.fetch(2, second / 2);
-        assert!(leader.deadline.unwrap() <= at(leader.high_watermark() * 1_000 + MAX_LAG));
+        assert!(leader.deadline.unwrap() <= at(leader.high_watermark() * 1_000 + MAX_LAG_MS));
     }
     leader.expect_proposal(&[1]);
 }
@@ -342,11 +344,11 @@ fn slow_follower_delays_no_record_beyond_the_lag_limit() {
 #[test]
 fn follower_joins_and_stays_without_ever_reaching_the_log_end() {
     let mut leader = Leader::new(&[1]);
-    leader.append_to(100);
+    leader.append_up_to(100);
     for second in 100..200 {
-        leader.advance_to(second * 1_000);
-        leader.append_to(second + 1);
-        leader.receive(2, 1, position(second, second - 3));
+        leader.advance_clock_to(second * 1_000);
+        leader.append_up_to(second + 1);
+        leader.receive_fetch(2, 1, position(second, second - 3));
         if second == 120 {
             leader.expect_proposal(&[1, 2]);
             leader.set_isr(&[1, 2]);
@@ -358,11 +360,11 @@ fn follower_joins_and_stays_without_ever_reaching_the_log_end() {
 #[test]
 fn stalled_follower_outside_isr_delays_commits_only_until_the_lag_limit() {
     let mut leader = Leader::new(&[1]);
-    leader.append_to(10);
+    leader.append_up_to(10);
     leader.fetch(2, 5);
-    leader.append_to(20);
-    assert_eq!((leader.high_watermark(), leader.deadline), (10, Some(at(MAX_LAG))));
-    leader.advance_to(MAX_LAG);
+    leader.append_up_to(20);
+    assert_eq!((leader.high_watermark(), leader.deadline), (10, Some(at(MAX_LAG_MS))));
+    leader.advance_clock_to(MAX_LAG_MS);
     assert_eq!((leader.high_watermark(), leader.deadline), (20, None));
     leader.expect_no_proposal();
 }
@@ -380,8 +382,8 @@ fn new_member_must_reach_the_start_of_the_leader_epoch() {
 #[test]
 fn caught_up_follower_joins_when_its_registration_arrives() {
     let mut leader = Leader::new(&[1]);
-    leader.receive(2, 7, position(0, 0));
-    leader.advance_to(10 * MAX_LAG);
+    leader.receive_fetch(2, 7, position(0, 0));
+    leader.advance_clock_to(10 * MAX_LAG_MS);
     leader.expect_no_proposal();
     leader.register(2, 7);
     assert_eq!(leader.expect_proposal(&[1, 2]).isr, [(NodeId(1), 1), (NodeId(2), 7)]);
@@ -396,7 +398,7 @@ fn rejected_retry_does_not_revert_an_expansion_with_unknown_outcome() {
     let retry = leader.expect_proposal(&[1, 2]);
     leader.fence(2);
     leader.finish(&retry, IsrOutcome::Rejected);
-    leader.append_to(5);
+    leader.append_up_to(5);
     assert_eq!(leader.high_watermark(), 0);
 
     // Proposing the unchanged ISR ends the partition epoch in which the first attempt could succeed.
@@ -430,9 +432,9 @@ fn outcome_and_metadata_of_earlier_partition_epoch_are_ignored() {
 #[test]
 fn follower_that_restarts_with_less_data_must_catch_up_again() {
     let mut leader = Leader::new(&[1, 2, 3]);
-    leader.append_to(10);
+    leader.append_up_to(10);
     leader.fetch(2, 10);
-    leader.receive(2, 2, position(4, 4));
+    leader.receive_fetch(2, 2, position(4, 4));
     leader.expect_proposal(&[1, 3]);
     // This fetch was sent before the restart.
     leader.fetch(2, 10);
@@ -441,7 +443,7 @@ fn follower_that_restarts_with_less_data_must_catch_up_again() {
     leader.set_isr(&[1, 3]);
     leader.register(2, 2);
     leader.expect_no_proposal();
-    leader.receive(2, 2, position(10, 10));
+    leader.receive_fetch(2, 2, position(10, 10));
     leader.expect_proposal(&[1, 2, 3]);
 }
 
@@ -457,9 +459,9 @@ fn progress_before_a_restart_does_not_qualify_for_the_isr() {
 #[test]
 fn lower_durable_offset_alone_is_not_data_loss() {
     let mut leader = Leader::new(&[1, 2]);
-    leader.append_to(10);
+    leader.append_up_to(10);
     leader.fetch(2, 10);
-    leader.receive(2, 1, position(10, 0));
+    leader.receive_fetch(2, 1, position(10, 0));
     leader.expect_no_proposal();
     assert_eq!(leader.high_watermark(), 10);
 }
@@ -467,22 +469,22 @@ fn lower_durable_offset_alone_is_not_data_loss() {
 #[test]
 fn new_leader_epoch_forgets_progress() {
     let mut leader = Leader::new(&[1, 2, 3]);
-    leader.append_to(10);
+    leader.append_up_to(10);
     leader.fetch(2, 10);
-    leader.advance_to(1_000);
+    leader.advance_clock_to(1_000);
     leader.state.leader_epoch = LeaderEpoch(5);
     leader.set_isr(&[1, 2]);
-    assert_eq!((leader.high_watermark(), leader.deadline), (0, Some(at(1_000 + MAX_LAG))));
+    assert_eq!((leader.high_watermark(), leader.deadline), (0, Some(at(1_000 + MAX_LAG_MS))));
 }
 
 #[test]
 fn invalid_fetches_do_not_commit_records() {
     let mut leader = Leader::new(&[1, 2]);
-    leader.append_to(10);
+    leader.append_up_to(10);
     leader.fetch(1, 10);
     leader.fetch(9, 10);
-    assert_eq!(leader.receive(2, 1, position(u64::MAX, u64::MAX)), FetchDecision::OutOfRange);
-    leader.receive(2, 1, position(0, 10));
+    assert_eq!(leader.receive_fetch(2, 1, position(u64::MAX, u64::MAX)), FetchDecision::OutOfRange);
+    leader.receive_fetch(2, 1, position(0, 10));
     assert_eq!(leader.high_watermark(), 0);
     leader.expect_no_proposal();
 }

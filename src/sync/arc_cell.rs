@@ -41,6 +41,7 @@ mod loom_tests {
     #[test]
     fn loom_snapshot_covers_published_offset() {
         loom::model(|| {
+            // The snapshot (represented by the offset at which it ends), and the published end offset.
             let shared = Arc::new((ArcCell::new(Arc::new(5_u64)), AtomicU64::new(5)));
             let writer = Arc::clone(&shared);
             let thread = loom::thread::spawn(move || {
@@ -58,6 +59,7 @@ mod loom_tests {
     #[test]
     fn loom_reader_never_reads_past_truncation() {
         loom::model(|| {
+            // The snapshot (represented by the offset at which it ends), and the published end offset.
             let shared = Arc::new((ArcCell::new(Arc::new(10_u64)), AtomicU64::new(10)));
             let writer = Arc::clone(&shared);
             let thread = loom::thread::spawn(move || {

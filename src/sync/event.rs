@@ -5,9 +5,10 @@
 //! `waiters`. The two increments of `sequence` are ordered, so the later thread sees the earlier thread's write and no
 //! wake-up is lost. This is cheaper than a full fence.
 //!
-//! A publisher can avoid the increment by calling [`Event::has_waiters`] under its own lock. A waiter must then perform
-//! a *handshake*: it acquires that lock once after registering, and checks the state afterwards. It uses `try_lock`
-//! with a short backoff, so its timeout is honoured even if the publisher holds the lock during slow I/O.
+//! A publisher that changes the state under a lock can call [`Event::has_waiters`] under that lock, and skip the
+//! notification if there are none. A waiter must then perform a *handshake*: after incrementing `waiters`, it acquires
+//! the publisher's lock once, and then checks the state. The handshake uses `try_lock` with a short backoff, so the
+//! waiter's timeout is honoured even if the publisher holds the lock during slow I/O.
 //!
 //! To wait for several events, register one [`Signal`] with each, check the state, and wait on the signal. Such a
 //! *listener* costs the publisher as much as a waiter.
@@ -196,6 +197,8 @@ impl Drop for WaiterGuard<'_> {
 
 #[cfg(all(test, loom))]
 mod loom_tests {
+    //! In each test, `shared` holds the events, the published state and, if needed, the publisher's lock.
+
     use std::time::Duration;
 
     use super::super::atomic::{AtomicU64, Ordering};

@@ -12,15 +12,15 @@
 //!
 //! Invariants:
 //!
-//! - After a failure, every target above the synced offset returns that error until [`GroupCommit::reset`]. A target
-//!   that was reached still succeeds, even for the leader of the failed sync.
+//! - After a failure, every target above the synced offset returns that error until [`GroupCommit::reset`]. A waiter
+//!   whose target is already synced still succeeds, even if it led the failed sync.
 //! - The synced offset does not advance after a failure, because a successful sync of one file proves nothing about the
 //!   file that failed.
 //! - A truncation or reopen can happen during a sync. Each is a *reset*, and the period between two resets is a
-//!   *generation*. Targets and sync results from earlier generations are valid only for the offsets that every later
-//!   reset retained.
-//! - The leader publishes a result from an earlier generation under the lock that serializes resets, so no truncation
-//!   can run at the same time. Syncs therefore make progress even during repeated truncations.
+//!   *generation*. Targets and sync results from earlier generations stay valid only for the offsets that have not
+//!   been truncated since.
+//! - If a reset happens during a sync, the leader still publishes the offsets that remain valid, so repeated
+//!   truncations cannot stall syncing. While publishing, it holds the caller's lock that serializes resets.
 
 use std::collections::VecDeque;
 use std::io;
@@ -77,8 +77,8 @@ impl GroupCommit {
     ///
     /// - `sync` must sync everything written before it was called, and return the end offset. It must not call back
     ///   into this method.
-    /// - `publish` receives that offset, limited to the part that was retained, unless a failure occurred. No reset
-    ///   happens while it runs.
+    /// - `publish` receives the new synced offset after a successful sync. If the log was truncated during the sync,
+    ///   the offset is capped at the truncation point. No reset happens while `publish` runs.
     /// - `lock_resets` acquires the lock that serializes resets. It is called only if a reset happened during the sync.
     ///
     /// # Errors

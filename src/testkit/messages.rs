@@ -24,15 +24,15 @@ pub struct Sample {
 /// Returns a sample of every message that is part of Kafka's protocol.
 #[must_use]
 pub fn samples(seed: u64) -> Vec<Sample> {
-    let types = MESSAGE_TYPES.iter().filter(|kind| kind.api_key < FIRST_EXTENSION.cast_signed());
-    let samples = types.map(|kind| {
-        let (mut message, mut sampler) = ((kind.new)(), Sampler::new(seed));
+    let types = MESSAGE_TYPES.iter().filter(|message_type| message_type.api_key < FIRST_EXTENSION.cast_signed());
+    let samples = types.map(|message_type| {
+        let (mut message, mut sampler) = ((message_type.new)(), Sampler::new(seed));
         message.randomize(&mut sampler);
         Sample {
-            name: kind.name,
-            api_key: kind.api_key,
-            version: kind.version,
-            bytes: kind.format.encode(&*message, kind.version).body.concat().into(),
+            name: message_type.name,
+            api_key: message_type.api_key,
+            version: message_type.version,
+            bytes: message_type.format.encode(&*message, message_type.version).body.concat().into(),
             values: sampler.into_values(),
             debug: format!("{message:?}"),
         }
@@ -42,8 +42,11 @@ pub fn samples(seed: u64) -> Vec<Sample> {
 
 /// Decodes a message of the named type, and returns its `Debug` output.
 pub fn decode(name: &str, bytes: Bytes) -> Result<String, String> {
-    let kind = MESSAGE_TYPES.iter().find(|kind| kind.name == name).ok_or("unknown message")?;
-    let mut message = (kind.new)();
-    kind.format.decode(&mut *message, kind.version, NodeId(0), &[bytes], &[]).map_err(|error| error.to_string())?;
+    let message_type = MESSAGE_TYPES.iter().find(|message_type| message_type.name == name).ok_or("unknown message")?;
+    let mut message = (message_type.new)();
+    message_type
+        .format
+        .decode(&mut *message, message_type.version, NodeId(0), &[bytes], &[])
+        .map_err(|error| error.to_string())?;
     Ok(format!("{message:?}"))
 }

@@ -121,7 +121,7 @@ impl<'a> Harness<'a> {
     fn random_step(&mut self) {
         match self.random.below(16) {
             0..=4 => self.propose(),
-            5..=7 => self.drain(),
+            5..=7 => self.handle_outputs(),
             8..=10 => self.sync(),
             11 => self.report_stale_sync(),
             12 => self.send_garbage(),
@@ -154,7 +154,7 @@ impl<'a> Harness<'a> {
         self.check(rejected, "4: a proposal must be rejected unless this node leads its epoch");
     }
 
-    fn drain(&mut self) {
+    fn handle_outputs(&mut self) {
         while let Some(output) = self.engine.poll() {
             match output {
                 Output::Persist(persist) => self.on_persist(persist),
@@ -251,7 +251,7 @@ impl<'a> Harness<'a> {
         let first_unsynced = self.pending_writes.front().map_or(self.seq.0 + 1, |persist| persist.seq.0);
         let stale_seq = self.random.below(first_unsynced);
         self.engine.on_synced(PersistSeq(stale_seq));
-        self.drain();
+        self.handle_outputs();
     }
 
     fn send_garbage(&mut self) {
@@ -381,14 +381,14 @@ impl<'a> Harness<'a> {
             if is_done(self) {
                 return;
             }
-            self.drain();
+            self.handle_outputs();
             while let Some(persist) = self.pending_writes.pop_front() {
                 self.write_to_disk(&persist);
                 let result = self.synced_log.apply_write(&persist);
                 self.check(result.is_ok(), "a write must be consistent with the log");
             }
             self.report_synced();
-            self.drain();
+            self.handle_outputs();
             self.check_status();
             self.tick();
         }

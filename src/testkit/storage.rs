@@ -461,6 +461,7 @@ const RECORD_BYTES: u64 = 64;
 
 fn record(position: u64, round: u64) -> [u8; 64] {
     let mut bytes = [0; 64];
+    // The round is in the top 24 bits. Bit 0 is set so that a record never looks like preallocated zeros.
     let word = (round << 40 | position | 1).to_be_bytes();
     bytes.as_chunks_mut::<8>().0.fill(word);
     bytes
@@ -518,7 +519,7 @@ fn run_writer(file: &dyn StorageFile, directory: &Path, progress: &WriterProgres
         }
         if round % 4 == 3 {
             end = end / 2 / RECORD_BYTES * RECORD_BYTES;
-            // Lower the end first, so that a reader that sees the new count also sees the new end.
+            // Lower the end first, so that a reader that sees the new truncation count also sees the new end.
             progress.end.store(end, Ordering::SeqCst);
             progress.truncations.fetch_add(1, Ordering::SeqCst);
             file.truncate(end).expect("truncate failed");

@@ -38,9 +38,9 @@ impl Frame {
 
     /// Returns `true` if the frame belongs to a request that transfers records, such as a produce or fetch request.
     ///
-    /// A transport should let other frames overtake bulk frames, so that heartbeats arrive in time under load. Within
-    /// each of the two classes it should keep the order, because nodes send an overtaken frame again. The mark need
-    /// not be set on received frames.
+    /// A transport should let other frames overtake bulk frames, so that heartbeats arrive in time under load. Apart
+    /// from that, it should keep frames in order, because reordering causes needless retransmissions. The flag need not
+    /// be set on received frames.
     #[must_use]
     pub const fn is_bulk(&self) -> bool {
         self.is_bulk

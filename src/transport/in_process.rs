@@ -84,13 +84,14 @@ pub struct InProcessTransport {
 impl InProcessTransport {
     fn wait_for_frame(&self, timeout: Duration) -> Option<(NodeId, Frame)> {
         self.spinner.spin(&SystemClock, || self.receiver.try_recv().ok()).or_else(|| {
-            // `recv_timeout` always yields before it blocks, which takes milliseconds on a busy machine.
+            // Use `Select`, because `recv_timeout` yields before it blocks, which takes milliseconds on a busy machine.
             let mut select = Select::new();
             select.recv(&self.receiver);
             select.select_timeout(timeout).ok()?.recv(&self.receiver).ok()
         })
     }
 
+    /// Returns `false` if this transport was closed, or was replaced because its node joined again.
     fn is_member(&self, members: &Members) -> bool {
         members.inboxes.get(&self.node).is_some_and(|inbox| Arc::ptr_eq(&inbox.queued_bytes, &self.queued_bytes))
     }

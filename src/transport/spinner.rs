@@ -11,7 +11,8 @@ use crate::clock::Clock;
 const MAX_YIELDS: usize = 16;
 /// The duration from which a yield counts as slow: longer than handling a message, and shorter than a time slice.
 const SLOW_YIELD: Duration = Duration::from_micros(500);
-/// The length of a pause as a multiple of the yield that caused it, which bounds the share of time that is lost.
+/// After a slow yield, polling pauses for this many times the yield's duration. This limits the time lost to slow
+/// yields to about 3%.
 const PAUSE_FACTOR: u32 = 32;
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
@@ -30,15 +31,15 @@ impl Spinner {
 
     /// Yields the thread and returns `true`, unless polling is paused.
     fn try_yield(&self, clock: &dyn Clock) -> bool {
-        let before = clock.monotonic();
-        if before.0 < self.paused_until.load(Ordering::Relaxed) {
+        let yield_start = clock.monotonic();
+        if yield_start.0 < self.paused_until.load(Ordering::Relaxed) {
             return false;
         }
         std::thread::yield_now();
-        let after = clock.monotonic();
-        if after.since(before) >= SLOW_YIELD {
-            let pause = after.since(before).saturating_mul(PAUSE_FACTOR).min(MAX_PAUSE);
-            self.paused_until.store(after.after(pause).0, Ordering::Relaxed);
+        let yield_end = clock.monotonic();
+        if yield_end.since(yield_start) >= SLOW_YIELD {
+            let pause = yield_end.since(yield_start).saturating_mul(PAUSE_FACTOR).min(MAX_PAUSE);
+            self.paused_until.store(yield_end.after(pause).0, Ordering::Relaxed);
         }
         true
     }

@@ -30,7 +30,7 @@ pub(super) fn enable_cluster(leader_epoch: i32) -> Command {
     Command::EnableCluster { log_id: [7; 16], node: NodeId(1), leader_epoch: LeaderEpoch(leader_epoch) }
 }
 
-pub(super) fn numbers(nodes: &[NodeId]) -> Vec<u32> {
+pub(super) fn raw_ids(nodes: &[NodeId]) -> Vec<u32> {
     nodes.iter().map(|node| node.0).collect()
 }
 
@@ -67,6 +67,7 @@ impl Cluster {
         reply
     }
 
+    /// Simulates a controller failover, which keeps only the persisted state.
     pub(super) fn reload(&mut self) {
         self.image = self.observer.clone();
         self.image.on_loaded(self.now);
@@ -84,20 +85,30 @@ impl Cluster {
         self.run(Command::RegisterNode { registration, may_have_lost_data: false })
     }
 
+    /// Registers a node and unfences it.
     pub(super) fn join(&mut self, registration: Registration) {
         let node = registration.id.0;
         self.register(registration).unwrap();
         self.heartbeat(node);
     }
 
+    pub(super) fn restart(&mut self, node: u32) {
+        self.register_again(node, false);
+    }
+
+    pub(super) fn restart_after_power_loss(&mut self, node: u32) {
+        self.register_again(node, true);
+    }
+
     /// Registers a new incarnation with the same directory, and unfences it.
-    pub(super) fn restart(&mut self, node: u32, may_have_lost_data: bool) {
+    fn register_again(&mut self, node: u32, may_have_lost_data: bool) {
         let mut registration = self.node(node).registration.clone();
         registration.incarnation_id = u128::from(self.image.version()).to_be_bytes();
         self.run(Command::RegisterNode { registration, may_have_lost_data }).unwrap();
         self.heartbeat(node);
     }
 
+    /// Restarts a node with a new, empty log directory.
     pub(super) fn replace_directory(&mut self, node: u32) {
         self.fence(&[node]);
         let new_id = u128::from(self.image.version()).to_be_bytes();
@@ -120,7 +131,7 @@ impl Cluster {
     /// Lets the sessions of `nodes` expire.
     pub(super) fn fence(&mut self, nodes: &[u32]) {
         self.advance(SESSION_TIMEOUT);
-        for node in numbers(&self.image.active_nodes()).into_iter().filter(|node| !nodes.contains(node)) {
+        for node in raw_ids(&self.image.active_nodes()).into_iter().filter(|node| !nodes.contains(node)) {
             self.heartbeat(node);
         }
         self.run(Command::FenceExpiredNodes).unwrap();
@@ -144,9 +155,9 @@ impl Cluster {
     }
 
     #[track_caller]
-    pub(super) fn expect(&self, leader: Option<u32>, isr: &[u32], eligible_leaders: &[u32]) {
+    pub(super) fn assert_leader_isr_elr(&self, leader: Option<u32>, isr: &[u32], eligible_leaders: &[u32]) {
         let state = &self.partition().state;
-        let actual = (state.leader, numbers(&state.isr), numbers(&state.eligible_leaders));
+        let actual = (state.leader, raw_ids(&state.isr), raw_ids(&state.eligible_leaders));
         assert_eq!(actual, (leader.map(NodeId), isr.to_vec(), eligible_leaders.to_vec()));
     }
 
@@ -169,8 +180,7 @@ impl Cluster {
         self.alter(self.partition().state.leader.unwrap().0, self.proposal(isr)).unwrap();
     }
 
-    pub(super) fn report(&mut self, node: u32, is_offline: bool) {
-        let condition = if is_offline { ReplicaCondition::Offline } else { ReplicaCondition::Incomplete };
+    pub(super) fn report(&mut self, node: u32, condition: ReplicaCondition) {
         let reports = vec![ReplicaReport { topic_id: id(1), partition: 0, condition }];
         let reply =
             self.run(Command::ReportReplicas { node: NodeId(node), node_epoch: self.node(node).epoch, reports });

@@ -1,6 +1,6 @@
 //! Tests for ISR changes, eligible leader replicas and elections.
 
-use super::cluster::{Cluster, numbers, registration};
+use super::cluster::{Cluster, raw_ids, registration};
 use super::*;
 use crate::config::Durability;
 use crate::types::LeaderEpoch;
@@ -8,17 +8,18 @@ use crate::types::LeaderEpoch;
 #[test]
 fn leadership_fails_over_and_returns_to_the_preferred_replica() {
     let mut cluster = Cluster::with_topic(TopicConfig::new().partitions(3));
+    // Returns (leader, leader epoch, ISR) for each partition.
     let layout = |cluster: &Cluster| -> Vec<_> {
         let states = cluster.topic().partitions.iter().map(|partition| &partition.state);
-        states.map(|state| (state.leader.unwrap().0, state.leader_epoch.0, numbers(&state.isr))).collect()
+        states.map(|state| (state.leader.unwrap().0, state.leader_epoch.0, raw_ids(&state.isr))).collect()
     };
     assert_eq!(layout(&cluster), [(1, 0, vec![1, 2, 3]), (2, 0, vec![2, 3, 1]), (3, 0, vec![3, 1, 2])]);
     cluster.fence(&[1]);
     assert_eq!(layout(&cluster), [(2, 1, vec![2, 3]), (2, 0, vec![2, 3]), (3, 0, vec![3, 2])]);
-    cluster.restart(1, false);
+    cluster.restart(1);
     assert_eq!(cluster.run(Command::ElectPreferredLeaders).unwrap(), Reply::LeadersElected { count: 0 });
     cluster.set_isr(&[2, 3, 1]);
-    cluster.expect(Some(2), &[1, 2, 3], &[]);
+    cluster.assert_leader_isr_elr(Some(2), &[1, 2, 3], &[]);
     assert_eq!(cluster.run(Command::ElectPreferredLeaders).unwrap(), Reply::LeadersElected { count: 1 });
     assert_eq!(layout(&cluster)[0], (1, 2, vec![1, 2, 3]));
 }
@@ -29,6 +30,7 @@ fn invalid_isr_changes_are_rejected() {
     cluster.join(registration(4));
     cluster.fence(&[1]);
     let valid = || cluster.proposal(&[2]);
+    // Each case is (sender, change, expected rejection).
     let cases = [
         (2, IsrChange { topic_id: id(2), ..valid() }, IsrRejection::UnknownPartition),
         (2, IsrChange { partition: 1, ..valid() }, IsrRejection::UnknownPartition),
@@ -59,7 +61,7 @@ fn invalid_isr_changes_are_rejected() {
 fn batched_changes_are_decided_in_order() {
     let mut cluster = Cluster::with_topic(TopicConfig::new().partitions(4));
     let shrink = cluster.proposal(&[1]);
-    // The first change keeps the ISR, but still uses up the partition epoch.
+    // The first change keeps the ISR but still bumps the partition epoch, so the second change is stale.
     let changes = vec![cluster.proposal(&[1, 2, 3]), shrink.clone(), IsrChange { partition: 3, ..shrink }];
     let reply = cluster.run(Command::AlterPartition { node: NodeId(1), node_epoch: cluster.node(1).epoch, changes });
     let state = |index: usize| Ok(cluster.topic().partitions[index].state.clone());
@@ -72,13 +74,13 @@ fn delayed_expansion_cannot_add_a_replica_that_lost_data() {
     let mut cluster = Cluster::with_topic(TopicConfig::new());
     cluster.set_isr(&[1, 2]);
     let mut delayed = cluster.proposal(&[1, 2, 3]);
-    cluster.restart(3, true);
+    cluster.restart_after_power_loss(3);
     assert_eq!(cluster.alter(1, delayed.clone()), Err(IsrRejection::IneligibleReplica(NodeId(3))));
-    delayed.isr[2].1 = None;
+    delayed.isr[2].1 = None; // Omit the node epoch of node 3.
     assert_eq!(cluster.alter(1, delayed), Err(IsrRejection::IneligibleReplica(NodeId(3))));
 
     let delayed = cluster.proposal(&[1, 2, 3]);
-    cluster.report(3, false);
+    cluster.report(3, ReplicaCondition::Incomplete);
     assert_eq!(cluster.alter(1, delayed), Err(IsrRejection::FencedLeaderEpoch { current: LeaderEpoch(1) }));
 }
 
@@ -86,22 +88,22 @@ fn delayed_expansion_cannot_add_a_replica_that_lost_data() {
 fn offline_partition() -> Cluster {
     let mut cluster = Cluster::with_topic(TopicConfig::new());
     cluster.fence(&[3]);
-    cluster.expect(Some(1), &[1, 2], &[]);
+    cluster.assert_leader_isr_elr(Some(1), &[1, 2], &[]);
     cluster.fence(&[2]);
-    cluster.expect(Some(1), &[1], &[2]);
+    cluster.assert_leader_isr_elr(Some(1), &[1], &[2]);
     cluster.fence(&[1]);
-    cluster.expect(None, &[], &[1, 2]);
+    cluster.assert_leader_isr_elr(None, &[], &[1, 2]);
     cluster
 }
 
 #[test]
 fn eligible_replica_is_elected_when_the_last_leader_lost_data() {
     let mut cluster = offline_partition();
-    cluster.restart(3, false);
-    cluster.restart(1, true);
-    cluster.expect(None, &[], &[2]);
-    cluster.restart(2, false);
-    cluster.expect(Some(2), &[2], &[]);
+    cluster.restart(3);
+    cluster.restart_after_power_loss(1);
+    cluster.assert_leader_isr_elr(None, &[], &[2]);
+    cluster.restart(2);
+    cluster.assert_leader_isr_elr(Some(2), &[2], &[]);
     assert_eq!(cluster.partition().unclean_leader_epoch, None);
 }
 
@@ -109,22 +111,22 @@ fn eligible_replica_is_elected_when_the_last_leader_lost_data() {
 fn replicas_stay_eligible_until_the_isr_reaches_its_minimum() {
     let mut cluster = Cluster::with_topic(TopicConfig::new());
     cluster.fence(&[1, 2, 3]);
-    cluster.expect(None, &[], &[1, 2, 3]);
+    cluster.assert_leader_isr_elr(None, &[], &[1, 2, 3]);
     cluster.heartbeat(3);
     cluster.heartbeat(2);
-    cluster.expect(Some(3), &[3], &[1, 2]);
+    cluster.assert_leader_isr_elr(Some(3), &[3], &[1, 2]);
     cluster.set_isr(&[2, 3]);
-    cluster.expect(Some(3), &[2, 3], &[]);
+    cluster.assert_leader_isr_elr(Some(3), &[2, 3], &[]);
 }
 
 #[test]
 fn last_known_leader_is_the_last_resort() {
     let mut cluster = offline_partition();
-    cluster.restart(2, true);
-    cluster.restart(3, false);
-    cluster.expect(None, &[], &[1]);
-    cluster.restart(1, true);
-    cluster.expect(Some(1), &[1], &[]);
+    cluster.restart_after_power_loss(2);
+    cluster.restart(3);
+    cluster.assert_leader_isr_elr(None, &[], &[1]);
+    cluster.restart_after_power_loss(1);
+    cluster.assert_leader_isr_elr(Some(1), &[1], &[]);
     assert_eq!(cluster.partition().unclean_leader_epoch, Some(cluster.partition().state.leader_epoch));
 }
 
@@ -132,9 +134,9 @@ fn last_known_leader_is_the_last_resort() {
 fn empty_directory_is_not_elected_over_replicas_with_data() {
     let mut cluster = offline_partition();
     cluster.replace_directory(1);
-    cluster.expect(None, &[], &[2]);
-    cluster.restart(2, true);
-    cluster.expect(Some(2), &[2], &[]);
+    cluster.assert_leader_isr_elr(None, &[], &[2]);
+    cluster.restart_after_power_loss(2);
+    cluster.assert_leader_isr_elr(Some(2), &[2], &[]);
     assert!(cluster.partition().unclean_leader_epoch.is_some());
 }
 
@@ -143,29 +145,29 @@ fn power_loss_keeps_replicas_eligible_if_the_topic_always_synced() {
     let synced = TopicConfig::new().durability(Durability::Sync);
     let mut cluster = Cluster::with_topic(synced.clone());
     cluster.fence(&[1, 2, 3]);
-    cluster.restart(2, true);
-    cluster.expect(Some(2), &[2], &[1, 3]);
+    cluster.restart_after_power_loss(2);
+    cluster.assert_leader_isr_elr(Some(2), &[2], &[1, 3]);
     cluster.replace_directory(3);
-    cluster.expect(Some(2), &[2], &[1]);
+    cluster.assert_leader_isr_elr(Some(2), &[2], &[1]);
     cluster.configure(TopicConfig::new()).unwrap();
     cluster.configure(synced).unwrap();
-    cluster.restart(1, true);
-    cluster.expect(Some(2), &[2], &[]);
+    cluster.restart_after_power_loss(1);
+    cluster.assert_leader_isr_elr(Some(2), &[2], &[]);
 }
 
 #[test]
 fn lower_min_isr_clears_eligible_leaders_once_records_can_commit() {
     let mut cluster = Cluster::with_topic(TopicConfig::new());
     cluster.set_isr(&[1]);
-    cluster.expect(Some(1), &[1], &[2, 3]);
+    cluster.assert_leader_isr_elr(Some(1), &[1], &[2, 3]);
     cluster.configure(TopicConfig::new().min_insync_replicas(1)).unwrap();
-    cluster.expect(Some(1), &[1], &[]);
+    cluster.assert_leader_isr_elr(Some(1), &[1], &[]);
 
     let mut cluster = offline_partition();
     cluster.configure(TopicConfig::new().min_insync_replicas(1)).unwrap();
-    cluster.expect(None, &[], &[1, 2]);
+    cluster.assert_leader_isr_elr(None, &[], &[1, 2]);
     cluster.heartbeat(2);
-    cluster.expect(Some(2), &[2], &[]);
+    cluster.assert_leader_isr_elr(Some(2), &[2], &[]);
 }
 
 #[test]
@@ -180,13 +182,13 @@ fn leader_cannot_shrink_the_isr_before_it_sees_a_higher_min_isr() {
 fn failed_replica_resigns_and_rejoins_once_it_is_online() {
     let mut cluster = Cluster::with_topic(TopicConfig::new());
     cluster.set_isr(&[1]);
-    cluster.report(2, true);
-    cluster.expect(Some(1), &[1], &[3]);
-    cluster.report(1, true);
-    cluster.expect(Some(3), &[3], &[]);
+    cluster.report(2, ReplicaCondition::Offline);
+    cluster.assert_leader_isr_elr(Some(1), &[1], &[3]);
+    cluster.report(1, ReplicaCondition::Offline);
+    cluster.assert_leader_isr_elr(Some(3), &[3], &[]);
     assert_eq!(cluster.alter(3, cluster.proposal(&[1, 3])), Err(IsrRejection::IneligibleReplica(NodeId(1))));
-    cluster.report(1, false);
-    cluster.restart(2, false);
+    cluster.report(1, ReplicaCondition::Incomplete);
+    cluster.restart(2);
     cluster.set_isr(&[1, 2, 3]);
     assert_eq!(cluster.partition().unclean_leader_epoch, None);
 }
@@ -194,12 +196,12 @@ fn failed_replica_resigns_and_rejoins_once_it_is_online() {
 #[test]
 fn sole_replica_leads_again_after_a_failure() {
     let mut cluster = Cluster::with_topic(TopicConfig::new().replication_factor(1));
-    cluster.report(2, true); // Not a replica.
-    cluster.report(1, true);
-    cluster.expect(None, &[], &[]);
+    cluster.report(2, ReplicaCondition::Offline); // Not a replica.
+    cluster.report(1, ReplicaCondition::Offline);
+    cluster.assert_leader_isr_elr(None, &[], &[]);
     for epoch in [2, 3] {
-        cluster.report(1, false);
-        cluster.expect(Some(1), &[1], &[]);
+        cluster.report(1, ReplicaCondition::Incomplete);
+        cluster.assert_leader_isr_elr(Some(1), &[1], &[]);
         assert_eq!(cluster.partition().unclean_leader_epoch, Some(LeaderEpoch(epoch)));
     }
 }

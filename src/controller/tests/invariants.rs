@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::cluster::{Cluster, numbers, registration};
+use super::cluster::{Cluster, raw_ids, registration};
 use super::*;
 use crate::random::Random;
 use crate::storage::checkpoint::framed;
@@ -17,14 +17,14 @@ struct Model {
     /// The partition state and the minimum ISR size that each node last saw.
     views: BTreeMap<u32, (PartitionState, u32)>,
     /// The replicas that have every committed record.
-    complete: BTreeSet<u32>,
+    complete_replicas: BTreeSet<u32>,
 }
 
 impl Model {
     fn new(seed: u64) -> Self {
         let mut cluster = Cluster::new(NODES);
         cluster.run(create("t", 1, TopicConfig::new().replication_factor(NODES))).unwrap();
-        Self { cluster, random: Random::seeded(seed), views: BTreeMap::new(), complete: (1..=NODES).collect() }
+        Self { cluster, random: Random::seeded(seed), views: BTreeMap::new(), complete_replicas: (1..=NODES).collect() }
     }
 
     fn step(&mut self) {
@@ -34,11 +34,12 @@ impl Model {
         match self.random.below(28) {
             0 => self.cluster.fence(&[node]),
             1 => self.cluster.shut_down(node),
-            2 | 3 => self.cluster.restart(node, false),
+            2 | 3 => self.cluster.restart(node),
             4 => self.lose_data(node),
             5 => self.cluster.reload(),
             6 => drop(self.cluster.run(Command::ElectPreferredLeaders).unwrap()),
             7 | 8 => {
+                // The random node id doubles as a random minimum ISR size.
                 let result = self.cluster.configure(TopicConfig::new().min_insync_replicas(node));
                 let partition = self.cluster.partition();
                 assert_eq!(
@@ -60,12 +61,16 @@ impl Model {
     }
 
     fn lose_data(&mut self, node: u32) {
-        self.complete.remove(&node);
+        self.complete_replicas.remove(&node);
         self.views.remove(&node);
         match self.random.below(3) {
-            0 => self.cluster.restart(node, true),
+            0 => self.cluster.restart_after_power_loss(node),
             1 => self.cluster.replace_directory(node),
-            _ => self.cluster.report(node, self.random.one_in(2)),
+            _ => {
+                let condition =
+                    if self.random.one_in(2) { ReplicaCondition::Offline } else { ReplicaCondition::Incomplete };
+                self.cluster.report(node, condition);
+            }
         }
     }
 
@@ -77,8 +82,8 @@ impl Model {
         let change = IsrChange { leader_epoch, partition_epoch, ..self.cluster.proposal(&isr) };
         if let Ok(state) = self.cluster.alter(leader, change) {
             *view = state;
-            self.complete.insert(follower);
-            // The members fetch from this leader, so they no longer help an earlier one to commit.
+            self.complete_replicas.insert(follower);
+            // The ISR now fetches from this leader, so former leaders can no longer commit records. Forget their views.
             self.views.retain(|node, _| *node == leader);
         }
     }
@@ -87,7 +92,7 @@ impl Model {
     fn commit(&mut self) {
         for (node, (view, min_isr)) in &self.views {
             if view.leader == Some(NodeId(*node)) && view.isr.len() >= *min_isr as usize {
-                self.complete.retain(|replica| view.isr.contains(&NodeId(*replica)));
+                self.complete_replicas.retain(|replica| view.isr.contains(&NodeId(*replica)));
             }
         }
     }
@@ -104,15 +109,15 @@ fn clean_elections_never_lose_committed_records() {
             let (old, new) = (&before.state, &after.state);
             if after.unclean_leader_epoch != before.unclean_leader_epoch {
                 assert!(old.isr.len() + old.eligible_leaders.len() <= 1, "seed {seed}: {before:?}");
-                model.complete = BTreeSet::from([after.last_known_leader.0]);
+                model.complete_replicas = BTreeSet::from([after.last_known_leader.0]);
                 model.views.clear();
             }
-            model.complete.retain(|node| new.replicas.contains(&NodeId(*node)));
+            model.complete_replicas.retain(|node| new.replicas.contains(&NodeId(*node)));
             model.commit();
-            let electable = [numbers(&new.isr), numbers(&new.eligible_leaders)].concat();
+            let electable = [raw_ids(&new.isr), raw_ids(&new.eligible_leaders)].concat();
             let is_active = |node: &NodeId| model.cluster.node(node.0).is_active();
             let invariants = [
-                electable.iter().all(|node| model.complete.contains(node)),
+                electable.iter().all(|node| model.complete_replicas.contains(node)),
                 new.isr.iter().all(is_active),
                 new.leader.is_some() || !new.eligible_leaders.iter().any(is_active),
                 (new.leader == old.leader && new.replicas == old.replicas) || new.leader_epoch > old.leader_epoch,
@@ -128,7 +133,7 @@ fn corrupt_cluster_metadata_never_panics() {
     let mut cluster = Cluster::with_topic(TopicConfig::new());
     cluster.join(Registration { rack: Some("a".to_owned()), ..registration(4) });
     cluster.reassign(Some([4, 2, 3].map(NodeId).to_vec())).unwrap();
-    cluster.report(2, true);
+    cluster.report(2, ReplicaCondition::Offline);
     cluster.shut_down(1);
     let corruptions = |bytes: &[u8], index: usize| {
         [0x01, 0x02, 0x80].map(|bit| [&bytes[..index], &[bytes[index] ^ bit], &bytes[index + 1..]].concat())
@@ -142,7 +147,7 @@ fn corrupt_cluster_metadata_never_panics() {
             }
         }
     }
-    let content = cluster.image.snapshot().split_off(10);
+    let content = cluster.image.snapshot().split_off(FRAME_HEADER_BYTES);
     let restore = |content: &[u8]| MetadataImage::restore(&framed::frame(2, content));
     for index in 0..content.len() {
         assert!(restore(&content[..index]).is_err());

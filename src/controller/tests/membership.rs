@@ -8,6 +8,7 @@ use crate::types::LeaderEpoch;
 fn node_is_fenced_until_it_has_caught_up() {
     let mut cluster = Cluster::new(0);
     assert_eq!(cluster.register(registration(1)).unwrap(), Reply::Registered { node_epoch: 2 });
+    // The node has caught up once its metadata version (the second argument) reaches its node epoch.
     assert_eq!(cluster.send_heartbeat(1, 1, false), Reply::Heartbeat { is_fenced: true, metadata_version: 2 });
     assert_eq!(cluster.send_heartbeat(1, 2, false), Reply::Heartbeat { is_fenced: false, metadata_version: 3 });
     // Delayed duplicates change nothing.
@@ -21,7 +22,7 @@ fn duplicate_node_id_is_rejected_while_the_session_is_live() {
     let other = Registration { incarnation_id: [9; 16], directory_id: [9; 16], ..registration(1) };
     assert!(matches!(cluster.register(other.clone()), Err(Error::DuplicateNodeId { node: NodeId(1) })));
     cluster.reload();
-    // The first node may have died long ago.
+    // A new controller does not know whether the registered node is still running, so the error is retriable.
     assert_eq!(cluster.register(other.clone()).unwrap_err().kind(), crate::error::ErrorKind::Retriable);
     cluster.send_heartbeat(1, 2, false);
     assert!(matches!(cluster.register(other.clone()), Err(Error::DuplicateNodeId { .. })));
@@ -32,13 +33,13 @@ fn duplicate_node_id_is_rejected_while_the_session_is_live() {
 #[test]
 fn restart_ends_leaderships_without_waiting_for_the_session() {
     let mut cluster = Cluster::with_topic(TopicConfig::new());
-    cluster.restart(1, false);
-    cluster.expect(Some(2), &[2, 3], &[]);
+    cluster.restart(1);
+    cluster.assert_leader_isr_elr(Some(2), &[2, 3], &[]);
     assert_eq!(cluster.partition().state.leader_epoch, LeaderEpoch(1));
 
     let mut cluster = Cluster::with_topic(TopicConfig::new().replication_factor(1));
-    cluster.restart(1, false);
-    cluster.expect(Some(1), &[1], &[]);
+    cluster.restart(1);
+    cluster.assert_leader_isr_elr(Some(1), &[1], &[]);
     assert_eq!(cluster.partition().state.leader_epoch, LeaderEpoch(2));
 }
 
@@ -46,7 +47,7 @@ fn restart_ends_leaderships_without_waiting_for_the_session() {
 fn stale_and_future_node_epochs_are_rejected() {
     let mut cluster = Cluster::with_topic(TopicConfig::new());
     let stale = cluster.node(1).epoch;
-    cluster.restart(1, false);
+    cluster.restart(1);
     for (node, node_epoch) in [(NodeId(1), stale), (NodeId(1), u64::MAX), (NodeId(9), stale)] {
         for command in [
             Command::Heartbeat { node, node_epoch, metadata_version: u64::MAX, shutting_down: true },
@@ -78,10 +79,10 @@ fn sessions_restart_on_load_and_expire_at_the_deadline() {
 fn shutdown_moves_leaderships_and_outlasts_delayed_heartbeats() {
     let mut cluster = Cluster::with_topic(TopicConfig::new());
     cluster.shut_down(1);
-    cluster.expect(Some(2), &[2, 3], &[]);
+    cluster.assert_leader_isr_elr(Some(2), &[2, 3], &[]);
     cluster.heartbeat(1);
     assert_eq!(cluster.node(1).status, NodeStatus::ShutDown);
-    // The id is free at once.
+    // Another directory can take over the node id without waiting for the session to expire.
     cluster.join(Registration { incarnation_id: [9; 16], directory_id: [9; 16], ..registration(1) });
     assert!(cluster.node(1).is_active());
 }

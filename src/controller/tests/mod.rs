@@ -17,6 +17,8 @@ use crate::record::control::TransactionResult;
 use crate::state_machine::ProducerIdentity;
 use crate::types::{Offset, ProducerEpoch, ProducerId};
 
+/// The size of the magic, checksum and version that precede the content of a snapshot.
+const FRAME_HEADER_BYTES: usize = 10;
 const CLUSTER_ID: &str = "ASNFZ4mrze_-3LqYdlQyEA";
 
 fn id(id_byte: u8) -> TopicId {
@@ -254,12 +256,12 @@ fn producer_id_blocks_never_overlap() {
 fn restores_version_0_snapshot() {
     use crate::storage::checkpoint::framed;
     let (mut events, _) = samples();
-    events.pop();
+    events.pop(); // Version 0 cannot store the last event, which allocates producer ids.
     let mut image = MetadataImage::default();
     for event in &events {
         apply(&mut image, event);
     }
-    let mut content = image.snapshot().split_off(10);
+    let mut content = image.snapshot().split_off(FRAME_HEADER_BYTES);
     // Version 0 lacks the last field, the next producer id.
     content.truncate(content.len() - 8);
     assert_eq!(MetadataImage::restore(&framed::frame(0, &content)), Ok(image));
@@ -379,7 +381,7 @@ fn restore_detects_corruption_and_truncation() {
 #[test]
 fn restore_validates_content_despite_valid_checksum() {
     use crate::storage::checkpoint::framed;
-    let content = samples().1.snapshot().split_off(10);
+    let content = samples().1.snapshot().split_off(FRAME_HEADER_BYTES);
     for index in 0..content.len() {
         let mut flipped = content.clone();
         flipped[index] ^= 0x81;

@@ -6,13 +6,15 @@ use super::cluster::{Cluster, enable_cluster, registration};
 use super::*;
 use crate::config::HighWatermarkMode;
 
-/// Returns, for each node, the number of partitions that list it among their first `positions` replicas.
+/// Returns, for each node, the number of partitions that list it among their first `positions` replicas. A value of 1
+/// counts preferred leaders, and the replication factor counts all replicas.
 fn load(cluster: &Cluster, positions: usize) -> Vec<usize> {
     let partitions = || cluster.image.topics().flat_map(|topic| &topic.partitions);
     let count = |id| partitions().filter(|partition| partition.state.replicas[..positions].contains(&id)).count();
     cluster.image.nodes().map(|node| count(node.registration.id)).collect()
 }
 
+/// Creates a cluster with one node per character of `racks`. The character is the node's rack.
 fn with_racks(racks: &str) -> Cluster {
     let mut cluster = Cluster::new(0);
     for (node, rack) in (1..).zip(racks.chars()) {
@@ -83,6 +85,7 @@ fn rebalance_copies_only_the_share_of_the_new_nodes() {
         cluster.run(create("t", 1, TopicConfig::new().partitions(60))).unwrap();
         (old + 1..=new).for_each(|node| cluster.join(registration(node)));
         let (old, new) = (old as usize, new as usize);
+        // The 60 partitions have 180 replicas.
         let expected = (180 / new * (new - old), vec![180 / new; new], vec![60 / new; new]);
         assert_eq!(evaluate(&cluster, &plan_rebalance(&cluster.image)), expected);
     }
@@ -117,6 +120,7 @@ fn cordoned_and_unregistered_nodes_get_no_replicas() {
 
 #[test]
 fn defaults_depend_on_the_number_of_data_nodes() {
+    // `expected` is (replication factor, minimum ISR size).
     for (nodes, expected) in [(1, (1, 1)), (2, (2, 1)), (3, (3, 2)), (5, (3, 2))] {
         let mut cluster = Cluster::new(nodes);
         cluster.join(Registration { client_only: true, ..registration(9) });
@@ -190,10 +194,10 @@ fn standalone_topics_join_the_cluster_in_a_higher_epoch() {
     let mut cluster = Cluster::default();
     cluster.run(create("t", 1, TopicConfig::new())).unwrap();
     cluster.run(enable_cluster(7)).unwrap();
-    cluster.expect(None, &[], &[1]);
+    cluster.assert_leader_isr_elr(None, &[], &[1]);
     cluster.join(registration(1));
     cluster.run(enable_cluster(0)).unwrap();
-    cluster.expect(Some(1), &[1], &[]);
+    cluster.assert_leader_isr_elr(Some(1), &[1], &[]);
     assert!(cluster.partition().state.leader_epoch.0 > 7 && cluster.partition().unclean_leader_epoch.is_none());
 }
 

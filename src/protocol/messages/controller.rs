@@ -23,6 +23,7 @@ structs! {
         previous_broker_epoch: Option<u64>,
         session_timeout: Duration [tag 10000],
         client_only: bool [tag 10001],
+        /// Whether the node may have lost unsynced writes, for example in a power failure.
         may_have_lost_data: bool [tag 10002],
         /// The id of the metadata log that the node has followed so far, if any.
         log_id: Option<[u8; 16]> [tag 10030],
@@ -120,6 +121,7 @@ structs! {
         producer_id_len: u32,
     }
 
+    /// Reports replicas of the sender that may have lost data. Kafka has no equivalent.
     struct ReportReplicasRequest {
         broker_epoch: u64,
         replicas: Vec<ReportedReplica>,
@@ -141,8 +143,9 @@ structs! {
         /// The index of the first entry to return, or `None` to return no entries.
         start: Option<Offset>,
         max_wait: Duration,
-        /// The newest image that the sender has seen, and the incarnation id of the latest registration in it.
+        /// The version of the newest metadata image that the sender has seen.
         known_version: u64 [tag 0],
+        /// The incarnation id of the latest node registration in that image. It reveals a rolled-back metadata log.
         known_incarnation_id: [u8; 16] [tag 1],
     }
 
@@ -153,7 +156,7 @@ structs! {
         entries: Vec<MetadataEntry>,
         /// Set if the first entry is available only as part of this snapshot.
         snapshot_id: Option<SnapshotId> [tag 0],
-        /// Whether the metadata log lacks events that the sender has seen.
+        /// Whether the controller's metadata log lacks events that the requesting node has already seen.
         is_rolled_back: bool [tag 1],
         quorum: Option<QuorumState> [tag 2],
     }

@@ -121,7 +121,7 @@ structs! {
         diverging_epoch: Option<EpochEndOffset> [tag 0],
         current_leader: Option<LeaderIdAndEpoch> [tag 1],
         snapshot_id: Option<SnapshotId> [tag 2],
-        /// The consumer's next fetch offset. It is after the last batch if compaction left a gap.
+        /// The consumer's next fetch offset. It also skips any offsets that compaction removed after the last batch.
         next_offset: Option<Offset> [tag 10000],
         /// The leader epoch of the offset before `next_offset`.
         last_fetched_epoch: Option<LeaderEpoch> [tag 10001],
@@ -172,7 +172,8 @@ structs! {
         current_leader_epoch: Option<LeaderEpoch>,
         /// A timestamp, or −1 for the latest offset, −2 for the earliest, and −3 for the largest timestamp.
         timestamp: i64,
-        /// Searches for `timestamp` even if it is negative, and returns the latest offset if no record matches.
+        /// Whether a negative `timestamp` is an ordinary timestamp instead of one of the special values above. If set,
+        /// the latest offset is returned when no record matches.
         is_search: bool [tag 10000],
     }
 

@@ -20,14 +20,16 @@ structs! {
         subscribed_topic_regex: Option<String>,
         server_assignor: Option<String>,
         topic_partitions: Option<Vec<TopicPartitions>>,
+        /// Increases with each heartbeat of the member.
         sequence: u64 [tag 10000],
+        /// The coordinator instance that sent the member's latest response.
         last_incarnation: Option<CoordinatorIncarnation> [tag 10001],
         session_timeout: Option<Duration> [tag 10002],
         client_id: String [tag 10003],
         client_host: String [tag 10004],
     }
 
-    /// The time at which a coordinator was loaded.
+    /// Identifies a coordinator instance by the time at which it was loaded.
     struct CoordinatorIncarnation {
         wall: Timestamp,
         monotonic: u64,
@@ -48,6 +50,7 @@ structs! {
         assignment: Option<Assignment>,
         incarnation: CoordinatorIncarnation [tag 10000],
         session_timeout: Duration [tag 10001],
+        /// The time that the member has left to revoke the partitions outside its assignment.
         revocation_timeout: Option<Duration> [tag 10002],
     }
 
@@ -92,6 +95,7 @@ structs! {
         revoking: Vec<TopicPartitions> [tag 10000],
         /// 0 if stable, 1 with unrevoked partitions, and 2 with unreleased partitions.
         state: i8 [tag 10001],
+        /// Whether another member has taken over this static member's instance id.
         is_replaced: bool [tag 10002],
     }
 
@@ -127,7 +131,7 @@ structs! {
 
     struct DeleteGroupsRequest {
         groups_names: Vec<String>,
-        /// The request is rejected in any other leader epoch of the group's partition.
+        /// The expected leader epoch of the group's `__consumer_offsets` partition. A mismatch fails the request.
         coordinator_epoch: Option<LeaderEpoch> [tag 10000],
     }
 
@@ -167,7 +171,7 @@ structs! {
         member_id: String,
         group_instance_id: Option<String>,
         topics: Vec<OffsetCommitRequestTopic>,
-        /// The request is rejected in any other leader epoch of the group's partition.
+        /// The expected leader epoch of the group's `__consumer_offsets` partition. A mismatch fails the request.
         coordinator_epoch: Option<LeaderEpoch> [tag 10000],
         /// Whether an administrator overwrites the offsets of an empty group.
         is_reset: bool [tag 10001],

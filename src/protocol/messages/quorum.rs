@@ -17,8 +17,9 @@ structs! {
 
     /// The last state of the quorum that the sender knows.
     struct QuorumState {
+        /// The random id of the cluster's metadata log.
         log_id: Option<[u8; 16]>,
-        /// The leader of `epoch`. In epoch 0, any voter.
+        /// The leader of the quorum in `epoch`. If `epoch` is 0, no leader is known and this is an arbitrary voter.
         controller: NodeId,
         /// Whether the sender is the active controller, or is in contact with it.
         is_active: bool,
@@ -31,16 +32,18 @@ structs! {
     struct QuorumReplica {
         node_id: NodeId,
         directory_id: Option<[u8; 16]>,
+        /// The index after the last entry that the replica has acknowledged.
         end_index: Option<Offset>,
     }
 
-    /// Any node answers this request.
+    /// Asks which node is the active controller. It can be sent to any node.
     struct FindControllerRequest {}
 
     struct FindControllerResponse {
         quorum: QuorumState,
-        /// The identity and the epoch of the sender's own metadata log, if it has one.
+        /// The directory id of the responding node's metadata log, if it has one.
         directory_id: Option<[u8; 16]>,
+        /// The latest quorum epoch in that log.
         member_epoch: Option<LeaderEpoch>,
     }
 
@@ -54,12 +57,13 @@ structs! {
     struct ChangeVotersRequest {
         node_id: NodeId,
         is_removal: bool,
-        /// Set by a node that replaces its lost identity, so that it cannot undo its removal.
+        /// Whether to ignore the request if the node is not in the quorum. A voter that rejoins after losing its
+        /// metadata log sets this, so that it does not add itself back after an operator has removed it.
         only_if_member: bool,
     }
 
     struct ChangeVotersResponse {
-        /// If not set, the request must be repeated.
+        /// Whether the change has taken effect. If not, the request must be repeated.
         is_complete: bool,
         quorum: QuorumState,
     }

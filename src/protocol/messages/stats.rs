@@ -13,10 +13,10 @@ structs! {
         topic_id: TopicId,
         partition: u32,
         current_leader_epoch: Option<LeaderEpoch>,
-        /// Requests the location of this offset instead of the partition's totals.
+        /// If set, requests the `LocationData` of this offset instead of the statistics of the whole partition.
         committed_offset: Option<Offset>,
         committed_leader_epoch: Option<LeaderEpoch>,
-        /// An offset whose `next_timestamp` the client already knows.
+        /// An offset for which the client has cached `LocationData::next_timestamp`, so the leader need not read it.
         cached_offset: Option<Offset>,
     }
 
@@ -28,8 +28,10 @@ structs! {
     struct PartitionStatsData {
         error: Option<Error>,
         leader_epoch: Option<LeaderEpoch>,
+        /// The number of segments.
         segments: usize,
         bytes: u64,
+        /// The size of the deleted segments that readers still hold.
         pending_delete_bytes: u64,
         oldest_pending_delete_ms: Option<u64>,
         log_start_offset: Offset,
@@ -41,15 +43,18 @@ structs! {
         compaction_error: Option<Error>,
         losses: Vec<LossData>,
         location: LocationData,
+        /// During a reassignment, the offset up to which all target replicas have copied the log.
         copied_offset: Option<Offset> [tag 0],
     }
 
-    /// Unread records that retention deleted despite a group's hold.
+    /// Records that retention deleted before `group` read them, although the topic is configured to keep records for
+    /// that group (`Retention::hold_for_groups`).
     struct LossData {
         group: String,
         start_offset: Offset,
         end_offset: Offset,
         bytes: u64,
+        /// The time since the deletion.
         age_ms: u64,
     }
 
@@ -59,11 +64,15 @@ structs! {
         last_stable_offset: Offset,
         high_watermark: Offset,
         log_end_offset: Offset,
+        /// The truncation point, if the log was truncated below the committed offset.
         truncated_at: Option<Offset>,
         lag_bytes: u64,
+        /// The total size of the segments after the one that contains the committed offset.
         bytes_after_segment: u64,
+        /// The size of the segment that contains the committed offset.
         segment_bytes: u64,
         segment_max_timestamp: Option<Timestamp>,
+        /// The timestamp of the next unread record.
         next_timestamp: Option<Timestamp>,
     }
 }

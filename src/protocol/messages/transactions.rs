@@ -13,7 +13,8 @@ structs! {
         transaction_timeout: Duration,
         producer_id: Option<ProducerId>,
         producer_epoch: Option<ProducerEpoch>,
-        /// The request is rejected in any other coordinator epoch, so that a delayed attempt cannot fence its retry.
+        /// The expected coordinator epoch. A mismatch fails the request, so that a request that was delayed across a
+        /// failover cannot fence the producer after its retry has succeeded.
         coordinator_epoch: Option<LeaderEpoch> [tag 10000],
     }
 
@@ -67,7 +68,7 @@ structs! {
         member_id: String,
         group_instance_id: Option<String>,
         topics: Vec<OffsetCommitRequestTopic>,
-        /// The request is rejected in any other leader epoch of the group's partition.
+        /// The expected leader epoch of the group's `__consumer_offsets` partition. A mismatch fails the request.
         coordinator_epoch: Option<LeaderEpoch> [tag 10000],
     }
 

@@ -17,6 +17,7 @@ structs! {
         log_end_offset: Offset,
     }
 
+    /// Asks the controller to make `node` the leader of an offline partition.
     struct ElectUncleanLeaderRequest {
         topic_id: TopicId,
         partition: u32,
@@ -24,11 +25,13 @@ structs! {
         node: NodeId,
         node_epoch: u64,
         log_end_offset: Offset,
+        /// `false` if an operator requested the election.
         is_automatic: bool,
     }
 
     struct ElectUncleanLeaderResponse {}
 
+    /// Reports to the controller which offsets an unclean election may have lost.
     struct ReportLossRequest {
         topic_id: TopicId,
         partition: u32,
@@ -40,6 +43,7 @@ structs! {
 
     struct ReportLossResponse {}
 
+    /// Clears a partition's loss report on behalf of an operator.
     struct AcknowledgeLossRequest {
         topic_id: TopicId,
         partition: u32,

@@ -4,9 +4,9 @@
 //! id. It asks all the others for their directory ids, and writes the first voter set. A node responds only while its
 //! log is empty, so existing metadata is never overwritten.
 //!
-//! A majority of responses would not be enough: a voter that was wiped and formatted again, together with one that has
-//! not received any entries yet, could start a second history. For the same reason, the founder asks twice. The second
-//! round shows that all the directories were empty at the same time.
+//! The founder waits for all voters. A majority would not be enough: a reformatted voter and a voter that has not
+//! received any entries yet could together create a second quorum. The founder also asks in two rounds. Identical
+//! responses in both prove that all the logs were empty at the same time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,7 +21,7 @@ pub(super) struct Discovery {
     local: ReplicaKey,
     voters: Vec<NodeId>,
     request: DiscoveryRequest,
-    next_request: MonotonicTime,
+    next_request_at: MonotonicTime,
     responses: BTreeMap<NodeId, ReplicaKey>,
     previous_responses: BTreeMap<NodeId, ReplicaKey>,
 }
@@ -42,7 +42,7 @@ impl Discovery {
             local: context.local,
             voters,
             request: DiscoveryRequest { round: context.seed, voters_checksum: crc32fast::hash(&encoded), has_entries },
-            next_request: MonotonicTime::default(),
+            next_request_at: MonotonicTime::default(),
             responses: BTreeMap::new(),
             previous_responses: BTreeMap::new(),
         })
@@ -54,7 +54,7 @@ impl Discovery {
 
     /// Returns the time of the next requests, or `None` if this node cannot be the founder.
     pub(super) fn deadline(&self) -> Option<MonotonicTime> {
-        (self.request.has_entries || self.voters.first() == Some(&self.local.node_id)).then_some(self.next_request)
+        (self.request.has_entries || self.voters.first() == Some(&self.local.node_id)).then_some(self.next_request_at)
     }
 
     /// Returns the requests that are due, and schedules their repetition.
@@ -62,8 +62,8 @@ impl Discovery {
         if self.deadline().is_none_or(|deadline| now < deadline) {
             return Vec::new();
         }
-        self.next_request = now.after(interval);
-        self.missing().map(|node| (node, self.request)).collect()
+        self.next_request_at = now.after(interval);
+        self.awaited_voters().map(|node| (node, self.request)).collect()
     }
 
     /// Returns `true` if this node agrees that the sender of `request` is the founder.
@@ -84,10 +84,10 @@ impl Discovery {
             return;
         }
         self.responses.insert(from.node_id, from);
-        if self.missing().next().is_none() && self.responses != self.previous_responses {
+        if self.awaited_voters().next().is_none() && self.responses != self.previous_responses {
             self.previous_responses = std::mem::take(&mut self.responses);
             self.request.round = round.wrapping_add(1);
-            self.next_request = MonotonicTime::default();
+            self.next_request_at = MonotonicTime::default();
         }
     }
 
@@ -99,7 +99,7 @@ impl Discovery {
         Some(VoterSet { voters: self.voters.iter().map(key).collect::<Option<_>>()?, learners: Vec::new() })
     }
 
-    fn missing(&self) -> impl Iterator<Item = NodeId> {
+    fn awaited_voters(&self) -> impl Iterator<Item = NodeId> {
         self.voters.iter().copied().filter(|node| *node != self.local.node_id && !self.responses.contains_key(node))
     }
 }

@@ -34,7 +34,7 @@ pub(super) struct Engine {
     node: RawNode<LogStore>,
     local: ReplicaKey,
     random: Random,
-    /// The current randomized election timeout. It overrides the crate's, which is not deterministic.
+    /// The current randomized election timeout. It overrides the `raft` crate's, which is not deterministic.
     election_ticks: usize,
     /// The latest voter set in the log. Empty if there is none.
     voter_set: VoterSet,
@@ -47,12 +47,12 @@ pub(super) struct Engine {
 }
 
 impl Engine {
-    pub(super) fn new(context: &QuorumContext<'_>, append_bytes: usize) -> Result<Self, String> {
+    pub(super) fn new(context: &QuorumContext<'_>, max_append_bytes: usize) -> Result<Self, String> {
         let config = raft::Config {
             election_tick: ELECTION_TICKS.into(),
             heartbeat_tick: HEARTBEAT_TICKS.into(),
             applied: context.log.start_index().0,
-            max_size_per_msg: append_bytes as u64,
+            max_size_per_msg: max_append_bytes as u64,
             max_inflight_msgs: MAX_APPENDS_IN_FLIGHT,
             check_quorum: true,
             pre_vote: true,
@@ -84,7 +84,7 @@ impl Engine {
         &self.voter_set
     }
 
-    /// Returns the latest voter set that is certainly committed, or the first one.
+    /// Returns the latest voter set that is known to be committed. The initial voter set is returned even before then.
     pub(super) fn committed_voter_set(&self, high_watermark: Offset) -> &VoterSet {
         let uncommitted = self.voter_set_index.filter(|index| *index >= high_watermark);
         uncommitted.and_then(|index| self.log().voter_set_before(index)).unwrap_or(&self.voter_set)
@@ -161,14 +161,15 @@ impl Engine {
         if times_out {
             self.election_ticks = random_election_ticks(&mut self.random);
         }
-        // The crate would let a learner remember a lost leader, and a leader continue after a failed transfer.
+        // Step down in two cases that the `raft` crate ignores: a learner whose leader has timed out must forget that
+        // leader, and a resigning leader must stop leading even if the leadership transfer failed.
         if (times_out && !self.can_campaign()) || (was_resigning && self.node.raft.lead_transferee.is_none()) {
             self.step_down();
         }
         self.is_leader() && self.node.raft.heartbeat_elapsed() == 0
     }
 
-    /// Processes a decoded message, unless it contradicts the log in a way that would make the crate panic.
+    /// Processes a decoded message, unless it contradicts the log in a way that would make the `raft` crate panic.
     pub(super) fn step(&mut self, from: ReplicaKey, mut message: Message) -> Result<(), String> {
         let raft = &self.node.raft;
         (message.from, message.to) = (to_raft_id(from), raft.id);
@@ -192,8 +193,8 @@ impl Engine {
                 require(!conflicts, "the snapshot conflicts with the committed entries")?;
                 self.received_voter_set = decode_voter_set(&message.context)?;
                 self.is_removed = false;
-                // The crate ignores a snapshot that does not list this node, such as one from before it was added.
-                // `flush` replaces this placeholder with the real members.
+                // The `raft` crate ignores a snapshot that does not list this node, such as one from before it was
+                // added. `flush` replaces this placeholder with the real members.
                 let members = message.mut_snapshot().mut_metadata().mut_conf_state();
                 (members.voters, members.learners) = (vec![to_raft_id(from)], vec![raft.id]);
             }
@@ -205,8 +206,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Returns `true` for a heartbeat that commits an entry that this node has acknowledged but no longer has. Recovery
-    /// cannot tell corruption in the last write from a torn write, and truncates it.
+    /// Returns `true` if `message` is a heartbeat whose commit index shows that this node has lost an acknowledged
+    /// entry. This happens if the last write was corrupted on disk, because recovery truncates it like a torn write.
     pub(super) fn has_lost_entries(&self, message: &Message) -> bool {
         let log = &self.node.raft.raft_log;
         message.msg_type == MessageType::MsgHeartbeat
@@ -226,7 +227,10 @@ impl Engine {
         }
     }
 
-    /// Stops starting elections if the log lacks the given committed entry, so that this node could not win one anyway.
+    /// Handles a leader's notice that this node is not a member as of the committed entry at `index` and `term`.
+    ///
+    /// The node stops starting elections only if its log is behind that entry. It could not win an election then, so
+    /// even an outdated notice is harmless.
     pub(super) fn on_removed(&mut self, term: u64, index: u64) {
         let log = &self.node.raft.raft_log;
         if !self.is_leader() && (log.last_term(), log.last_index()) < (term, index) {
@@ -281,7 +285,8 @@ impl Engine {
         if self.log().entry(last_included.index).map(Entry::id) != Some(last_included) {
             return Ok(());
         }
-        // A node that also fetches metadata as an observer can learn of a commit before the quorum does.
+        // Commit the snapshot's entries first. The node may have fetched them from the controller as an observer,
+        // before the `raft` crate learned that they are committed.
         self.node.raft.raft_log.maybe_commit(last_included.index.0 + 1, to_term(last_included.epoch));
         self.flush(self.log().hard_state().quorum_id.unwrap_or_default(), outbox)?;
         outbox.on_snapshot(last_included);
@@ -302,7 +307,8 @@ impl Engine {
             messages.extend(ready.take_persisted_messages());
             let number = ready.number();
             self.node.advance_append_async(ready);
-            // This precedes the leader's own acknowledgement, so that the new voters decide on the commit.
+            // Load the voter set before the leader acknowledges its own write below, so that committing the write
+            // requires a majority of the new voters.
             if may_change_voters {
                 self.load_voter_set()?;
             }
@@ -320,14 +326,15 @@ impl Engine {
             if message.has_snapshot() {
                 message.context = encode_voter_set(log.voter_set_before(log.start_index())).into();
             } else if message.msg_type == MessageType::MsgHeartbeat {
-                // The term lets the recipient verify its entry. An entry before the snapshot has no known term.
+                // Send the term of the committed entry, so that the recipient can check that it has the same entry. If
+                // the term was discarded with a snapshot, send no commit index.
                 message.commit_term = raft.raft_log.term(message.commit).unwrap_or(0);
                 if message.commit_term == 0 {
                     message.commit = 0;
                 }
             }
         }
-        // The crate iterates over hash tables, whose order may differ between platforms.
+        // Sort to keep the output deterministic, because the `raft` crate emits messages in hash table order.
         messages.sort_by_key(|message| message.to);
         Ok(messages)
     }
@@ -356,7 +363,7 @@ impl Engine {
         Ok(may_change_voters)
     }
 
-    /// Makes the crate's members match the latest voter set in the log.
+    /// Makes the `raft` crate's members match the latest voter set in the log.
     fn load_voter_set(&mut self) -> Result<(), String> {
         self.voter_set = self.log().voter_set().cloned().unwrap_or_default();
         self.voter_set_index =
@@ -364,7 +371,7 @@ impl Engine {
         let ids = |keys: &[ReplicaKey]| keys.iter().copied().map(to_raft_id).collect::<BTreeSet<_>>();
         let (mut voters, learners) = (ids(&self.voter_set.voters), ids(&self.voter_set.learners));
         if voters.is_empty() {
-            // The crate requires a voter. An even Raft id matches no member.
+            // The `raft` crate requires at least one voter, so add a placeholder. Real members have odd Raft ids.
             voters.insert(2);
         }
         let known = self.node.raft.prs().iter().map(|(id, _)| *id);

@@ -14,9 +14,10 @@ pub(super) struct LeaderState {
     election_timeout: Duration,
     elected_at: MonotonicTime,
     now: MonotonicTime,
-    /// Also includes removed members, until they are notified.
+    /// The time of each member's latest response. A removed member stays here until it is notified of its removal.
     last_contact: BTreeMap<ReplicaKey, MonotonicTime>,
-    /// The end of the log at the latest heartbeat. Under load, a learner may never reach the current end.
+    /// The index that a learner must reach to become a voter: the end of the log at the latest heartbeat. The current
+    /// end would be unsuitable, because a learner may never reach it under load.
     catch_up_target: Offset,
 }
 
@@ -73,7 +74,7 @@ impl LeaderState {
             }
         }
         next.validate().map_err(VoterChangeError::Rejected)?;
-        if next.voters == current.voters || self.has_majority(&next) {
+        if next.voters == current.voters || self.has_reachable_majority(&next) {
             return Ok(next);
         }
         if self.now.since(self.elected_at) < self.election_timeout {
@@ -86,7 +87,8 @@ impl LeaderState {
         )))
     }
 
-    /// Returns the next step for a learner that has caught up: removing its node's old identity, or making it a voter.
+    /// Returns the next voter set to propose for a learner that has caught up, if any. If the learner's node is still a
+    /// voter under an old directory id, the set removes that voter. Otherwise, it makes the learner a voter.
     pub(super) fn next_promotion(&self, engine: &Engine) -> Option<VoterSet> {
         let current = engine.voter_set();
         let is_ready = |learner: &&ReplicaKey| {
@@ -103,7 +105,7 @@ impl LeaderState {
                     next.learners.retain(|other| other != learner);
                 }
             }
-            (next.validate().is_ok() && self.has_majority(&next)).then_some(next)
+            (next.validate().is_ok() && self.has_reachable_majority(&next)).then_some(next)
         })
     }
 
@@ -121,7 +123,7 @@ impl LeaderState {
         })
     }
 
-    fn has_majority(&self, voter_set: &VoterSet) -> bool {
+    fn has_reachable_majority(&self, voter_set: &VoterSet) -> bool {
         2 * voter_set.voters.iter().filter(|voter| self.is_reachable(**voter, voter_set)).count()
             > voter_set.voters.len()
     }

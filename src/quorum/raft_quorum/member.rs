@@ -28,8 +28,9 @@ pub(super) struct Member {
     leader: Option<LeaderState>,
     outgoing: OutgoingTransfers,
     incoming: IncomingTransfer,
-    /// The header of the message being processed. Its sender may be missing from this node's voter set.
-    request: Option<Header>,
+    /// The header of the message being processed. Responses are addressed with it, because the sender may be missing
+    /// from this node's voter set.
+    current_header: Option<Header>,
     max_message_bytes: usize,
     tick_interval: Duration,
     /// The time of the engine's latest tick.
@@ -53,7 +54,7 @@ impl Member {
             leader: None,
             outgoing: OutgoingTransfers::new(payload_bytes, context.seed),
             incoming: IncomingTransfer::default(),
-            request: None,
+            current_header: None,
             max_message_bytes: context.max_message_bytes,
             tick_interval: context.election_timeout / ELECTION_TICKS.into(),
             last_tick: None,
@@ -74,11 +75,12 @@ impl Member {
             leader.set_time(now);
         }
         let last_tick = self.last_tick.unwrap_or(now);
-        let due = u32::try_from(now.since(last_tick).as_nanos() / self.tick_interval.as_nanos()).unwrap_or(u32::MAX);
+        let elapsed_ticks =
+            u32::try_from(now.since(last_tick).as_nanos() / self.tick_interval.as_nanos()).unwrap_or(u32::MAX);
         // After a long pause, only one timeout fires, so that peers have time to respond before the next.
-        let ticks = due.min(self.engine.ticks_until_timeout().unwrap_or(0));
+        let ticks = elapsed_ticks.min(self.engine.ticks_until_timeout().unwrap_or(0));
         self.last_tick =
-            Some(if ticks < due { now } else { last_tick.after(self.tick_interval.saturating_mul(ticks)) });
+            Some(if ticks < elapsed_ticks { now } else { last_tick.after(self.tick_interval.saturating_mul(ticks)) });
         for _ in 0..ticks {
             if self.engine.tick() {
                 self.on_heartbeat();
@@ -109,7 +111,7 @@ impl Member {
                     self.send(from, &Body::DiscoveryResponse { round: request.round });
                 }
             }
-            // Peers keep writing to a lost directory until it has been replaced.
+            // Ignore messages for this node's previous directory id. Peers send them until the voter set is updated.
             _ if to != self.local && !mutants::is_enabled(mutants::CLUSTER_WIPED_VOTER_VOTES) => {}
             Body::DiscoveryResponse { round } => {
                 if let Some(discovery) = &mut self.discovery {
@@ -143,7 +145,7 @@ impl Member {
     fn step_raft(&mut self, header: Header, message: Message) -> Result<(), String> {
         let (kind, has_lost_entries) = (message.msg_type, self.engine.has_lost_entries(&message));
         self.engine.step(header.from, message)?;
-        self.request = Some(header);
+        self.current_header = Some(header);
         if has_lost_entries {
             self.send(header.from, &Body::EntriesLost);
         }
@@ -168,7 +170,7 @@ impl Member {
         match complete.as_deref().map(Body::decode).transpose()? {
             Some(Body::Raft(message)) => self.step_raft(header, *message)?,
             Some(_) => return Err("the chunks do not form a Raft message".to_owned()),
-            None => self.request = Some(header),
+            None => self.current_header = Some(header),
         }
         self.send(header.from, &Body::ChunkResponse { transfer_id: chunk.transfer_id, position });
         Ok(())
@@ -246,10 +248,10 @@ impl Member {
         }
     }
 
-    /// Takes the steps that have become possible, and queues all outputs. An error is fatal.
+    /// Advances discovery and the promotion of learners, and queues all outputs. An error is fatal.
     pub(super) fn flush(&mut self) -> Result<(), String> {
         self.flush_engine()?;
-        self.request = None;
+        self.current_header = None;
         if let Some(discovery) = &mut self.discovery {
             if let Some(voter_set) = discovery.voter_set() {
                 self.engine.create_quorum(&voter_set, &mut self.outbox)?;
@@ -274,7 +276,7 @@ impl Member {
 
     fn flush_engine(&mut self) -> Result<(), String> {
         for message in self.engine.flush(self.quorum_id(), &mut self.outbox)? {
-            let requester = self.request.map(|header| header.from);
+            let requester = self.current_header.map(|header| header.from);
             let to = requester
                 .into_iter()
                 .chain(self.engine.voter_set().members())
@@ -301,7 +303,8 @@ impl Member {
         self.send(former_member, &Body::Removed { term, index });
     }
 
-    /// Sends a message, in chunks if necessary. A second large message is dropped, and Raft repeats it later.
+    /// Sends a message, in chunks if it is too large. Only one chunked transfer per recipient runs at a time. Further
+    /// large messages are dropped in the meantime, and Raft retransmits them.
     fn send(&mut self, to: ReplicaKey, body: &Body) {
         let mut body = body.encode();
         if HEADER_BYTES + body.len() > self.max_message_bytes {
@@ -313,8 +316,13 @@ impl Member {
         self.outbox.send(to.node_id, Header { from: self.local, to, quorum_id: self.quorum_id() }.encode(&body));
     }
 
-    /// Returns the id of this node's quorum. A node with an empty log responds with the id in the request.
+    /// Returns the id of this node's quorum. A node with an empty log has none, and uses the id in the current message.
     fn quorum_id(&self) -> [u8; 16] {
-        self.engine.log().hard_state().quorum_id.or(self.request.map(|header| header.quorum_id)).unwrap_or_default()
+        self.engine
+            .log()
+            .hard_state()
+            .quorum_id
+            .or(self.current_header.map(|header| header.quorum_id))
+            .unwrap_or_default()
     }
 }

@@ -28,9 +28,9 @@ pub(super) const HEADER_BYTES: usize = 57;
 pub(super) const MESSAGE_OVERHEAD_BYTES: usize = 128;
 /// The maximum size of the entries in an append that has more than one.
 pub(super) const MAX_APPEND_BYTES: usize = 1 << 20;
-/// Allows for one new entry, which the crate adds to the stored ones.
+/// The number of empty entries that fit in an append, plus one unstored entry that the `raft` crate may add.
 const MAX_ENTRIES_PER_MESSAGE: usize = MAX_APPEND_BYTES / ENTRY_OVERHEAD_BYTES + 1;
-/// These limits leave room for the crate to count further without overflow.
+/// The limits on received indexes and terms are low enough that incrementing them cannot overflow.
 const MAX_INDEX: u64 = 1 << 62;
 const MAX_TERM: u64 = 1 << 30;
 
@@ -91,11 +91,11 @@ pub(super) enum Body {
     /// A message of the `raft` crate. The `context` of a snapshot message is the snapshot's voter set.
     Raft(Box<Message>),
     DiscoveryRequest(DiscoveryRequest),
-    /// The sender's log is empty.
+    /// Confirms that the sender's log is empty. The header carries the requested directory id.
     DiscoveryResponse {
         round: u64,
     },
-    /// The recipient is not a member as of this committed entry.
+    /// The recipient is not a member of the quorum as of the committed entry with this term and index.
     Removed {
         term: u64,
         index: u64,
@@ -113,6 +113,7 @@ pub(super) enum Body {
 /// Asks an initial voter for its directory id.
 #[derive(Clone, Copy)]
 pub(super) struct DiscoveryRequest {
+    /// Identifies one round of requests to all initial voters. The response echoes it.
     pub(super) round: u64,
     /// The CRC-32 of the initial voters' node ids.
     pub(super) voters_checksum: u32,

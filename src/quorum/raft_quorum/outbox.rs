@@ -32,9 +32,12 @@ pub(super) struct Outbox {
     /// The other outputs, each with the write that it waits for.
     waiting: VecDeque<(PersistSeq, Waiting)>,
     last_queued: PersistSeq,
+    /// The latest write that `poll` has returned.
     last_emitted: PersistSeq,
     last_synced: PersistSeq,
+    /// The most recently queued announcement, which may still be waiting for a sync.
     latest: Announcement,
+    /// The state that `poll` has reported to the node.
     announced: Announcement,
 }
 
@@ -52,7 +55,7 @@ impl Outbox {
         }
     }
 
-    /// Returns what the node has been told so far.
+    /// Returns the state that has been reported to the node so far.
     pub(super) const fn announced(&self) -> Announcement {
         self.announced
     }
@@ -113,6 +116,7 @@ impl Outbox {
                 Waiting::Message(to, message) => return Some(Output::Send { to, message }),
                 Waiting::Announcement(Announcement { epoch, leader, high_watermark }) => {
                     if high_watermark > self.announced.high_watermark {
+                        // Report the commit first, and keep the announcement for any leadership change.
                         self.waiting.push_front((seq, next));
                         let start = std::mem::replace(&mut self.announced.high_watermark, high_watermark);
                         return Some(Output::Committed(start..high_watermark));

@@ -1,7 +1,7 @@
 //! Presents a [`RaftLog`] to the `raft` crate, and converts between the two sets of types.
 //!
-//! The crate's indexes start at 1, so the Raft index of an entry is the [`Offset`] after it. Its terms are epochs. To
-//! the crate, an entry with a voter set is an ordinary entry whose `context` holds the encoded set.
+//! Indexes in the `raft` crate start at 1, so an entry's Raft index is its [`Offset`] plus one. Raft terms correspond
+//! to epochs. A voter set is passed as an ordinary entry whose `context` holds the encoded set.
 
 use bytes::Bytes;
 use raft::{GetEntriesContext, RaftState, StorageError, eraftpb};
@@ -14,7 +14,7 @@ use crate::types::{LeaderEpoch, NodeId, Offset};
 /// The size of an entry's term and lengths in a message.
 pub(super) const ENTRY_OVERHEAD_BYTES: usize = 16;
 
-/// A copy of the log in memory, including unsynced writes. The crate would panic on a read error from a disk.
+/// A copy of the log, including unsynced writes. It is kept in memory because the `raft` crate panics on read errors.
 pub(super) struct LogStore {
     pub(super) log: RaftLog,
     pub(super) snapshot: Bytes,
@@ -25,7 +25,8 @@ impl raft::Storage for LogStore {
         let stored = self.log.hard_state();
         let mut state = RaftState::default();
         state.hard_state.term = to_term(stored.epoch);
-        // The stored vote has no directory id. An even Raft id matches no member, so the vote is not granted again.
+        // The stored vote lacks the directory id, so the candidate's Raft id cannot be rebuilt. Use an even
+        // placeholder. Real members have odd ids, so this node grants no further vote in the stored term.
         state.hard_state.vote = stored.vote.map_or(raft::INVALID_ID, |node| (u64::from(node.0) << 32) | 2);
         state.hard_state.commit = self.log.start_index().0;
         Ok(state)
@@ -84,7 +85,8 @@ impl LogStore {
     }
 }
 
-/// Returns the id that the crate uses for a member: the node id, followed by an odd hash of the directory id.
+/// Returns a member's id in the `raft` crate: the node id in the high 32 bits, and a hash of the directory id in the
+/// low 32 bits. The lowest bit is always set, which leaves the even ids free for placeholders.
 pub(super) fn to_raft_id(key: ReplicaKey) -> u64 {
     let ignores_directory = mutants::is_enabled(mutants::CLUSTER_WIPED_VOTER_VOTES);
     let hash = if ignores_directory { 0 } else { crc32fast::hash(&key.directory_id) };

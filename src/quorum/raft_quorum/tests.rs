@@ -14,7 +14,7 @@ struct Host {
     quorum: RaftQuorum,
     key: ReplicaKey,
     log: RaftLog,
-    restored: Option<Bytes>,
+    restored_snapshot: Option<Bytes>,
 }
 
 /// Nodes with instant disks and an instant network. The election timeout is 100 ms.
@@ -50,7 +50,7 @@ impl Cluster {
     fn of_three(seed: u64) -> Self {
         let mut cluster = Self { seed, ..Self::default() };
         (1..=3).for_each(|node| cluster.start(key(node, 1), &[1, 2, 3], RaftLog::default()));
-        cluster.run(10);
+        cluster.run_for_millis(10);
         assert_eq!(cluster.leaders(), [1]);
         cluster
     }
@@ -67,10 +67,10 @@ impl Cluster {
             seed: self.seed,
         };
         let quorum = RaftQuorum::restore(&context).unwrap();
-        self.hosts.insert(key.node_id.0, Host { quorum, key, log, restored: None });
+        self.hosts.insert(key.node_id.0, Host { quorum, key, log, restored_snapshot: None });
     }
 
-    fn run(&mut self, millis: u32) {
+    fn run_for_millis(&mut self, millis: u32) {
         for _ in 0..millis {
             self.now = self.now.after(Duration::from_millis(1));
             self.hosts.values_mut().for_each(|host| host.quorum.tick(self.now));
@@ -92,7 +92,7 @@ impl Cluster {
             }
             Output::Restore { last_included, voter_set, snapshot } => {
                 host.log.apply(RaftRecord::Snapshot(last_included, voter_set)).unwrap();
-                host.restored = Some(snapshot);
+                host.restored_snapshot = Some(snapshot);
             }
             Output::Send { to, message } if !self.isolated.contains(&node) && !self.isolated.contains(&to.0) => {
                 let error = self.quorum(to.0).step(NodeId(node), &message).err();
@@ -114,11 +114,12 @@ impl Cluster {
         self.hosts.keys().copied().filter(|node| self.status(*node).role == Role::Leader).collect()
     }
 
+    /// Requests a voter change from the leader, and lets the cluster run for 50 ms.
     fn change(&mut self, change: VoterChange) -> Result<(), VoterChangeError> {
         let leader = self.leaders()[0];
         let epoch = self.status(leader).epoch;
         let result = self.quorum(leader).change_voters(epoch, change);
-        self.run(50);
+        self.run_for_millis(50);
         result
     }
 
@@ -138,9 +139,9 @@ fn isolated_leader_steps_down_and_is_replaced_deterministically() {
     let run = |seed| {
         let mut cluster = Cluster::of_three(seed);
         cluster.isolated = [1].into();
-        cluster.run(200);
+        cluster.run_for_millis(200);
         assert_eq!(cluster.status(1).leader, None);
-        cluster.run(200);
+        cluster.run_for_millis(200);
         assert!(matches!(cluster.leaders()[..], [2 | 3]));
         cluster.trace
     };
@@ -152,9 +153,9 @@ fn returning_follower_does_not_disturb_the_leader() {
     let mut cluster = Cluster::of_three(0);
     let epoch = cluster.status(1).epoch;
     cluster.isolated = [3].into();
-    cluster.run(1000);
+    cluster.run_for_millis(1000);
     cluster.isolated.clear();
-    cluster.run(200);
+    cluster.run_for_millis(200);
     assert_eq!((cluster.status(3).epoch, cluster.status(3).leader), (epoch, Some(NodeId(1))));
 }
 
@@ -164,7 +165,7 @@ fn leadership_is_transferred_without_a_timeout() {
     for (leader, successor) in [(1, 2), (2, 1), (1, 3)] {
         let epoch = cluster.status(leader).epoch;
         cluster.quorum(leader).resign(epoch, Some(NodeId(successor)));
-        cluster.run(1);
+        cluster.run_for_millis(1);
         assert_eq!(cluster.leaders(), [successor]);
     }
 }
@@ -175,11 +176,11 @@ fn reformatted_voter_cannot_vote_until_it_replaces_its_old_identity() {
         let mut cluster = Cluster::of_three(0);
         cluster.start(key(wiped, 2), &[1, 2, 3], RaftLog::default());
         cluster.isolated = [isolated].into();
-        cluster.run(1000);
+        cluster.run_for_millis(1000);
         assert!(cluster.leaders().is_empty());
         assert_eq!(cluster.hosts[&wiped].log, RaftLog::default());
         cluster.isolated.clear();
-        cluster.run(500);
+        cluster.run_for_millis(500);
         cluster.change(VoterChange::Add(key(wiped, 2))).unwrap();
         cluster.assert_converged();
     }
@@ -189,7 +190,7 @@ fn reformatted_voter_cannot_vote_until_it_replaces_its_old_identity() {
 fn reformatted_majority_does_not_start_a_second_history() {
     let mut cluster = Cluster::of_three(0);
     (1..=2).for_each(|node| cluster.start(key(node, 2), &[1, 2, 3], RaftLog::default()));
-    cluster.run(1000);
+    cluster.run_for_millis(1000);
     assert!(cluster.leaders().is_empty());
 }
 
@@ -197,12 +198,12 @@ fn reformatted_majority_does_not_start_a_second_history() {
 fn single_node_log_grows_to_three_voters() {
     let mut cluster = Cluster::default();
     cluster.start(key(1, 1), &[1], single_node_log());
-    cluster.run(1);
+    cluster.run_for_millis(1);
     assert!(SingleNodeQuorum::restore(NodeId(1), &cluster.hosts[&1].log).is_ok());
     for node in [2, 3] {
         cluster.start(key(node, 1), &[], RaftLog::default());
         cluster.change(VoterChange::Add(key(node, 1))).unwrap();
-        assert_eq!(cluster.hosts[&node].restored, Some(snapshot()));
+        assert_eq!(cluster.hosts[&node].restored_snapshot, Some(snapshot()));
     }
     cluster.assert_converged();
     assert_eq!(cluster.hosts[&3].log.entries()[0].payload, "topic");
@@ -214,12 +215,12 @@ fn two_initial_voters_with_metadata_both_keep_it() {
     let mut cluster = Cluster::default();
     cluster.start(key(1, 1), &[1, 2, 3], RaftLog::default());
     (2..=3).for_each(|node| cluster.start(key(node, 1), &[1, 2, 3], single_node_log()));
-    cluster.run(500);
+    cluster.run_for_millis(500);
     assert!(cluster.leaders().is_empty() && cluster.errors[0].contains("both nodes already hold metadata"));
     assert!((2..=3).all(|node| cluster.hosts[&node].log == single_node_log()));
 
     cluster.start(key(2, 2), &[1, 2, 3], RaftLog::default());
-    cluster.run(100);
+    cluster.run_for_millis(100);
     cluster.assert_converged();
     assert_eq!(cluster.hosts[&1].log.entries()[0].payload, "topic");
 }
@@ -228,7 +229,7 @@ fn two_initial_voters_with_metadata_both_keep_it() {
 fn node_of_another_quorum_is_not_overwritten_or_promoted() {
     let mut cluster = Cluster::of_three(0);
     cluster.start(key(4, 4), &[4], single_node_log());
-    cluster.run(1);
+    cluster.run_for_millis(1);
     let before = cluster.hosts[&4].log.clone();
     cluster.change(VoterChange::Add(key(4, 4))).unwrap();
     assert!(cluster.errors[0].contains("created separately"));
@@ -240,7 +241,7 @@ fn removal_must_leave_a_reachable_majority() {
     let mut cluster = Cluster::of_three(0);
     let remove = |node| VoterChange::Remove(NodeId(node));
     cluster.isolated = [3].into();
-    cluster.run(150);
+    cluster.run_for_millis(150);
     for node in [1, 2] {
         assert!(cluster.change(remove(node)).unwrap_err().to_string().contains("voters [3] are unreachable"));
     }
@@ -250,7 +251,7 @@ fn removal_must_leave_a_reachable_majority() {
     assert_eq!(cluster.change(remove(2)).unwrap_err().to_string(), "a quorum needs at least one voter");
 
     cluster.isolated.clear();
-    cluster.run(200);
+    cluster.run_for_millis(200);
     for node in [1, 3] {
         assert_eq!((cluster.status(node).role, cluster.quorum(node).deadline()), (Role::Observer, None));
     }
@@ -262,9 +263,9 @@ fn voter_changes_happen_one_at_a_time() {
     cluster.isolated = [1].into();
     cluster.change(VoterChange::Remove(NodeId(3))).unwrap();
     assert_eq!(cluster.change(VoterChange::Remove(NodeId(2))), Err(VoterChangeError::InProgress));
-    cluster.run(500);
+    cluster.run_for_millis(500);
     cluster.isolated.clear();
-    cluster.run(100);
+    cluster.run_for_millis(100);
     cluster.assert_converged();
 }
 
@@ -273,9 +274,9 @@ fn follower_that_lost_acknowledged_entries_catches_up() {
     let mut cluster = Cluster::of_three(0);
     let (old_log, epoch) = (cluster.hosts[&2].log.clone(), cluster.status(1).epoch);
     cluster.quorum(1).propose(epoch, "topic".into()).unwrap();
-    cluster.run(1);
+    cluster.run_for_millis(1);
     cluster.start(key(2, 1), &[1, 2, 3], old_log);
-    cluster.run(50);
+    cluster.run_for_millis(50);
     cluster.assert_converged();
 }
 
@@ -325,7 +326,7 @@ fn invalid_messages_and_snapshots_change_nothing() {
 fn panic_stops_the_quorum_with_an_error() {
     let mut cluster = Cluster::of_three(0);
     cluster.quorum(1).run::<()>(|_| panic!("broken invariant"));
-    cluster.run(500);
+    cluster.run_for_millis(500);
     assert!(cluster.status(1).error.unwrap().to_string().contains("panicked: broken invariant"));
     assert!(matches!(cluster.leaders()[..], [2 | 3]));
 }

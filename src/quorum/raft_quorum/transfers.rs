@@ -84,7 +84,8 @@ impl OutgoingTransfers {
 pub(super) struct IncomingTransfer {
     id: u64,
     total_bytes: usize,
-    /// The number of bytes received. It outlasts `bytes`, so that a repeated last chunk is acknowledged.
+    /// The number of bytes received. It is kept after a completed transfer has emptied `bytes`, so that a
+    /// retransmission of the last chunk is still acknowledged.
     position: usize,
     bytes: Vec<u8>,
 }

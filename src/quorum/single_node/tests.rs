@@ -5,7 +5,7 @@ use crate::quorum::record::RaftRecord;
 
 const BATCH: Bytes = Bytes::from_static(b"batch");
 
-fn log_with(epoch: i32, entries: u64) -> RaftLog {
+fn log_with_epoch_and_entries(epoch: i32, entries: u64) -> RaftLog {
     let mut raft_log = RaftLog::default();
     let state = HardState { epoch: LeaderEpoch(epoch), vote: Some(NodeId(0)), quorum_id: None };
     raft_log.apply(RaftRecord::HardState(state)).unwrap();
@@ -33,7 +33,7 @@ fn elected_leader(raft_log: &RaftLog) -> SingleNodeQuorum {
 
 #[test]
 fn commits_restored_entries_before_leading() {
-    let mut quorum = SingleNodeQuorum::restore(NodeId(0), &log_with(4, 3)).unwrap();
+    let mut quorum = SingleNodeQuorum::restore(NodeId(0), &log_with_epoch_and_entries(4, 3)).unwrap();
     let persist = expect_vote(&mut quorum);
     assert_eq!(persist.hard_state, Some(HardState { epoch: LeaderEpoch(5), vote: Some(NodeId(0)), quorum_id: None }));
     assert_eq!((quorum.poll(), quorum.status().epoch), (None, LeaderEpoch(4)));
@@ -46,7 +46,7 @@ fn commits_restored_entries_before_leading() {
 
 #[test]
 fn commits_start_after_snapshot() {
-    let mut raft_log = log_with(1, 3);
+    let mut raft_log = log_with_epoch_and_entries(1, 3);
     let last_included = EntryId { index: Offset(1), epoch: LeaderEpoch(1) };
     raft_log.apply(RaftRecord::Snapshot(last_included, None)).unwrap();
     let mut quorum = SingleNodeQuorum::restore(NodeId(0), &raft_log).unwrap();
@@ -57,7 +57,7 @@ fn commits_start_after_snapshot() {
 
 #[test]
 fn proposals_between_two_polls_share_a_persist() {
-    let mut quorum = elected_leader(&log_with(0, 0));
+    let mut quorum = elected_leader(&log_with_epoch_and_entries(0, 0));
     for index in 0..3 {
         assert_eq!(quorum.propose(LeaderEpoch(1), BATCH), Ok(Offset(index)));
     }
@@ -75,7 +75,7 @@ fn proposals_between_two_polls_share_a_persist() {
 
 #[test]
 fn sync_report_does_not_cover_future_writes() {
-    let mut quorum = SingleNodeQuorum::restore(NodeId(0), &log_with(0, 0)).unwrap();
+    let mut quorum = SingleNodeQuorum::restore(NodeId(0), &log_with_epoch_and_entries(0, 0)).unwrap();
     quorum.on_synced(PersistSeq(u64::MAX));
     let seq = expect_vote(&mut quorum).seq;
     assert_eq!(quorum.poll(), None);
@@ -89,7 +89,7 @@ fn sync_report_does_not_cover_future_writes() {
 
 #[test]
 fn rejects_proposals_for_other_epochs() {
-    let mut quorum = elected_leader(&log_with(6, 0));
+    let mut quorum = elected_leader(&log_with_epoch_and_entries(6, 0));
     let not_leader = NotLeader { epoch: LeaderEpoch(7), leader: Some(NodeId(0)) };
     for epoch in [0, 6, 8] {
         assert_eq!(quorum.propose(LeaderEpoch(epoch), BATCH), Err(not_leader));
@@ -103,7 +103,7 @@ fn rejects_proposals_for_other_epochs() {
 
 #[test]
 fn is_reelected_after_resigning() {
-    let mut quorum = elected_leader(&log_with(0, 0));
+    let mut quorum = elected_leader(&log_with_epoch_and_entries(0, 0));
     assert_eq!(quorum.propose(LeaderEpoch(1), BATCH), Ok(Offset(0)));
     quorum.resign(LeaderEpoch(0), None);
     assert_eq!(quorum.propose(LeaderEpoch(1), BATCH), Ok(Offset(1)));
@@ -111,7 +111,7 @@ fn is_reelected_after_resigning() {
     assert!(quorum.propose(LeaderEpoch(1), BATCH).is_err());
     let persist = expect_vote(&mut quorum);
     assert_eq!((persist.entries.len(), quorum.poll()), (2, None));
-    let mut raft_log = log_with(1, 0);
+    let mut raft_log = log_with_epoch_and_entries(1, 0);
     assert_eq!(raft_log.apply_write(&persist), Ok(()));
     quorum.on_synced(persist.seq);
     assert_eq!(quorum.poll(), Some(Output::Committed(Offset(0)..Offset(2))));
@@ -121,7 +121,7 @@ fn is_reelected_after_resigning() {
 
 #[test]
 fn storage_error_is_permanent() {
-    let mut quorum = elected_leader(&log_with(0, 0));
+    let mut quorum = elected_leader(&log_with_epoch_and_entries(0, 0));
     assert_eq!(quorum.propose(LeaderEpoch(1), BATCH), Ok(Offset(0)));
     let Some(Output::Persist(persist)) = quorum.poll() else { panic!("expected a Persist with one entry") };
     quorum.on_storage_error(Error::TimedOut);
@@ -136,7 +136,7 @@ fn storage_error_is_permanent() {
 
 #[test]
 fn rejects_peer_messages() {
-    let mut quorum = elected_leader(&log_with(0, 0));
+    let mut quorum = elected_leader(&log_with_epoch_and_entries(0, 0));
     let error = quorum.step(NodeId(4), b"hello").unwrap_err();
     assert_eq!(error.to_string(), "invalid quorum message from node 4: node 0 is the only voter");
     assert_eq!((quorum.poll(), quorum.deadline()), (None, None));
@@ -144,9 +144,9 @@ fn rejects_peer_messages() {
 
 #[test]
 fn reports_epoch_and_index_exhaustion() {
-    let reason = SingleNodeQuorum::restore(NodeId(0), &log_with(i32::MAX, 0)).unwrap_err();
+    let reason = SingleNodeQuorum::restore(NodeId(0), &log_with_epoch_and_entries(i32::MAX, 0)).unwrap_err();
     assert_eq!(reason, "cannot start a new epoch: 2147483647 is the maximum");
-    let mut full = log_with(1, 0);
+    let mut full = log_with_epoch_and_entries(1, 0);
     let last_included = EntryId { index: Offset(Offset::MAX.0 - 2), epoch: LeaderEpoch(1) };
     full.apply(RaftRecord::Snapshot(last_included, None)).unwrap();
     let mut quorum = elected_leader(&full);

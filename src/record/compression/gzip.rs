@@ -24,6 +24,7 @@ impl Encoder {
         let position = write_at(out, start, &HEADER);
         let position = deflate_all(deflate, input, out, position)?;
         let position = write_at(out, position, &crc32fast::hash(input).to_le_bytes());
+        // The trailer stores the length modulo 2^32.
         let [a, b, c, d, ..] = (input.len() as u64).to_le_bytes();
         Ok(write_at(out, position, &[a, b, c, d]))
     }

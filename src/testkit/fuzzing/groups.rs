@@ -19,7 +19,7 @@ use crate::types::{Offset, ProducerEpoch, ProducerId, Timestamp, TopicId};
 /// Every partition of this topic must eventually be assigned.
 const ORDERS: TopicId = TopicId(*b"orders\0\0\0\0\0\0\0\0\0\0");
 const BILLS: TopicId = TopicId(*b"bills\0\0\0\0\0\0\0\0\0\0\0");
-/// A group with a higher epoch may run out of epochs before it converges.
+/// Convergence is not checked above this group epoch, because the epoch could reach its maximum first.
 const MAX_CHECKED_EPOCH: u32 = i32::MAX.unsigned_abs() - 100;
 
 /// Parses `bytes` as group coordinator records, each prefixed with its key and value lengths. The top bit of the key

@@ -17,11 +17,13 @@ pub fn messages(bytes: &[u8]) {
         assert_eq!(decoded.to_string(), error.to_string());
     }
     let chunks: Vec<_> = body.chunks(usize::from(chunk_size) + 1).map(Bytes::copy_from_slice).collect();
-    for kind in MESSAGE_TYPES.iter().filter(|kind| kind.api_key == i16::from_be_bytes([key_high, key_low])) {
+    for message_type in
+        MESSAGE_TYPES.iter().filter(|message_type| message_type.api_key == i16::from_be_bytes([key_high, key_low]))
+    {
         let reencode = |body: &[Bytes], details: &[u8]| {
-            let mut message = (kind.new)();
-            kind.format.decode(&mut *message, kind.version, NodeId(0), body, details).ok()?;
-            let encoded = kind.format.encode(&*message, kind.version);
+            let mut message = (message_type.new)();
+            message_type.format.decode(&mut *message, message_type.version, NodeId(0), body, details).ok()?;
+            let encoded = message_type.format.encode(&*message, message_type.version);
             Some((encoded.body, encoded.error_details))
         };
         let encoded = reencode(&[Bytes::copy_from_slice(body)], details);
@@ -41,16 +43,20 @@ mod tests {
     #[test]
     fn every_message_round_trips_and_survives_corruption() {
         let mut random = Random::seeded(1);
-        for (seed, kind) in (0..).zip(MESSAGE_TYPES.iter().flat_map(|kind| [kind; 8])) {
-            let (mut message, mut decoded) = ((kind.new)(), (kind.new)());
+        for (seed, message_type) in (0..).zip(MESSAGE_TYPES.iter().flat_map(|message_type| [message_type; 8])) {
+            let (mut message, mut decoded) = ((message_type.new)(), (message_type.new)());
             message.randomize(&mut Sampler::new(seed));
-            let encoded = kind.format.encode(&*message, kind.version);
-            kind.format.decode(&mut *decoded, kind.version, NodeId(0), &encoded.body, &encoded.error_details).unwrap();
+            let encoded = message_type.format.encode(&*message, message_type.version);
+            message_type
+                .format
+                .decode(&mut *decoded, message_type.version, NodeId(0), &encoded.body, &encoded.error_details)
+                .unwrap();
             assert_eq!(format!("{decoded:?}"), format!("{message:?}"));
 
             let details_size = u8::try_from(encoded.error_details.len()).unwrap_or(u8::MAX);
             let details = &encoded.error_details[..details_size.into()];
-            let input = [&kind.api_key.to_be_bytes(), &[2, details_size], details, &encoded.body.concat()].concat();
+            let input =
+                [&message_type.api_key.to_be_bytes(), &[2, details_size], details, &encoded.body.concat()].concat();
             for _ in 0..20 {
                 let mut corrupted = input.clone();
                 corrupted[usize::try_from(random.below(input.len() as u64)).unwrap()] ^= 1 << random.below(8);

@@ -1,4 +1,6 @@
-//! What all the nodes have stored, committed and led, and the rules that span nodes.
+//! Records the writes, commits and elections of all simulated nodes, and checks the rules that span nodes.
+//!
+//! The numbers in failure messages refer to the rules documented on `MetadataQuorum`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +13,8 @@ const CHECKSUM_BYTES: usize = 4;
 
 #[derive(Default)]
 pub(super) struct History {
-    /// Disables the checks, because consensus does not tolerate messages that are well-formed but false.
+    /// Whether the simulation delivers forged messages. This disables the checks, because consensus does not tolerate
+    /// messages that are well-formed but false.
     pub(super) has_forged_messages: bool,
     /// The checksums of all committed entries. A snapshot is a prefix of this state.
     state: Vec<u8>,
@@ -21,7 +24,7 @@ pub(super) struct History {
     voter_sets: BTreeMap<Offset, VoterSet>,
     written_voter_sets: BTreeMap<EntryId, VoterSet>,
     synced_entries: BTreeSet<(EntryId, ReplicaKey)>,
-    /// The epoch, the candidate and the voter.
+    /// The durable votes, as (epoch, candidate, voter).
     synced_votes: BTreeSet<(LeaderEpoch, NodeId, ReplicaKey)>,
     /// The epochs whose leader has announced itself.
     led_epochs: BTreeSet<LeaderEpoch>,
@@ -29,6 +32,7 @@ pub(super) struct History {
 }
 
 impl History {
+    /// Returns the index after the last committed entry.
     pub(super) fn end(&self) -> Offset {
         Offset((self.state.len() / CHECKSUM_BYTES) as u64)
     }
@@ -114,7 +118,8 @@ impl History {
         let is_new = self.led_epochs.insert(epoch);
         self.check(is_new, "3: an epoch is never led twice")?;
         if log.hard_state().epoch > epoch {
-            // The announcement waited for a sync, and a later leader may have changed the log since.
+            // The node entered a later epoch while this announcement waited for a sync. Skip the remaining checks,
+            // because a later leader may have changed the log.
             return Ok(());
         }
         let is_elected =
@@ -131,8 +136,8 @@ impl History {
     }
 }
 
-/// Returns `true` if `agrees` holds for a majority of any voter set that was in effect at `start` or later. This
-/// leaves open when an implementation switches to a new set.
+/// Returns `true` if `agrees` holds for a majority of any voter set that was in effect at index `start` or later. Any
+/// of these sets is accepted, because implementations differ in when they switch to a new one.
 fn has_majority(log: &RaftLog, start: Offset, agrees: &dyn Fn(ReplicaKey) -> bool) -> bool {
     let later = log.entries().iter().filter(|entry| entry.index >= start).filter_map(|entry| entry.voter_set.as_ref());
     log.voter_set_before(start)

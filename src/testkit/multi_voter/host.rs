@@ -1,4 +1,6 @@
 //! A simulated node, which hosts a quorum on a disk that loses unsynced writes.
+//!
+//! The numbers in failure messages refer to the rules documented on `MetadataQuorum`.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -44,8 +46,11 @@ pub(super) struct Host {
     log: RaftLog,
     unsynced: VecDeque<Persist>,
     last_seq: PersistSeq,
+    /// The index that the quorum must report as committed next.
     pub(super) next_commit: Offset,
+    /// The epoch and the leader in the latest `Output::Leadership`.
     announced: Option<(LeaderEpoch, Option<NodeId>)>,
+    /// The lowest epoch that the quorum may still announce.
     min_epoch: LeaderEpoch,
 }
 
@@ -75,7 +80,7 @@ impl Host {
         })
     }
 
-    /// Returns the epoch that this node believes that it leads.
+    /// Returns the latest announced epoch if this node is its leader. Other nodes may already be in a later epoch.
     pub(super) fn led_epoch(&self) -> Option<LeaderEpoch> {
         self.announced.filter(|(_, leader)| *leader == Some(self.disk.key.node_id)).map(|(epoch, _)| epoch)
     }

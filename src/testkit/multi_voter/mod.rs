@@ -138,18 +138,20 @@ impl<'a> Simulation<'a> {
         Ok(())
     }
 
+    /// Creates an empty disk. If `may_format` is set and the node is an initial voter, the disk is formatted as one.
     fn new_disk(&mut self, node_id: NodeId, may_format: bool) -> Disk {
         let is_formatted = may_format && self.initial_voters.contains(&node_id);
         let key = ReplicaKey { node_id, directory_id: self.random.uuid() };
         Disk::new(key, if is_formatted { self.initial_voters.clone() } else { Vec::new() })
     }
 
-    fn below(&mut self, bound: usize) -> usize {
+    fn random_below(&mut self, bound: usize) -> usize {
         below(&mut self.random, bound)
     }
 
-    fn is_faulty(&mut self) -> bool {
-        self.below(100) < self.fault_percent
+    /// Decides at random whether to inject a fault.
+    fn draw_fault(&mut self) -> bool {
+        self.random_below(100) < self.fault_percent
     }
 
     fn is_up(&self, node: usize) -> bool {
@@ -177,10 +179,10 @@ impl<'a> Simulation<'a> {
             if packet.to >= NODES {
                 continue;
             }
-            let is_lost = self.cut_links.contains(&(node, packet.to)) || self.is_faulty();
-            let copies = if is_lost { 0 } else { 1 + usize::from(self.is_faulty()) };
+            let is_lost = self.cut_links.contains(&(node, packet.to)) || self.draw_fault();
+            let copies = if is_lost { 0 } else { 1 + usize::from(self.draw_fault()) };
             for _ in 0..copies {
-                let delay = if self.is_faulty() { self.below(30) } else { 0 };
+                let delay = if self.draw_fault() { self.random_below(30) } else { 0 };
                 self.in_flight.push((self.step + delay, packet.clone()));
             }
             self.recent.push_front(packet);
@@ -202,7 +204,7 @@ impl<'a> Simulation<'a> {
                 self.call(node, |_, _| Ok(()))?;
             }
             if self.is_up(node) {
-                let count = if self.is_faulty() { self.below(2) } else { usize::MAX };
+                let count = if self.draw_fault() { self.random_below(2) } else { usize::MAX };
                 self.hosts[node].sync(count, &mut self.history);
                 self.poll(node)?;
             }
@@ -219,17 +221,18 @@ impl<'a> Simulation<'a> {
 
     fn step_with_faults(&mut self) -> Result<(), String> {
         let leaders: Vec<_> = (0..NODES).filter(|node| self.hosts[*node].led_epoch().is_some()).collect();
-        let (node, choice) = (self.below(NODES), self.below(leaders.len().max(1)));
+        let (node, choice) = (self.random_below(NODES), self.random_below(leaders.len().max(1)));
         let leader = leaders.get(choice).copied().unwrap_or(node);
         let key = self.hosts[node].disk.key;
-        match self.below(300) {
+        match self.random_below(300) {
             0..80 => self.propose(leader)?,
             80..92 => {
                 let retained = self.random.below(8);
                 self.call(node, |host, history| host.take_snapshot(retained, history))?;
             }
             92..112 => self.change_voters(leader, VoterChange::Add(key))?,
-            // The leader cannot know at once that a disk is lost, and might leave too few intact voters.
+            // Remove a voter only while no member's disk is wiped. The leader does not notice a wiped disk immediately,
+            // so it could accept a removal that leaves no working majority.
             112..118 if self.history.possible_voter_sets().all(|set| self.is_intact(set)) => {
                 self.change_voters(leader, VoterChange::Remove(key.node_id))?;
             }
@@ -238,15 +241,15 @@ impl<'a> Simulation<'a> {
                 host.quorum.resign(epoch, Some(key.node_id));
                 check(host.quorum.propose(epoch, "late".into()).is_err(), "4: a resigned leader must reject proposals")
             })?,
-            120..123 => self.partition(),
+            120..123 => self.partition_network(),
             123..130 => self.cut_links.clear(),
             130..132 => {
-                let steps = self.below(60);
+                let steps = self.random_below(60);
                 self.restart(node, steps)?;
             }
             132 => {
                 for node in 0..NODES {
-                    let steps = self.below(5);
+                    let steps = self.random_below(5);
                     if steps < 4 {
                         self.restart(node, steps)?;
                     }
@@ -279,7 +282,7 @@ impl<'a> Simulation<'a> {
         })
     }
 
-    fn partition(&mut self) {
+    fn partition_network(&mut self) {
         let is_two_way = !self.random.one_in(3);
         let (left, right): (Vec<_>, Vec<_>) = (0..NODES).partition(|_| self.random.one_in(2));
         self.cut_links.clear();
@@ -291,7 +294,7 @@ impl<'a> Simulation<'a> {
 
     /// Stops a node for the given number of steps. Only some of its unsynced writes survive.
     fn restart(&mut self, node: usize, steps: usize) -> Result<(), String> {
-        let surviving = self.below(2);
+        let surviving = self.random_below(2);
         let host = &mut self.hosts[node];
         host.check_running()?;
         host.quorum.on_storage_error(Error::TimedOut);
@@ -309,20 +312,21 @@ impl<'a> Simulation<'a> {
         {
             return Ok(());
         }
-        // Formatting all the initial voters again would create a new quorum.
+        // Never format the last initial voter again, because reformatting all of them would create a second quorum.
         let (node_id, may_format) = (self.hosts[node].disk.key.node_id, node + 1 < self.initial_voters.len());
         self.hosts[node].check_running()?;
         self.hosts[node] = Host::start(self.new_disk(node_id, may_format), self.factory, self.random.below(u64::MAX))?;
         Ok(())
     }
 
+    /// Returns `true` if no member of `voter_set` has had its disk wiped.
     fn is_intact(&self, voter_set: &VoterSet) -> bool {
         voter_set.members().all(|member| self.hosts.iter().any(|host| host.disk.key == member))
     }
 
     fn send_garbage(&mut self, node: usize) -> Result<(), String> {
         let from = self.hosts[(node + 1) % NODES].disk.key.node_id;
-        let message: Vec<_> = (0..self.below(10)).flat_map(|_| self.random.uuid()).collect();
+        let message: Vec<_> = (0..self.random_below(10)).flat_map(|_| self.random.uuid()).collect();
         self.call(node, |host, _| {
             drop(host.quorum.step(from, &message));
             check(host.quorum.poll().is_none(), "6: a malformed peer message must not change the state")

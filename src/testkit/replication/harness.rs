@@ -63,6 +63,7 @@ struct Replica {
     node_epoch: u64,
     protocol: Box<dyn Replication>,
     log: ModelLog,
+    /// This node's copy of the controller's state, which may be stale.
     controller: ModelController,
     deadline: Option<MonotonicTime>,
     /// The fetch cached in the leader's fetch session. An identical fetch is not passed to the protocol again.
@@ -267,6 +268,7 @@ impl<'a> Harness<'a> {
         }
     }
 
+    /// Reports an outcome to the leader, for the oldest awaited proposal for which `outcome` returns one.
     fn report_outcome(&mut self, outcome: fn(&Proposal) -> Option<IsrOutcome>) {
         let mut awaited = self.proposals.iter_mut().filter(|proposal| proposal.is_awaited);
         let Some((outcome, proposal)) = awaited.find_map(|proposal| Some((outcome(proposal)?, proposal))) else {
@@ -279,6 +281,7 @@ impl<'a> Harness<'a> {
         }
     }
 
+    /// Returns the index of the replica that is the leader in the leader epoch that `node` knows.
     fn leader_of(&self, node: usize) -> Option<usize> {
         self.replicas.iter().position(|replica| replica.leads(self.replicas[node].leader_epoch()))
     }
@@ -296,8 +299,8 @@ impl<'a> Harness<'a> {
         }
         let Some(leader) = self.leader_of(node) else { return };
         let is_retained = position.offset >= self.replicas[leader].log.view().log_start_offset;
-        let is_known = is_retained && self.replicas[node].session == Some(fetch);
-        let decision = if is_known { FetchDecision::Serve } else { self.receive_fetch(leader, &fetch) };
+        let is_in_session = is_retained && self.replicas[node].session == Some(fetch);
+        let decision = if is_in_session { FetchDecision::Serve } else { self.receive_fetch(leader, &fetch) };
         let is_served = decision == FetchDecision::Serve;
 
         let log = &self.replicas[leader].log;
@@ -343,8 +346,13 @@ impl<'a> Harness<'a> {
                 follower.log.advance_high_watermark(high_watermark);
                 follower.log.advance_start(log_start_offset);
                 self.check(is_prefix, 3, "a follower appended to a log that is not a prefix of the leader's");
-                let is_behind = high_watermark <= header.high_watermark && log_start_offset <= header.log_start_offset;
-                self.check(is_behind, 3, "a follower's high watermark or log start offset passed the leader's");
+                let is_within_leader_offsets =
+                    high_watermark <= header.high_watermark && log_start_offset <= header.log_start_offset;
+                self.check(
+                    is_within_leader_offsets,
+                    3,
+                    "a follower's high watermark or log start offset passed the leader's",
+                );
             }
             FollowerAction::Truncate(offset) => self.truncate(node, offset),
             FollowerAction::Restart(offset) => {
@@ -385,6 +393,7 @@ impl<'a> Harness<'a> {
         self.proposals.is_empty() && self.replicas.iter().all(|replica| replica.deadline.is_none())
     }
 
+    /// Panics unless `condition` holds. `rule` is the number of a rule documented on `Replication`.
     #[track_caller]
     fn check(&self, condition: bool, rule: u32, violation: &str) {
         assert!(condition, "rule {rule} is violated in {}: {violation}", self.name);

@@ -36,8 +36,8 @@ pub fn replication_suite(seeds: Range<u64>, factory: &dyn Fn(&ReplicationContext
     run_scenarios(factory);
     for seed in seeds {
         let mut random = Random::seeded(seed);
-        let replicas = [1, 2, 3, 3, 3, 5][index(&mut random, 6)];
-        let min_isr = 1 + index(&mut random, replicas.min(3));
+        let replicas = [1, 2, 3, 3, 3, 5][random_index(&mut random, 6)];
+        let min_isr = 1 + random_index(&mut random, replicas.min(3));
         let mut harness = Harness::new(format!("seed {seed}"), factory, replicas, min_isr);
         for _ in 0..STEPS {
             harness.run(&[random_step(&mut random, replicas)]);
@@ -55,44 +55,47 @@ fn run_scenarios(factory: Factory<'_>) {
         harness.run(&phases.concat());
         harness.settle();
     };
-    let write_to_two = &[Append(0), Flush(0), Replicate(1)];
-    let remove_third = &[Fence(2), ApplyMetadata(0)];
-    let return_third = &[Unfence(2), ApplyMetadata(0)];
-    let elect_second = &[Elect, ApplyMetadata(0), ApplyMetadata(1), ApplyMetadata(2)];
+    let write_to_nodes_0_and_1 = &[Append(0), Flush(0), Replicate(1)];
+    let fence_node_2 = &[Fence(2), ApplyMetadata(0)];
+    let unfence_node_2 = &[Unfence(2), ApplyMetadata(0)];
+    let elect_node_1 = &[Elect, ApplyMetadata(0), ApplyMetadata(1), ApplyMetadata(2)];
 
     scenario("unsynced leader", &[&[Append(0), Replicate(1), Replicate(2), PowerLoss(0)]]);
-    scenario("unsynced follower", &[write_to_two, &[SendFetch(2), DeliverResponse(2), SendFetch(2), PowerLoss(2)]]);
-    scenario("stalled follower", &[write_to_two, &[Wait(MAX_LAG), AlterPartition(0), ApplyMetadata(0)]]);
-    scenario("idle follower rejoins", &[remove_third, &[Wait(MAX_LAG * 2)], return_third]);
+    scenario(
+        "unsynced follower",
+        &[write_to_nodes_0_and_1, &[SendFetch(2), DeliverResponse(2), SendFetch(2), PowerLoss(2)]],
+    );
+    scenario("stalled follower", &[write_to_nodes_0_and_1, &[Wait(MAX_LAG), AlterPartition(0), ApplyMetadata(0)]]);
+    scenario("idle follower rejoins", &[fence_node_2, &[Wait(MAX_LAG * 2)], unfence_node_2]);
     scenario("follower forgets its high watermark", &[&[PowerLoss(2), SendFetch(2)]]);
     scenario("follower loses its disk", &[&[DiskLoss(2), ApplyMetadata(0), AlterPartition(0)]]);
-    scenario("follower falls behind the log start", &[remove_third, write_to_two, &[DeleteRecords(0)]]);
-    scenario("too few in-sync replicas", &[&[Fence(1)], remove_third, &[Append(0), Flush(0)]]);
+    scenario("follower falls behind the log start", &[fence_node_2, write_to_nodes_0_and_1, &[DeleteRecords(0)]]);
+    scenario("too few in-sync replicas", &[&[Fence(1)], fence_node_2, &[Append(0), Flush(0)]]);
     scenario("invalid fetches", &[&[Append(0), Flush(0), InvalidFetches(0)]]);
     scenario(
         "former leader diverges",
-        &[&[Append(0), Flush(0)], elect_second, &[Append(1), Flush(1), Replicate(2), SendFetch(0)]],
+        &[&[Append(0), Flush(0)], elect_node_1, &[Append(1), Flush(1), Replicate(2), SendFetch(0)]],
     );
     scenario(
         "new leader has a stale high watermark",
-        &[remove_third, write_to_two, &[Unfence(2)], elect_second, &[SendFetch(2)]],
+        &[fence_node_2, write_to_nodes_0_and_1, &[Unfence(2)], elect_node_1, &[SendFetch(2)]],
     );
     scenario(
         "ISR change succeeds after its retry is rejected",
         &[
-            remove_third,
-            return_third,
+            fence_node_2,
+            unfence_node_2,
             &[TimeOut, Wait(Duration::from_secs(1))],
-            remove_third,
+            fence_node_2,
             &[AlterPartition(1), DeliverOutcome],
-            write_to_two,
+            write_to_nodes_0_and_1,
             &[Unfence(2), AlterPartition(0)],
         ],
     );
 }
 
 fn random_step(random: &mut Random, replicas: usize) -> Step {
-    let node = index(random, replicas);
+    let node = random_index(random, replicas);
     match random.below(200) {
         0 => DiskLoss(node),
         1 => InvalidFetches(node),
@@ -115,6 +118,6 @@ fn random_step(random: &mut Random, replicas: usize) -> Step {
     }
 }
 
-fn index(random: &mut Random, len: usize) -> usize {
+fn random_index(random: &mut Random, len: usize) -> usize {
     usize::try_from(random.below(len as u64)).unwrap_or_default()
 }

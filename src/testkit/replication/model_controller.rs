@@ -10,6 +10,7 @@ use crate::types::{NodeId, PartitionState};
 pub(super) struct ModelController {
     state: PartitionState,
     min_isr: usize,
+    /// The node epoch of each node that is not fenced.
     active_nodes: BTreeMap<NodeId, u64>,
 }
 
@@ -59,6 +60,7 @@ impl ModelController {
         let state = &self.state;
         let candidates = if state.isr.is_empty() { &state.eligible_leaders } else { &state.isr };
         let active = candidates.iter().copied().filter(|id| self.active_nodes.contains_key(id));
+        // Choose the next node id after the current leader's, wrapping around.
         let leader = active.min_by_key(|id| (Some(*id) <= state.leader, *id));
         self.set_isr(if state.isr.is_empty() { leader.into_iter().collect() } else { state.isr.clone() });
         self.state.leader = leader;
@@ -67,7 +69,8 @@ impl ModelController {
 
     /// Returns the outcome that `change` would have now.
     pub(super) fn check(&self, change: &IsrChange) -> IsrOutcome {
-        // Members are checked first, so a rejection does not reveal whether an earlier attempt succeeded.
+        // The members are deliberately checked before the epochs. A retry can then be `Rejected` even though an earlier
+        // attempt succeeded, which the protocol under test must tolerate.
         if change.isr.iter().any(|(id, node_epoch)| self.active_nodes.get(id) != Some(node_epoch)) {
             IsrOutcome::Rejected
         } else if (change.leader_epoch, change.partition_epoch) == (self.state.leader_epoch, self.state.partition_epoch)

@@ -10,7 +10,7 @@ pub(super) type ModelRecord = (Offset, LeaderEpoch);
 #[derive(Default)]
 pub(super) struct ModelLog {
     start: Offset,
-    durable: Offset,
+    durable_offset: Offset,
     high_watermark: Offset,
     records: Vec<ModelRecord>,
     epochs: LeaderEpochCache,
@@ -18,14 +18,14 @@ pub(super) struct ModelLog {
 
 impl ModelLog {
     pub(super) fn starting_at(start: Offset) -> Self {
-        Self { start, durable: start, high_watermark: start, ..Self::default() }
+        Self { start, durable_offset: start, high_watermark: start, ..Self::default() }
     }
 
     pub(super) fn view(&self) -> LogView<'_> {
         LogView {
             log_start_offset: self.start,
             log_end_offset: self.end(),
-            durable_offset: self.durable,
+            durable_offset: self.durable_offset,
             high_watermark: self.high_watermark,
             leader_epochs: self.epochs.entries(),
         }
@@ -63,25 +63,25 @@ impl ModelLog {
     }
 
     pub(super) fn sync(&mut self) {
-        self.durable = self.end();
+        self.durable_offset = self.end();
     }
 
     pub(super) fn truncate(&mut self, offset: Offset) {
         self.records.retain(|record| record.0 < offset);
         self.start = self.start.min(offset);
-        self.durable = self.durable.min(offset);
+        self.durable_offset = self.durable_offset.min(offset);
         self.high_watermark = self.high_watermark.min(offset);
         self.epochs.truncate_from_end(self.end());
     }
 
     /// Loses the unsynced records and the high watermark.
     pub(super) fn lose_power(&mut self) {
-        self.truncate(self.durable);
+        self.truncate(self.durable_offset);
         self.high_watermark = self.start;
     }
 
     pub(super) fn advance_high_watermark(&mut self, offset: Offset) {
-        self.high_watermark = self.high_watermark.max(offset.min(self.durable));
+        self.high_watermark = self.high_watermark.max(offset.min(self.durable_offset));
     }
 
     pub(super) fn advance_start(&mut self, offset: Offset) {

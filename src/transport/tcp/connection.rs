@@ -47,7 +47,7 @@ trait Stream: Read + Write {}
 impl<T: Read + Write> Stream for T {}
 
 impl Connection {
-    /// Wraps a socket that this node has connected to `destination`, or has accepted if that is `None`.
+    /// Wraps a socket. `destination` is the peer of an outgoing connection, or `None` for an accepted connection.
     #[cfg_attr(not(feature = "tls"), expect(unused_variables, reason = "only TLS verifies the destination"))]
     pub(super) fn new(socket: Arc<TcpStream>, settings: &Settings, destination: Option<NodeId>) -> io::Result<Self> {
         socket.set_nodelay(true)?;
@@ -62,7 +62,7 @@ impl Connection {
             keep_alive_interval: timeout,
             next_keep_alive: now,
         };
-        connection.enter(Phase::Handshake, timeout)?;
+        connection.enter_phase(Phase::Handshake, timeout)?;
         Ok(connection)
     }
 
@@ -73,12 +73,12 @@ impl Connection {
     }
 
     pub(super) fn into_writer(mut self, peer_timeout: Duration) -> io::Result<FrameWriter> {
-        self.enter(Phase::Sending, peer_timeout)?;
+        self.enter_phase(Phase::Sending, peer_timeout)?;
         Ok(FrameWriter(self))
     }
 
     pub(super) fn into_reader(mut self, peer_timeout: Duration) -> io::Result<FrameReader> {
-        self.enter(Phase::Receiving, peer_timeout)?;
+        self.enter_phase(Phase::Receiving, peer_timeout)?;
         Ok(FrameReader(BufReader::with_capacity(READ_BUFFER_BYTES, self)))
     }
 
@@ -98,7 +98,7 @@ impl Connection {
         self.retry(|stream| stream.flush())
     }
 
-    fn enter(&mut self, phase: Phase, peer_timeout: Duration) -> io::Result<()> {
+    fn enter_phase(&mut self, phase: Phase, peer_timeout: Duration) -> io::Result<()> {
         self.phase = phase;
         self.extend_deadline();
         self.keep_alive_interval = self.timeout.min(peer_timeout).max(MIN_CONNECTION_TIMEOUT) / KEEP_ALIVES_PER_TIMEOUT;
@@ -136,7 +136,8 @@ impl Connection {
     fn exchange_keep_alive(&mut self) -> io::Result<()> {
         self.socket.set_nonblocking(true)?;
         if self.phase == Phase::Receiving {
-            // If the connection is broken, reading reports that after the frames that have already arrived.
+            // Ignore write errors. A later read reports the broken connection, after returning the frames that have
+            // already arrived.
             let _ = self.with_stream(|stream| stream.write_all(&[0]).and_then(|()| stream.flush()));
         } else {
             match self.with_stream(|stream| stream.read(&mut [0; 256])) {
@@ -219,7 +220,7 @@ impl FrameReader {
     }
 }
 
-/// An expired socket timeout is reported as `WouldBlock`.
+/// Returns `true` if the operation should be retried. An expired socket timeout is reported as `WouldBlock`.
 fn is_temporary(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted)
 }

@@ -36,7 +36,7 @@ struct State {
     queue: FrameQueue,
     /// Lets another thread interrupt a handshake or a write.
     socket: Option<Arc<TcpStream>>,
-    /// `None` while the connection is established.
+    /// The reason why the link is not connected, or `None` while it is.
     error: Option<String>,
     is_writing: bool,
     should_skip_backoff: bool,
@@ -98,7 +98,8 @@ impl Shared {
                 self.write_until_closed(writer)
             });
             let Err(error) = result else { return };
-            // Nodes retransmit, and old frames would keep deleted segments mapped while the peer is down.
+            // Discard the queued frames, because they could keep deleted segments memory-mapped while the peer is down.
+            // Nodes retransmit lost requests.
             drop(self.update(|state| (state.socket.take(), std::mem::take(&mut state.queue))));
             self.report(Some(&error.to_string()));
 

@@ -45,7 +45,7 @@ struct Shared {
 struct Rejections {
     count: u64,
     last: Option<String>,
-    next_log: MonotonicTime,
+    next_log_at: MonotonicTime,
 }
 
 /// A connection whose handshake may still be in progress.
@@ -102,7 +102,7 @@ impl Listener {
 impl Shared {
     fn accept_until_closed<'scope>(&'scope self, listener: &TcpListener, scope: &'scope Scope<'scope, '_>) {
         let mut handshakes = Vec::new();
-        for id in 0..u64::MAX {
+        for connection_id in 0..u64::MAX {
             let accepted = listener.accept();
             if self.is_closed.load(Ordering::Acquire) {
                 break;
@@ -112,7 +112,7 @@ impl Shared {
                 let (socket, has_ended) = (Arc::new(socket), Arc::new(AtomicBool::new(false)));
                 let (weak_socket, flag) = (Arc::downgrade(&socket), Arc::clone(&has_ended));
                 let builder = thread::Builder::new().name("taffrail-recv".to_owned());
-                let thread = builder.spawn_scoped(scope, move || self.serve(id, socket, source, &flag))?;
+                let thread = builder.spawn_scoped(scope, move || self.serve(connection_id, socket, source, &flag))?;
                 Ok(Handshake { source: source.ip(), socket: weak_socket, has_ended, thread })
             });
             match started {
@@ -127,14 +127,14 @@ impl Shared {
         handshakes.into_iter().for_each(Handshake::abort);
     }
 
-    fn serve(&self, id: u64, socket: Arc<TcpStream>, source: SocketAddr, has_handshake_ended: &AtomicBool) {
-        let result = self.admit(id, socket);
+    fn serve(&self, connection_id: u64, socket: Arc<TcpStream>, source: SocketAddr, has_handshake_ended: &AtomicBool) {
+        let result = self.admit(connection_id, socket);
         let is_aborted = has_handshake_ended.swap(true, Ordering::AcqRel);
         match result {
             Ok((connection, request)) => {
                 let Err(error) = self.read_frames(connection, &request);
                 let (Request { from, priority, .. }, reason) = (request, error.to_string());
-                if self.peers.detach(from, priority, id, &reason) {
+                if self.peers.detach(from, priority, connection_id, &reason) {
                     let subject = || format!("{priority:?} connection from node {from} at {source}");
                     trace::connection(self.settings.node, Some(&reason), subject);
                 }
@@ -146,10 +146,12 @@ impl Shared {
     }
 
     /// Reads the handshake request, and either registers the connection or sends the reason for rejecting it.
-    fn admit(&self, id: u64, socket: Arc<TcpStream>) -> io::Result<(Connection, Request)> {
+    fn admit(&self, connection_id: u64, socket: Arc<TcpStream>) -> io::Result<(Connection, Request)> {
         let mut connection = Connection::new(Arc::clone(&socket), &self.settings, None)?;
         let request = handshake::read_request(&mut connection, &self.settings)
-            .and_then(|request| self.peers.attach(request.from, request.priority, id, socket).map(|()| request))
+            .and_then(|request| {
+                self.peers.attach(request.from, request.priority, connection_id, socket).map(|()| request)
+            })
             .inspect_err(|error| drop(handshake::respond(&mut connection, &self.settings, Some(error))))?;
         Ok((connection, request))
     }
@@ -168,8 +170,8 @@ impl Shared {
         let (now, mut rejections) = (SystemClock.monotonic(), self.rejections.lock());
         rejections.count += 1;
         rejections.last = Some(reason.to_owned());
-        if now >= rejections.next_log {
-            rejections.next_log = now.after(REJECTION_LOG_INTERVAL);
+        if now >= rejections.next_log_at {
+            rejections.next_log_at = now.after(REJECTION_LOG_INTERVAL);
             drop(rejections);
             trace::connection(self.settings.node, Some(reason), || "Incoming connection");
         }
@@ -188,8 +190,9 @@ impl Handshake<'_> {
     }
 }
 
-/// At the limit, aborts the oldest handshake of the host that has the most. Rejecting the new connection instead would
-/// let one host lock out all peers.
+/// Makes room for a new handshake if `MAX_HANDSHAKES` are in progress. It picks the IP address with the most
+/// handshakes, and aborts that address's oldest one. Rejecting the new connection instead would let one host lock out
+/// all peers.
 fn limit_handshakes(handshakes: &mut Vec<Handshake<'_>>) {
     handshakes.retain(|handshake| !handshake.has_ended.load(Ordering::Acquire));
     let count = |source| handshakes.iter().filter(|handshake| handshake.source == source).count();

@@ -140,7 +140,8 @@ pub struct TcpTransportBuilder {
 }
 
 impl TcpTransportBuilder {
-    /// Adds a peer that listens on `address`, given as `host:port`. A host name is resolved on every attempt to connect.
+    /// Adds a peer that listens on `address`, given as `host:port`. A host name is resolved on every connection
+    /// attempt.
     ///
     /// Every node needs every other node as a peer, and rejects connections from nodes that are not its peers. The
     /// node's own id is ignored, so all nodes can use the same list.

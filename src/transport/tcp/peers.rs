@@ -41,7 +41,7 @@ struct Peer {
 
 struct Incoming {
     /// Increases in the order in which connections are accepted.
-    id: u64,
+    connection_id: u64,
     socket: Arc<TcpStream>,
 }
 
@@ -95,7 +95,13 @@ impl Peers {
     }
 
     /// Registers an incoming connection, and closes the one that it replaces.
-    pub(super) fn attach(&self, from: NodeId, priority: Priority, id: u64, socket: Arc<TcpStream>) -> io::Result<()> {
+    pub(super) fn attach(
+        &self,
+        from: NodeId,
+        priority: Priority,
+        connection_id: u64,
+        socket: Arc<TcpStream>,
+    ) -> io::Result<()> {
         let (mut state, node) = (self.state.write(), self.settings.node);
         if state.is_closed {
             return Err(io::Error::other(format!("node {node} is shutting down")));
@@ -104,21 +110,22 @@ impl Peers {
             return Err(io::Error::other(format!("node {from} is not a peer of node {node}; add it with set_peer")));
         };
         let incoming = &mut peer.incoming[priority as usize];
-        // After a pause, the listener accepts the peer's abandoned attempts together with its current one.
-        if incoming.as_ref().is_ok_and(|current| current.id > id) {
+        // Keep the newest connection. After a stall, the listener accepts the peer's abandoned connections together
+        // with its current one, and their handshakes can finish in any order.
+        if incoming.as_ref().is_ok_and(|current| current.connection_id > connection_id) {
             return Err(io::Error::other(format!("node {from} has a newer connection")));
         }
-        *incoming = Ok(Incoming { id, socket });
+        *incoming = Ok(Incoming { connection_id, socket });
         peer.outgoing[priority as usize].skip_backoff();
         Ok(())
     }
 
     /// Records why an incoming connection has ended. Returns `false` if this node had already closed it.
-    pub(super) fn detach(&self, from: NodeId, priority: Priority, id: u64, reason: &str) -> bool {
+    pub(super) fn detach(&self, from: NodeId, priority: Priority, connection_id: u64, reason: &str) -> bool {
         let mut state = self.state.write();
         let Some(peer) = state.peers.get_mut(&from) else { return false };
         let incoming = &mut peer.incoming[priority as usize];
-        let is_current = incoming.as_ref().is_ok_and(|current| current.id == id);
+        let is_current = incoming.as_ref().is_ok_and(|current| current.connection_id == connection_id);
         if is_current {
             *incoming = Err(reason.to_owned());
         }

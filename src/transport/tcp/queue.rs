@@ -28,7 +28,8 @@ pub(super) struct FrameQueue {
 }
 
 impl FrameQueue {
-    /// Returns `false` if the queue is full. The size of `frame` is ignored, so small frames cannot starve large ones.
+    /// Queues `frame`, or returns `false` if the queue is full. A queue below `max_bytes` accepts a frame of any size,
+    /// so that small frames cannot starve large ones.
     pub(super) fn push(&mut self, frame: Frame, max_bytes: usize) -> bool {
         let has_space = self.bytes < max_bytes && self.frames.len() < MAX_QUEUED_FRAMES;
         if has_space {

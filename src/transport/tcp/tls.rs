@@ -62,7 +62,7 @@ impl TlsConfig {
             roots.add(authority).map_err(invalid("invalid CA certificate"))?;
         }
         let chain = parse_certificates(chain).map_err(invalid("invalid PEM for the node's certificate"))?;
-        // The parser's error can quote the input, which is secret.
+        // Replace the parser's error, because it can quote the private key.
         let key = PrivateKeyDer::from_pem_slice(key)
             .or(Err("expected an unencrypted PKCS #8, PKCS #1 or SEC 1 key"))
             .map_err(invalid("invalid PEM for the private key"))?;
@@ -82,7 +82,7 @@ impl TlsConfig {
             .with_protocol_versions(&[&TLS13])
             .and_then(|config| config.with_root_certificates(roots).with_client_auth_cert(chain.clone(), key))
             .map_err(invalid(unusable))?;
-        // A resumed session would not notice that a certificate has expired.
+        // Disable session resumption, because a resumed session would not notice that a certificate has expired.
         server.send_tls13_tickets = 0;
         client.resumption = Resumption::disabled();
         Ok(Self { client: Arc::new(client), server: Arc::new(server), chain })
@@ -118,7 +118,8 @@ pub(super) struct TlsStream {
 }
 
 impl TlsStream {
-    /// Checks the name only. The session verifies the certificate before it returns any data.
+    /// Checks that the peer's certificate names `node`. The session verifies the certificate chain before it returns
+    /// any data.
     pub(super) fn check_peer_certificate(&self, node: NodeId) -> io::Result<()> {
         check_name(self.session.peer_certificates().unwrap_or_default(), node)
     }
@@ -131,7 +132,8 @@ impl Read for TlsStream {
                 return Ok(0);
             }
             let result = self.session.process_new_packets();
-            // Sends handshake messages and alerts. If that fails, the next read may still return the peer's reason.
+            // Send pending handshake messages and alerts. Ignore a write error, because the next read may return the
+            // peer's alert, which explains the failure better.
             let _ = self.flush();
             result.map_err(|error| explain(&error))?;
         } else if self.session.is_handshaking() {
@@ -161,7 +163,7 @@ impl Write for TlsStream {
     }
 }
 
-/// The name has a single label, so no wildcard certificate matches it.
+/// Returns the DNS name that a node's certificate must have. It has a single label, so no wildcard matches it.
 fn name_of(node: NodeId) -> io::Result<ServerName<'static>> {
     ServerName::try_from(format!("taffrail-node-{node}")).map_err(io::Error::other)
 }
@@ -180,8 +182,8 @@ fn parse_certificates(bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, pem:
     if certificates.is_empty() { Err(pem::Error::NoItemsFound) } else { Ok(certificates) }
 }
 
-/// Returns the same message for repeated failures, so that they are logged once. Some messages of rustls contain the
-/// current time.
+/// Converts a TLS error to a message for operators. Unlike some messages of rustls, it never contains the current time,
+/// so a repeated failure has the same text and is logged only once.
 fn explain(error: &rustls::Error) -> io::Error {
     use rustls::CertificateError::{BadSignature, ExpiredContext, NotValidYetContext, UnknownIssuer};
     use rustls::Error::{AlertReceived, InvalidCertificate};
