@@ -61,7 +61,7 @@ pub struct DataLoss {
     /// The first offset that may be lost, which is where the elected replica's log ended. It decreases if another
     /// replica returns whose log diverges earlier.
     ///
-    /// It is `None` only after the controller has elected the last known leader, until that node has reported it.
+    /// It is `None` if the controller elected the last known leader, until that node reports where its log ended.
     pub first_offset: Option<Offset>,
     /// The offset after the last record that a replica has removed to match the new leader. Not all removed records
     /// need have been committed.

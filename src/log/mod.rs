@@ -207,7 +207,7 @@ impl LogBuilder {
         self
     }
 
-    /// Makes the log node `node_id` of a cluster (Kafka: `node.id`). By default a log is standalone.
+    /// Makes the log a node of a cluster, with the id `node_id` (Kafka: `node.id`). By default a log is standalone.
     ///
     /// The voters of a new cluster must have been [formatted](Log::format). Other nodes start with an empty directory.
     ///
@@ -707,8 +707,8 @@ impl Log {
 
     /// Returns a topic's configuration and partition statistics.
     ///
-    /// In a cluster, this waits up to two seconds for the leaders. The partitions that are missing then are listed in
-    /// [`TopicDescription::unavailable`].
+    /// In a cluster, this waits up to two seconds for the leaders. Partitions whose leader has not responded by then
+    /// are listed in [`TopicDescription::unavailable`].
     ///
     /// # Errors
     ///
@@ -1222,7 +1222,8 @@ impl Log {
         self.elect_preferred_leaders().map(|_| plan)
     }
 
-    /// Computes a plan that gives each partition of `topic` that number of `replicas`, spread over the racks.
+    /// Computes a plan that changes the replication factor of `topic` to `replicas`, spreading each partition over the
+    /// racks.
     ///
     /// # Errors
     ///

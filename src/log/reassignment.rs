@@ -135,6 +135,7 @@ pub(super) fn list(node: &Node) -> Result<Vec<ReassignmentProgress>> {
         let Some(offset) = leader.copied_offset else { continue };
         progress.remaining_offsets = Some(leader.stats.log_end_offset.0.saturating_sub(offset.0));
         answered.push(progress);
+        // Setting `cached_offset` makes the leader skip the timestamp lookup, which is not needed here.
         let spec = Some(LocateSpec { offset, last_epoch: None, cached_offset: Some(offset) });
         size_queries.push(PartitionQuery { spec, ..*query });
     }

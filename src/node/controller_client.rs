@@ -68,9 +68,9 @@ impl ControllerClient {
         }
     }
 
-    /// Waits until this node can tell whether it is still the leader of a partition. Returns `true` once its metadata
-    /// has caught up with the controller's. Returns `false` if `followers_decided` returns `true` or `deadline` passes
-    /// before that.
+    /// Waits until this node can tell whether it still leads a partition, either from the controller's metadata or from
+    /// its followers' fetches. Returns `true` if the metadata caught up first. Returns `false` if the wait ended
+    /// because of `followers_decided` or `deadline`.
     ///
     /// Both sources are used because the controller responds sooner than idle followers fetch, but may be down.
     pub(super) async fn wait_for_confirmation(

@@ -89,7 +89,8 @@ fn enable_cluster(node: &Node, node_id: NodeId, cluster: &ClusterConfig, log_id:
     };
     let topics = node.local_topics().snapshot();
     let partitions = topics.values().flat_map(|topic| topic.local_partitions());
-    // A coordinator's epoch is its leader epoch, so the markers in imported partitions must not fence it.
+    // Include the coordinator epochs of the existing transaction markers. A coordinator uses its leader epoch as its
+    // coordinator epoch, so a higher epoch in an imported partition would fence it.
     let epochs = partitions.map(|partition| partition.leader_epoch().max(partition.max_coordinator_epoch()));
     let command = Command::ConvertToCluster {
         cluster_id: cluster.id.clone(),

@@ -193,13 +193,13 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
     /// Only for a cluster.
     pub(super) async fn confirm_leadership(&self, context: &Mutex<K>, time: MonotonicTime) -> Result<()> {
         let executor = self.scheduler.executor();
-        let generation = context.lock().inner_mut().driver.generation();
+        let load_count = context.lock().inner_mut().driver.load_count();
         let confirmed_at = || {
             let mut context = context.lock();
             let driver = &mut context.inner_mut().driver;
             let confirmed_at = driver.replica().and_then(|replica| replica.leadership_confirmed_at(executor.now()));
             driver.unload_if_unavailable();
-            let is_still_loaded = generation.is_some() && driver.generation() == generation;
+            let is_still_loaded = load_count.is_some() && driver.load_count() == load_count;
             if is_still_loaded { Ok(confirmed_at) } else { Err(driver.unavailable_error()) }
         };
         let is_decided = || !confirmed_at().is_ok_and(|confirmed_at| confirmed_at < Some(time));

@@ -417,8 +417,8 @@ impl Scheduler {
                 self.timer_waker.signal.wait(COALESCE_DELAY);
                 continue;
             }
-            // Unlike a store, a swap acquires the deadlines published before earlier `wake` calls. Later calls see
-            // `false` and raise the signal.
+            // Use a swap, not a store, so that this thread sees the deadlines that were set before any earlier `wake`
+            // call. A later `wake` call finds `awake` cleared and raises the signal.
             self.timer_waker.awake.swap(false, Ordering::AcqRel);
             let next_deadline = self.next_timer_deadline();
             let now = self.env.clock().monotonic();

@@ -53,10 +53,10 @@ pub(super) enum Input<C, R> {
     Marker(TxnMarkerEntry, MarkerResponder),
 }
 
-/// Identifies an append. `generation` counts the loads of the shard, so that results from before a reload are ignored.
+/// Identifies an append. `load_count` lets the driver ignore the results of appends from before a reload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct WriteToken {
-    generation: u64,
+    load_count: u64,
     end_offset: Offset,
 }
 
@@ -75,7 +75,7 @@ pub(super) struct ShardDriver<M: CoordinatorShard<Reply = Result<R>>, R> {
     clock: Arc<dyn Clock>,
     active: Option<ActiveShard<M, R>>,
     /// Incremented on every load.
-    generation: u64,
+    load_count: u64,
     unloaded: Notify,
 }
 
@@ -124,7 +124,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
             Some(replica) => ShardSource::Standalone(replica),
             None => ShardSource::Cluster { unavailable: Error::NotCoordinator { partition: name.clone() }, name },
         };
-        Self { source, clock, active: None, generation: 0, unloaded: Notify::default() }
+        Self { source, clock, active: None, load_count: 0, unloaded: Notify::default() }
     }
 
     pub(super) const fn is_standalone(&self) -> bool {
@@ -181,10 +181,14 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         Some(self.active.as_mut()?.runner.state_machine_mut())
     }
 
+    pub(super) const fn is_loaded(&self) -> bool {
+        self.active.is_some()
+    }
+
     /// Returns how many times the shard has been loaded, or `None` if it is not loaded now. When this number changes,
     /// the caller must supply any state that is not stored in the partition again.
-    pub(super) fn generation(&self) -> Option<u64> {
-        self.active.as_ref().map(|_| self.generation)
+    pub(super) fn load_count(&self) -> Option<u64> {
+        self.active.as_ref().map(|_| self.load_count)
     }
 
     /// Returns the corruption that was skipped while loading.
@@ -206,7 +210,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
 
     /// Returns the coordinator epoch, which is the partition's leader epoch at load time, or 0 if the shard is not
     /// loaded.
-    pub(super) fn epoch(&self) -> LeaderEpoch {
+    pub(super) fn coordinator_epoch(&self) -> LeaderEpoch {
         self.active.as_ref().map_or(LeaderEpoch(0), |active| active.epoch)
     }
 
@@ -256,7 +260,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
                     }
                 }
             },
-            Input::WriteDone(token, result) if token.generation == self.generation => match result {
+            Input::WriteDone(token, result) if token.load_count == self.load_count => match result {
                 Ok(()) => self.on_committed(token.end_offset),
                 Err(error) => self.fail(&error),
             },
@@ -309,7 +313,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         let ticket = replica.partition().log_end_ticket();
         let (runner, queue) = (StateMachineRunner::for_partition(shard, end_offset, now), VecDeque::new());
         self.active = Some(ActiveShard { replica, runner, queue, builder: BatchBuilder::new(), epoch, load_errors });
-        self.generation += 1;
+        self.load_count += 1;
         // If the epoch has ended, the log may have been truncated, so the ticket may not cover the loaded records.
         self.unload_if_unavailable();
         self.track_write(end_offset, ticket)
@@ -327,7 +331,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
 
     /// Handles the result of an append if it is already known, and otherwise returns it as a pending write.
     fn track_write(&mut self, end_offset: Offset, ticket: AppendTicket) -> Option<PendingWrite> {
-        let token = WriteToken { generation: self.generation, end_offset };
+        let token = WriteToken { load_count: self.load_count, end_offset };
         let replica = self.replica()?;
         match replica.poll_committed(ticket) {
             _ if mutants::is_enabled(mutants::CLUSTER_COORDINATOR_ACKS_EARLY) => self.on_committed(end_offset),

@@ -169,7 +169,8 @@ fn lock_directory(
     let required_id = cluster_id.filter(|_| !may_be_unused);
     let log_dir = LogDir::open(Arc::clone(&options.storage), &options.directory, required_id).map_err(|error| {
         match error {
-            // A standalone log usually has a random cluster id, but configuring that id would not help.
+            // A standalone log is being opened as a node of a cluster. Report that instead of the id mismatch, because
+            // configuring the log's cluster id would not help.
             Error::InconsistentClusterId { path, .. }
                 if cluster.is_some() && exists(METADATA_DIR) && !exists(NODE_STATE_FILE) =>
             {

@@ -84,8 +84,8 @@ impl Handler {
         let [directory_id] = request.log_dirs[..] else {
             return Err(Error::invalid_request("expected exactly one log directory"));
         };
-        // A node of another cluster with the same id must not get replicas, or replace a node that is down. It learns
-        // the reason when it fetches the metadata.
+        // Reject a node that follows another metadata log, even though its cluster id matches. It must not receive
+        // replicas or replace a node that is down. Its next metadata fetch reveals the mismatch to it.
         if request.log_id.is_some() && request.log_id != self.service.image().log_id() {
             return Err(Error::NodeUnavailable { node: id });
         }
@@ -290,6 +290,7 @@ impl Handler {
     }
 
     async fn elect_leaders(self, request: ElectLeadersRequest) -> Result<ElectLeadersResponse> {
+        // Kafka's election type 0 is a preferred leader election.
         reject_if(request.election_type != 0, "an unclean election")?;
         reject_if(request.topic_partitions.is_some(), "an election for selected partitions")?;
         let reply = self.service.execute(Command::ElectPreferredLeaders).await?;
@@ -392,6 +393,7 @@ mod tests {
     use crate::transport::InProcessNetwork;
     use crate::types::Offset;
 
+    /// Starts a cluster whose only node is a voter.
     fn voter() -> Arc<Node> {
         let (node_id, config) = (NodeId(0), ClusterConfig::new("test", [NodeId(0)]));
         let options = NodeOptions {

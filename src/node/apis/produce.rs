@@ -152,6 +152,7 @@ mod tests {
         PartitionProduceData { records: Bytes::copy_from_slice(builder.encode().unwrap()), ..Default::default() }
     }
 
+    /// Sends one request with the transactional id `id`, and returns the base offset or error of each batch.
     fn produce(
         log: &Log,
         id: Option<&str>,
@@ -222,7 +223,8 @@ mod tests {
                 builder.producer(producer_id, epoch, Sequence(sequence));
                 builder.transactional(true);
             });
-            // The second copy must not rely on the guard that the first one sets.
+            // Send the batch twice and return the second result. The second copy must be verified too, although the
+            // first one has already set the partition's verification guard.
             produce(&log, id, topic, vec![batch; 2]).unwrap().pop().unwrap()
         };
         let mut producer = log.transactional_producer("id").open().unwrap();

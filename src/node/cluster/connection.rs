@@ -74,7 +74,7 @@ impl ControllerConnection {
         deadline: MonotonicTime,
     ) -> Result<R::Response> {
         let replaced = async {
-            self.locator.replaced(node).await;
+            self.locator.until_replaced(node).await;
             Err(Error::NotController { node })
         };
         let result = race(self.router.call(node, request, deadline.min(self.request_deadline())), replaced).await;
@@ -97,11 +97,11 @@ impl ControllerConnection {
             if retry_at >= deadline {
                 return Err(self.explain_timeout(error));
             }
-            self.executor.timeout_at(retry_at, self.locator.replaced(node)).await;
+            self.executor.timeout_at(retry_at, self.locator.until_replaced(node)).await;
         }
     }
 
-    /// Names the cause of a timeout if several voters have no active controller, which is not the fault of one node.
+    /// Replaces `error` with `Error::QuorumUnavailable` if the cluster has several voters but no active controller.
     pub(super) fn explain_timeout(&self, error: Error) -> Error {
         let quorum = self.locator.quorum();
         if quorum.voters.len() > 1 && !quorum.is_active { Error::QuorumUnavailable } else { error }
@@ -118,13 +118,13 @@ pub(in crate::node) fn is_unavailable(error: &Error) -> bool {
 }
 
 /// Returns the only result in a response.
-pub(super) fn only<T>(results: Vec<T>) -> Result<T> {
+pub(super) fn single_result<T>(results: Vec<T>) -> Result<T> {
     let [result] = results.try_into().map_err(|_| invalid_response("expected exactly one result"))?;
     Ok(result)
 }
 
-/// Converts the error field of a response.
-pub(super) fn check(error: Option<Error>) -> Result<()> {
+/// Returns `Err` if the error field of a response is set.
+pub(super) fn check_error_field(error: Option<Error>) -> Result<()> {
     error.map_or(Ok(()), Err)
 }
 

@@ -34,7 +34,7 @@ impl ClusterDirectory {
         clock: &dyn Clock,
         seed: u64,
     ) -> Result<Self> {
-        // One of several voters can start with an empty directory, because it copies the metadata from the others.
+        // A sole voter must have been formatted. If there are other voters, it can copy the metadata from them.
         if config.voters == [node_id] && !log_dir.has_metadata_log && !log_dir.is_in_cluster {
             return Err(log_dir.error(LogDirProblem::NotFormatted));
         }
@@ -80,7 +80,8 @@ impl ClusterDirectory {
         let is_only_voter = voter.as_ref().map_or(!has_other_voters, |voter| voter.is_only_voter);
         if is_only_voter {
             self.check_metadata(&log_dir.directory, &storage.feed.image())?;
-            // Such a configuration suggests an attempt to merge this cluster with another one.
+            // This node is its cluster's only voter. If it founded the cluster, reject a configuration that names
+            // different voters, because that suggests an attempt to merge two clusters.
             let is_founder = voter.as_ref().is_some_and(|voter| voter.directory_id == self.state.directory_id);
             let is_first_start = self.state.voters.is_empty();
             if is_founder && (!config.voters.contains(&node_id) || is_first_start && has_other_voters) {
@@ -152,7 +153,7 @@ impl ClusterDirectory {
 
     /// Returns a seed that differs for each node and each start.
     pub(in crate::node) fn next_seed(&mut self) -> u64 {
-        mix_seed(self.random.below(u64::MAX), self.state.starts)
+        mix_seed(self.random.below(u64::MAX), self.state.start_count)
     }
 
     /// Checks that an up-to-date image continues the metadata that this node applied in its previous run.

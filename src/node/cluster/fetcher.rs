@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::connection::{ControllerConnection, check, invalid_response, is_unavailable, only};
+use super::connection::{ControllerConnection, check_error_field, invalid_response, is_unavailable, single_result};
 use super::directory::check_log_id;
 use crate::controller::{MetadataImage, MetadataPosition};
 use crate::error::{Error, LogDirProblem, Result};
@@ -46,7 +46,7 @@ impl MetadataFetcher {
                 trace::warn(self.env.directory(), || format!("failed to fetch metadata, will retry: {error}"));
             }
             let retry_at = executor.now().after(self.connection.config().retry_backoff);
-            executor.timeout_at(retry_at, locator.replaced(controller)).await;
+            executor.timeout_at(retry_at, locator.until_replaced(controller)).await;
         }
     }
 
@@ -57,7 +57,7 @@ impl MetadataFetcher {
             start: Some(start),
             known_version: known.version,
             known_incarnation_id: known.incarnation_id,
-            // The responses also show that the controller is alive.
+            // Stay below the election timeout, because a controller that is silent for that long counts as failed.
             max_wait: connection.config().max_fetch_wait.min(connection.config().election_timeout / 2),
         };
         let response = connection.call_controller(controller, &request, connection.request_deadline()).await?;
@@ -102,8 +102,8 @@ async fn download_snapshot(connection: &ControllerConnection, from: NodeId, id: 
         let topic = FetchSnapshotTopic { partitions: vec![partition], ..Default::default() };
         let request = FetchSnapshotRequest { topics: vec![topic], ..Default::default() };
         let response = connection.call_controller(from, &request, connection.request_deadline()).await?;
-        let chunk = only(only(response.topics)?.partitions)?;
-        check(chunk.error)?;
+        let chunk = single_result(single_result(response.topics)?.partitions)?;
+        check_error_field(chunk.error)?;
         if chunk.unaligned_records.is_empty() || chunk.size as u64 > MAX_SNAPSHOT_BYTES {
             return Err(invalid_response("the snapshot is truncated or too large"));
         }

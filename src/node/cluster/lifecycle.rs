@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use super::connection::{ControllerConnection, check, invalid_response, is_unavailable};
+use super::connection::{ControllerConnection, check_error_field, invalid_response, is_unavailable};
 use super::publisher::MetadataPublisher;
 use crate::clock::MonotonicTime;
 use crate::controller::Registration;
@@ -87,7 +87,7 @@ impl Lifecycle {
         loop {
             self.connection.locator().until_safe_to_register().await;
             let response = self.connection.call_once(&request, self.connection.request_deadline()).await;
-            match response.and_then(|response| check(response.error).map(|()| response.broker_epoch)) {
+            match response.and_then(|response| check_error_field(response.error).map(|()| response.broker_epoch)) {
                 Ok(node_epoch) => return node_epoch.ok_or_else(|| invalid_response("the node epoch is missing")),
                 // This node may replace one that lost its directory, and whose session has yet to expire.
                 Err(error @ Error::DuplicateNodeId { .. }) => {
@@ -132,7 +132,7 @@ impl Lifecycle {
             } else {
                 // A new controller is told at once that this node is alive.
                 let locator = self.connection.locator();
-                executor.timeout_at(next, locator.replaced(locator.controller())).await;
+                executor.timeout_at(next, locator.until_replaced(locator.controller())).await;
             }
         }
     }
@@ -154,7 +154,7 @@ impl Lifecycle {
             want_shut_down: self.is_shutting_down.load(Ordering::Acquire),
         };
         let response = self.connection.call(&request, deadline).await?;
-        check(response.error).map(|()| response.is_fenced)
+        check_error_field(response.error).map(|()| response.is_fenced)
     }
 }
 
@@ -171,7 +171,8 @@ impl<'a> StallDetector<'a> {
         Self { executor, probe: executor.spawn(async {}), spawned_at: executor.now() }
     }
 
-    /// If a stall has lasted for `limit`, waits for it to end. The controller then fences the node in the meantime.
+    /// If the probe has been pending for `limit`, waits until it has run. No heartbeats are sent during that wait, so
+    /// the controller fences the node.
     async fn wait_if_stalled(&mut self, env: &Environment, limit: Duration) {
         if self.probe.try_take().is_none() {
             if self.executor.now().since(self.spawned_at) < limit {

@@ -84,20 +84,22 @@ impl ControllerLocator {
     }
 
     /// Waits until a node other than `controller` is known to be the controller.
-    pub(super) async fn replaced(&self, controller: NodeId) {
+    pub(super) async fn until_replaced(&self, controller: NodeId) {
         self.until(|quorum| quorum.controller != controller).await;
     }
 
-    /// Waits until the controller is known not to be [unrelated](Self::is_unrelated). A node that has no metadata log
-    /// id or only one voter does not wait, because its registration reports why the cluster refuses it.
+    /// Waits until the active controller has been found, so that this node does not register with an unrelated quorum.
+    /// Returns at once if this node follows no metadata log yet or knows only one voter. In those cases, the attempt to
+    /// register reveals why the cluster rejects the node, if it does.
     pub(super) async fn until_safe_to_register(&self) {
         if self.log_id().is_some() {
             self.until(|quorum| quorum.is_active || quorum.voters.len() == 1).await;
         }
     }
 
-    /// Returns `true` if `quorum` has another metadata log and lacks some of this cluster's voters. The remaining
-    /// voters may still have the right log, for example after one voter was formatted as a new cluster by mistake.
+    /// Returns `true` if `quorum` has a different metadata log and lacks some of the voters that this node knows. This
+    /// happens if a voter is formatted as a new cluster by mistake. Such a quorum is ignored, because the other voters
+    /// may still have the right log.
     pub(super) fn is_unrelated(&self, quorum: &QuorumState) -> bool {
         let is_included = |id: &NodeId| quorum.voters.iter().any(|voter| voter.node_id == *id);
         self.log_id().is_some_and(|id| Some(id) != quorum.log_id) && !self.voters().iter().all(is_included)
@@ -113,7 +115,8 @@ impl ControllerLocator {
         let now = self.env.clock().monotonic();
         self.update(|state| {
             let order = (quorum.epoch, quorum.high_watermark).cmp(&(state.quorum.epoch, state.quorum.high_watermark));
-            // A controller whose log was replaced can have a lower epoch. Contacting it reveals the problem.
+            // After a session timeout without a controller, accept one with a lower epoch too. Its metadata log may
+            // have been replaced, which this node can detect only by fetching from it.
             let is_last_resort = !state.quorum.is_active && now.since(state.last_contact) > self.config.session_timeout;
             if quorum.is_active && (order.is_ge() || is_last_resort) {
                 *state = LocatorState { quorum, last_contact: now };
@@ -209,6 +212,7 @@ impl ControllerLocator {
         let timeout = self.config.election_timeout;
         for round in 0_usize.. {
             let (deadline, voters) = (executor.now().after(timeout), self.voters());
+            // Warn once, when the search has taken longer than a normal election.
             if round == 3 {
                 trace::warn(self.env.directory(), || {
                     let voters: Vec<_> = voters.iter().map(|id| id.0).collect();
@@ -232,7 +236,7 @@ impl ControllerLocator {
         }
     }
 
-    /// Returns the next few nodes that are not among `voters`. They are needed if all of those have been replaced.
+    /// Returns the non-voters to ask in this round. They can name the controller even if all `voters` were replaced.
     fn other_nodes(&self, voters: &[NodeId], round: usize) -> Vec<NodeId> {
         let mut nodes: BTreeSet<_> = self.feed.image().nodes().map(|node| node.registration.id).collect();
         nodes.extend(self.config.voters.iter().chain(&self.stored_nodes));

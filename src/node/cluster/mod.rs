@@ -33,7 +33,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use self::connection::{ControllerConnection, check, invalid_response};
+use self::connection::{ControllerConnection, check_error_field, invalid_response};
 use self::fetcher::MetadataFetcher;
 use self::lifecycle::Lifecycle;
 use self::locator::ControllerLocator;
@@ -189,7 +189,7 @@ impl ClusterMember {
             }
             drop(image);
             let _publisher_task = executor.spawn(Arc::clone(&self.publisher).run());
-            if self.nodes_active(1, MonotonicTime(u64::MAX)).await.is_ok() {
+            if self.wait_for_active_nodes(1, MonotonicTime(u64::MAX)).await.is_ok() {
                 voter_changes::replace_lost_identity(&self.env, &self.connection, self.service.host()).await;
             }
             pending().await
@@ -259,12 +259,13 @@ impl ClusterMember {
     }
 
     async fn wait_until_active(&self, deadline: MonotonicTime) -> Result<()> {
-        self.nodes_active(1, deadline).await.map_err(|error| self.connection.explain_timeout(error))
+        self.wait_for_active_nodes(1, deadline).await.map_err(|error| self.connection.explain_timeout(error))
     }
 
     /// Blocks until this node is unfenced and knows of at least `count` unfenced nodes.
     pub(crate) fn wait_for_nodes(&self, count: usize, timeout: Duration) -> Result<()> {
-        let result = self.scheduler.block_on(self.nodes_active(count, self.env.clock().monotonic().after(timeout)))?;
+        let result =
+            self.scheduler.block_on(self.wait_for_active_nodes(count, self.env.clock().monotonic().after(timeout)))?;
         result.map_err(|_| Error::WaitTimedOut { condition: self.describe_missing_nodes(count) })
     }
 
@@ -297,7 +298,7 @@ impl ClusterMember {
         self.block_on(|deadline| self.publisher.sync(deadline, deadline)).map(|()| self.publisher.image())
     }
 
-    async fn nodes_active(&self, count: usize, deadline: MonotonicTime) -> Result<()> {
+    async fn wait_for_active_nodes(&self, count: usize, deadline: MonotonicTime) -> Result<()> {
         let is_ready = |image: &MetadataImage| {
             image.active_node_epoch(self.env.node_id()).is_some()
                 && image.nodes().filter(|node| node.is_active()).count() >= count
@@ -330,7 +331,7 @@ impl ClusterMember {
         self.block_on(|deadline| self.execute(command, deadline))
     }
 
-    /// Gives a partition a leader. Returns `false` if that needed no unclean election.
+    /// Elects a leader for an offline partition. Returns `false` if it has a leader without an unclean election.
     pub(crate) fn elect_unclean_leader(&self, partition: (TopicId, u32)) -> Result<bool> {
         self.block_on(|deadline| self.unclean.elect(partition, deadline))
     }
@@ -353,7 +354,7 @@ impl ClusterMember {
         let request = AllocateProducerIdsRequest { broker_id: self.env.node_id(), broker_epoch };
         let response = self.connection.call(&request, deadline).await?;
         let first = response.producer_id_start.0;
-        check(response.error).map(|()| first..first.saturating_add(response.producer_id_len.into()))
+        check_error_field(response.error).map(|()| first..first.saturating_add(response.producer_id_len.into()))
     }
 
     /// Tries to move this node's leaderships, so that other nodes need not wait for its session to expire.
@@ -399,9 +400,9 @@ impl ControllerChannel for ClusterMember {
         let connection = &self.connection;
         Box::pin(async move {
             let response = connection.call_once(&request, connection.request_deadline()).await?;
-            check(response.error)?;
+            check_error_field(response.error)?;
             let results = response.topics.into_iter().flat_map(|topic| topic.partitions);
-            let results: Vec<_> = results.map(|result| check(result.error)).collect();
+            let results: Vec<_> = results.map(|result| check_error_field(result.error)).collect();
             if results.len() == changes.len() {
                 Ok(results)
             } else {

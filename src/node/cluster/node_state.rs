@@ -41,7 +41,7 @@ pub(in crate::node) struct NodeState {
     pub(super) log_id: Option<[u8; 16]>,
     /// The position of the last image that the node applied. The node rejects a metadata log that does not include it.
     pub(super) applied: MetadataPosition,
-    pub(super) starts: u64,
+    pub(super) start_count: u64,
     pub(super) may_have_lost_data: bool,
     boot_id: String,
     /// The replicas that lost data. Each stays in the set until the controller has recorded the loss.
@@ -95,7 +95,7 @@ impl NodeState {
         let boot_id = boot_id.filter(|id| id.len() <= MAX_BOOT_ID_BYTES).unwrap_or_default();
         self.may_have_lost_data |= !was_clean && (boot_id.is_empty() || boot_id != self.boot_id);
         self.boot_id = boot_id;
-        self.starts = self.starts.wrapping_add(1);
+        self.start_count = self.start_count.wrapping_add(1);
         match self.write(log_dir) {
             // Ignore a full disk, because the node must start in order to free space. The file keeps the old boot id,
             // so the next start still detects the reboot.
@@ -119,7 +119,7 @@ impl NodeState {
         let mut bytes = [self.directory_id, self.log_id.unwrap_or_default()].concat();
         bytes.extend_from_slice(&self.applied.version.to_be_bytes());
         bytes.extend_from_slice(&self.applied.incarnation_id);
-        bytes.extend_from_slice(&self.starts.to_be_bytes());
+        bytes.extend_from_slice(&self.start_count.to_be_bytes());
         bytes.push(self.may_have_lost_data.into());
         put_string(&self.boot_id, &mut bytes);
         bytes.extend_from_slice(&u32::try_from(self.incomplete.len()).unwrap_or(u32::MAX).to_be_bytes());
@@ -141,7 +141,7 @@ impl NodeState {
                 version: reader.u64("the metadata version")?,
                 incarnation_id: reader.array("the incarnation id")?,
             },
-            starts: reader.u64("the number of starts")?,
+            start_count: reader.u64("the number of starts")?,
             may_have_lost_data: reader.flag("the data loss flag")?,
             boot_id: reader.string("the boot id")?.to_owned(),
             ..Self::default()

@@ -92,7 +92,7 @@ impl MetadataPublisher {
         let version =
             self.changed.until(|| Some(self.image()).filter(|image| condition(image)).map(|image| image.version()));
         let applied = async {
-            // The image is published shortly before the routes.
+            // The image is published before the partition routes are updated, so also wait for that update.
             let version = version.await;
             self.changed.until(|| (self.applied_version.load(Ordering::Acquire) >= version).then_some(())).await;
         };
@@ -167,7 +167,7 @@ impl MetadataPublisher {
         (node.registration.incarnation_id == self.incarnation_id).then_some(node.epoch)
     }
 
-    /// Applies `image`, which reflects the reports in `recorded`.
+    /// Applies `image`. `recorded` lists the replica reports that the controller has already recorded in that image.
     fn apply(&self, image: &sync::Arc<MetadataImage>, recorded: &[ReplicaReport]) -> Remaining {
         let mut loader = self.loader.lock();
         if self.env.check_open().is_err() {

@@ -115,22 +115,22 @@ impl QuorumHost {
     /// paused or cut off would otherwise answer from outdated metadata.
     pub(super) async fn confirm_leadership(&self) -> Result<()> {
         let QuorumState { epoch, voters, .. } = self.leadership()?;
-        let (count, counted) = (&AtomicUsize::new(0), &Notify::default());
+        let (confirmation_count, confirmation_received) = (&AtomicUsize::new(0), &Notify::default());
         let ask = |&QuorumReplica { node_id, directory_id, .. }| async move {
             let timeout = self.connection.config().request_timeout;
             if let Ok(response) = self.connection.call_node(node_id, &FindControllerRequest::default(), timeout).await
                 && response.member_epoch.is_some_and(|member_epoch| member_epoch <= epoch)
                 && directory_id.is_none_or(|id| Some(id) == response.directory_id)
             {
-                count.fetch_add(1, Ordering::Relaxed);
-                counted.notify();
+                confirmation_count.fetch_add(1, Ordering::Relaxed);
+                confirmation_received.notify();
             }
         };
-        let has_majority = || (count.load(Ordering::Relaxed) > voters.len() / 2).then_some(());
+        let has_majority = || (confirmation_count.load(Ordering::Relaxed) > voters.len() / 2).then_some(());
         let requests = join_all(voters.iter().map(ask).collect());
         let all_answered = async { drop(requests.await) };
         let deposed = async { drop(self.leadership_until(|quorum| quorum.epoch != epoch).await) };
-        race(all_answered, race(counted.until(has_majority), deposed)).await;
+        race(all_answered, race(confirmation_received.until(has_majority), deposed)).await;
         has_majority().ok_or_else(|| self.not_controller())
     }
 

@@ -3,9 +3,10 @@
 //! A replica that cannot be opened or has lost data is *withheld*: its route has no replica and it takes no role. Once
 //! it is open and the controller has removed it from the ISR and the eligible leader replicas, it is released.
 //!
-//! A replica that moves away and back must start empty, even if the node saw neither change. Its earlier copy may be
-//! partly deleted, or lack tombstones that the leader has compacted away. The stored metadata position therefore passes
-//! the addition of a replica only after any earlier copy is deleted, and the replica is opened only after that.
+//! A replica that is reassigned away and back must start empty, even if this node saw neither change. Its earlier copy
+//! may be partly deleted, or lack tombstones that the leader has compacted away. A newly assigned replica is therefore
+//! set up in three steps: delete any earlier copy, store the new metadata position in `node.taffrail`, and open the
+//! replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -71,10 +72,11 @@ impl ReplicaLoader {
 
     /// Ties the directory to the metadata log of `image`. This must succeed before the first replica is created.
     ///
-    /// Also records the image's position, its nodes and `voters`. If only that fails, it is retried later, because a
-    /// node with a full or broken disk must still delete topics and learn of new leaders.
+    /// Also records the image's position, its nodes and `voters`. Once the log id is stored, a failure to record these
+    /// is not an error and is retried later. A node with a full or broken disk must still delete topics and learn of
+    /// new leaders.
     pub(super) fn pin_metadata_log(&mut self, image: &MetadataImage, voters: Vec<NodeId>) -> Result<()> {
-        // New replicas may have been waiting for the position, so all topics need an update.
+        // New replicas cannot be opened until the position is stored. If that failed last time, revisit all topics.
         self.has_stale_config |= self.has_stale_position;
         if self.state.log_id.is_some() && !self.remove_earlier_copies(image) {
             self.has_stale_position = true;
@@ -114,7 +116,8 @@ impl ReplicaLoader {
         self.has_strays || self.has_stale_config || has_stale_state || !self.withheld.is_empty()
     }
 
-    /// Applies and publishes `image`, which reflects the reports in `recorded`. Unchanged topics are skipped.
+    /// Applies and publishes `image`, skipping unchanged topics. `recorded` lists the replica reports that the
+    /// controller has already recorded in that image.
     pub(super) fn apply(
         &mut self,
         cache: &MetadataCache,
@@ -174,7 +177,7 @@ impl ReplicaLoader {
         for report in recorded {
             self.withheld.entry((report.topic_id, report.partition)).and_modify(|replica| replica.needs_report = false);
         }
-        // A registration clears the controller's list of offline replicas.
+        // A registration clears the controller's list of offline replicas, so they must be reported again.
         if std::mem::replace(&mut self.node_epoch, node_epoch) != node_epoch {
             self.withheld.values_mut().for_each(|replica| replica.needs_report = true);
         }
@@ -306,7 +309,8 @@ impl ReplicaLoader {
         let has_lost_unsynced = report.may_have_lost_tail
             || report.restarted_at.is_some()
             || report.truncated_tail.as_ref().is_some_and(|tail| tail.saved_to.is_some());
-        // A power loss explains any damage to the unsynced tail, and the registration has already reported it.
+        // If `may_have_lost_data` is set, the node's registration has already reported that unsynced records may be
+        // lost. Such a loss then needs no report for the individual replica.
         if has_lost_end || has_lost_unsynced && !self.state.may_have_lost_data {
             self.state.update(self.log_manager.log_dir(), |state| state.incomplete.extend([request.id()]))?;
         }

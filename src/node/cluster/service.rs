@@ -62,7 +62,7 @@ impl ControllerService {
             let reason = format!("cannot unregister node {node}: it is a voter; call `remove_voter` first");
             return self.confirmed(Err(Error::InvalidReassignment { reason })).await;
         }
-        // Heartbeats are frequent, and an outdated reply to one is harmless.
+        // Skip the leadership confirmation for heartbeats. They are frequent, and an outdated reply is harmless.
         let is_heartbeat = matches!(command, Command::Heartbeat { .. });
         let reply = self.host.execute(command).await;
         if is_heartbeat { reply } else { self.confirmed(reply).await }
@@ -95,7 +95,8 @@ impl ControllerService {
             MetadataPosition { version: known_version, incarnation_id: known_incarnation_id },
         );
         let quorum = Some(self.host.leadership()?);
-        // The sender may have newer metadata from a successor that this node has not heard of.
+        // Confirm the leadership before reporting the latest version or a rollback, because another controller may have
+        // been elected without this node's knowledge.
         if start.is_none() || !self.image().includes(known) {
             self.host.confirm_leadership().await?;
         }
@@ -109,7 +110,9 @@ impl ControllerService {
         }
         let available = || start.filter(|start| *start < self.feed.end());
         let has_entries = self.feed.changed().until(|| available().map(drop));
-        executor.timeout_at(executor.now().after(max_wait), race(has_entries, locator.replaced(self.node_id))).await;
+        executor
+            .timeout_at(executor.now().after(max_wait), race(has_entries, locator.until_replaced(self.node_id)))
+            .await;
         let start = available();
         let entries = start.map_or_else(Vec::new, |start| self.feed.read(start, MAX_RESPONSE_BYTES));
         let image = self.feed.image();

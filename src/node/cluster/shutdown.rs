@@ -38,12 +38,13 @@ pub(super) async fn hand_over(
     }
     service.wait_for_observers(deadline.min(executor.now().after(timeout / 4))).await;
     service.host().resign()?;
-    executor.timeout_at(deadline, locator.replaced(node_id)).await.ok_or(Error::TimedOut)?;
+    executor.timeout_at(deadline, locator.until_replaced(node_id)).await.ok_or(Error::TimedOut)?;
     // Stay until the successor is active. Meanwhile this node directs the others to it.
     connection.call(&FetchMetadataRequest::default(), deadline).await.map(drop)
 }
 
-/// Returns `true` if a majority of `voters` has not announced a shutdown. The node `running` counts in any case.
+/// Returns `true` if a majority of `voters` has not announced a shutdown. The node `running` counts towards that
+/// majority even if it has announced one.
 fn has_majority(image: &MetadataImage, voters: &[NodeId], running: Option<NodeId>) -> bool {
     let may_run =
         |id: &&NodeId| Some(**id) == running || image.node(**id).is_none_or(|node| node.status != NodeStatus::ShutDown);

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 
-use super::connection::{ControllerConnection, check, is_unavailable, only};
+use super::connection::{ControllerConnection, check_error_field, is_unavailable, single_result};
 use super::publisher::MetadataPublisher;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::TopicConfig;
@@ -57,15 +57,15 @@ impl TopicAdmin<'_> {
             Command::AlterReassignments { targets, throttle } => self.alter_reassignments(targets, throttle).await,
             Command::CordonNode { node, is_cordoned } => {
                 let request = CordonNodeRequest { node_id: node, is_cordoned };
-                check(self.connection.call(&request, self.deadline).await?.error).map(|()| Reply::Done)
+                check_error_field(self.connection.call(&request, self.deadline).await?.error).map(|()| Reply::Done)
             }
             Command::UnregisterNode { node } => {
                 let request = UnregisterBrokerRequest { broker_id: node };
-                check(self.connection.call(&request, self.deadline).await?.error).map(|()| Reply::Done)
+                check_error_field(self.connection.call(&request, self.deadline).await?.error).map(|()| Reply::Done)
             }
             Command::ElectPreferredLeaders => {
                 let response = self.connection.call(&ElectLeadersRequest::default(), self.deadline).await?;
-                check(response.error).map(|()| Reply::LeadersElected { count: response.elected_count })
+                check_error_field(response.error).map(|()| Reply::LeadersElected { count: response.elected_count })
             }
             _ => Err(Error::Internal("not an administrative command")),
         }
@@ -82,8 +82,8 @@ impl TopicAdmin<'_> {
             is_internal,
         };
         let request = CreateTopicsRequest { topics: vec![topic], ..Default::default() };
-        let result = only(self.connection.call(&request, self.deadline).await?.topics)?;
-        check(result.error).map(|()| Reply::Created { id: result.topic_id.unwrap_or(id) })
+        let result = single_result(self.connection.call(&request, self.deadline).await?.topics)?;
+        check_error_field(result.error).map(|()| Reply::Created { id: result.topic_id.unwrap_or(id) })
     }
 
     async fn ensure(&self, name: String, id: TopicId, config: TopicConfig) -> Result<Reply> {
@@ -106,7 +106,7 @@ impl TopicAdmin<'_> {
         let topics = vec![DeleteTopicState { name: None, topic_id: Some(id) }];
         let response =
             self.connection.call(&DeleteTopicsRequest { topics, ..Default::default() }, self.deadline).await?;
-        check(only(response.responses)?.error).map(|()| Reply::Done)
+        check_error_field(single_result(response.responses)?.error).map(|()| Reply::Done)
     }
 
     async fn add_partitions(&self, name: String, total: u32) -> Result<Reply> {
@@ -114,10 +114,10 @@ impl TopicAdmin<'_> {
         let topics = vec![CreatePartitionsTopic { name, count: total, assignments: None }];
         let response =
             self.connection.call(&CreatePartitionsRequest { topics, ..Default::default() }, self.deadline).await?;
-        match only(response.results)?.error {
+        match single_result(response.results)?.error {
             // An earlier attempt may have added the partitions before its response was lost.
             Some(Error::InvalidPartitions { partitions, .. }) if previous_count < total && partitions == total => {}
-            error => check(error)?,
+            error => check_error_field(error)?,
         }
         Ok(Reply::PartitionsAdded { previous_count })
     }
@@ -137,7 +137,7 @@ impl TopicAdmin<'_> {
             throttle_bytes_per_second: throttle.map_or(0, NonZeroU64::get),
             ..Default::default()
         };
-        check(self.connection.call(&request, self.deadline).await?.error).map(|()| Reply::Done)
+        check_error_field(self.connection.call(&request, self.deadline).await?.error).map(|()| Reply::Done)
     }
 
     async fn set_config(&self, name: String, config: &TopicConfig) -> Result<Reply> {
@@ -149,7 +149,8 @@ impl TopicAdmin<'_> {
             replication_factor: config.replication_factor,
         };
         let request = AlterConfigsRequest { resources: vec![resource], validate_only: false };
-        check(only(self.connection.call(&request, self.deadline).await?.responses)?.error).map(|()| Reply::Done)
+        check_error_field(single_result(self.connection.call(&request, self.deadline).await?.responses)?.error)
+            .map(|()| Reply::Done)
     }
 
     /// Returns a topic's current id and partition count.

@@ -45,7 +45,7 @@ impl UncleanElections {
         elections
     }
 
-    /// Gives a partition a leader. Returns `false` if it has or gets one without an unclean election.
+    /// Elects a leader for an offline partition. Returns `false` if it has a leader without an unclean election.
     pub(super) async fn elect(&self, (id, index): PartitionId, deadline: MonotonicTime) -> Result<bool> {
         let mut initial_epoch = None;
         loop {
@@ -159,6 +159,7 @@ impl UncleanElections {
         let (first_offset, end_offset) = if let Some(removed) = replica.cluster()?.offsets_lost_to(epoch) {
             (removed.start, Some(removed.end))
         } else {
+            // On the leader, the loss begins at the start offset of the first leader epoch since the election.
             replica.check_leader(None).ok()?;
             (replica.partition().log_state().epochs().iter().find(|(other, _)| *other >= epoch)?.1, None)
         };

@@ -35,7 +35,8 @@ pub(super) async fn request(
     }
 }
 
-/// Replaces this node's identity whenever the quorum lists it only with a metadata log that it no longer has.
+/// Rejoins the quorum whenever this node is a member but has lost its metadata log. The quorum then lists it only under
+/// the directory id of the lost log.
 pub(super) async fn replace_lost_identity(env: &Environment, connection: &ControllerConnection, host: &QuorumHost) {
     let node_id = env.node_id();
     let is_lost = |quorum: &QuorumState| {
@@ -61,7 +62,7 @@ pub(super) async fn handle(
     ChangeVotersRequest { node_id, is_removal, only_if_member }: ChangeVotersRequest,
 ) -> Result<ChangeVotersResponse> {
     let quorum = host.leadership()?;
-    // A voter that is down cannot be asked for its identity.
+    // A node that is down cannot be asked for its directory id. If it is already a voter, treat it as added.
     if !is_removal
         && image.active_node_epoch(node_id).is_none()
         && quorum.voters.iter().any(|voter| voter.node_id == node_id)

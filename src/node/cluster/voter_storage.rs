@@ -121,7 +121,8 @@ pub(in crate::node) struct VoterStorage {
 }
 
 impl VoterStorage {
-    /// Opens the existing metadata log. Returns `None` if it is empty, unless the node has yet to create the cluster.
+    /// Opens the existing metadata log. Returns `None` if the log is empty, except on a newly formatted voter that has
+    /// not joined its cluster yet.
     pub(super) fn open(
         &mut self,
         log_dir: &LogDir,
@@ -130,7 +131,8 @@ impl VoterStorage {
     ) -> Result<Option<LocalVoter>> {
         let identity = VoterIdentity::read(log_dir)?;
         let log = MetadataLog::open(log_dir, &self.checkpoints, &self.clock)?;
-        // An empty log may have lost its segments, and with them the votes of its identity.
+        // An empty log may have lost its segments and the votes in them. Reusing its identity could cause a double
+        // vote.
         if log.is_empty() && (has_joined_cluster || identity.is_none()) {
             return Ok(None);
         }

@@ -277,8 +277,8 @@ impl QuorumController {
     fn become_leader(&mut self, now: ClockReading, epoch: LeaderEpoch) {
         let mut image = MetadataImage::clone(&self.image());
         image.on_loaded(now);
-        // The latest message does not show that the node works. A leader that can send but not receive steps down, and
-        // then requests votes.
+        // Count the previous leader as silent since its second-to-last message. The last one does not prove that it is
+        // healthy: a leader that can send but not receive steps down, and then sends a vote request.
         if let Some((node, [last_contact, _])) = self.previous_leader.take() {
             image.shorten_session(node, now.monotonic.since(last_contact), now.monotonic);
         }

@@ -332,8 +332,8 @@ impl GroupClient {
         self.scheduler.block_on(self.send(request, self.env.api_deadline()))?
     }
 
-    /// Starts a request. In a cluster, calls `on_reply` once the reply is available. In a standalone log, the offsets
-    /// topic must exist, and this also works during shutdown.
+    /// Starts a request. In a cluster, calls `on_reply` once the reply is available. A standalone log accepts the
+    /// request even during shutdown, but its offsets topic must already exist.
     fn begin<T>(
         &self,
         request: GroupRequest,
@@ -391,8 +391,8 @@ impl GroupClient {
             self.controller.sync_metadata(deadline).await?;
         }
         let attempt = |leader: Leader| async move {
-            // The inner error is not retried. If only the coordinator lacks a topic, its metadata may be stale. If this
-            // node lacks it too, the topic was deleted.
+            // A topic that this node no longer knows has been deleted, so return `Ok(Err(..))` to stop the retries. The
+            // same error from the coordinator is retried, because its metadata may be stale.
             if let Err(error) = check_topics() {
                 return Ok(Err(error));
             }

@@ -26,11 +26,10 @@ pub(in crate::node) struct GroupContext {
     applied_metadata: Option<AppliedMetadata>,
 }
 
-/// The topic metadata last supplied to a shard, and the shard's generation at that time. The generation changes
-/// whenever the shard is reloaded, and is unrelated to Kafka's group generation.
+/// The topic metadata last supplied to a shard. It must be supplied again if the shard's `load_count` changes.
 #[derive(Debug)]
 struct AppliedMetadata {
-    generation: u64,
+    load_count: u64,
     topics: Arc<TopicsSnapshot>,
 }
 
@@ -62,7 +61,7 @@ impl GroupContext {
     /// or has uncommitted changes.
     pub(super) fn may_have_offsets_for(&self, topic: &str) -> bool {
         let driver = &self.inner.driver;
-        let has_uncommitted = driver.generation().is_some() && driver.committed_shard().is_none();
+        let has_uncommitted = driver.is_loaded() && driver.committed_shard().is_none();
         has_uncommitted || driver.needs_load() || self.has_offsets_for(topic)
     }
 
@@ -73,7 +72,7 @@ impl GroupContext {
     /// Loads the shard if necessary, and supplies the configuration and topic metadata. Returns that metadata.
     pub(super) fn ensure_ready(&mut self, metadata: &ShardMetadata, now: ClockReading) -> Arc<TopicsSnapshot> {
         let driver = &self.inner.driver;
-        if driver.generation().is_none() || driver.partition().is_some_and(Partition::is_poisoned) {
+        if !driver.is_loaded() || driver.partition().is_some_and(Partition::is_poisoned) {
             self.inner.step(now, Input::Load);
         }
         self.update_metadata(metadata, now)
@@ -82,13 +81,13 @@ impl GroupContext {
     pub(super) fn update_metadata(&mut self, metadata: &ShardMetadata, now: ClockReading) -> Arc<TopicsSnapshot> {
         // Refresh the cache even if the shard failed to load. A stale cache would keep the scheduler spinning.
         let topics = metadata.topics();
-        let Some(generation) = self.inner.driver.generation() else { return topics };
-        let applied = self.applied_metadata.as_ref().filter(|applied| applied.generation == generation);
+        let Some(load_count) = self.inner.driver.load_count() else { return topics };
+        let applied = self.applied_metadata.as_ref().filter(|applied| applied.load_count == load_count);
         let is_newly_loaded = applied.is_none();
         if applied.is_some_and(|applied| Arc::ptr_eq(&applied.topics, &topics)) {
             return topics;
         }
-        self.applied_metadata = Some(AppliedMetadata { generation, topics: Arc::clone(&topics) });
+        self.applied_metadata = Some(AppliedMetadata { load_count, topics: Arc::clone(&topics) });
         if is_newly_loaded {
             if !self.inner.driver.is_standalone()
                 && let Some(shard) = self.inner.driver.shard_mut()

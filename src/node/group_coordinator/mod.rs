@@ -105,8 +105,8 @@ impl GroupCoordinator {
         }
     }
 
-    /// Submits a request and waits until its reply is committed. Writes outside a transaction are submitted on the
-    /// first poll, so they keep the order in which they arrived.
+    /// Submits a request and waits until its reply is committed. A non-transactional write is submitted before the
+    /// future first yields, so such writes keep their arrival order.
     pub(super) async fn handle(&self, request: GroupRequest) -> Result<Reply> {
         let context = self.runtime.local_context(request.group())?;
         self.verify_transaction(&request).await?;
@@ -120,14 +120,14 @@ impl GroupCoordinator {
         let (responder, _) = self.submit_to_shard(context, request)?;
         match self.runtime.complete(context, &responder).await? {
             Reply::Heartbeat(response) if self.env.cluster().is_some() => {
-                self.limit_lease(&context.lock(), &group, received_at, response).map(Reply::Heartbeat)
+                self.limit_session_timeout(&context.lock(), &group, received_at, response).map(Reply::Heartbeat)
             }
             reply => Ok(reply),
         }
     }
 
-    /// Ensures that a marker will follow a transactional offset commit (KIP-890). If the marker overtakes the commit
-    /// after this check, its producer epoch fences the commit.
+    /// For a transactional offset commit, adds the group's offsets partition to the transaction (KIP-890). If the
+    /// transaction ends before the offsets are written, its marker bumps the producer epoch and the write is rejected.
     async fn verify_transaction(&self, request: &GroupRequest) -> Result<()> {
         let Command::CommitOffsets { group, producer: Some(producer), .. } = &request.command else { return Ok(()) };
         let Some(verifier) = self.txn_verifier.get().and_then(Weak::upgrade) else { return Ok(()) };
@@ -145,7 +145,7 @@ impl GroupCoordinator {
     /// A heartbeat that writes nothing does not prove that this node is still the leader. However, any successor was
     /// elected after this node's leadership was last confirmed, and waits a full session timeout before it removes a
     /// member.
-    fn limit_lease(
+    fn limit_session_timeout(
         &self,
         context: &GroupContext,
         group: &str,
@@ -153,10 +153,14 @@ impl GroupCoordinator {
         mut response: HeartbeatResponse,
     ) -> Result<HeartbeatResponse> {
         let driver = &context.inner.driver;
+        // The incarnation is the shard's load time. It differs if the shard was reloaded after it built `response`.
         let shard = driver.shard().filter(|shard| shard.incarnation() == response.incarnation);
-        // Check the epoch afterwards, so that the confirmation cannot belong to a later one.
+        // Read the confirmation time before checking the leader epoch. In the opposite order, this node could be
+        // re-elected in between, and the time would belong to an epoch in which this shard is outdated.
         let confirmed_at = driver.replica().and_then(|replica| {
-            replica.leadership_confirmed_at(received_at).filter(|_| replica.check_leader(Some(driver.epoch())).is_ok())
+            replica
+                .leadership_confirmed_at(received_at)
+                .filter(|_| replica.check_leader(Some(driver.coordinator_epoch())).is_ok())
         });
         let limit = confirmed_at.map(|time| time.after(self.shard_metadata.config.session_timeout).since(received_at));
         let (Some(shard), Some(limit)) = (shard, limit.filter(|limit| !limit.is_zero())) else {
@@ -180,7 +184,7 @@ impl GroupCoordinator {
         let context = self.runtime.context_at(partition)?;
         let is_unused = {
             let driver = &context.lock().inner.driver;
-            driver.is_standalone() && driver.generation().is_none() && !driver.needs_load()
+            driver.is_standalone() && !driver.is_loaded() && !driver.needs_load()
         };
         if is_unused {
             return Ok(Vec::new());
@@ -219,7 +223,9 @@ impl GroupCoordinator {
         let deadline = self.with_context(context, now, |context| {
             let topics = context.ensure_ready(&self.shard_metadata, now);
             validation = match request.coordinator_epoch {
-                Some(epoch) if epoch != context.inner.driver.epoch() => Err(context.inner.driver.unavailable_error()),
+                Some(epoch) if epoch != context.inner.driver.coordinator_epoch() => {
+                    Err(context.inner.driver.unavailable_error())
+                }
                 _ => request.check_topic_ids(|name| topics.id(name)),
             };
             if validation.is_ok() {
@@ -318,10 +324,11 @@ impl fmt::Debug for GroupCoordinator {
 
 /// Gives the group coordinator access to the transaction coordinators.
 pub(super) trait TransactionVerifier: Send + Sync {
-    /// Adds partitions to the producer's transaction, or fails if the transaction has ended.
+    /// Verifies that the producer's transaction has not ended. As in KIP-890, this also adds `partitions` to the
+    /// transaction, so that they receive its marker.
     fn verify<'a>(
         &'a self,
-        id: &'a str,
+        transactional_id: &'a str,
         producer: ProducerIdentity,
         partitions: &'a [(TopicId, TopicPartition)],
         deadline: MonotonicTime,

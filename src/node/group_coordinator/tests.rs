@@ -21,6 +21,9 @@ use crate::sync::{self, Signal};
 use crate::txn::{Command as TransactionCommand, Reply as TransactionReply};
 use crate::types::{LeaderEpoch, Timestamp};
 
+/// A byte position within a batch that is after its 61-byte header.
+const BYTE_IN_FIRST_RECORD: u64 = 70;
+
 struct Fixture {
     node: Arc<Node>,
     clock: Arc<ManualClock>,
@@ -460,7 +463,7 @@ fn load_skips_and_reports_corrupt_records() {
     let segment_path = partition.path().join("00000000000000000000.log");
     // Also flip a bit in the second batch.
     let second = batch_positions(&fixture.storage.contents(&segment_path).unwrap())[1];
-    fixture.storage.flip_bit(&segment_path, second as u64 + 70, 3).unwrap();
+    fixture.storage.flip_bit(&segment_path, second as u64 + BYTE_IN_FIRST_RECORD, 3).unwrap();
     let fixture = Fixture::open(fixture.storage.kill());
     let offsets = fixture.node.groups().committed_offsets("g").unwrap();
     assert_eq!(offsets.keys().map(|partition| partition.partition).collect::<Vec<_>>(), [0, 2]);
@@ -536,13 +539,13 @@ fn corrupt_marker_aborts_transaction() {
                 .unwrap();
         }
         fixture.node.close().unwrap();
-        fixture.storage.flip_bit(&segment_path, marker as u64 + 70, 3).unwrap();
+        fixture.storage.flip_bit(&segment_path, marker as u64 + BYTE_IN_FIRST_RECORD, 3).unwrap();
         if corrupt_next_batch {
             let next_batch = batch_positions(&fixture.storage.contents(&segment_path).unwrap())
                 .into_iter()
                 .find(|position| *position > marker)
                 .unwrap();
-            fixture.storage.flip_bit(&segment_path, next_batch as u64 + 70, 3).unwrap();
+            fixture.storage.flip_bit(&segment_path, next_batch as u64 + BYTE_IN_FIRST_RECORD, 3).unwrap();
         }
         let fixture = Fixture::open(fixture.storage.kill());
         assert_eq!(fixture.node.groups().local_coordinator().load_errors().len(), 1, "{outcome:?}");

@@ -21,6 +21,7 @@ pub(super) type Settings = BTreeMap<String, String>;
 
 const FRAME_VERSION: i8 = 1;
 
+// Kafka's metadata record types.
 const TOPIC: i8 = 2;
 const PARTITION: i8 = 3;
 const CONFIG: i8 = 4;
@@ -31,8 +32,10 @@ const BEGIN_TRANSACTION: i8 = 23;
 const END_TRANSACTION: i8 = 24;
 const ABORT_TRANSACTION: i8 = 25;
 
+// The resource types in a `ConfigRecord`.
 const TOPIC_RESOURCE: i8 = 2;
 const BROKER_RESOURCE: i8 = 4;
+/// The tag of the ISR field in a `PartitionChangeRecord`.
 const ISR_TAG: u32 = 0;
 
 /// The part of a Kafka cluster's metadata that an import needs.
@@ -49,7 +52,7 @@ pub(super) struct BrokerMetadata {
 #[derive(Clone)]
 pub(super) struct BrokerTopic {
     pub(super) name: String,
-    /// The ISR of each partition. Changes to an empty ISR are ignored, because its last member still has all records.
+    /// The last non-empty ISR of each partition. When an ISR becomes empty, its last member still has all records.
     pub(super) isrs: BTreeMap<u32, Vec<NodeId>>,
 }
 

@@ -35,7 +35,7 @@ const BROKER_DEFAULTS: &[(&str, &str)] = &[
 /// These settings determine whether others are valid.
 const APPLIED_FIRST: &[&str] = &["cleanup.policy", "message.timestamp.type", "min.compaction.lag.ms"];
 
-/// Returns the configuration of `topic` on `broker`, and adds the settings that it lacks to `skipped`.
+/// Returns the configuration of `topic` on `broker`. Adds the settings that cannot be carried over to `skipped`.
 pub(super) fn topic_config(
     metadata: &BrokerMetadata,
     broker: NodeId,

@@ -93,7 +93,8 @@ impl<'a> Source<'a> {
 
     /// Checks that the files still have their names and lengths.
     ///
-    /// A broker's lock is not visible through [`Storage`], but by default its metadata log grows twice a second.
+    /// This detects a running broker, whose metadata log grows twice a second by default. The broker's file lock cannot
+    /// be used for that, because it is not visible through [`Storage`].
     pub(super) fn check_unchanged(&self) -> Result<()> {
         let partitions = self.partitions.iter().map(|(name, files)| (name.to_string(), files));
         for (name, files) in std::iter::once((KAFKA_METADATA_DIR.to_owned(), &self.metadata_files)).chain(partitions) {

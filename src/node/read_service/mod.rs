@@ -201,18 +201,18 @@ impl ReadService {
         selected.retain(|(query, result)| result.as_ref().is_ok_and(|value| select(&query.spec, value)));
         let leaders: Vec<_> = selected.iter().filter_map(|(query, _)| query.leader(&self.topics).ok()).collect();
         let read_at = self.executor.now();
-        let is_followed = |leader: &Arc<Replica>| leader.leadership_confirmed_at(self.executor.now()) >= Some(read_at);
+        let is_confirmed = |leader: &Arc<Replica>| leader.leadership_confirmed_at(self.executor.now()) >= Some(read_at);
 
         // A fetch confirms the leadership only as of the previous response, so an idle follower may need two long
         // polls.
         let timeout = cluster.max_fetch_wait.saturating_mul(2).saturating_add(CONFIRMATION_MARGIN);
         let deadline = read_at.after(timeout.min(cluster.request_timeout / 2));
-        let all_followed = || leaders.iter().all(is_followed);
-        let is_metadata_current = self.controller.wait_for_confirmation(&self.executor, deadline, all_followed).await;
+        let all_confirmed = || leaders.iter().all(is_confirmed);
+        let is_metadata_current = self.controller.wait_for_confirmation(&self.executor, deadline, all_confirmed).await;
 
         for (query, result) in selected {
             match query.leader(&self.topics) {
-                Ok(leader) if is_metadata_current || is_followed(&leader) => {}
+                Ok(leader) if is_metadata_current || is_confirmed(&leader) => {}
                 Ok(leader) => *result = Err(Error::OffsetNotAvailable { partition: leader.partition().name().clone() }),
                 Err(error) => *result = Err(error),
             }

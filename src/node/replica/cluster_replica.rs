@@ -75,7 +75,8 @@ struct State {
     /// Whether the replica has given up its leadership since it became corrupt. It does so only once, because all
     /// replicas may be corrupt.
     has_handed_over: bool,
-    /// Set while a replay holds the writer lock. A follower stops fetching, so that it does not block the fetcher.
+    /// Set while `replay_after_repair` holds the partition's writer lock. A follower does not fetch meanwhile, because
+    /// its append would block the fetcher that it shares with other partitions.
     is_replaying: bool,
     /// Whether the next recovery should discard the log.
     should_discard: bool,
@@ -367,7 +368,8 @@ impl ClusterReplica {
         self.partition.poll_committed(ticket).or_else(|| error().map(Err))
     }
 
-    /// Returns the limit in bytes per second if `follower` is a throttled new replica that no commit waits for.
+    /// Returns the rate limit for `follower` in bytes per second, if any. Only a replica that a reassignment adds is
+    /// throttled, and only until the high watermark starts to wait for it.
     pub(crate) fn throttle_for(&self, follower: NodeId) -> Option<NonZeroU64> {
         let state = self.state.lock();
         let assignment = state.assignment.as_ref()?;
@@ -430,7 +432,8 @@ impl ClusterReplica {
             response.records = self.partition.read_raw(offset, None, options)?.records;
         }
         if response.changes_position() {
-            // If the epoch has ended, the log may have been truncated and refilled before the read.
+            // Check the leader epoch again. If it has ended, the log may have been truncated and refilled before the
+            // read.
             self.with_leader(Some(fetch.leader_epoch), |leader, _| {
                 leader.complete_fetch(follower);
                 Ok(())
@@ -465,7 +468,8 @@ impl ClusterReplica {
         self.with_follower(|follower, log| follower.on_response(log, fetch, response, self.executor.now()));
     }
 
-    /// Returns the offsets that this replica had before the election in `epoch`, and has had to remove since.
+    /// Returns the offsets that this replica stored before the election that began `epoch`, and later truncated to
+    /// match the new leader.
     pub(crate) fn offsets_lost_to(&self, epoch: LeaderEpoch) -> Option<Range<Offset>> {
         let state = self.state.lock();
         let truncation = state.log.last_truncation.as_ref()?;

@@ -26,7 +26,7 @@ pub(super) struct Follower {
     epoch: LeaderEpoch,
     /// The queue of the task that fetches from the leader.
     fetcher: Arc<WorkQueue>,
-    /// The state of the log at the latest fetch, or `None` if another fetch is needed in any case.
+    /// The position sent in the latest fetch. `None` forces another fetch even if the position is unchanged.
     reported: Option<FetchPosition>,
     reported_synced_offset: Offset,
     /// The log start offset to adopt as soon as the local high watermark allows it.
@@ -60,8 +60,9 @@ impl Follower {
         self.epoch
     }
 
-    /// Returns `true` if the leader may have committed records that this replica has, without being able to tell it.
-    /// Such a follower can stay in the ISR, because it lacks no records.
+    /// Returns `true` if the high watermark has been stuck below the log end offset for too long, which suggests that
+    /// the leader's updates are not arriving. The ISR does not reveal this, because such a follower may lack no
+    /// records.
     pub(super) fn is_stalled(&self, now: MonotonicTime) -> bool {
         self.awaiting_commit.is_some_and(|(_, since)| now.since(since) > MAX_HIGH_WATERMARK_DELAY)
     }

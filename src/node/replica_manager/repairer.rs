@@ -42,7 +42,7 @@ type Stalled = BTreeMap<Offset, WantedRange>;
 /// The result of asking the other replicas for a range.
 enum Search {
     Found(Patch),
-    /// No replica has the offsets below this one, and the operator has accepted that.
+    /// The range is lost on all replicas up to this offset, and the operator has acknowledged the loss.
     Discard(Offset),
     /// The range cannot be restored in this round.
     NotFound,

@@ -102,7 +102,7 @@ fn assignment(change: impl FnOnce(&mut PartitionState)) -> Assignment {
     }
 }
 
-/// Returns a request of the follower's first session, with the given partitions and fetch offsets.
+/// Returns a request in the follower's first session. Each entry of `offsets` is `(partition index, fetch offset)`.
 fn request(session_epoch: i32, offsets: &[(u32, u64)]) -> FetchRequest {
     let partitions = offsets.iter().map(|&(index, offset)| {
         let position = FetchPosition { offset: Offset(offset), durable_offset: Offset(offset), ..Default::default() };

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::clock::MonotonicTime;
 
-/// The bucket holds the bytes of one such fraction of a second.
+/// The bucket's capacity is the rate divided by this number, which allows bursts of 100 ms of traffic.
 const BURSTS_PER_SECOND: u64 = 10;
 const NANOS_PER_SECOND: u128 = 1_000_000_000;
 

@@ -60,7 +60,8 @@ pub(super) struct CallId {
     pub(super) incarnation: u64,
     pub(super) session: u64,
     pub(super) correlation_id: u64,
-    /// All frames of a call have the same priority, because a probe that overtakes a frame causes its retransmission.
+    /// Whether the call transfers records, so that the transport may send other frames first. All frames of a call
+    /// share this flag, because a probe that overtook its request would cause a needless retransmission.
     pub(super) is_bulk: bool,
 }
 

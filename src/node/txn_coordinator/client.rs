@@ -241,7 +241,7 @@ impl TransactionClient {
         let mut attempt = |leader: Leader| {
             *attempts += 1;
             async move {
-                // The inner error is not retried: a topic that this node no longer knows was deleted.
+                // `Ok(Err(..))` stops the retries. A topic that this node no longer knows has been deleted.
                 if let Err(error) = request.check_partitions(&self.topics.snapshot()) {
                     return Ok(Err(error));
                 }
@@ -316,12 +316,12 @@ impl TransactionClient {
 impl TransactionVerifier for TransactionClient {
     fn verify<'a>(
         &'a self,
-        id: &'a str,
+        transactional_id: &'a str,
         producer: ProducerIdentity,
         partitions: &'a [(TopicId, TopicPartition)],
         deadline: MonotonicTime,
     ) -> BoxFuture<'a, Result<()>> {
-        Box::pin(self.add_partitions_async(id, producer, partitions, deadline))
+        Box::pin(self.add_partitions_async(transactional_id, producer, partitions, deadline))
     }
 }
 

@@ -63,8 +63,8 @@ impl ClusterCoordinator {
         &self.markers
     }
 
-    /// Runs a request and waits until its reply is committed. If `epoch` is given, the request runs only in that
-    /// coordinator epoch.
+    /// Runs a request for transactional id `id`, and waits until its reply is committed. If `epoch` is given, fails
+    /// unless it is the current coordinator epoch.
     pub(in crate::node) async fn handle(
         &self,
         id: &str,
@@ -86,7 +86,7 @@ impl ClusterCoordinator {
         loop {
             let responder = {
                 let inner = &mut context.lock().inner;
-                if epoch.is_some_and(|epoch| epoch != inner.driver.epoch()) {
+                if epoch.is_some_and(|epoch| epoch != inner.driver.coordinator_epoch()) {
                     return Err(inner.driver.unavailable_error());
                 }
                 inner.submit_detached(self.env.now(), request.to_command(id, new_producer_id))
@@ -140,7 +140,7 @@ impl ClusterCoordinator {
     fn run_actions(self: &Arc<Self>, context: &Mutex<ClusterContext>) {
         let (mut context, now) = (context.lock(), self.env.now());
         context.cancel_outdated_tasks();
-        let coordinator_epoch = context.inner.driver.epoch();
+        let coordinator_epoch = context.inner.driver.coordinator_epoch();
         for action in context.inner.driver.actions(now) {
             match action {
                 Action::WriteMarkers { id, producer, outcome: result, partitions, .. } => {
@@ -183,8 +183,8 @@ pub(super) struct ClusterContext {
     inner: CoordinatorContext<TransactionCoordinatorShard, Reply>,
     /// The task of each prepared transaction, by the identity in its markers.
     marker_tasks: BTreeMap<ProducerIdentity, Task<()>>,
-    /// The shard generation in which `marker_tasks` were started. The generation changes each time the shard is loaded.
-    generation: Option<u64>,
+    /// The shard's load count when `marker_tasks` were started. The tasks are cancelled when it changes.
+    load_count: Option<u64>,
     /// Fires when a transaction completes or the shard is unloaded.
     completed: Notify,
 }
@@ -195,8 +195,8 @@ impl ClusterContext {
     }
 
     fn cancel_outdated_tasks(&mut self) {
-        if self.generation != self.inner.driver.generation() {
-            self.generation = self.inner.driver.generation();
+        if self.load_count != self.inner.driver.load_count() {
+            self.load_count = self.inner.driver.load_count();
             self.marker_tasks.clear();
             self.completed.notify();
         }
@@ -214,7 +214,7 @@ impl CoordinatorKind for ClusterContext {
     }
 
     fn new(inner: CoordinatorContext<TransactionCoordinatorShard, Reply>) -> Self {
-        Self { inner, marker_tasks: BTreeMap::new(), generation: None, completed: Notify::default() }
+        Self { inner, marker_tasks: BTreeMap::new(), load_count: None, completed: Notify::default() }
     }
 
     fn deadline(&self, now: ClockReading) -> Option<MonotonicTime> {

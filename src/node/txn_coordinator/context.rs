@@ -56,7 +56,7 @@ impl TransactionContext {
         command: Command,
         responder: &Responder<Reply>,
     ) {
-        let epoch = self.inner.driver.epoch();
+        let epoch = self.inner.driver.coordinator_epoch();
         if let Some(markers) = self.pending_markers.get_mut(id)
             && markers.advance(targets, epoch, now)
         {
@@ -96,7 +96,7 @@ impl TransactionContext {
     }
 
     fn write_markers(&mut self, targets: MarkerTargets<'_>, now: ClockReading) {
-        let epoch = self.inner.driver.epoch();
+        let epoch = self.inner.driver.coordinator_epoch();
         self.hanging_markers.retain_mut(|markers| !markers.advance(targets, epoch, now));
         let mut completed = Vec::new();
         for (id, markers) in &mut self.pending_markers {

@@ -50,17 +50,17 @@ struct Suspects {
 
 impl HangingTransactions {
     pub(super) async fn run(self) {
-        let (mut suspects, mut coordinator_losses) = (BTreeMap::new(), Vec::new());
+        let (mut suspects, mut state_topic_unclean_epochs) = (BTreeMap::new(), Vec::new());
         loop {
             let (version, image) = (self.topics.version(), self.metadata.image());
-            let losses: Vec<_> = image.topic(STATE_TOPIC).map_or_else(Vec::new, |topic| {
+            let latest_unclean_epochs: Vec<_> = image.topic(STATE_TOPIC).map_or_else(Vec::new, |topic| {
                 topic.partitions.iter().filter_map(|partition| partition.unclean_leader_epoch).collect()
             });
-            if losses != coordinator_losses {
-                coordinator_losses = losses;
+            if latest_unclean_epochs != state_topic_unclean_epochs {
+                state_topic_unclean_epochs = latest_unclean_epochs;
                 suspects.clear();
             }
-            suspects = self.find_suspects(&image, !coordinator_losses.is_empty(), suspects);
+            suspects = self.find_suspects(&image, !state_topic_unclean_epochs.is_empty(), suspects);
             if suspects.values().all(|suspects| suspects.transactions.is_empty()) {
                 self.topics.changed().until(|| (self.topics.version() != version).then_some(())).await;
                 continue;
@@ -83,7 +83,8 @@ impl HangingTransactions {
         mut previous: BTreeMap<PartitionId, Suspects>,
     ) -> BTreeMap<PartitionId, Suspects> {
         let mut suspects = BTreeMap::new();
-        // As in a standalone log, the application manages imported topics and the producer ids that it chose itself.
+        // Skip imported topics, and producer ids that the controller did not allocate. The application is responsible
+        // for ending those transactions.
         for topic in image.topics().filter(|topic| !topic.imported) {
             for (index, metadata) in (0..).zip(&topic.partitions) {
                 let (id, leader_epoch) = ((topic.id, index), metadata.state.leader_epoch);
@@ -119,7 +120,8 @@ impl HangingTransactions {
             let marker =
                 TxnMarkerEntry { producer, result, version: TransactionVersion::V2, coordinator_epoch: LeaderEpoch(0) };
             match self.write(marker, id.0, &partition).await {
-                // Repeating the epoch of the producer's previous marker cannot fence its coordinator.
+                // This node is not the coordinator, so it first tried the lowest coordinator epoch. Retry with the
+                // epoch of the producer's previous marker, because a higher one could fence the real coordinator.
                 Err(Error::CoordinatorFenced { current, .. }) => {
                     self.write(TxnMarkerEntry { coordinator_epoch: LeaderEpoch(current), ..marker }, id.0, &partition)
                         .await?;

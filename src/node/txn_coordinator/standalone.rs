@@ -92,7 +92,7 @@ impl StandaloneCoordinator {
         let ends_transaction = matches!(command, Command::EndTxn { .. });
         let context = self.runtime.ensure_context_for(id)?;
         if !self.unchecked.lock().is_empty() {
-            // The command may overwrite the result of a hanging transaction.
+            // Resolve the hanging transactions first, because the command may overwrite the result of one in the shard.
             self.advance(context);
             while self.runtime.drive_one_write(context) {}
             self.resolve_hanging_transactions();

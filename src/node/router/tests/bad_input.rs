@@ -24,6 +24,7 @@ fn another_cluster_id_is_rejected() {
 fn unknown_protocol_version_is_rejected() {
     let pair = Pair::connected();
     let call = pair.call(CALLEE, echo(1, 0));
+    // Change the protocol version (bytes 4 and 5) of the request, and then of the rejection.
     for _ in 0..2 {
         pair.deliver(pair.take_frames().iter().map(|(to, frame)| (*to, edit(frame, |bytes| bytes[5] = 99))));
     }

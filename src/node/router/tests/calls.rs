@@ -60,6 +60,7 @@ fn restarted_callee_does_not_run_old_frames() {
 
 #[test]
 fn slow_link_repeats_a_large_frame_once_per_loss() {
+    // Each case lists the large frames to drop, numbered from 1 in the order in which they are sent.
     for lost in [vec![], vec![1], vec![2], vec![1, 3]] {
         let pair = Pair::connected();
         let (call, mut large_frames) = (pair.call(CALLEE, echo(1, 10_000)), 0);

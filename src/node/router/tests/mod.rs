@@ -147,6 +147,7 @@ impl Drop for Pair {
     }
 }
 
+/// Returns a request that is identified by `tag` and carries `len` bytes.
 fn echo(tag: u64, len: usize) -> EchoRequest {
     EchoRequest { tag, delay: Duration::ZERO, data: vec![vec![7; len].into()] }
 }
