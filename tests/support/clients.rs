@@ -48,9 +48,9 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(10 * 86_400);
 const MAX_FETCH_WAIT: Duration = Duration::from_secs(10);
 /// The longest time for which [`ClientFixture::advance`] runs the nodes, and the poll interval of `poll_for`.
 const STEP: Duration = Duration::from_millis(500);
-/// The faults and the duration of each phase of a wait for responses. A lossy network can delay a response
-/// indefinitely, so the last phase has no faults and outlasts the longest retransmission delay. After it, no response
-/// is outstanding.
+/// A wait for responses goes through these phases, each given as (network faults, duration). A lossy network can delay
+/// a response indefinitely, so the last phase has no faults and outlasts the longest retransmission delay. When that
+/// phase ends, no response is outstanding.
 const WAIT_PHASES: [(Faults, Duration); 2] =
     [(Faults::LOSSY, Duration::from_millis(150)), (Faults::NONE, Duration::from_millis(350))];
 
@@ -62,6 +62,7 @@ pub(crate) enum Mode {
     Remote { seed: u64 },
 }
 
+/// Runs `test` in a cluster, once for each network seed.
 pub(crate) fn run_remote(test: fn(Mode)) {
     let first = env_count("TAFFRAIL_SEED", 0);
     for seed in first..first + env_count("TAFFRAIL_NETWORK_SEEDS", 1) {
@@ -158,7 +159,7 @@ impl ClientFixture {
     /// Waits for the sessions of crashed group members to time out. A standalone log removes them when it opens.
     pub(crate) fn expire_crashed_members(&self) {
         if self.is_remote() {
-            // A coordinator does not count skipped time against a session.
+            // A coordinator does not count a clock jump against a session, so let the time pass in small steps.
             self.poll_for(&mut [], 50);
         }
     }
@@ -275,7 +276,7 @@ impl ClientFixture {
 
     /// Like [`Self::try_poll`], but the result does not depend on which leader responds first.
     pub(crate) fn poll_in_order(&self, client: &mut dyn Poll) -> Result<ConsumerRecords> {
-        // A fetch may have to wait for the lookup of the committed offset.
+        // A remote client may need two round trips: one to look up the committed offset and one to fetch.
         for _ in 0..if self.is_remote() { 2 } else { 0 } {
             self.settle();
             let records = client.try_poll()?;

@@ -120,8 +120,8 @@ impl TestCluster {
         self.world.clock.monotonic()
     }
 
-    /// Sets a callback that is invoked each time the nodes have run, and returns the deadline for its next invocation.
-    /// It is also invoked during blocking calls, so it is reentered if it blocks itself.
+    /// Sets a callback that is invoked each time the nodes have run. The callback returns the deadline for its next
+    /// invocation. The nodes also run during blocking calls, so a callback that makes such a call is reentered.
     pub fn on_step(&self, step: impl Fn() -> MonotonicTime + Send + Sync + 'static) {
         assert!(self.world.on_step.set(Box::new(step)).is_ok());
     }
@@ -204,14 +204,15 @@ impl TestCluster {
         self.log_builder(id).format(NodeId(id), self.config())
     }
 
-    /// Runs until a node that is not paused is the active controller. Returns the one with the highest epoch.
+    /// Runs until an unpaused node considers itself the active controller, and returns its id. If several do, returns
+    /// the one with the highest quorum epoch.
     #[track_caller]
     pub fn controller(&self) -> u32 {
-        let claim = |(id, log): (u32, Log)| {
+        let epoch_and_id_if_leader = |(id, log): (u32, Log)| {
             let quorum = log.describe_cluster().ok()?.quorum;
             (quorum.leader == Some(NodeId(id))).then_some((quorum.epoch, id))
         };
-        let find = || self.world.runnable(None).into_iter().filter_map(claim).max();
+        let find = || self.world.runnable(None).into_iter().filter_map(epoch_and_id_if_leader).max();
         self.run_until("a controller is active", || find().is_some());
         find().unwrap().1
     }
@@ -372,11 +373,11 @@ struct World {
 }
 
 impl World {
-    /// Runs all nodes except the one that is `waiting` in a blocking call. Returns `true` as soon as `condition` holds,
-    /// or `false` at `deadline`.
-    fn run(&self, waiting: Option<u32>, deadline: MonotonicTime, condition: &mut dyn FnMut() -> bool) -> bool {
+    /// Runs all nodes except `blocked_node`, which is inside a blocking call. Returns `true` as soon as `condition`
+    /// holds, or `false` at `deadline`.
+    fn run(&self, blocked_node: Option<u32>, deadline: MonotonicTime, condition: &mut dyn FnMut() -> bool) -> bool {
         loop {
-            for (_, log) in self.runnable(waiting) {
+            for (_, log) in self.runnable(blocked_node) {
                 log.tick();
             }
             let next_step = self.on_step.get().map(|step| step());
@@ -387,7 +388,7 @@ impl World {
             if now >= deadline {
                 return false;
             }
-            let next = self.next_event(waiting).into_iter().chain(next_step).fold(deadline, Ord::min);
+            let next = self.next_event(blocked_node).into_iter().chain(next_step).fold(deadline, Ord::min);
             // Whole milliseconds keep the wall clock in step with the monotonic one.
             self.clock
                 .advance(Duration::from_millis(next.0.saturating_sub(now.0).div_ceil(1_000_000)).max(MILLISECOND));
@@ -395,14 +396,15 @@ impl World {
     }
 
     /// Returns the next time at which a frame arrives or a node has work.
-    fn next_event(&self, waiting: Option<u32>) -> Option<MonotonicTime> {
+    fn next_event(&self, blocked_node: Option<u32>) -> Option<MonotonicTime> {
         let running = lock(&self.running);
-        let nodes = running.iter().filter(|(id, node)| !node.is_paused && Some(**id) != waiting);
-        let ids = nodes.clone().map(|(id, _)| *id).chain(waiting);
+        let nodes = running.iter().filter(|(id, node)| !node.is_paused && Some(**id) != blocked_node);
+        let ids = nodes.clone().map(|(id, _)| *id).chain(blocked_node);
         let arrivals = ids.filter_map(|id| lock(&self.network).next_arrival(id));
         nodes.filter_map(|(_, node)| node.next_tick()).chain(arrivals).min()
     }
 
+    /// Returns the id and log of each running node that is not paused, other than `except`.
     fn runnable(&self, except: Option<u32>) -> Vec<(u32, Log)> {
         let running = lock(&self.running);
         let runnable = running.iter().filter(|(id, node)| !node.is_paused && Some(**id) != except);

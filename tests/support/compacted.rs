@@ -18,6 +18,7 @@ use taffrail::storage::MemoryStorage;
 use taffrail::types::{IsolationLevel, LeaderEpoch, ProducerEpoch, ProducerId, Sequence};
 use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, ReadOptions, Record, Timestamp};
 
+/// The directory of the partition under test: partition 0 of the topic `kept`.
 pub const PATH: &str = "data/kept-0";
 
 pub fn config() -> PartitionConfig {
@@ -39,11 +40,11 @@ pub fn new_partition(config: PartitionConfig) -> (Partition, MemoryStorage, Arc<
 /// A record to append: key, value and timestamp.
 pub type Row<'a> = (Option<&'a str>, Option<&'a str>, i64);
 
-pub fn push(batch: &mut BatchBuilder, (key, value, millis): Row<'_>) {
+pub fn push(batch: &mut BatchBuilder, (key, value, timestamp_ms): Row<'_>) {
     let result = match (key, value) {
-        (Some(key), Some(value)) => batch.push(&Record::new(value).key(key).timestamp(Timestamp(millis))),
-        (Some(key), None) => batch.push(&Record::tombstone(key).timestamp(Timestamp(millis))),
-        (None, value) => batch.push(&Record::new(value.unwrap_or("")).timestamp(Timestamp(millis))),
+        (Some(key), Some(value)) => batch.push(&Record::new(value).key(key).timestamp(Timestamp(timestamp_ms))),
+        (Some(key), None) => batch.push(&Record::tombstone(key).timestamp(Timestamp(timestamp_ms))),
+        (None, value) => batch.push(&Record::new(value.unwrap_or("")).timestamp(Timestamp(timestamp_ms))),
     };
     result.unwrap();
 }
@@ -55,6 +56,7 @@ pub fn append(partition: &Partition, batch: &mut BatchBuilder) -> Offset {
     append_bytes(partition, bytes)
 }
 
+/// Appends an encoded batch at the log end offset, in the current leader epoch. Returns its base offset.
 pub fn append_bytes(partition: &Partition, mut bytes: Vec<u8>) -> Offset {
     let (end, epoch) = (partition.log_end_offset(), partition.leader_epoch());
     set_base_offset(&mut bytes, end);
@@ -76,7 +78,7 @@ pub fn put(partition: &Partition, rows: &[Row<'_>]) -> Offset {
 /// Appends `rows` as one batch from the given producer.
 pub fn put_from_producer(
     partition: &Partition,
-    id: i64,
+    producer_id: i64,
     sequence: i32,
     transactional: bool,
     rows: &[Row<'_>],
@@ -85,21 +87,22 @@ pub fn put_from_producer(
     for row in rows {
         push(&mut batch, *row);
     }
-    batch.producer(ProducerId(id), ProducerEpoch(0), Sequence(sequence));
+    batch.producer(ProducerId(producer_id), ProducerEpoch(0), Sequence(sequence));
     batch.transactional(transactional);
     append(partition, &mut batch)
 }
 
 /// Appends a transaction marker for the given producer.
-pub fn append_marker(partition: &Partition, id: i64, result: TransactionResult, millis: i64) -> Offset {
+pub fn append_marker(partition: &Partition, id: i64, result: TransactionResult, timestamp_ms: i64) -> Offset {
     let (producer_id, producer_epoch) = (ProducerId(id), ProducerEpoch(0));
-    let timestamp = Timestamp(millis);
+    let timestamp = Timestamp(timestamp_ms);
     append_bytes(
         partition,
         marker_batch(&EndTxnMarker { result, producer_id, producer_epoch, coordinator_epoch: 1, timestamp }),
     )
 }
 
+/// Returns a clock reading whose wall time is `millis` since the Unix epoch.
 pub fn at_millis(millis: i64) -> ClockReading {
     let clock = ManualClock::default();
     clock.advance(std::time::Duration::from_millis(millis.try_into().unwrap()));

@@ -38,6 +38,7 @@ pub(crate) fn copy_fixture(to: &Path, with_parent: bool) -> PathBuf {
     partition
 }
 
+/// Returns the offsets of all records visible at `isolation`, reading up to `max_bytes` at a time.
 pub(crate) fn read_all(partition: &Partition, isolation: IsolationLevel, max_bytes: usize) -> Vec<u64> {
     let mut offsets = Vec::new();
     let mut offset = partition.log_start_offset();
@@ -56,6 +57,7 @@ fn as_i64(value: &Value) -> i64 {
     value.as_i64().unwrap_or_else(|| panic!("{value} is not an integer"))
 }
 
+/// Asserts that both isolation levels return the same record offsets as in Kafka.
 pub(crate) fn check_content(partition: &Partition) {
     let expected = expected();
     assert_eq!(partition.log_start_offset(), Offset(0));
@@ -76,6 +78,7 @@ pub(crate) fn check_content(partition: &Partition) {
     assert_eq!(read_all(partition, IsolationLevel::ReadUncommitted, 1 << 20), data);
 }
 
+/// Asserts that timestamp lookups return the same results as in Kafka.
 pub(crate) fn check_timestamps(partition: &Partition) {
     for lookup in expected()["timestamp_lookups"].as_array().unwrap() {
         let target = Timestamp(as_i64(&lookup["timestamp"]));
@@ -96,6 +99,7 @@ pub(crate) fn check_timestamps(partition: &Partition) {
     }
 }
 
+/// Asserts that each leader epoch has the same end offset as in Kafka, which reports an unknown epoch as -1.
 pub(crate) fn check_epochs(partition: &Partition) {
     for query in expected()["leader_epoch_end_offsets"].as_array().unwrap() {
         let requested = LeaderEpoch(i32::try_from(as_i64(&query["requested"])).unwrap());

@@ -24,6 +24,7 @@ pub struct Oracle {
     pub max_log_start: u64,
     /// The log start offset after the last completed deletion.
     pub min_log_start: u64,
+    /// A counter that gives each record a unique value.
     next_value: u64,
 }
 

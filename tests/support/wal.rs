@@ -28,17 +28,17 @@ pub fn far_future() -> ClockReading {
     ClockReading { monotonic: MonotonicTime(u64::MAX / 2), ..Default::default() }
 }
 
-pub fn batch(records: u64, value: &str) -> BatchBuilder {
+pub fn batch(record_count: u64, value: &str) -> BatchBuilder {
     let mut batch = BatchBuilder::new();
-    for _ in 0..records {
+    for _ in 0..record_count {
         batch.push(&Record::new(value).key("k").timestamp(Timestamp(1))).unwrap();
     }
     batch
 }
 
 /// Appends a batch, waits until it is durable and returns its base offset.
-pub fn append(partition: &Partition, records: u64, value: &str) -> Offset {
-    let mut batch = batch(records, value);
+pub fn append(partition: &Partition, record_count: u64, value: &str) -> Offset {
+    let mut batch = batch(record_count, value);
     let appended = partition.append(&mut batch).unwrap();
     let start = appended.offsets.start;
     appended.wait().unwrap();
@@ -46,15 +46,15 @@ pub fn append(partition: &Partition, records: u64, value: &str) -> Offset {
 }
 
 /// Appends a batch without waiting for it to become durable.
-pub fn append_unsynced(partition: &Partition, records: u64, value: &str) {
-    drop(partition.append(&mut batch(records, value)).unwrap());
+pub fn append_unsynced(partition: &Partition, record_count: u64, value: &str) {
+    drop(partition.append(&mut batch(record_count, value)).unwrap());
 }
 
 /// Encodes a one-record batch as a leader would send it to a follower.
-pub fn leader_batch(base: u64, value: &str, epoch: i32) -> Vec<u8> {
+pub fn leader_batch(base_offset: u64, value: &str, leader_epoch: i32) -> Vec<u8> {
     let mut batch = batch(1, value);
-    batch.base_offset(Offset(base));
-    batch.leader_epoch(LeaderEpoch(epoch));
+    batch.base_offset(Offset(base_offset));
+    batch.leader_epoch(LeaderEpoch(leader_epoch));
     batch.encode().unwrap().to_vec()
 }
 

@@ -22,7 +22,7 @@ fn tick_after_close_does_no_io() {
     let log = open(&storage, &clock, false);
     storage.fail_when(|operation| (operation.kind == OperationKind::CreateDirectory).then_some(Fault::NoSpace));
     assert!(log.create_topic("a", TopicConfig::new().partitions(3)).is_err());
-    let other = log.clone();
+    let other_handle = log.clone();
     log.close().unwrap();
     storage.clear_faults();
     let reopened = open(&storage, &clock, false);
@@ -30,10 +30,10 @@ fn tick_after_close_does_no_io() {
     let operations = storage.operation_count();
     for _ in 0..20 {
         clock.advance(Duration::from_secs(3));
-        other.tick();
+        other_handle.tick();
     }
     assert_eq!(storage.operation_count(), operations);
-    assert!(matches!(other.create_topic("b", TopicConfig::new()), Err(Error::Closed { .. })));
+    assert!(matches!(other_handle.create_topic("b", TopicConfig::new()), Err(Error::Closed { .. })));
     assert_eq!(storage.operation_count(), operations);
 }
 
@@ -44,10 +44,10 @@ fn close_waits_for_in_flight_admin_calls() {
         let storage = MemoryStorage::new(round);
         let clock = Arc::new(ManualClock::at(Timestamp(0)));
         let log = open(&storage, &clock, round % 2 == 0);
-        let (other, started) = (log.clone(), AtomicBool::new(false));
+        let (other_handle, started) = (log.clone(), AtomicBool::new(false));
         let created = std::thread::scope(|scope| {
             let creator = scope.spawn(|| {
-                let create = |index: u64| other.create_topic(&format!("t{index}"), TopicConfig::new()).is_ok();
+                let create = |index: u64| other_handle.create_topic(&format!("t{index}"), TopicConfig::new()).is_ok();
                 (0..)
                     .inspect(|index| started.store(*index >= round % 7, Ordering::Release))
                     .take_while(|n| create(*n))

@@ -267,8 +267,11 @@ fn full_buffer_fails_immediately_with_fail_policy(mode: Mode) {
 #[derive(Debug)]
 struct BlockingClock {
     clock: ManualClock,
+    /// Whether the next wall time read by the `slow` thread blocks.
     is_armed: AtomicBool,
+    /// Signals that the `slow` thread is blocked.
     reached: Barrier,
+    /// Lets the `slow` thread continue.
     released: Barrier,
 }
 

@@ -28,6 +28,7 @@ fn after_failed_change(change: impl Fn(&Log) -> bool) -> impl Iterator<Item = Lo
         let log = open_with_topic(&storage);
         fail_next_metadata_sync(&storage);
         assert!(!change(&log));
+        // Opening a producer allocates a producer id, which makes the controller reload its log.
         log.producer().open().unwrap();
         log
     })

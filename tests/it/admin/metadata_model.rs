@@ -2,6 +2,9 @@
 //! commands must be atomic.
 //!
 //! By default a crash is injected at every third storage operation. Set `TAFFRAIL_CRASH_STRIDE=1` to test all of them.
+//!
+//! `storage.kill()` simulates a process crash, and `storage.crash(seed)` a power loss. Both return the storage as the
+//! next process finds it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -31,6 +34,7 @@ struct TopicModel {
     retention_bytes: u64,
     /// The log start offset of partition 0.
     start_offset: u64,
+    /// The record values in partition 0.
     values: Vec<String>,
 }
 

@@ -1,4 +1,7 @@
 //! Tests for deleting and recreating topics, including crashes during either operation.
+//!
+//! `storage.kill()` simulates a process crash, and `storage.crash(seed)` a power loss. Both return the storage as the
+//! next process finds it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,6 +26,7 @@ fn open(storage: &MemoryStorage, clock: &Arc<ManualClock>) -> Log {
     builder.background_threads(false).seed(1).open().unwrap()
 }
 
+/// Sends `count` records to `orders`, and asserts that their offsets start at 0.
 fn send(log: &Log, count: u64) {
     let producer = log.producer().acks(Acks::All).open().unwrap();
     for offset in 0..count {
@@ -185,9 +189,9 @@ fn setup_failed_deletion() -> (MemoryStorage, Arc<ManualClock>, Log, TopicId) {
     (storage, clock, log, id)
 }
 
-/// Returns whether `orders` exists with an id other than `id`. If so, asserts that it has no committed offsets.
-fn check_recreated_topic(log: &Log, id: TopicId) -> bool {
-    let is_recreated = log.describe_topic("orders").is_ok_and(|description| description.id != id);
+/// Returns whether `orders` exists with a new topic id. If so, asserts that it has no committed offsets.
+fn check_recreated_topic(log: &Log, old_topic_id: TopicId) -> bool {
+    let is_recreated = log.describe_topic("orders").is_ok_and(|description| description.id != old_topic_id);
     if is_recreated {
         let consumer = log.consumer("billing").assign([("orders", 0)]).open().unwrap();
         assert!(consumer.committed([("orders", 0)]).unwrap().is_empty(), "the new topic inherited a committed offset");

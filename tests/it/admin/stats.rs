@@ -15,11 +15,11 @@ fn open(storage: &MemoryStorage, clock: &Arc<ManualClock>) -> Log {
     builder.seed(1).open().unwrap()
 }
 
-fn send(log: &Log, topic: &str, partition: u32, records: u64) {
+fn send(log: &Log, topic: &str, partition: u32, record_count: u64) {
     let producer = log.producer().open().unwrap();
-    let wall = Timestamp(0);
-    for _ in 0..records {
-        let record = Record::new("value").partition(partition).timestamp(wall);
+    let timestamp = Timestamp(0);
+    for _ in 0..record_count {
+        let record = Record::new("value").partition(partition).timestamp(timestamp);
         producer.send(topic, record).unwrap().wait().unwrap();
     }
     producer.close().unwrap();

@@ -1,4 +1,6 @@
 //! Formatting, node lifecycle, metadata propagation and topic administration.
+//!
+//! By default, node 0 is the controller and holds no replicas. The data nodes are numbered from 1.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -31,7 +33,7 @@ fn open(storage: &MemoryStorage, id: u32, config: ClusterConfig) -> Result<Log> 
 }
 
 #[track_caller]
-fn problem<T: std::fmt::Debug>(result: Result<T>) -> LogDirProblem {
+fn expect_log_dir_problem<T: std::fmt::Debug>(result: Result<T>) -> LogDirProblem {
     match result {
         Err(Error::InvalidLogDir { reason, .. }) => reason,
         other => panic!("expected an invalid log directory, got {other:?}"),
@@ -43,7 +45,7 @@ fn files(storage: &MemoryStorage, partition: &str) -> Vec<PathBuf> {
 }
 
 /// Appends a record to `t-0` and waits until it is committed.
-fn commit(cluster: &TestCluster, value: &str) {
+fn append_and_commit(cluster: &TestCluster, value: &str) {
     cluster.run_for(SECOND);
     let partition = cluster.log(cluster.leader("t", 0)).partition("t", 0).unwrap();
     let mut batch = BatchBuilder::new();
@@ -53,13 +55,14 @@ fn commit(cluster: &TestCluster, value: &str) {
 }
 
 /// Starts a cluster in which `t-0` has the committed record `a`.
-fn with_record(nodes: u32, config: TopicConfig) -> TestCluster {
+fn cluster_with_record(nodes: u32, config: TopicConfig) -> TestCluster {
     let cluster = TestCluster::new(nodes);
     cluster.create_topic("t", config);
-    commit(&cluster, "a");
+    append_and_commit(&cluster, "a");
     cluster
 }
 
+/// Restarts a node and waits until it has joined the cluster.
 fn rejoin(cluster: &TestCluster, id: u32) {
     cluster.restart(id);
     cluster.log(id).wait_for_nodes(1, MINUTE).unwrap();
@@ -69,6 +72,7 @@ fn reports_loss(cluster: &TestCluster) -> bool {
     !cluster.log(0).describe_cluster().unwrap().possible_loss.is_empty()
 }
 
+/// Waits until all replicas of `t-0` are in sync. Asserts that each has `values` and that no data loss is reported.
 #[track_caller]
 fn assert_recovers(cluster: &TestCluster, values: &[&str]) {
     cluster.run_until("all replicas are in sync", || cluster.isr("t", 0) == [1, 2, 3]);
@@ -81,7 +85,7 @@ fn assert_recovers(cluster: &TestCluster, values: &[&str]) {
 #[test]
 fn voter_must_be_formatted_exactly_once() {
     let storage = MemoryStorage::new(1);
-    assert_eq!(problem(open(&storage, 0, config())), LogDirProblem::NotFormatted);
+    assert_eq!(expect_log_dir_problem(open(&storage, 0, config())), LogDirProblem::NotFormatted);
     assert!(matches!(builder(&storage).format(NodeId(1), &config()), Err(Error::InvalidConfig { .. })));
     let two_voters = ClusterConfig::new("test", [NodeId(0), NodeId(1)]);
     if cfg!(not(feature = "raft")) {
@@ -89,7 +93,7 @@ fn voter_must_be_formatted_exactly_once() {
         assert!(matches!(error, Error::InvalidConfig { .. }) && error.to_string().contains("`raft` feature"));
     }
     builder(&storage).format(NodeId(0), &config()).unwrap();
-    assert_eq!(problem(builder(&storage).format(NodeId(0), &config())), LogDirProblem::AlreadyFormatted);
+    assert_eq!(expect_log_dir_problem(builder(&storage).format(NodeId(0), &config())), LogDirProblem::AlreadyFormatted);
     assert!(matches!(open(&storage, 0, two_voters), Err(Error::InvalidConfig { .. })));
     open(&storage, 0, config()).unwrap().create_topic("t", TopicConfig::new()).unwrap();
 }
@@ -104,7 +108,7 @@ fn interrupted_format_can_be_repeated() {
         }
         let storage = storage.crash(step);
         if let result @ Err(_) = builder(&storage).format(NodeId(0), &config()) {
-            assert_eq!(problem(result), LogDirProblem::AlreadyFormatted);
+            assert_eq!(expect_log_dir_problem(result), LogDirProblem::AlreadyFormatted);
         }
         open(&storage, 0, config()).unwrap();
     }
@@ -127,10 +131,10 @@ fn directory_belongs_to_one_node() {
     let storage = MemoryStorage::new(1);
     assert_eq!(open(&storage, 1, config()).unwrap().cluster_id(), "test");
     assert_eq!(
-        problem(open(&storage, 2, config())),
+        expect_log_dir_problem(open(&storage, 2, config())),
         LogDirProblem::WrongNodeId { found: NodeId(1), expected: NodeId(2) }
     );
-    assert_eq!(problem(builder(&storage).open()), LogDirProblem::InCluster);
+    assert_eq!(expect_log_dir_problem(builder(&storage).open()), LogDirProblem::InCluster);
 }
 
 #[test]
@@ -138,9 +142,9 @@ fn standalone_directory_cannot_join_a_cluster() {
     let storage = MemoryStorage::new(1);
     builder(&storage).cluster_id("test").open().unwrap().create_topic("t", TopicConfig::new()).unwrap();
     let paths = storage.paths();
-    assert_eq!(problem(builder(&storage).format(NodeId(0), &config())), LogDirProblem::Standalone);
+    assert_eq!(expect_log_dir_problem(builder(&storage).format(NodeId(0), &config())), LogDirProblem::Standalone);
     for id in [0, 1] {
-        assert_eq!(problem(open(&storage, id, config())), LogDirProblem::Standalone);
+        assert_eq!(expect_log_dir_problem(open(&storage, id, config())), LogDirProblem::Standalone);
     }
     assert_eq!(storage.paths(), paths);
     assert_eq!(builder(&storage).open().unwrap().list_topics(), ["t"]);
@@ -210,7 +214,7 @@ fn replicas_are_spread_over_racks() {
 
 #[test]
 fn clean_restart_waits_for_neither_session_nor_heartbeat() {
-    let cluster = with_record(3, TopicConfig::new());
+    let cluster = cluster_with_record(3, TopicConfig::new());
     let (leader, start) = (cluster.leader("t", 0), cluster.now());
     cluster.stop(leader);
     assert_ne!(cluster.leader("t", 0), leader);
@@ -255,13 +259,13 @@ fn topics_are_administered_from_any_node() {
 
 #[test]
 fn replication_continues_while_the_controller_is_down() {
-    let cluster = with_record(3, TopicConfig::new());
+    let cluster = cluster_with_record(3, TopicConfig::new());
     let (state, start) = (cluster.state("t", 0), cluster.now());
     cluster.power_loss(0);
     assert!(matches!(cluster.log(1).describe_topic("u"), Err(Error::UnknownTopic { .. })));
     assert!(cluster.now().since(start) < 5 * SECOND);
     assert!(matches!(cluster.log(1).create_topic("u", TopicConfig::new()), Err(Error::RequestTimedOut { .. })));
-    commit(&cluster, "b");
+    append_and_commit(&cluster, "b");
 
     cluster.restart(0);
     cluster.log(1).create_topic("u", TopicConfig::new()).unwrap();
@@ -294,7 +298,7 @@ fn new_observer_catches_up_from_a_snapshot_in_several_chunks() {
 
 #[test]
 fn lagging_observer_catches_up_after_its_entries_are_discarded() {
-    let cluster = with_record(1, TopicConfig::new());
+    let cluster = cluster_with_record(1, TopicConfig::new());
     cluster.isolate(1);
     for round in 0..1100 {
         cluster.log(0).set_topic_config("t", TopicConfig::new().segment_bytes((1 << 24) + round)).unwrap();
@@ -307,7 +311,7 @@ fn lagging_observer_catches_up_after_its_entries_are_discarded() {
 
 #[test]
 fn returning_node_does_not_revive_deleted_topics() {
-    let cluster = with_record(3, TopicConfig::new());
+    let cluster = cluster_with_record(3, TopicConfig::new());
     cluster.create_topic("gone", TopicConfig::new());
     cluster.kill(3);
     cluster.log(1).delete_topic("gone").unwrap();
@@ -316,14 +320,14 @@ fn returning_node_does_not_revive_deleted_topics() {
     rejoin(&cluster, 3);
     assert_eq!(cluster.log(3).list_topics(), ["t"]);
     assert!(files(&cluster.storage(3), "gone-0").is_empty());
-    commit(&cluster, "b");
+    append_and_commit(&cluster, "b");
     assert_recovers(&cluster, &["b"]);
 }
 
 #[test]
 fn recreated_topic_inherits_nothing_from_an_interrupted_deletion() {
     for step in 0.. {
-        let cluster = with_record(1, TopicConfig::new());
+        let cluster = cluster_with_record(1, TopicConfig::new());
         let storage = cluster.storage(1);
         storage.crash_at(storage.operation_count() + step);
         cluster.log(0).delete_topic("t").unwrap();
@@ -340,23 +344,27 @@ fn recreated_topic_inherits_nothing_from_an_interrupted_deletion() {
 
 #[test]
 fn reformatted_controller_does_not_make_nodes_delete_their_data() {
-    let cluster = with_record(2, TopicConfig::new());
+    let cluster = cluster_with_record(2, TopicConfig::new());
     cluster.wipe(0);
     builder(&cluster.storage(0)).format(NodeId(0), &config()).unwrap();
     cluster.restart(0);
     cluster.restart(1);
     for id in [1, 2] {
-        assert_eq!(problem(cluster.log(id).wait_for_nodes(4, MINUTE)), LogDirProblem::MetadataLogReplaced);
+        assert_eq!(
+            expect_log_dir_problem(cluster.log(id).wait_for_nodes(4, MINUTE)),
+            LogDirProblem::MetadataLogReplaced
+        );
         assert!(!files(&cluster.storage(id), "t-0").is_empty());
     }
 }
 
 #[test]
 fn voter_restored_from_a_backup_does_not_make_nodes_delete_their_data() {
-    // With enough new topics, the restored log overtakes the version that the nodes know.
+    // With 20 new topics, the restored metadata log grows past the version that the other nodes know. They must detect
+    // the rollback even then.
     for new_topics in [0, 20] {
         let cluster = TestCluster::new(2);
-        let backup = cluster.storage(0).snapshot().kill();
+        let backup = cluster.storage(0).snapshot();
         for name in ["r", "s", "t"] {
             cluster.create_topic(name, TopicConfig::new());
         }
@@ -368,7 +376,10 @@ fn voter_restored_from_a_backup_does_not_make_nodes_delete_their_data() {
         cluster.heal();
         cluster.restart(1);
         for id in [1, 2] {
-            assert_eq!(problem(cluster.log(id).wait_for_nodes(4, MINUTE)), LogDirProblem::MetadataLogRolledBack);
+            assert_eq!(
+                expect_log_dir_problem(cluster.log(id).wait_for_nodes(4, MINUTE)),
+                LogDirProblem::MetadataLogRolledBack
+            );
             assert!(!files(&cluster.storage(id), "t-0").is_empty());
             assert_eq!(cluster.log(id).next_tick(), None);
         }
@@ -383,12 +394,12 @@ fn voter_whose_metadata_log_lost_its_tail_does_not_start() {
     cluster.create_topic("t", TopicConfig::new());
     cluster.kill(0);
     cluster.storage(0).set_contents(SEGMENT, &prefix).unwrap();
-    assert_eq!(problem(cluster.try_restart(0, config())), LogDirProblem::MetadataLogRolledBack);
+    assert_eq!(expect_log_dir_problem(cluster.try_restart(0, config())), LogDirProblem::MetadataLogRolledBack);
 }
 
 #[test]
 fn first_producer_opens_while_the_controller_is_down() {
-    let cluster = with_record(3, TopicConfig::new());
+    let cluster = cluster_with_record(3, TopicConfig::new());
     cluster.kill(0);
     let producer = cluster.log(1).producer().idempotent(true).open().unwrap();
     producer.send("t", Record::new("b")).unwrap().wait().unwrap();
@@ -397,7 +408,7 @@ fn first_producer_opens_while_the_controller_is_down() {
 #[test]
 fn internal_topics_gain_replicas_as_nodes_join() {
     const OFFSETS: &str = "__consumer_offsets";
-    let cluster = with_record(1, TopicConfig::new());
+    let cluster = cluster_with_record(1, TopicConfig::new());
     let mut consumer = cluster.log(0).consumer("g").assign([("t", 0)]).open().unwrap();
     consumer.commit_offsets([(("t", 0), Offset(0))]).unwrap();
     let initial = cluster.log(0).describe_topic(OFFSETS).unwrap().config;
@@ -442,7 +453,7 @@ fn duplicate_node_id_is_refused() {
 
 #[test]
 fn power_loss_on_all_nodes_loses_nothing_under_sync() {
-    let cluster = with_record(3, TopicConfig::new().durability(Durability::Sync));
+    let cluster = cluster_with_record(3, TopicConfig::new().durability(Durability::Sync));
     (0..=3).for_each(|id| cluster.power_loss(id));
     (0..=3).for_each(|id| rejoin(&cluster, id));
     assert_recovers(&cluster, &["a"]);
@@ -450,7 +461,7 @@ fn power_loss_on_all_nodes_loses_nothing_under_sync() {
 
 #[test]
 fn loss_is_reported_only_if_unsynced_writes_were_at_risk() {
-    let cluster = with_record(1, TopicConfig::new().durability(Durability::Os));
+    let cluster = cluster_with_record(1, TopicConfig::new().durability(Durability::Os));
     cluster.kill(1);
     rejoin(&cluster, 1);
     cluster.stop(1);
@@ -479,7 +490,7 @@ fn replica_that_lost_data_is_not_elected_and_is_repaired() {
         |cluster| cluster.storage(3).set_contents(SEGMENT, &[]).unwrap(),
     ];
     for lose in losses {
-        let cluster = with_record(3, TopicConfig::new());
+        let cluster = cluster_with_record(3, TopicConfig::new());
         (1..=3).for_each(|id| cluster.stop(id));
         assert!(cluster.state("t", 0).eligible_leaders.contains(&NodeId(3)));
         lose(&cluster);
@@ -495,7 +506,7 @@ fn replica_that_fails_to_open_does_not_affect_its_topic() {
     let (cluster, obstacle) = (TestCluster::new(3), Path::new("/log/t-0"));
     cluster.storage(1).set_contents(obstacle, b"not a directory").unwrap();
     cluster.create_topic("t", TopicConfig::new().partitions(2));
-    commit(&cluster, "a");
+    append_and_commit(&cluster, "a");
     assert_eq!((cluster.isr("t", 0), cluster.isr("t", 1)), (vec![2, 3], vec![1, 2, 3]));
     cluster.log(1).partition("t", 1).unwrap();
 
@@ -505,9 +516,9 @@ fn replica_that_fails_to_open_does_not_affect_its_topic() {
 
 #[test]
 fn corrupt_segment_found_by_recovery_is_fetched_again() {
-    let cluster = with_record(3, TopicConfig::new().durability(Durability::Os).segment_bytes(1000));
+    let cluster = cluster_with_record(3, TopicConfig::new().durability(Durability::Os).segment_bytes(1000));
     let large = "b".repeat(900);
-    commit(&cluster, &large);
+    append_and_commit(&cluster, &large);
     cluster.kill(3);
     cluster.storage(3).flip_bit("/log/t-0/00000000000000000000.log", 65, 0).unwrap();
     rejoin(&cluster, 3);
@@ -516,7 +527,7 @@ fn corrupt_segment_found_by_recovery_is_fetched_again() {
 
 #[test]
 fn node_with_a_full_disk_starts_and_removes_deleted_topics() {
-    let cluster = with_record(1, TopicConfig::new());
+    let cluster = cluster_with_record(1, TopicConfig::new());
     cluster.stop(1);
     cluster.storage(1).set_disk_full();
     cluster.log(0).delete_topic("t").unwrap();
@@ -526,12 +537,12 @@ fn node_with_a_full_disk_starts_and_removes_deleted_topics() {
 
 #[test]
 fn leader_that_can_send_but_not_receive_is_replaced() {
-    let cluster = with_record(3, TopicConfig::new());
+    let cluster = cluster_with_record(3, TopicConfig::new());
     let leader = cluster.leader("t", 0);
     (0..=3).for_each(|node| cluster.block(node, leader));
     cluster.run_for(cluster.config().session_timeout + 2 * cluster.config().heartbeat_interval);
     assert!(!active_nodes(&cluster.log(0)).contains(&leader));
-    commit(&cluster, "b");
+    append_and_commit(&cluster, "b");
     cluster.heal();
     assert_recovers(&cluster, &["a", "b"]);
 }

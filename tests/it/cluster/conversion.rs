@@ -1,4 +1,7 @@
 //! Converting a standalone log to a cluster, and partition directories that a cluster does not know.
+//!
+//! `storage.kill()` simulates a process crash, and `storage.crash(seed)` a power loss. Both return the storage as the
+//! next process finds it.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -60,7 +63,7 @@ fn start_converted(storage: MemoryStorage) -> TestCluster {
 }
 
 #[track_caller]
-fn problem<T: std::fmt::Debug>(result: Result<T>) -> LogDirProblem {
+fn expect_log_dir_problem<T: std::fmt::Debug>(result: Result<T>) -> LogDirProblem {
     match result {
         Err(Error::InvalidLogDir { reason, .. }) => reason,
         other => panic!("expected an invalid log directory, got {other:?}"),
@@ -127,11 +130,11 @@ fn interrupted_conversion_can_be_repeated() {
             }
             let storage = if failure == "power loss" { storage.crash(step) } else { storage.kill() };
             storage.clear_faults();
-            match builder(&storage).open().map(drop).map_err(|error| problem::<()>(Err(error))) {
+            match builder(&storage).open().map(drop).map_err(|error| expect_log_dir_problem::<()>(Err(error))) {
                 Ok(()) => convert(&storage, 7).unwrap(),
                 Err(LogDirProblem::UnfinishedConversion) => {
-                    assert_eq!(problem(open_node(&storage, 7)), LogDirProblem::Standalone);
-                    assert!(matches!(problem(convert(&storage, 8)), LogDirProblem::WrongNodeId { .. }));
+                    assert_eq!(expect_log_dir_problem(open_node(&storage, 7)), LogDirProblem::Standalone);
+                    assert!(matches!(expect_log_dir_problem(convert(&storage, 8)), LogDirProblem::WrongNodeId { .. }));
                     convert(&storage, 7).unwrap();
                 }
                 Err(other) => assert_eq!(other, LogDirProblem::InCluster),
@@ -143,7 +146,7 @@ fn interrupted_conversion_can_be_repeated() {
 
 #[test]
 fn only_a_closed_log_with_supported_settings_is_converted() {
-    assert_eq!(problem(convert(&MemoryStorage::new(1), 1)), LogDirProblem::NothingToConvert);
+    assert_eq!(expect_log_dir_problem(convert(&MemoryStorage::new(1), 1)), LogDirProblem::NothingToConvert);
     let storage = standalone();
     let log = builder(&storage).open().unwrap();
     assert!(matches!(convert(&storage, 1), Err(Error::Locked { .. })));
@@ -152,14 +155,14 @@ fn only_a_closed_log_with_supported_settings_is_converted() {
     assert!(convert(&storage, 1).unwrap_err().to_string().contains("reconfigure topic \"manual\""));
     builder(&storage).open().unwrap().delete_topic("manual").unwrap();
     convert(&storage, 1).unwrap();
-    assert_eq!(problem(convert(&storage, 1)), LogDirProblem::AlreadyFormatted);
-    assert_eq!(problem(builder(&storage).open()), LogDirProblem::InCluster);
+    assert_eq!(expect_log_dir_problem(convert(&storage, 1)), LogDirProblem::AlreadyFormatted);
+    assert_eq!(expect_log_dir_problem(builder(&storage).open()), LogDirProblem::InCluster);
 }
 
 #[test]
 fn two_logs_with_topics_cannot_found_one_cluster() {
     let second = standalone();
-    assert_eq!(problem(open_node(&second, 1)), LogDirProblem::Standalone);
+    assert_eq!(expect_log_dir_problem(open_node(&second, 1)), LogDirProblem::Standalone);
     let result = builder(&second).convert_to_cluster(NodeId(1), &ClusterConfig::new("test", [NodeId(0), NodeId(1)]));
     assert!(matches!(result, Err(Error::InvalidConfig { setting: "voters", .. })), "{result:?}");
     convert(&second, 1).unwrap();
@@ -185,7 +188,7 @@ fn node_of_another_cluster_with_the_same_id_replaces_no_node() {
     let before = ours.state("t", 0);
     ours.restore(1, theirs.storage(1));
     ours.restart(1);
-    assert_eq!(problem(ours.log(1).wait_for_nodes(2, MINUTE)), LogDirProblem::MetadataLogReplaced);
+    assert_eq!(expect_log_dir_problem(ours.log(1).wait_for_nodes(2, MINUTE)), LogDirProblem::MetadataLogReplaced);
     ours.kill(1);
     assert_eq!(ours.state("t", 0), before);
     theirs.restore(1, ours.storage(1));
@@ -204,7 +207,8 @@ fn copy_partition(from: &MemoryStorage, to: &MemoryStorage) {
     to.sync_directory(&directory).and(to.sync_directory(Path::new(DIRECTORY))).unwrap();
 }
 
-/// Counts the stray directories that have the segment of `t-0` in `original`.
+/// Counts the `-stray` directories in `storage` whose first segment equals that of `t-0` in `original`. A node gives
+/// this suffix to a partition directory that does not belong to its cluster.
 fn stray_copies(storage: &MemoryStorage, original: &MemoryStorage) -> usize {
     let expected = original.contents(format!("{DIRECTORY}/t-0/{SEGMENT}"));
     let strays = storage.paths().into_iter().filter(|path| path.to_string_lossy().contains("-stray/"));

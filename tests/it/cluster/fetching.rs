@@ -42,6 +42,7 @@ pub(super) fn append(cluster: &TestCluster, partition: u32, count: u64) {
     append_values(cluster, partition, count, "value");
 }
 
+/// Returns the timestamp that `append_values` gives the record at `offset`.
 fn timestamp_of(offset: u64) -> Timestamp {
     Timestamp(1_700_000_000_000 + offset.cast_signed())
 }
@@ -50,14 +51,15 @@ fn reader(cluster: &TestCluster, node: u32) -> ReaderBuilder {
     cluster.log(node).reader().topics(["t"])
 }
 
+/// Polls once and returns the record offsets.
 fn poll(reader: &mut Reader, timeout: Duration) -> Vec<u64> {
     reader.poll(timeout).unwrap().iter().map(|record| record.offset().0).collect()
 }
 
-/// Expects exactly `offsets` from each of the partitions.
+/// Asserts that the reader returns exactly `offsets` from each partition in `0..partition_count`.
 #[track_caller]
-fn expect(reader: &mut Reader, partitions: usize, offsets: Range<u64>) {
-    let mut next = vec![offsets.start; partitions];
+fn assert_reads(reader: &mut Reader, partition_count: usize, offsets: Range<u64>) {
+    let mut next = vec![offsets.start; partition_count];
     while next.iter().any(|next| *next != offsets.end) {
         let records = reader.poll(LONG).unwrap();
         assert!(!records.is_empty(), "stuck at {next:?}");
@@ -73,16 +75,16 @@ fn readers_on_every_node_follow_a_failover() {
     for (seed, faults) in [(0, Faults::NONE), (1, Faults::LOSSY), (2, Faults::LOSSY)] {
         let cluster = TestCluster::builder(3).seed(seed).faults(faults).start();
         cluster.create_topic("t", TopicConfig::new().partitions(3).replication_factor(3));
-        let old = cluster.leader("t", 0);
-        let nodes = (0..=3).filter(|node| *node != old);
+        let old_leader = cluster.leader("t", 0);
+        let nodes = (0..=3).filter(|node| *node != old_leader);
         let mut readers: Vec<_> = nodes.map(|node| reader(&cluster, node).max_bytes(200).open().unwrap()).collect();
         for round in 0..2 {
             (0..3).for_each(|partition| append(&cluster, partition, 10));
             if round == 1 {
-                cluster.kill(old);
+                cluster.kill(old_leader);
             }
             for reader in &mut readers {
-                expect(reader, 3, round * 10..round * 10 + 10);
+                assert_reads(reader, 3, round * 10..round * 10 + 10);
             }
         }
     }
@@ -178,7 +180,7 @@ fn start_offsets_and_reset_policies_work_on_every_node() {
         for (start, offset) in starts.into_iter().chain([(StartOffset::Earliest, 2), (StartOffset::Latest, 6)]) {
             let mut reader = reader(&cluster, node).start_offset(start).open().unwrap();
             assert_eq!(reader.position("t", 0).unwrap().offset, Offset(offset));
-            expect(&mut reader, 1, offset..6);
+            assert_reads(&mut reader, 1, offset..6);
         }
         for offset in [1, 7] {
             let open = |policy| {
@@ -191,7 +193,7 @@ fn start_offsets_and_reset_policies_work_on_every_node() {
                 let error = strict.poll(LONG).unwrap_err();
                 assert!(matches!(error, Error::OffsetOutOfRange { log_start_offset: Offset(2), .. }), "{error}");
             }
-            expect(&mut open(OffsetResetPolicy::Earliest), 1, 2..6);
+            assert_reads(&mut open(OffsetResetPolicy::Earliest), 1, 2..6);
             let mut latest = open(OffsetResetPolicy::Latest);
             assert!(poll(&mut latest, LONG / 4).is_empty());
             assert_eq!(latest.position("t", 0).unwrap().offset, Offset(6));
@@ -203,9 +205,9 @@ fn start_offsets_and_reset_policies_work_on_every_node() {
 fn truncation_is_detected_on_every_node_even_without_the_controller() {
     let cluster = cluster_with_topic(3, 1);
     append(&cluster, 0, 2);
-    let (old, survivors) = (cluster.leader("t", 0), cluster.followers("t", 0));
-    cluster.kill(old);
-    cluster.wait_for_new_leader("t", 0, old);
+    let (old_leader, survivors) = (cluster.leader("t", 0), cluster.followers("t", 0));
+    cluster.kill(old_leader);
+    cluster.wait_for_new_leader("t", 0, old_leader);
     append(&cluster, 0, 5);
     cluster.kill(0);
     for node in survivors {
@@ -221,17 +223,17 @@ fn replaced_leader_reports_neither_position_errors_nor_its_old_end() {
     let cluster = TestCluster::builder(4).config(|config| config.api_timeout(LONG / 4)).start();
     cluster.create_topic("t", TopicConfig::new().replication_factor(3));
     append(&cluster, 0, 2);
-    let old = cluster.leader("t", 0);
-    let client = (1..=4).find(|node| *node != old && !cluster.followers("t", 0).contains(node)).unwrap();
-    cluster.isolate(old);
+    let old_leader = cluster.leader("t", 0);
+    let client = (1..=4).find(|node| *node != old_leader && !cluster.followers("t", 0).contains(node)).unwrap();
+    cluster.isolate(old_leader);
     cluster.isolate(client);
-    cluster.unblock(old, client);
-    cluster.unblock(client, old);
-    cluster.wait_for_new_leader("t", 0, old);
+    cluster.unblock(old_leader, client);
+    cluster.unblock(client, old_leader);
+    cluster.wait_for_new_leader("t", 0, old_leader);
     append(&cluster, 0, 3);
 
     let mut readers = Vec::new();
-    for node in [old, client] {
+    for node in [old_leader, client] {
         for leader_epoch in [None, Some(cluster.state("t", 0).leader_epoch)] {
             let mut reader = reader(&cluster, node).open().unwrap();
             reader.seek("t", 0, Position { offset: Offset(4), leader_epoch }).unwrap();
@@ -250,19 +252,19 @@ fn replaced_leader_reports_neither_position_errors_nor_its_old_end() {
 fn new_leader_with_a_lagging_high_watermark_does_not_move_readers_back() {
     let cluster = TestCluster::builder(3).config(|config| config.api_timeout(LONG / 4)).start();
     cluster.create_topic("t", TopicConfig::new().replication_factor(3));
-    let (old, followers) = (cluster.leader("t", 0), cluster.followers("t", 0));
+    let (old_leader, followers) = (cluster.leader("t", 0), cluster.followers("t", 0));
     let partition = |node| cluster.log(node).partition("t", 0).unwrap();
     let mut batch = BatchBuilder::new();
     batch.push(&Record::new("value")).unwrap();
-    let _ = partition(old).append(&mut batch).unwrap();
+    let _ = partition(old_leader).append(&mut batch).unwrap();
     cluster.run_until("the successor has the record", || partition(followers[0]).log_end_offset() == Offset(1));
-    cluster.block(old, followers[0]);
+    cluster.block(old_leader, followers[0]);
     cluster.block(followers[1], followers[0]);
     let mut reader = reader(&cluster, 0).open().unwrap();
     assert_eq!(poll(&mut reader, LONG), [0]);
 
-    cluster.kill(old);
-    assert_eq!(cluster.wait_for_new_leader("t", 0, old), followers[0]);
+    cluster.kill(old_leader);
+    assert_eq!(cluster.wait_for_new_leader("t", 0, old_leader), followers[0]);
     assert!(poll(&mut reader, LONG / 4).is_empty());
     assert_eq!(partition(followers[0]).high_watermark(), Offset(0));
     assert!(matches!(reader.seek_to_end("t"), Err(Error::OffsetNotAvailable { .. })));
@@ -281,7 +283,7 @@ fn only_the_readers_own_metadata_decides_that_a_topic_is_deleted() {
     cluster.heal();
     cluster.run_for(LONG / 10);
     (0..2).for_each(|partition| append(&cluster, partition, 1));
-    expect(&mut reader, 2, 0..1);
+    assert_reads(&mut reader, 2, 0..1);
     cluster.log(0).delete_topic("t").unwrap();
     assert!(matches!(reader.poll(LONG), Err(Error::UnknownTopic { .. })));
 }

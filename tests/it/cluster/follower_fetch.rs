@@ -1,4 +1,6 @@
 //! Consumers that fetch from followers (KIP-392).
+//!
+//! By default, node 0 is the controller and holds no replicas. The data nodes are numbered from 1.
 
 use std::time::Duration;
 
@@ -36,6 +38,7 @@ fn reader(cluster: &TestCluster, id: u32) -> Reader {
     cluster.log(id).reader().topics(["t"]).open().unwrap()
 }
 
+/// Polls once and returns the concatenated record values.
 #[track_caller]
 fn poll(reader: &mut Reader, timeout: Duration) -> String {
     reader.poll(timeout).unwrap().iter().map(|record| record.value_str().unwrap().to_owned()).collect()
@@ -47,14 +50,14 @@ fn followers_return_committed_records_without_waiting_for_a_long_poll() {
     cluster.block(LEADER, CLIENT);
     let mut readers = [CLIENT, FOLLOWER].map(|id| reader(&cluster, id));
     let mut producer = cluster.log(0).transactional_producer("id").open().unwrap();
-    for (value, commits) in [("a", true), ("b", false), ("c", true)] {
+    for (value, should_commit) in [("a", true), ("b", false), ("c", true)] {
         let transaction = producer.begin().unwrap();
         transaction.send("t", Record::new(value)).unwrap().wait().unwrap();
         assert_eq!(readers.each_mut().map(|reader| poll(reader, 2 * SECOND)), ["", ""]);
-        if commits { transaction.commit() } else { transaction.abort() }.unwrap();
+        if should_commit { transaction.commit() } else { transaction.abort() }.unwrap();
         let committed_at = cluster.now();
-        assert_eq!(readers.each_mut().map(|reader| poll(reader, SECOND)), [if commits { value } else { "" }; 2]);
-        assert!(!commits || cluster.now().since(committed_at) < BRIEFLY);
+        assert_eq!(readers.each_mut().map(|reader| poll(reader, SECOND)), [if should_commit { value } else { "" }; 2]);
+        assert!(!should_commit || cluster.now().since(committed_at) < BRIEFLY);
         readers.reverse();
     }
     cluster.isolate(FOLLOWER);

@@ -1,4 +1,6 @@
 //! Consumer groups whose coordinator is on another node, moves, or is unreachable.
+//!
+//! By default, node 0 is the controller and holds no replicas. The data nodes are numbered from 1.
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
@@ -39,6 +41,7 @@ fn start_with(builder: TestClusterBuilder) -> (TestCluster, [u32; 3]) {
     for index in 0..3 {
         wal::append_unsynced(&cluster.log(cluster.leader(TOPIC, index)).partition(TOPIC, index).unwrap(), 100, "v");
     }
+    // A commit by an unrelated group creates the offsets topic.
     commit(&mut cluster.log(0).consumer("other").assign([(TOPIC, 0)]).open().unwrap(), 0).unwrap();
     cluster.run_for(SECOND);
     let (leader, followers) = (cluster.leader(OFFSETS, 0), cluster.followers(OFFSETS, 0));
@@ -46,7 +49,7 @@ fn start_with(builder: TestClusterBuilder) -> (TestCluster, [u32; 3]) {
 }
 
 /// Opens a consumer of partition 0 that is not a member of the group.
-fn assigned(cluster: &TestCluster, node: u32) -> Consumer {
+fn manual_consumer(cluster: &TestCluster, node: u32) -> Consumer {
     cluster.log(node).consumer(GROUP).assign([(TOPIC, 0)]).open().unwrap()
 }
 
@@ -65,6 +68,8 @@ fn commit(consumer: &mut Consumer, offset: u64) -> Result<()> {
     consumer.commit_offsets([((TOPIC, 0), Offset(offset))])
 }
 
+/// Starts to commit `offset` for partition 0, and returns a receiver for the result. Pauses the consumer so that later
+/// polls do not move its position.
 fn commit_async(consumer: &mut Consumer, offset: u64) -> Receiver<Result<()>> {
     let (sender, receiver) = channel();
     consumer.seek(TOPIC, 0, Offset(offset)).unwrap();
@@ -73,8 +78,9 @@ fn commit_async(consumer: &mut Consumer, offset: u64) -> Receiver<Result<()>> {
     receiver
 }
 
+/// Returns the group's committed offset for partition 0, as fetched by a consumer on `node`.
 fn committed(cluster: &TestCluster, node: u32) -> Option<u64> {
-    assigned(cluster, node).committed([(TOPIC, 0)]).unwrap().values().next().map(|committed| committed.offset.0)
+    manual_consumer(cluster, node).committed([(TOPIC, 0)]).unwrap().values().next().map(|committed| committed.offset.0)
 }
 
 /// Polls until each member has partitions and all are assigned, and checks that none ever has two owners.
@@ -92,7 +98,7 @@ fn rebalance(cluster: &TestCluster, members: &mut [&mut Consumer]) {
     });
 }
 
-fn read_everything(consumer: &mut Consumer) -> usize {
+fn drain_and_count(consumer: &mut Consumer) -> usize {
     std::iter::repeat_with(|| consumer.poll(SECOND).unwrap().iter().count()).take_while(|count| *count > 0).sum()
 }
 
@@ -100,7 +106,7 @@ fn read_everything(consumer: &mut Consumer) -> usize {
 fn stalled_high_watermark_blocks_an_offset_commit() {
     let (cluster, [coordinator, follower, _]) = start();
     for node in [0, coordinator] {
-        let mut consumer = assigned(&cluster, node);
+        let mut consumer = manual_consumer(&cluster, node);
         cluster.block(follower, coordinator);
         let result = commit_async(&mut consumer, 7);
         consumer.poll(3 * SECOND).unwrap();
@@ -118,13 +124,13 @@ fn new_coordinator_waits_until_its_loaded_records_are_committed() {
     let (cluster, [coordinator, successor, last]) = start();
     cluster.block(last, coordinator);
     cluster.block(last, successor);
-    let mut writer = assigned(&cluster, 0);
+    let mut writer = manual_consumer(&cluster, 0);
     let _result = commit_async(&mut writer, 70);
     cluster.run_for(MOMENT);
     drop(writer);
     cluster.kill(coordinator);
     assert_eq!(cluster.wait_for_new_leader(OFFSETS, 0, coordinator), successor);
-    let mut consumer = assigned(&cluster, 0);
+    let mut consumer = manual_consumer(&cluster, 0);
     assert!(consumer.poll(3 * SECOND).unwrap().is_empty());
     cluster.heal();
     assert_eq!(consumer.poll(3 * SECOND).unwrap().iter().count(), 30);
@@ -139,7 +145,7 @@ fn commit_needs_enough_in_sync_replicas() {
     cluster.run_until("the ISR shrinks", || cluster.isr(OFFSETS, 0) == [coordinator]);
     cluster.run_for(SECOND);
     let partition = cluster.log(coordinator).partition(OFFSETS, 0).unwrap();
-    let (mut consumer, end) = (assigned(&cluster, 0), partition.log_end_offset());
+    let (mut consumer, end) = (manual_consumer(&cluster, 0), partition.log_end_offset());
     let error = commit(&mut consumer, 7).unwrap_err();
     assert!(matches!(error, Error::NotEnoughReplicas { in_sync: 1, required: 2, .. }), "{error}");
     assert_eq!(partition.log_end_offset(), end);
@@ -173,7 +179,7 @@ fn commit_is_retried_when_the_coordinators_disk_fails() {
         is_target.then_some(Fault::Io)
     };
     cluster.storage(coordinator).fail_when(fail_writes);
-    let mut consumer = assigned(&cluster, 0);
+    let mut consumer = manual_consumer(&cluster, 0);
     let result = commit_async(&mut consumer, 7);
     consumer.poll(SECOND).unwrap();
     cluster.storage(coordinator).clear_faults();
@@ -187,7 +193,7 @@ fn isolated_coordinator_does_not_extend_a_lease() {
     let (cluster, [coordinator, ..]) = start();
     let local = (0..3).find(|index| cluster.leader(TOPIC, *index) == coordinator).unwrap();
     let mut zombie = join(subscriber(&cluster, coordinator));
-    read_everything(&mut zombie);
+    drain_and_count(&mut zombie);
     let mut can_read = || {
         zombie.seek(TOPIC, local, Offset(0)).unwrap();
         !zombie.try_poll().unwrap().is_empty()
@@ -211,10 +217,10 @@ fn isolated_coordinator_does_not_extend_a_lease() {
 fn isolated_coordinator_does_not_return_outdated_offsets() {
     let (cluster, [coordinator, ..]) =
         start_with(TestCluster::builder(3).config(|config| config.api_timeout(15 * SECOND)));
-    let mut isolated = assigned(&cluster, coordinator);
+    let mut isolated = manual_consumer(&cluster, coordinator);
     commit(&mut isolated, 1).unwrap();
     cluster.isolate(coordinator);
-    commit(&mut assigned(&cluster, 0), 2).unwrap();
+    commit(&mut manual_consumer(&cluster, 0), 2).unwrap();
     assert!(matches!(isolated.position(TOPIC, 0), Err(Error::RequestTimedOut { .. })));
     cluster.heal();
     assert_eq!(isolated.position(TOPIC, 0).unwrap().offset, Offset(2));
@@ -237,7 +243,7 @@ fn poll_keeps_its_timeout_while_the_coordinator_is_unreachable() {
     poll_repeatedly(&mut member);
 
     // Only the first poll waits for the committed offsets, until the request times out.
-    let (mut consumer, start) = (assigned(&cluster, node), cluster.now());
+    let (mut consumer, start) = (manual_consumer(&cluster, node), cluster.now());
     assert!(consumer.poll(Duration::ZERO).unwrap().is_empty());
     assert!(cluster.now().since(start) <= 5 * SECOND + MOMENT);
     poll_repeatedly(&mut consumer);
@@ -249,7 +255,7 @@ fn poll_keeps_its_timeout_while_the_coordinator_is_unreachable() {
 fn revocation_waits_for_the_automatic_commit_without_blocking() {
     let (cluster, [coordinator, follower, _]) = start();
     let mut first = join(subscriber(&cluster, 0).auto_commit(3600 * SECOND));
-    assert_eq!(read_everything(&mut first), 300);
+    assert_eq!(drain_and_count(&mut first), 300);
     let mut second = join(subscriber(&cluster, coordinator));
     cluster.run_for(6 * SECOND);
     cluster.block(follower, coordinator);
@@ -260,7 +266,7 @@ fn revocation_waits_for_the_automatic_commit_without_blocking() {
     cluster.heal();
     rebalance(&cluster, &mut [&mut first, &mut second]);
     assert!(cluster.now().since(start) < 3 * SECOND);
-    assert_eq!(read_everything(&mut second), 0);
+    assert_eq!(drain_and_count(&mut second), 0);
 }
 
 #[test]
@@ -268,7 +274,7 @@ fn commits_apply_in_order_across_retries_and_failover() {
     for seed in 0..4 {
         let (cluster, [coordinator, ..]) = start_with(TestCluster::builder(3).seed(seed));
         cluster.set_faults(Faults::LOSSY);
-        let mut consumer = if seed % 2 == 0 { assigned(&cluster, 0) } else { join(subscriber(&cluster, 0)) };
+        let mut consumer = if seed % 2 == 0 { manual_consumer(&cluster, 0) } else { join(subscriber(&cluster, 0)) };
         let (mut results, mut latest) = (Vec::new(), None);
         for offset in 1..=60 {
             results.push(commit_async(&mut consumer, offset));
@@ -292,7 +298,7 @@ fn commits_apply_in_order_across_retries_and_failover() {
 fn commits_that_wait_for_another_are_merged() {
     let (cluster, [coordinator, ..]) = start();
     let partition = cluster.log(coordinator).partition(OFFSETS, 0).unwrap();
-    let (mut consumer, end) = (assigned(&cluster, 0), partition.log_end_offset());
+    let (mut consumer, end) = (manual_consumer(&cluster, 0), partition.log_end_offset());
     let results: Vec<_> = (1..=50).map(|offset| commit_async(&mut consumer, offset)).collect();
     consumer.poll(SECOND).unwrap();
     assert!(results.iter().all(|result| result.try_recv().unwrap().is_ok()));
@@ -332,14 +338,14 @@ fn members_leave_when_their_node_shuts_down() {
 #[test]
 fn offsets_do_not_apply_to_a_topic_recreated_while_the_coordinator_was_down() {
     let (cluster, [coordinator, ..]) = start();
-    commit(&mut assigned(&cluster, 0), 7).unwrap();
+    commit(&mut manual_consumer(&cluster, 0), 7).unwrap();
     cluster.kill(coordinator);
     cluster.log(0).delete_topic(TOPIC).unwrap();
     cluster.create_topic(TOPIC, topic());
     assert_eq!(cluster.leader(OFFSETS, 0), coordinator, "no coordinator should see the deletion");
     assert_eq!(committed(&cluster, 0), None);
     assert_eq!(cluster.log(0).list_groups().unwrap(), [], "the old offsets should be deleted");
-    commit(&mut assigned(&cluster, 0), 2).unwrap();
+    commit(&mut manual_consumer(&cluster, 0), 2).unwrap();
     cluster.restart(coordinator);
     cluster.run_for(5 * SECOND);
     cluster.log(0).elect_preferred_leaders().unwrap();
@@ -349,12 +355,12 @@ fn offsets_do_not_apply_to_a_topic_recreated_while_the_coordinator_was_down() {
 #[test]
 fn coordinator_with_old_metadata_does_not_confuse_a_recreated_topic() {
     let (cluster, [coordinator, node, _]) = start();
-    commit(&mut assigned(&cluster, node), 7).unwrap();
+    commit(&mut manual_consumer(&cluster, node), 7).unwrap();
     cluster.block(0, coordinator);
     cluster.log(0).delete_topic(TOPIC).unwrap();
     cluster.create_topic(TOPIC, topic());
     assert_eq!(committed(&cluster, node), None);
-    let mut consumer = assigned(&cluster, node);
+    let mut consumer = manual_consumer(&cluster, node);
     let result = commit_async(&mut consumer, 2);
     consumer.poll(SECOND).unwrap();
     assert!(result.try_recv().is_err());
@@ -431,7 +437,7 @@ fn groups_work_while_the_controller_is_down() {
     let (cluster, [_, node, _]) = start();
     cluster.kill(0);
     let mut member = join(subscriber(&cluster, node));
-    read_everything(&mut member);
+    drain_and_count(&mut member);
     member.commit().unwrap();
     assert_eq!(committed(&cluster, node), Some(100));
 }

@@ -1,4 +1,6 @@
 //! Producers in a cluster: acknowledgements, retries, ordering, memory and shutdown.
+//!
+//! By default, node 0 is the controller and holds no replicas. The data nodes are numbered from 1.
 
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
@@ -51,13 +53,13 @@ fn produce(producer: &Producer, values: &str) -> Vec<u64> {
 }
 
 /// Runs the cluster for [`MOMENT`], and returns the concatenated values in each node's replica.
-fn logs<const N: usize>(cluster: &TestCluster, nodes: [u32; N]) -> [String; N] {
+fn replica_values<const N: usize>(cluster: &TestCluster, nodes: [u32; N]) -> [String; N] {
     cluster.run_for(MOMENT);
     nodes.map(|node| cluster.values(node, TOPIC, 0).concat())
 }
 
 #[track_caller]
-fn wait_for_logs(cluster: &TestCluster, nodes: &[u32], expected: &str) {
+fn wait_for_replica_values(cluster: &TestCluster, nodes: &[u32], expected: &str) {
     let matches = |node: &u32| cluster.values(*node, TOPIC, 0).concat() == expected;
     cluster.run_until(&format!("the log is {expected}"), || nodes.iter().all(matches));
 }
@@ -85,7 +87,7 @@ fn produces_from_leader_follower_and_client_only_node() {
             }
         }
     }
-    wait_for_logs(&cluster, &nodes, &"abcdefgh".repeat(18));
+    wait_for_replica_values(&cluster, &nodes, &"abcdefgh".repeat(18));
 }
 
 #[test]
@@ -93,28 +95,28 @@ fn acks_leader_loses_the_unreplicated_tail() {
     let (cluster, nodes @ [first, second, third]) = start();
     let producer = unbatched(&cluster, 0).acks(Acks::Leader).open().unwrap();
     produce(&producer, "abc");
-    assert_eq!(logs(&cluster, nodes), ["abc", "abc", "abc"]);
+    assert_eq!(replica_values(&cluster, nodes), ["abc", "abc", "abc"]);
 
     cluster.block(first, second);
     cluster.block(first, third);
     assert_eq!(produce(&producer, "d"), [3]);
-    assert_eq!(logs(&cluster, nodes), ["abcd", "abc", "abc"]);
+    assert_eq!(replica_values(&cluster, nodes), ["abcd", "abc", "abc"]);
 
     cluster.unblock(first, second);
-    wait_for_logs(&cluster, &[second], "abcd");
+    wait_for_replica_values(&cluster, &[second], "abcd");
     cluster.block(first, second);
     assert_eq!(produce(&producer, "e"), [4]);
-    assert_eq!(logs(&cluster, nodes), ["abcde", "abcd", "abc"]);
+    assert_eq!(replica_values(&cluster, nodes), ["abcde", "abcd", "abc"]);
 
     cluster.kill(first);
     assert_eq!(cluster.wait_for_new_leader(TOPIC, 0, first), second);
-    wait_for_logs(&cluster, &[second, third], "abcd");
+    wait_for_replica_values(&cluster, &[second, third], "abcd");
 
     cluster.heal();
     cluster.restart(first);
-    wait_for_logs(&cluster, &nodes, "abcd");
+    wait_for_replica_values(&cluster, &nodes, "abcd");
     assert_eq!(produce(&producer, "fgh"), [4, 5, 6], "the producer should recover from the sequence gap");
-    wait_for_logs(&cluster, &nodes, "abcdfgh");
+    wait_for_replica_values(&cluster, &nodes, "abcdfgh");
 }
 
 #[test]
@@ -128,21 +130,21 @@ fn acks_all_stores_a_retry_once_with_either_successor() {
 
         cluster.block(leader, behind);
         let delivery = send(&producer, "e");
-        assert_eq!(logs(&cluster, [leader, ahead, behind]), ["abcde", "abcde", "abcd"]);
+        assert_eq!(replica_values(&cluster, [leader, ahead, behind]), ["abcde", "abcde", "abcd"]);
         assert_eq!(cluster.log(leader).partition(TOPIC, 0).unwrap().high_watermark().0, 4);
 
         cluster.kill(leader);
         cluster.block(successor, other);
         assert_eq!(cluster.wait_for_new_leader(TOPIC, 0, leader), successor);
         cluster.run_for(SECOND);
-        assert_eq!(logs(&cluster, [successor]), ["abcde"]);
+        assert_eq!(replica_values(&cluster, [successor]), ["abcde"]);
         assert!(delivery.try_wait().is_none(), "the retry is not committed yet");
 
         cluster.heal();
         assert_eq!(delivery.wait().unwrap().offset.0, 4);
         assert_eq!(produce(&producer, "f"), [5]);
         cluster.restart(leader);
-        wait_for_logs(&cluster, &nodes, "abcdef");
+        wait_for_replica_values(&cluster, &nodes, "abcdef");
     }
 }
 
@@ -158,7 +160,7 @@ fn acks_all_is_rejected_with_two_nodes_down() {
         let failure = expect_timeout(send(&producer, "x"));
         assert!(matches!(failure, (false, Error::NotEnoughReplicas { in_sync: 1, required: 2, .. })), "{failure:?}");
     }
-    assert_eq!(logs(&cluster, [leader]), [""]);
+    assert_eq!(replica_values(&cluster, [leader]), [""]);
     assert_eq!(produce(&unbatched(&cluster, 0).acks(Acks::Leader).open().unwrap(), "a"), [0]);
 
     // `NotEnoughReplicas` means that nothing was written, so it is retried even without idempotence.
@@ -180,7 +182,7 @@ fn stalled_high_watermark_blocks_acknowledgements_and_limits_batches_in_flight()
             assert_eq!(cluster.values(leader, TOPIC, 0).concat() == appended, is_local, "only local sends append now");
             cluster.run_for(SECOND);
             cluster.log(leader).partition(TOPIC, 0).unwrap().sync().unwrap();
-            assert_eq!(logs(&cluster, [leader]), [appended]);
+            assert_eq!(replica_values(&cluster, [leader]), [appended]);
             assert!(deliveries.iter().all(|delivery| delivery.try_wait().is_none()));
             cluster.resume(follower);
             producer.flush().unwrap();
@@ -200,7 +202,7 @@ fn deposed_local_leader_resends_to_its_successor() {
     produce(&unbatched(&cluster, 0).open().unwrap(), "1234567");
     cluster.heal();
     assert_eq!(offsets(deliveries), (8..15).collect::<Vec<_>>());
-    wait_for_logs(&cluster, &nodes, "a1234567bcdefgh");
+    wait_for_replica_values(&cluster, &nodes, "a1234567bcdefgh");
 }
 
 #[test]
@@ -245,11 +247,11 @@ fn unknown_outcome_is_not_retried_without_idempotence() {
     produce(&producer, "a");
     cluster.block(leader, 0);
     let (unknown, queued) = (send(&producer, "b"), send(&producer, "c"));
-    assert_eq!(logs(&cluster, [successor]), ["ab"]);
+    assert_eq!(replica_values(&cluster, [successor]), ["ab"]);
     cluster.kill(leader);
     assert!(matches!(unknown.wait(), Err(Error::DeliveryUnknown { .. })));
     queued.wait().unwrap();
-    assert_eq!(logs(&cluster, [successor]), ["abc"]);
+    assert_eq!(replica_values(&cluster, [successor]), ["abc"]);
 }
 
 #[test]
@@ -265,7 +267,7 @@ fn unknown_outcome_is_not_renumbered_after_a_sequence_gap() {
     let mut in_flight = send_each(&producer, "cdefghi");
     assert_eq!(offsets(in_flight.split_off(5)), [1, 2]);
     assert!(in_flight.into_iter().all(|delivery| matches!(delivery.wait(), Err(Error::DeliveryUnknown { .. }))));
-    assert_eq!(logs(&cluster, [successor]), ["ahi"]);
+    assert_eq!(replica_values(&cluster, [successor]), ["ahi"]);
 }
 
 #[test]
@@ -280,14 +282,14 @@ fn retry_that_the_partition_has_forgotten_is_not_duplicated() {
     cluster.block(leader, client);
     let (forgotten, remembered) = (send(&producer, "b"), send(&producer, "c"));
     cluster.run_for(SECOND);
-    // A producer snapshot has only the last batch of each producer.
+    // A producer snapshot has only the last batch of each producer, so the restarted leader forgets "b".
     cluster.stop(leader);
     cluster.heal();
     cluster.restart(leader);
     assert_eq!(produce(&producer, "d"), [3]);
     assert!(matches!(forgotten.wait(), Err(Error::DeliveryUnknown { .. })));
     assert_eq!(remembered.wait().unwrap().offset.0, 2);
-    assert_eq!(logs(&cluster, [leader]), ["abcd"]);
+    assert_eq!(replica_values(&cluster, [leader]), ["abcd"]);
 }
 
 #[test]
@@ -308,7 +310,7 @@ fn expired_batch_is_never_appended_after_a_later_batch() {
         cluster.heal();
         produce(&producer, "c");
         cluster.run_for(SECOND);
-        assert_eq!(logs(&cluster, [leader]), [if idempotent && !was_written { "ac" } else { "abc" }]);
+        assert_eq!(replica_values(&cluster, [leader]), [if idempotent && !was_written { "ac" } else { "abc" }]);
     }
 }
 
@@ -361,7 +363,7 @@ fn slow_partition_does_not_delay_others_in_the_same_request() {
         assert!(matches!((slow.try_wait(), fast.try_wait()), (None, Some(Ok(_)))));
         cluster.resume(follower);
         slow.wait().unwrap();
-        assert_eq!(logs(&cluster, [leader]), ["a"]);
+        assert_eq!(replica_values(&cluster, [leader]), ["a"]);
     }
 }
 
@@ -380,7 +382,7 @@ fn topic_deletion_fails_pending_batches() {
         assert!(deliveries.into_iter().all(|delivery| matches!(delivery.wait(), Err(Error::UnknownTopic { .. }))));
         produce(producer, "a");
     }
-    wait_for_logs(&cluster, &nodes, "aa");
+    wait_for_replica_values(&cluster, &nodes, "aa");
 }
 
 #[test]
@@ -407,7 +409,7 @@ fn compressed_batches_survive_a_failover() {
     produce(&producer, &values);
     cluster.kill(leader);
     produce(&producer, &values);
-    assert_eq!(logs(&cluster, [successor]), [values.repeat(2)]);
+    assert_eq!(replica_values(&cluster, [successor]), [values.repeat(2)]);
 }
 
 #[test]
@@ -419,7 +421,7 @@ fn dropped_producer_keeps_sending() {
     send_each(&producer, "abc");
     drop(producer);
     assert_eq!(cluster.now(), before);
-    wait_for_logs(&cluster, &[successor], "abc");
+    wait_for_replica_values(&cluster, &[successor], "abc");
 }
 
 #[test]
@@ -533,9 +535,10 @@ fn stalled_producer_does_not_keep_another_from_finishing_at_close() {
 #[test]
 fn send_stops_waiting_for_memory_when_its_node_fails() {
     let cluster = TestCluster::new(2);
-    let backup = cluster.storage(0).snapshot().kill();
+    let backup = cluster.storage(0).snapshot();
     cluster.create_topic(TOPIC, TopicConfig::new());
     let leader = cluster.leader(TOPIC, 0);
+    // The data nodes are 1 and 2, so `3 - leader` is the follower.
     let builder = unbatched(&cluster, 3 - leader).buffer_memory(100);
     let producer = builder.buffer_full_policy(BufferFullPolicy::Block(Duration::MAX)).open().unwrap();
     cluster.kill(leader);

@@ -1,4 +1,6 @@
 //! Moving replicas, changing replication factors, and draining and removing nodes.
+//!
+//! By default, node 0 is the controller and holds no replicas. The data nodes are numbered from 1.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,7 +17,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 const OFFSETS: &str = "__consumer_offsets";
 
 /// Starts a cluster in which `t-0` has 20 batches of about 1 kB on the nodes `1..=replicas`.
-fn with_records(nodes: u32, replicas: u32) -> TestCluster {
+fn cluster_with_records(nodes: u32, replicas: u32) -> TestCluster {
     let cluster = TestCluster::new(nodes);
     cluster.create_topic("t", TopicConfig::new().replication_factor(replicas));
     write(&cluster, 0, 20);
@@ -29,12 +31,13 @@ fn write(cluster: &TestCluster, partition: u32, count: usize) {
     }
 }
 
+/// Returns a plan that moves `t-0` to the nodes in `target`.
 fn plan(target: &[u32]) -> ReassignmentPlan {
     ReassignmentPlan::new().assign(("t", 0), target.iter().copied().map(NodeId))
 }
 
 #[track_caller]
-fn finish(cluster: &TestCluster) {
+fn finish_reassignments(cluster: &TestCluster) {
     cluster.log(0).wait_for_reassignments(MINUTE).unwrap();
     cluster.run_for(SECOND);
 }
@@ -42,7 +45,7 @@ fn finish(cluster: &TestCluster) {
 #[track_caller]
 fn move_to(cluster: &TestCluster, target: &[u32]) {
     cluster.log(0).reassign(&plan(target)).unwrap();
-    finish(cluster);
+    finish_reassignments(cluster);
     assert_eq!(replicas(cluster), target);
 }
 
@@ -50,6 +53,7 @@ fn replicas(cluster: &TestCluster) -> Vec<u32> {
     cluster.state("t", 0).replicas.iter().map(|node| node.0).collect()
 }
 
+/// Returns whether `topic` is configured with this replication factor and `min_insync_replicas`.
 fn has_replica_counts(cluster: &TestCluster, topic: &str, factor: u32, min_isr: u32) -> bool {
     let config = cluster.log(0).describe_topic(topic).unwrap().config;
     config == config.clone().replication_factor(factor).min_insync_replicas(min_isr)
@@ -71,7 +75,7 @@ fn assert_rejected<T: std::fmt::Debug>(result: Result<T>, expected: &str) {
 
 #[test]
 fn old_replicas_are_deleted_only_after_the_new_ones_are_in_sync() {
-    let cluster = with_records(4, 2);
+    let cluster = cluster_with_records(4, 2);
     let (values, old) = (cluster.values(1, "t", 0), cluster.log(1).partition("t", 0).unwrap());
     cluster.block(4, 1);
     cluster.log(2).reassign(&plan(&[4, 3])).unwrap();
@@ -80,7 +84,7 @@ fn old_replicas_are_deleted_only_after_the_new_ones_are_in_sync() {
     assert!(cluster.log(0).describe_cluster().unwrap().under_replicated.is_empty());
     cluster.kill(2);
     cluster.heal();
-    finish(&cluster);
+    finish_reassignments(&cluster);
     assert_eq!((cluster.leader("t", 0), cluster.values(4, "t", 0)), (4, values));
     assert!(matches!(old.sync(), Err(Error::Closed { .. })));
     assert!(!has_directory(&cluster, 1) && has_directory(&cluster, 2));
@@ -93,7 +97,7 @@ fn old_replicas_are_deleted_only_after_the_new_ones_are_in_sync() {
 #[test]
 fn replica_that_moves_away_and_back_unnoticed_starts_empty() {
     for is_running in [false, true] {
-        let cluster = with_records(3, 2);
+        let cluster = cluster_with_records(3, 2);
         if is_running {
             cluster.isolate(2);
         } else {
@@ -109,14 +113,14 @@ fn replica_that_moves_away_and_back_unnoticed_starts_empty() {
         cluster.run_for(MINUTE);
         assert_eq!(cluster.log(2).partition("t", 0).unwrap().log_end_offset(), Offset(0));
         cluster.heal();
-        finish(&cluster);
+        finish_reassignments(&cluster);
         assert_eq!(cluster.values(2, "t", 0), cluster.values(1, "t", 0));
     }
 }
 
 #[test]
 fn only_replica_survives_a_power_loss_right_after_its_move() {
-    let cluster = with_records(2, 1);
+    let cluster = cluster_with_records(2, 1);
     cluster.log(0).reassign(&plan(&[2])).unwrap();
     cluster.run_until("the move is complete", || replicas(&cluster) == [2]);
     cluster.power_loss(2);
@@ -128,7 +132,7 @@ fn only_replica_survives_a_power_loss_right_after_its_move() {
 
 #[test]
 fn throttle_is_shared_by_the_new_replicas() {
-    let cluster = with_records(3, 1);
+    let cluster = cluster_with_records(3, 1);
     let start = cluster.now();
     cluster.log(0).reassign(&plan(&[2, 3]).throttle(4000)).unwrap();
     cluster.log(0).wait_for_reassignments(MINUTE).unwrap();
@@ -138,7 +142,7 @@ fn throttle_is_shared_by_the_new_replicas() {
 
 #[test]
 fn throttle_never_delays_commits() {
-    let cluster = with_records(4, 3);
+    let cluster = cluster_with_records(4, 3);
     cluster.log(0).reassign(&plan(&[1, 2, 4]).throttle(2000)).unwrap();
     for _ in 0..20 {
         cluster.run_for(SECOND);
@@ -151,7 +155,7 @@ fn throttle_never_delays_commits() {
 
 #[test]
 fn progress_and_throttle_survive_restarts() {
-    let cluster = with_records(2, 1);
+    let cluster = cluster_with_records(2, 1);
     cluster.log(0).reassign(&plan(&[2]).throttle(1000)).unwrap();
     cluster.run_for(10 * SECOND);
     cluster.log(0).reassign(&plan(&[2]).throttle(1)).unwrap();
@@ -169,11 +173,11 @@ fn progress_and_throttle_survive_restarts() {
 
 #[test]
 fn cancel_and_new_target_delete_the_unfinished_replica() {
-    let cluster = with_records(3, 1);
-    for node in [2, 3] {
+    let cluster = cluster_with_records(3, 1);
+    for (node, other_node) in [(2, 3), (3, 2)] {
         cluster.log(0).reassign(&plan(&[node]).throttle(1)).unwrap();
         cluster.run_until("only the latest target has a copy", || {
-            has_directory(&cluster, node) && !has_directory(&cluster, 5 - node)
+            has_directory(&cluster, node) && !has_directory(&cluster, other_node)
         });
     }
     for _ in 0..2 {
@@ -185,7 +189,7 @@ fn cancel_and_new_target_delete_the_unfinished_replica() {
 
 #[test]
 fn cancel_that_would_leave_no_in_sync_replica_is_rejected() {
-    let cluster = with_records(3, 1);
+    let cluster = cluster_with_records(3, 1);
     cluster.stop(3);
     cluster.log(0).reassign(&plan(&[2, 3])).unwrap();
     cluster.run_until("node 2 is in sync", || cluster.isr("t", 0) == [1, 2]);
@@ -195,23 +199,23 @@ fn cancel_that_would_leave_no_in_sync_replica_is_rejected() {
     cluster.log(0).reassign(&plan(&[1])).unwrap();
     assert_eq!(replicas(&cluster), [1, 2]);
     cluster.restart(1);
-    finish(&cluster);
+    finish_reassignments(&cluster);
     assert_eq!(cluster.values(1, "t", 0).len(), 21);
 }
 
 #[test]
 fn deleting_a_topic_ends_its_reassignment() {
-    let cluster = with_records(2, 1);
+    let cluster = cluster_with_records(2, 1);
     cluster.log(2).reassign(&plan(&[2]).throttle(1)).unwrap();
     cluster.log(1).delete_topic("t").unwrap();
-    finish(&cluster);
+    finish_reassignments(&cluster);
     assert!(!has_directory(&cluster, 1) && !has_directory(&cluster, 2));
     assert!(matches!(cluster.log(1).reassign(&plan(&[2])), Err(Error::UnknownTopic { .. })));
 }
 
 #[test]
 fn invalid_requests_change_nothing() {
-    let cluster = with_records(3, 3);
+    let cluster = cluster_with_records(3, 3);
     let (log, before) = (cluster.log(1), cluster.state("t", 0));
     assert_rejected(log.reassign(&plan(&[])), "last replica");
     assert_rejected(log.set_replication_factor("t", 0), "last replica");
@@ -236,7 +240,7 @@ fn invalid_requests_change_nothing() {
 
 #[test]
 fn cluster_grows_to_three_nodes_and_shrinks_to_two() {
-    let cluster = with_records(1, 1);
+    let cluster = cluster_with_records(1, 1);
     let log = cluster.log(0);
     log.add_partitions("t", 3).unwrap();
     log.consumer("g").assign([("t", 0)]).open().unwrap().commit_offsets([(("t", 0), Offset(7))]).unwrap();
@@ -250,7 +254,7 @@ fn cluster_grows_to_three_nodes_and_shrinks_to_two() {
     write(&cluster, 1, 1);
     assert!(has_replica_counts(&cluster, "t", 1, 1));
     cluster.heal();
-    finish(&cluster);
+    finish_reassignments(&cluster);
     for topic in ["t", OFFSETS] {
         assert!(has_replica_counts(&cluster, topic, 3, 2));
         assert!((1..=3).all(|node| (0..3).any(|partition| cluster.leader(topic, partition) == node)));
@@ -262,7 +266,7 @@ fn cluster_grows_to_three_nodes_and_shrinks_to_two() {
     for topic in ["t", OFFSETS] {
         log.set_replication_factor(topic, 2).unwrap();
     }
-    finish(&cluster);
+    finish_reassignments(&cluster);
     cluster.stop(1);
     log.unregister_node(NodeId(1)).unwrap();
     assert!(has_replica_counts(&cluster, "t", 2, 2));
@@ -271,31 +275,31 @@ fn cluster_grows_to_three_nodes_and_shrinks_to_two() {
 
 #[test]
 fn drained_node_receives_no_replicas_until_it_is_uncordoned() {
-    let cluster = with_records(4, 3);
+    let cluster = cluster_with_records(4, 3);
     let log = cluster.log(2);
     let drain = log.plan_drain(NodeId(1)).unwrap();
     cluster.create_topic("after-plan", TopicConfig::new().partitions(4));
     log.reassign(&drain).unwrap();
-    finish(&cluster);
+    finish_reassignments(&cluster);
     cluster.restart(1);
     cluster.create_topic("after-drain", TopicConfig::new().partitions(4));
     log.rebalance().unwrap();
-    finish(&cluster);
+    finish_reassignments(&cluster);
     assert_eq!(cluster.log(1).stats().unwrap().partitions, 0);
     assert_rejected(log.reassign(&plan(&[1, 2, 3])), "cordoned");
     assert_rejected(log.unregister_node(NodeId(1)), "close it");
     log.uncordon_node(NodeId(1)).unwrap();
     log.rebalance().unwrap();
-    finish(&cluster);
+    finish_reassignments(&cluster);
     assert_eq!(cluster.log(1).stats().unwrap().partitions, 6);
 }
 
 #[test]
 fn unregistered_node_returns_only_with_an_empty_directory() {
-    let cluster = with_records(4, 3);
+    let cluster = cluster_with_records(4, 3);
     cluster.kill(1);
     cluster.log(2).drain_node(NodeId(1)).unwrap();
-    finish(&cluster);
+    finish_reassignments(&cluster);
     for _ in 0..2 {
         cluster.log(2).unregister_node(NodeId(1)).unwrap();
     }
@@ -310,7 +314,7 @@ fn unregistered_node_returns_only_with_an_empty_directory() {
 
 #[test]
 fn preferred_election_follows_the_new_order_once_that_replica_is_in_sync() {
-    let cluster = with_records(3, 3);
+    let cluster = cluster_with_records(3, 3);
     cluster.stop(3);
     move_to(&cluster, &[3, 2, 1]);
     assert_eq!((cluster.log(2).elect_preferred_leaders().unwrap(), cluster.leader("t", 0)), (0, 1));

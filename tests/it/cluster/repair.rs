@@ -1,4 +1,6 @@
 //! Replicas restore corrupt and missing data from each other.
+//!
+//! By default, node 0 is the controller and holds no replicas. The data nodes are numbered from 1.
 
 use std::time::Duration;
 
@@ -13,19 +15,19 @@ use crate::support::wal;
 
 const SECOND: Duration = Duration::from_secs(1);
 /// Three segments with four batches each.
-const RECORDS: u64 = 12;
+const RECORD_COUNT: u64 = 12;
 const BATCH_BYTES: usize = 72;
 
 fn topic() -> TopicConfig {
     TopicConfig::new().partitions(1).replication_factor(3).retention(Retention::forever()).segment_bytes(300)
 }
 
-fn segment(base: u64) -> String {
+fn segment_path(base: u64) -> String {
     format!("/log/t-0/{base:020}.log")
 }
 
 fn values() -> Vec<String> {
-    (0..RECORDS).map(|number| format!("{number:02}")).collect()
+    (0..RECORD_COUNT).map(|number| format!("{number:02}")).collect()
 }
 
 /// Returns a cluster that holds [`values`], and the leader followed by the followers.
@@ -38,7 +40,7 @@ fn start(config: TopicConfig) -> (TestCluster, [u32; 3]) {
     }
     drop(producer);
     cluster.run_for(SECOND);
-    assert_eq!(cluster.storage(1).contents(segment(4)).unwrap().len(), 4 * BATCH_BYTES);
+    assert_eq!(cluster.storage(1).contents(segment_path(4)).unwrap().len(), 4 * BATCH_BYTES);
     let (leader, followers) = (cluster.leader("t", 0), cluster.followers("t", 0));
     (cluster, [leader, followers[0], followers[1]])
 }
@@ -47,9 +49,10 @@ fn replica(cluster: &TestCluster, node: u32) -> Partition {
     cluster.log(node).partition("t", 0).unwrap()
 }
 
+/// Flips a bit in the value of the record at `offset` in a node's replica. The value starts at byte 69 of its batch.
 fn corrupt(cluster: &TestCluster, node: u32, offset: u8) {
     let position = usize::from(offset % 4) * BATCH_BYTES + 69;
-    Damage::Flip(position).apply(&cluster.storage(node), segment((offset - offset % 4).into()));
+    Damage::Flip(position).apply(&cluster.storage(node), segment_path((offset - offset % 4).into()));
 }
 
 /// Reads from the start until nothing more arrives.
@@ -64,7 +67,7 @@ fn consume(cluster: &TestCluster, node: u32) -> taffrail::Result<Vec<String>> {
     }
 }
 
-/// Waits until every replica is in sync and returns all records.
+/// Waits until every replica is in sync and all records can be read from each.
 #[track_caller]
 fn assert_repaired(cluster: &TestCluster) {
     let is_complete = |node| {
@@ -76,15 +79,15 @@ fn assert_repaired(cluster: &TestCluster) {
 
 #[test]
 fn local_and_remote_consumers_only_pause_at_a_corrupt_batch() {
-    // The base offset, length, leader epoch, magic byte, checksum and value.
+    // These byte positions are in a batch's base offset, length, leader epoch, magic byte, checksum and value.
     for (position, is_local) in [7, 11, 15, 16, 18, 69].into_iter().zip([true, false].into_iter().cycle()) {
         for base in [0, 8] {
             let (cluster, [leader, follower, _]) = start(topic());
-            Damage::Flip(3 * BATCH_BYTES + position).apply(&cluster.storage(leader), segment(base));
+            Damage::Flip(3 * BATCH_BYTES + position).apply(&cluster.storage(leader), segment_path(base));
             assert_eq!(consume(&cluster, if is_local { leader } else { 0 }).unwrap(), values());
             assert_ne!(cluster.leader("t", 0), leader);
             let [repaired, healthy] =
-                [leader, follower].map(|node| cluster.storage(node).contents(segment(base)).unwrap());
+                [leader, follower].map(|node| cluster.storage(node).contents(segment_path(base)).unwrap());
             assert_eq!(repaired, healthy[..4 * BATCH_BYTES]);
             assert!(cluster.log(leader).recovery_problems().is_empty());
         }
@@ -98,10 +101,10 @@ fn missing_data_is_found_at_open_and_restored_without_a_read() {
         for damage in [Damage::Delete, Damage::Empty, Damage::Halve] {
             for base in [0, 4, 8] {
                 cluster.stop(node);
-                damage.apply(&cluster.storage(node), segment(base));
+                damage.apply(&cluster.storage(node), segment_path(base));
                 cluster.restart(node);
                 let size = || cluster.log(node).partition("t", 0).map_or(0, |replica| replica.stats().bytes);
-                cluster.run_until("the data is restored", || size() == RECORDS * BATCH_BYTES as u64);
+                cluster.run_until("the data is restored", || size() == RECORD_COUNT * BATCH_BYTES as u64);
                 assert_repaired(&cluster);
             }
         }
@@ -113,9 +116,10 @@ fn verify_finds_a_segment_that_was_deleted_while_open() {
     for base in [0, 4, 8] {
         let (cluster, [_, node, _]) = start(topic());
         assert!(replica(&cluster, node).verify().unwrap().is_empty());
-        Damage::Delete.apply(&cluster.storage(node), segment(base));
+        Damage::Delete.apply(&cluster.storage(node), segment_path(base));
         assert_eq!(replica(&cluster, node).verify().unwrap().len(), 1);
-        cluster.run_until("the file is restored", || cluster.storage(node).modified(segment(base).as_ref()).is_ok());
+        cluster
+            .run_until("the file is restored", || cluster.storage(node).modified(segment_path(base).as_ref()).is_ok());
         assert_repaired(&cluster);
     }
 }
@@ -124,7 +128,7 @@ fn verify_finds_a_segment_that_was_deleted_while_open() {
 fn missing_first_segment_is_found_without_the_manifest() {
     let (cluster, [node, ..]) = start(topic().cleanup_policy(CleanupPolicy::Compact));
     cluster.stop(node);
-    Damage::Delete.apply(&cluster.storage(node), segment(0));
+    Damage::Delete.apply(&cluster.storage(node), segment_path(0));
     Damage::Delete.apply(&cluster.storage(node), "/log/t-0/segments.taffrail");
     cluster.restart(node);
     assert_repaired(&cluster);
@@ -135,7 +139,7 @@ fn missing_first_segment_is_found_after_a_power_loss() {
     for index in 0..3 {
         let (cluster, nodes) = start(topic().durability(Durability::Sync));
         cluster.power_loss(nodes[index]);
-        Damage::Delete.apply(&cluster.storage(nodes[index]), segment(0));
+        Damage::Delete.apply(&cluster.storage(nodes[index]), segment_path(0));
         cluster.restart(nodes[index]);
         assert_repaired(&cluster);
     }
@@ -143,7 +147,7 @@ fn missing_first_segment_is_found_after_a_power_loss() {
 
 #[test]
 fn loss_on_the_only_eligible_leader_does_not_spread() {
-    for lost in [segment(0), segment(4), segment(8), "/log/t-0".to_owned()] {
+    for lost in [segment_path(0), segment_path(4), segment_path(8), "/log/t-0".to_owned()] {
         let (cluster, [leader, second, third]) = start(topic().min_insync_replicas(1));
         [second, third, leader].into_iter().for_each(|node| cluster.stop(node));
         let storage = cluster.storage(leader);
@@ -179,11 +183,12 @@ fn replicas_that_are_all_corrupt_repair_each_other() {
 
 #[test]
 fn corrupt_last_batch_after_a_kill_is_not_mistaken_for_a_torn_write() {
+    // These byte positions are in a batch's base offset, length and value.
     for position in [7, 10, 69] {
         let (cluster, [leader, second, third]) = start(topic());
         [second, third].into_iter().for_each(|node| cluster.stop(node));
         cluster.kill(leader);
-        Damage::Flip(3 * BATCH_BYTES + position).apply(&cluster.storage(leader), segment(8));
+        Damage::Flip(3 * BATCH_BYTES + position).apply(&cluster.storage(leader), segment_path(8));
         cluster.restart(leader);
         cluster.run_for(12 * SECOND);
         [second, third].into_iter().for_each(|node| cluster.restart(node));
@@ -207,7 +212,7 @@ fn repair_survives_the_loss_of_its_source() {
     let (cluster, [leader, second, third]) = start(topic());
     [5, 7].into_iter().for_each(|offset| corrupt(&cluster, third, offset));
     assert_eq!(replica(&cluster, third).verify().unwrap().len(), 2);
-    let copy = || cluster.storage(third).contents(segment(4) + ".cleaned").unwrap_or_default();
+    let copy = || cluster.storage(third).contents(segment_path(4) + ".cleaned").unwrap_or_default();
     cluster.run_until("one batch is restored", || copy().len() > BATCH_BYTES);
     [leader, second].into_iter().for_each(|node| cluster.kill(node));
     cluster.wipe(leader);
@@ -286,7 +291,7 @@ fn repair_of_a_tombstone_that_the_source_has_removed_does_not_restore_its_key() 
     let expected = cluster.values(leader, "t", 0);
     assert_eq!((expected.len(), expected[0].as_str()), (12, "01"));
 
-    Damage::Flip(66).apply(&cluster.storage(follower), segment(RECORDS));
+    Damage::Flip(66).apply(&cluster.storage(follower), segment_path(RECORD_COUNT));
     assert_eq!(replica(&cluster, follower).verify().unwrap().len(), 1);
     cluster.run_for(SECOND);
     assert_eq!((cluster.values(follower, "t", 0), cluster.isr("t", 0)), (expected, vec![1, 2, 3]));
@@ -317,7 +322,7 @@ fn aborted_records_stay_hidden_after_their_marker_is_restored() {
     cluster.run_for(SECOND);
     replica(&cluster, leader).roll().unwrap();
     cluster.kill(leader);
-    Damage::Delete.apply(&cluster.storage(leader), segment(16));
+    Damage::Delete.apply(&cluster.storage(leader), segment_path(16));
     cluster.restart(leader);
     cluster.run_for(12 * SECOND);
     cluster.log(0).elect_preferred_leaders().unwrap();
@@ -342,7 +347,7 @@ fn flipped_bit_in_any_other_file_loses_nothing_even_without_another_replica() {
                 Damage::Flip(position).apply(&cluster.storage(leader), &path);
             }
             cluster.restart(leader);
-            let is_committed = |replica: Partition| replica.high_watermark() == Offset(RECORDS);
+            let is_committed = |replica: Partition| replica.high_watermark() == Offset(RECORD_COUNT);
             cluster.run_until("the replica leads", || {
                 cluster.isr("t", 0) == [leader] && cluster.log(leader).partition("t", 0).is_ok_and(is_committed)
             });

@@ -1,4 +1,6 @@
 //! Leaders and followers: fetching, the ISR, truncation, and the recovery of failed replicas.
+//!
+//! By default, node 0 is the controller and holds no replicas. The data nodes are numbered from 1.
 
 use std::time::Duration;
 
@@ -54,6 +56,7 @@ fn commit(cluster: &TestCluster, node: u32, values: &[&str]) -> Duration {
     cluster.now().since(started)
 }
 
+/// Runs until a new leader is elected and has had time to take over. Returns its id.
 #[track_caller]
 fn wait_for_failover(cluster: &TestCluster, old_leader: u32) -> u32 {
     let leader = cluster.wait_for_new_leader(TOPIC, 0, old_leader);

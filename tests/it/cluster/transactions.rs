@@ -1,4 +1,6 @@
 //! Transactions whose producer, coordinator and partitions are on different nodes.
+//!
+//! By default, node 0 is the controller and holds no replicas. The data nodes are numbered from 1.
 
 use std::time::Duration;
 
@@ -12,20 +14,21 @@ use taffrail::{Error, Offset, Record, TopicConfig};
 
 use crate::support::cluster::{Faults, TestCluster};
 
-const STATE: &str = "__transaction_state";
+const STATE_TOPIC: &str = "__transaction_state";
 const TOPIC: &str = "orders";
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Three data nodes, each of which leads one partition of [`TOPIC`].
 struct Fixture {
     cluster: TestCluster,
+    /// The node of the transaction coordinator.
     coordinator: u32,
     /// A partition that the coordinator does not lead.
-    remote: u32,
-    /// The leader of `remote`.
+    remote_partition: u32,
+    /// The leader of `remote_partition`.
     leader: u32,
     /// The remaining data node.
-    third: u32,
+    third_node: u32,
 }
 
 /// Returns a cluster, and a producer on the node without replicas.
@@ -39,11 +42,11 @@ fn start_with(change: impl FnOnce(ClusterConfig) -> ClusterConfig) -> (Fixture, 
         .start();
     cluster.create_topic(TOPIC, topic_config());
     let producer = open(&cluster, 0);
-    let coordinator = cluster.leader(STATE, 0);
-    let remote = (0..3).find(|index| cluster.leader(TOPIC, *index) != coordinator).unwrap();
-    let leader = cluster.leader(TOPIC, remote);
+    let coordinator = cluster.leader(STATE_TOPIC, 0);
+    let remote_partition = (0..3).find(|index| cluster.leader(TOPIC, *index) != coordinator).unwrap();
+    let leader = cluster.leader(TOPIC, remote_partition);
     // The ids of the three data nodes add up to 6.
-    (Fixture { cluster, coordinator, remote, leader, third: 6 - coordinator - leader }, producer)
+    (Fixture { cluster, coordinator, remote_partition, leader, third_node: 6 - coordinator - leader }, producer)
 }
 
 fn topic_config() -> TopicConfig {
@@ -73,8 +76,8 @@ impl Fixture {
     }
 
     /// Returns the log end offset of the state topic, which advances when a transaction completes.
-    fn state_end(&self) -> Offset {
-        self.leader_log(STATE, 0).log_end_offset()
+    fn state_topic_end(&self) -> Offset {
+        self.leader_log(STATE_TOPIC, 0).log_end_offset()
     }
 
     fn is_stable(&self, topic: &str, index: u32) -> bool {
@@ -105,7 +108,8 @@ impl Fixture {
         }
     }
 
-    /// Appends an abort marker for the producer to the remote partition, as another coordinator would.
+    /// Appends an abort marker to `remote_partition`, as another coordinator would. The marker's producer epoch is that
+    /// of `transaction` plus `epochs_ahead`.
     fn append_marker(&self, transaction: &Transaction<'_>, epochs_ahead: i16, coordinator_epoch: i32) {
         let (producer_id, epoch) = transaction.identity();
         let marker = EndTxnMarker {
@@ -115,18 +119,18 @@ impl Fixture {
             coordinator_epoch,
             timestamp: self.cluster.clock().wall(),
         };
-        drop(self.leader_log(TOPIC, self.remote).append_marker(&marker, TransactionVersion::V2).unwrap());
+        drop(self.leader_log(TOPIC, self.remote_partition).append_marker(&marker, TransactionVersion::V2).unwrap());
     }
 
     fn replace_coordinator(&self) {
-        let old = self.cluster.leader(STATE, 0);
+        let old = self.cluster.leader(STATE_TOPIC, 0);
         self.cluster.kill(old);
-        self.cluster.wait_for_new_leader(STATE, 0, old);
+        self.cluster.wait_for_new_leader(STATE_TOPIC, 0, old);
     }
 }
 
 #[track_caller]
-fn assert_unknown(result: &taffrail::Result<()>) {
+fn assert_outcome_unknown(result: &taffrail::Result<()>) {
     assert!(matches!(result, Err(Error::CommitOutcomeUnknown { .. })), "{result:?}");
 }
 
@@ -163,7 +167,7 @@ fn markers_reach_partitions_that_the_coordinator_does_not_store() {
 
 #[test]
 fn marker_waits_for_a_partition_without_a_leader_unless_it_is_deleted() {
-    for deletes in [false, true] {
+    for deletes_topic in [false, true] {
         let (fixture, mut producer) = start();
         let cluster = &fixture.cluster;
         cluster.log(0).delete_topic(TOPIC).unwrap();
@@ -171,16 +175,16 @@ fn marker_waits_for_a_partition_without_a_leader_unless_it_is_deleted() {
         let transaction = begin(&mut producer, "a");
         cluster.stop(fixture.leader);
         transaction.commit().unwrap();
-        let prepared = fixture.state_end();
+        let end_when_prepared = fixture.state_topic_end();
         cluster.run_for(5 * SECOND);
-        assert_eq!(fixture.state_end(), prepared);
-        if deletes {
+        assert_eq!(fixture.state_topic_end(), end_when_prepared);
+        if deletes_topic {
             cluster.log(0).delete_topic(TOPIC).unwrap();
         } else {
             cluster.restart(fixture.leader);
         }
-        cluster.run_until("the transaction completes", || fixture.state_end() > prepared);
-        if !deletes {
+        cluster.run_until("the transaction completes", || fixture.state_topic_end() > end_when_prepared);
+        if !deletes_topic {
             fixture.assert_committed(&["a"]);
         }
     }
@@ -195,10 +199,10 @@ fn coordinator_does_not_add_a_topic_that_it_does_not_know() {
     cluster.block(0, fixture.coordinator);
     cluster.create_topic("new", topic_config().replication_factor(1));
     let index = (0..3).find(|index| cluster.leader("new", *index) == fixture.leader).unwrap();
-    let before = fixture.state_end();
+    let before = fixture.state_topic_end();
     let transaction = producer.begin().unwrap();
     transaction.send("new", Record::new("a").partition(index)).unwrap().wait().unwrap_err();
-    assert_eq!(fixture.state_end(), before);
+    assert_eq!(fixture.state_topic_end(), before);
     assert_eq!(fixture.leader_log("new", index).log_end_offset(), Offset(0));
 }
 
@@ -206,8 +210,8 @@ fn coordinator_does_not_add_a_topic_that_it_does_not_know() {
 fn stalled_high_watermark_blocks_the_commit_and_its_markers() {
     let (fixture, mut producer) = start_with(|config| config.api_timeout(5 * SECOND));
     let transaction = begin(&mut producer, "a");
-    fixture.cluster.block(fixture.third, fixture.coordinator);
-    assert_unknown(&transaction.commit());
+    fixture.cluster.block(fixture.third_node, fixture.coordinator);
+    assert_outcome_unknown(&transaction.commit());
     assert!((0..3).all(|index| fixture.leader_log(TOPIC, index).log_end_offset() == Offset(1)));
     fixture.cluster.heal();
     begin(&mut producer, "b").commit().unwrap();
@@ -221,18 +225,18 @@ fn uncommitted_marker_does_not_complete_the_transaction() {
     for has_newer_epoch in [false, true] {
         let (fixture, mut producer) = start_with(|config| config.request_timeout(2 * SECOND));
         let transaction = producer.begin().unwrap();
-        transaction.send(TOPIC, Record::new("a").partition(fixture.remote)).unwrap().wait().unwrap();
-        fixture.cluster.block(fixture.leader, fixture.third);
+        transaction.send(TOPIC, Record::new("a").partition(fixture.remote_partition)).unwrap().wait().unwrap();
+        fixture.cluster.block(fixture.leader, fixture.third_node);
         if has_newer_epoch {
             fixture.append_marker(&transaction, 2, 0);
         }
         transaction.abort().unwrap();
-        let prepared = fixture.state_end();
+        let end_when_prepared = fixture.state_topic_end();
         fixture.cluster.run_for(7 * SECOND);
-        assert_eq!(fixture.leader_log(TOPIC, fixture.remote).log_end_offset(), Offset(2));
-        assert_eq!(fixture.state_end(), prepared);
+        assert_eq!(fixture.leader_log(TOPIC, fixture.remote_partition).log_end_offset(), Offset(2));
+        assert_eq!(fixture.state_topic_end(), end_when_prepared);
         fixture.cluster.heal();
-        fixture.cluster.run_until("the transaction completes", || fixture.state_end() > prepared);
+        fixture.cluster.run_until("the transaction completes", || fixture.state_topic_end() > end_when_prepared);
     }
 }
 
@@ -240,13 +244,13 @@ fn uncommitted_marker_does_not_complete_the_transaction() {
 fn fenced_coordinator_leaves_the_transaction_to_its_successor() {
     let (fixture, mut producer) = start();
     let transaction = producer.begin().unwrap();
-    fixture.append_marker(&transaction, 0, fixture.cluster.state(STATE, 0).leader_epoch.0 + 1);
+    fixture.append_marker(&transaction, 0, fixture.cluster.state(STATE_TOPIC, 0).leader_epoch.0 + 1);
     send(&transaction, "a");
     transaction.commit().unwrap();
-    let prepared = fixture.state_end();
+    let end_when_prepared = fixture.state_topic_end();
     fixture.cluster.run_for(5 * SECOND);
-    assert!(!fixture.is_stable(TOPIC, fixture.remote));
-    assert_eq!(fixture.state_end(), prepared);
+    assert!(!fixture.is_stable(TOPIC, fixture.remote_partition));
+    assert_eq!(fixture.state_topic_end(), end_when_prepared);
     fixture.replace_coordinator();
     fixture.assert_committed(&["a"]);
 }
@@ -271,8 +275,8 @@ fn new_coordinator_sends_the_markers_of_a_prepared_transaction() {
     // The followers replicate the decision to commit, but their next fetches never reach the coordinator.
     fixture.cluster.run_for(SECOND / 10);
     fixture.cluster.block(fixture.leader, fixture.coordinator);
-    fixture.cluster.block(fixture.third, fixture.coordinator);
-    assert_unknown(&transaction.commit());
+    fixture.cluster.block(fixture.third_node, fixture.coordinator);
+    assert_outcome_unknown(&transaction.commit());
     assert!((0..3).all(|index| !fixture.is_stable(TOPIC, index)));
     fixture.replace_coordinator();
     fixture.assert_committed(&["a"]);
@@ -286,7 +290,7 @@ fn commit_with_a_lost_response_succeeds_at_the_next_coordinator() {
     let transaction = begin(&mut producer, "a");
     fixture.cluster.block(fixture.coordinator, 0);
     transaction.commit().unwrap();
-    assert_ne!(fixture.cluster.leader(STATE, 0), fixture.coordinator);
+    assert_ne!(fixture.cluster.leader(STATE_TOPIC, 0), fixture.coordinator);
     begin(&mut producer, "b").commit().unwrap();
     fixture.assert_committed(&["a", "b"]);
 }
@@ -298,7 +302,7 @@ fn commit_that_is_fenced_on_a_retry_has_an_unknown_outcome() {
     let transaction = begin(&mut producer, "a");
     open(&fixture.cluster, fixture.leader);
     fixture.cluster.block(fixture.coordinator, 0);
-    assert_unknown(&transaction.commit());
+    assert_outcome_unknown(&transaction.commit());
     assert!(matches!(producer.begin(), Err(Error::ProducerFenced { .. })));
 }
 
@@ -318,10 +322,10 @@ fn transaction_continues_after_a_leader_or_coordinator_fails() {
 fn marker_follows_the_leader() {
     let (fixture, mut producer) = start();
     let transaction = begin(&mut producer, "a");
-    fixture.cluster.block(fixture.leader, fixture.third);
+    fixture.cluster.block(fixture.leader, fixture.third_node);
     transaction.commit().unwrap();
     fixture.cluster.kill(fixture.leader);
-    fixture.cluster.wait_for_new_leader(TOPIC, fixture.remote, fixture.leader);
+    fixture.cluster.wait_for_new_leader(TOPIC, fixture.remote_partition, fixture.leader);
     fixture.assert_committed(&["a"]);
     begin(&mut producer, "b").commit().unwrap();
 }
@@ -346,12 +350,12 @@ fn transaction_times_out_at_the_same_or_the_next_coordinator() {
         let cluster = &fixture.cluster;
         let mut producer =
             cluster.log(0).transactional_producer("billing").transaction_timeout(15 * SECOND).open().unwrap();
-        let almost = cluster.now().after(14 * SECOND);
+        let just_before_timeout = cluster.now().after(14 * SECOND);
         let transaction = begin(&mut producer, "a");
         if fails_over {
             fixture.replace_coordinator();
         }
-        cluster.run_for(almost.since(cluster.now()));
+        cluster.run_for(just_before_timeout.since(cluster.now()));
         assert!(!fixture.is_stable(TOPIC, 0));
         fixture.assert_committed(&[]);
         let result = transaction.commit();
@@ -369,7 +373,7 @@ fn dropping_a_transaction_does_not_wait_for_the_coordinator() {
     let before = fixture.cluster.now();
     drop(transaction);
     assert_eq!(fixture.cluster.now(), before);
-    fixture.cluster.wait_for_new_leader(STATE, 0, fixture.coordinator);
+    fixture.cluster.wait_for_new_leader(STATE_TOPIC, 0, fixture.coordinator);
     fixture.assert_committed(&[]);
     begin(&mut producer, "b").commit().unwrap();
     fixture.assert_committed(&["b"]);
@@ -417,7 +421,7 @@ fn consume_transform_produce_is_exactly_once_over_a_lossy_network() {
         }
         transaction.send_offsets(consumer.transaction_offsets()).unwrap();
         match round {
-            3 => cluster.restart(cluster.leader(STATE, 0)),
+            3 => cluster.restart(cluster.leader(STATE_TOPIC, 0)),
             6 => cluster.kill(cluster.leader("__consumer_offsets", 0)),
             _ => {}
         }

@@ -1,4 +1,6 @@
 //! Unclean elections, their loss reports, and the transactions that they leave open.
+//!
+//! By default, node 0 is the controller and holds no replicas. The data nodes are numbered from 1.
 
 use std::time::Duration;
 
@@ -14,7 +16,7 @@ fn send(cluster: &TestCluster, value: &str) {
     cluster.log(0).producer().open().unwrap().send("t", Record::new(value)).unwrap().wait().unwrap();
 }
 
-fn start(cluster: &TestCluster, id: u32) {
+fn restart_and_join(cluster: &TestCluster, id: u32) {
     cluster.restart(id);
     cluster.log(id).wait_for_nodes(1, 60 * SECOND).unwrap();
 }
@@ -24,6 +26,7 @@ fn losses(cluster: &TestCluster, id: u32) -> Vec<DataLoss> {
     cluster.log(id).describe_cluster().unwrap().possible_loss
 }
 
+/// Returns the first offset and end offset of each possible loss that node `id` reports. `None` means unknown.
 fn lost_offsets(cluster: &TestCluster, id: u32) -> Vec<(Option<u64>, Option<u64>)> {
     let number = |offset: Option<Offset>| offset.map(|offset| offset.0);
     losses(cluster, id).iter().map(|loss| (number(loss.first_offset), number(loss.end_offset))).collect()
@@ -56,7 +59,7 @@ fn election_chooses_the_longest_log_and_reports_the_lost_offsets() {
     let cluster = with_unequal_replicas();
     assert!(matches!(cluster.log(0).elect_unclean_leader("t", 0), Err(Error::LeaderNotAvailable { .. })));
     assert!(matches!(cluster.log(0).elect_unclean_leader("t", 1), Err(Error::UnknownPartition { .. })));
-    (1..=2).for_each(|id| start(&cluster, id));
+    (1..=2).for_each(|id| restart_and_join(&cluster, id));
     cluster.run_for(20 * SECOND);
     assert_eq!(cluster.state("t", 0).leader, None);
 
@@ -66,7 +69,7 @@ fn election_chooses_the_longest_log_and_reports_the_lost_offsets() {
     assert_eq!(cluster.log(1).elect_unclean_leader("t", 0).unwrap(), None);
     send(&cluster, "d");
     send(&cluster, "e");
-    start(&cluster, 3);
+    restart_and_join(&cluster, 3);
     assert_eq!(lost_offsets(&cluster, 1), [(Some(2), Some(3))]);
     assert_eq!(cluster.values(3, "t", 0), ["a", "b", "d", "e"]);
 }
@@ -74,11 +77,11 @@ fn election_chooses_the_longest_log_and_reports_the_lost_offsets() {
 #[test]
 fn topic_setting_elects_automatically_and_consumers_notice_the_truncation() {
     let cluster = with_unequal_replicas();
-    start(&cluster, 3);
+    restart_and_join(&cluster, 3);
     let mut reader = cluster.log(0).reader().topics(["t"]).open().unwrap();
     assert_eq!(reader.poll(SECOND).unwrap().iter().count(), 3);
     cluster.stop(3);
-    (1..=2).for_each(|id| start(&cluster, id));
+    (1..=2).for_each(|id| restart_and_join(&cluster, id));
     let config = TopicConfig::new().setting("unclean.leader.election.enable", "true").unwrap();
     cluster.log(1).set_topic_config("t", config).unwrap();
     assert_eq!(cluster.wait_for_new_leader("t", 0, 3), 2);
@@ -90,7 +93,7 @@ fn topic_setting_elects_automatically_and_consumers_notice_the_truncation() {
 fn report_survives_restarts_until_its_latest_election_is_acknowledged() {
     let cluster = with_unequal_replicas();
     let [older, newer] = [2, 1].map(|id| {
-        start(&cluster, id);
+        restart_and_join(&cluster, id);
         let loss = cluster.log(0).elect_unclean_leader("t", 0).unwrap().unwrap();
         cluster.stop(id);
         loss
@@ -100,10 +103,10 @@ fn report_survives_restarts_until_its_latest_election_is_acknowledged() {
     for bytes in 1000..2000 {
         cluster.log(0).set_topic_config("t", TopicConfig::new().index_interval_bytes(bytes)).unwrap();
     }
-    start(&cluster, 0);
+    restart_and_join(&cluster, 0);
     assert_eq!(lost_offsets(&cluster, 0), [(Some(1), None)]);
     cluster.log(0).acknowledge_data_loss(&newer).unwrap();
-    (0..=3).for_each(|id| start(&cluster, id));
+    (0..=3).for_each(|id| restart_and_join(&cluster, id));
     assert_eq!(losses(&cluster, 3), []);
 }
 
@@ -112,7 +115,7 @@ fn election_of_the_last_known_leader_reports_its_offsets() {
     let cluster = with_unequal_replicas();
     cluster.wipe(3);
     for id in [3, 1, 2] {
-        start(&cluster, id);
+        restart_and_join(&cluster, id);
     }
     assert_eq!(lost_offsets(&cluster, 0), [(Some(1), Some(2))]);
 }
@@ -120,7 +123,7 @@ fn election_of_the_last_known_leader_reports_its_offsets() {
 #[test]
 fn election_times_out_without_a_controller() {
     let cluster = with_unequal_replicas();
-    start(&cluster, 1);
+    restart_and_join(&cluster, 1);
     cluster.kill(0);
     let result = cluster.log(1).elect_unclean_leader("t", 0);
     assert!(matches!(result, Err(Error::RequestTimedOut { .. } | Error::TimedOut)), "{result:?}");
@@ -142,9 +145,10 @@ fn lost_markers_are_written_again_and_running_transactions_continue() {
     let (leader, follower) = (cluster.leader("t", 0), cluster.followers("t", 0)[0]);
     let mut producers =
         ["committed", "aborted", "running"].map(|id| (id, cluster.log(0).transactional_producer(id).open().unwrap()));
-    // The restarts raise the coordinator epoch that the first markers leave in the partition.
+    // Raise the coordinator epoch by restarting the nodes. The markers of the `earlier` transactions record that
+    // epoch in the partition, which then rejects markers with a lower one.
     for id in 1..=3 {
-        start(&cluster, id);
+        restart_and_join(&cluster, id);
         cluster.run_for(SECOND);
     }
     let [committed, aborted, running] = producers.each_mut().map(|(id, producer)| {
@@ -160,7 +164,7 @@ fn lost_markers_are_written_again_and_running_transactions_continue() {
     aborted.abort().unwrap();
     cluster.run_for(SECOND);
     cluster.stop(leader);
-    start(&cluster, follower);
+    restart_and_join(&cluster, follower);
     cluster.log(0).elect_unclean_leader("t", 0).unwrap().unwrap();
     assert_eq!(read_committed(&cluster), ["committed"]);
     running.commit().unwrap();
@@ -171,6 +175,7 @@ fn lost_markers_are_written_again_and_running_transactions_continue() {
 fn transaction_that_the_coordinator_lost_is_aborted() {
     let cluster = TestCluster::builder(2).config(|config| config.transaction_topic_partitions(1)).start();
     cluster.create_topic("t", TopicConfig::new().replication_factor(1));
+    // The data nodes are 1 and 2, so subtracting one id from 3 gives the other.
     let (leader, other) = (cluster.leader("t", 0), 3 - cluster.leader("t", 0));
     let mut producer = cluster.log(0).transactional_producer("id").open().unwrap();
     cluster.stop(other);
@@ -178,8 +183,8 @@ fn transaction_that_the_coordinator_lost_is_aborted() {
     transaction.send("t", Record::new("forgotten")).unwrap().wait().unwrap();
     send(&cluster, "after");
     cluster.stop(leader);
-    start(&cluster, other);
+    restart_and_join(&cluster, other);
     cluster.log(0).elect_unclean_leader(STATE_TOPIC, 0).unwrap().unwrap();
-    start(&cluster, leader);
+    restart_and_join(&cluster, leader);
     assert_eq!(read_committed(&cluster), ["after"]);
 }

@@ -2,6 +2,12 @@
 //!
 //! Compaction rewrites consecutive segments together as a *group*. After recovery, each group must be entirely old or
 //! entirely new, never mixed or missing.
+//!
+//! The `put` helpers append one batch of (key, value, timestamp) rows. `put_from_producer` first takes the producer id,
+//! the base sequence and whether the batch is transactional.
+//!
+//! `storage.kill()` simulates a process crash, and `storage.crash(seed)` a power loss. Both return the storage as the
+//! next process finds it.
 
 use std::sync::Arc;
 
@@ -105,6 +111,7 @@ fn segment_swap_is_atomic() {
             for seed in 0..env_count("TAFFRAIL_CRASH_SEEDS", 3) {
                 let fixture = setup(durability);
                 let first_operation = fixture.storage.operation_count();
+                // Seed 0 simulates a process crash. The other seeds simulate power losses.
                 match seed {
                     0 => fixture.storage.fail_from(first_operation + crash_point, Fault::Io),
                     _ => fixture.storage.crash_at(first_operation + crash_point),
@@ -135,22 +142,22 @@ fn segment_swap_is_atomic() {
     }
 }
 
-/// Simulates up to two power losses while the partition is opening, depending on `selector`.
+/// Simulates up to two power losses while the partition is opening. `seed` decides how many occur, and when.
 fn crash_during_recovery(
     storage: MemoryStorage,
     clock: &Arc<ManualClock>,
     durability: Durability,
-    selector: u64,
+    seed: u64,
 ) -> MemoryStorage {
     let stride = env_count("TAFFRAIL_CRASH_STRIDE", 3).max(1);
     let mut storage = storage;
     for round in 0..2 {
-        if !(selector + round).is_multiple_of(stride) {
+        if !(seed + round).is_multiple_of(stride) {
             continue;
         }
-        storage.crash_at(storage.operation_count() + 3 + (selector * 7 + round * 5) % 40);
+        storage.crash_at(storage.operation_count() + 3 + (seed * 7 + round * 5) % 40);
         drop(builder(&storage, clock, small_segment_config(durability)).open());
-        storage = storage.crash(selector);
+        storage = storage.crash(seed);
     }
     storage
 }
@@ -216,7 +223,7 @@ fn segment_split_is_atomic() {
             assert!(recovered == before || recovered == after, "{context}");
             let visible_now: Vec<_> = read(&partition, IsolationLevel::ReadCommitted);
             assert_eq!(visible_now.last(), visible.last(), "{context}");
-            assert!(visible_now.iter().all(|record| record.2.as_deref() != Some("aborted")), "{context}");
+            assert!(visible_now.iter().all(|(_, _, value)| value.as_deref() != Some("aborted")), "{context}");
         }
     }
 }
@@ -239,7 +246,7 @@ fn record_is_removed_only_after_replacement_is_synced() {
             if is_transactional {
                 append_marker(&partition, 9, TransactionResult::Committed, 1);
             }
-            while batch_layout(&partition).iter().any(|batch| batch.0 == 0) {
+            while batch_layout(&partition).iter().any(|(base_offset, ..)| *base_offset == 0) {
                 partition.compact(at_millis(1000), 1).unwrap();
             }
             // Crash first, because dropping the partition closes and syncs it.

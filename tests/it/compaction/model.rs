@@ -40,7 +40,7 @@ enum Step {
     },
     EndTransaction {
         producer: u8,
-        commits: bool,
+        is_commit: bool,
     },
     Roll,
     Compact {
@@ -51,10 +51,10 @@ enum Step {
         millis: u16,
     },
     Truncate {
-        back: u8,
+        offsets_back: u8,
     },
     AdvanceLogStart {
-        forward: u8,
+        offsets_forward: u8,
     },
     Reopen,
     CloseAndOpen,
@@ -63,16 +63,16 @@ enum Step {
     SplitTransaction {
         producer: u8,
         keys: Vec<KeyWrite>,
-        commits: bool,
+        is_commit: bool,
     },
     /// Expires producers and compacts until the delete horizons of all tombstones and markers have passed.
     ExpireAll,
     Configure {
         segment_bytes: u32,
         /// `min.compaction.lag.ms`.
-        lag: u16,
+        min_lag_ms: u16,
         /// `delete.retention.ms`.
-        retention: u16,
+        delete_retention_ms: u16,
         compacts: bool,
     },
     /// Runs maintenance, which writes checkpoints and expires producers.
@@ -89,9 +89,14 @@ fn keys() -> impl Strategy<Value = Vec<KeyWrite>> {
 }
 
 fn configure() -> impl Strategy<Value = Step> {
-    let lag = prop_oneof![3 => Just(0), 1 => 1..600_u16];
-    (300..1500_u32, lag, 0..DELETE_RETENTION_MS, prop::bool::weighted(0.8)).prop_map(
-        |(segment_bytes, lag, retention, compacts)| Step::Configure { segment_bytes, lag, retention, compacts },
+    let min_lag_ms = prop_oneof![3 => Just(0), 1 => 1..600_u16];
+    (300..1500_u32, min_lag_ms, 0..DELETE_RETENTION_MS, prop::bool::weighted(0.8)).prop_map(
+        |(segment_bytes, min_lag_ms, delete_retention_ms, compacts)| Step::Configure {
+            segment_bytes,
+            min_lag_ms,
+            delete_retention_ms,
+            compacts,
+        },
     )
 }
 
@@ -99,18 +104,18 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         6 => keys().prop_map(|keys| Step::Append { keys }),
         4 => (0..3_u8, keys()).prop_map(|(producer, keys)| Step::Transactional { producer, keys }),
-        3 => (0..3_u8, any::<bool>()).prop_map(|(producer, commits)| Step::EndTransaction { producer, commits }),
+        3 => (0..3_u8, any::<bool>()).prop_map(|(producer, is_commit)| Step::EndTransaction { producer, is_commit }),
         4 => Just(Step::Roll),
         5 => (1..30_u8).prop_map(|steps| Step::Compact { steps }),
         2 => Just(Step::CompactAll),
         2 => (0..700_u16).prop_map(|millis| Step::Wait { millis }),
-        1 => any::<u8>().prop_map(|back| Step::Truncate { back }),
-        1 => any::<u8>().prop_map(|forward| Step::AdvanceLogStart { forward }),
+        1 => any::<u8>().prop_map(|offsets_back| Step::Truncate { offsets_back }),
+        1 => any::<u8>().prop_map(|offsets_forward| Step::AdvanceLogStart { offsets_forward }),
         1 => Just(Step::Reopen),
         1 => Just(Step::CloseAndOpen),
         2 => Just(Step::Kill),
         2 => (0..3_u8, keys(), any::<bool>())
-            .prop_map(|(producer, keys, commits)| Step::SplitTransaction { producer, keys, commits }),
+            .prop_map(|(producer, keys, is_commit)| Step::SplitTransaction { producer, keys, is_commit }),
         1 => Just(Step::ExpireAll),
         1 => configure(),
         2 => Just(Step::Maintain),
@@ -131,8 +136,8 @@ struct ModelRecord {
 /// A transactional data batch or a transaction marker.
 #[derive(Clone, Copy, Debug)]
 enum TxnEvent {
-    Data { producer: i64, last: u64 },
-    Marker { producer: i64, commits: bool },
+    Data { producer: i64, last_offset: u64 },
+    Marker { producer: i64, is_commit: bool },
 }
 
 struct Model {
@@ -143,7 +148,9 @@ struct Model {
     config: PartitionConfig,
     /// The lowest `delete.retention.ms` configured so far.
     min_delete_retention: i64,
+    /// The records, by offset.
     records: BTreeMap<u64, ModelRecord>,
+    /// The transactional batches and markers, by base offset.
     events: BTreeMap<u64, TxnEvent>,
     /// The next sequence number, by producer id.
     sequences: BTreeMap<i64, i32>,
@@ -211,8 +218,10 @@ impl Model {
                 let sequence = self.sequences.entry(id).or_default();
                 let base_offset = put_from_producer(&self.partition, id, *sequence, true, &borrowed).0;
                 *sequence += i32::try_from(keys.len()).unwrap();
-                self.events
-                    .insert(base_offset, TxnEvent::Data { producer: id, last: base_offset + keys.len() as u64 - 1 });
+                self.events.insert(
+                    base_offset,
+                    TxnEvent::Data { producer: id, last_offset: base_offset + keys.len() as u64 - 1 },
+                );
                 base_offset
             }
         };
@@ -225,11 +234,11 @@ impl Model {
         match step {
             Step::Append { keys } => self.append(None, keys),
             Step::Transactional { producer, keys } => self.append(Some(10 + i64::from(*producer)), keys),
-            Step::EndTransaction { producer, commits } => {
+            Step::EndTransaction { producer, is_commit } => {
                 let producer = 10 + i64::from(*producer);
-                let outcome = if *commits { TransactionResult::Committed } else { TransactionResult::Aborted };
+                let outcome = if *is_commit { TransactionResult::Committed } else { TransactionResult::Aborted };
                 let base_offset = append_marker(&self.partition, producer, outcome, self.now());
-                self.events.insert(base_offset.0, TxnEvent::Marker { producer, commits: *commits });
+                self.events.insert(base_offset.0, TxnEvent::Marker { producer, is_commit: *is_commit });
             }
             Step::Roll => self.partition.roll().unwrap(),
             Step::Compact { steps } => {
@@ -249,9 +258,9 @@ impl Model {
                 }
             }
             Step::Wait { millis } => self.clock.advance(Duration::from_millis(u64::from(*millis))),
-            Step::Truncate { back } => self.truncate(u64::from(back % 12)),
-            Step::AdvanceLogStart { forward } => {
-                let to = (self.partition.log_start_offset().0 + u64::from(forward % 10))
+            Step::Truncate { offsets_back } => self.truncate(u64::from(offsets_back % 12)),
+            Step::AdvanceLogStart { offsets_forward } => {
+                let to = (self.partition.log_start_offset().0 + u64::from(offsets_forward % 10))
                     .min(self.partition.last_stable_offset().0);
                 let start = self.partition.advance_log_start_offset(Offset(to)).unwrap().0;
                 self.records.retain(|offset, _| *offset >= start);
@@ -266,24 +275,24 @@ impl Model {
                 self.storage = self.storage.kill();
                 self.open();
             }
-            Step::SplitTransaction { producer, keys, commits } => {
+            Step::SplitTransaction { producer, keys, is_commit } => {
                 self.append(Some(10 + i64::from(*producer)), keys);
-                let end_transaction = Step::EndTransaction { producer: *producer, commits: *commits };
+                let end_transaction = Step::EndTransaction { producer: *producer, is_commit: *is_commit };
                 self.run_all(&[Step::Roll, Step::Wait { millis: 100 }, Step::Maintain, end_transaction, Step::Roll]);
             }
             Step::ExpireAll => {
                 self.run_all(&[Step::Roll, Step::Wait { millis: 700 }, Step::Maintain]);
                 (0..4).for_each(|_| self.run_all(&[Step::CompactAll, Step::Wait { millis: DELETE_RETENTION_MS }]));
             }
-            Step::Configure { segment_bytes, lag, retention, compacts } => {
-                self.min_delete_retention = self.min_delete_retention.min((*retention).into());
+            Step::Configure { segment_bytes, min_lag_ms, delete_retention_ms, compacts } => {
+                self.min_delete_retention = self.min_delete_retention.min((*delete_retention_ms).into());
                 let cleanup = if *compacts { CleanupPolicy::Compact } else { CleanupPolicy::Delete };
                 let millis = |millis: &u16| Duration::from_millis((*millis).into());
                 self.config = base_config()
                     .cleanup_policy(cleanup)
                     .segment_bytes(*segment_bytes)
-                    .min_compaction_lag(millis(lag))
-                    .delete_retention(millis(retention));
+                    .min_compaction_lag(millis(min_lag_ms))
+                    .delete_retention(millis(delete_retention_ms));
                 self.partition.set_config(self.config.clone()).unwrap();
             }
             Step::Maintain => {
@@ -332,8 +341,9 @@ impl Model {
             .for_each(|record| record.first_cleanable_at = Some(record.first_cleanable_at.unwrap_or(now)));
     }
 
-    fn truncate(&mut self, back: u64) {
-        let to = self.partition.log_end_offset().0.saturating_sub(back).max(self.partition.log_start_offset().0);
+    fn truncate(&mut self, offsets_back: u64) {
+        let to =
+            self.partition.log_end_offset().0.saturating_sub(offsets_back).max(self.partition.log_start_offset().0);
         let end = self.partition.truncate_to(Offset(to), TruncateMode::Force).unwrap().0;
         self.records.retain(|offset, _| *offset < end);
         self.events.retain(|offset, _| *offset < end);
@@ -347,10 +357,10 @@ impl Model {
         for (offset, event) in &self.events {
             match event {
                 TxnEvent::Data { producer, .. } => open.entry(*producer).or_default().push(*offset),
-                TxnEvent::Marker { producer, commits } => {
+                TxnEvent::Marker { producer, is_commit } => {
                     for data in open.remove(producer).unwrap_or_default() {
                         markers.insert(data, *offset);
-                        if !commits {
+                        if !is_commit {
                             aborted.insert(data);
                         }
                     }
@@ -365,6 +375,7 @@ impl Model {
         self.events.range(..=offset).next_back().map_or(offset, |(base, _)| *base)
     }
 
+    /// Checks the partition against the model, then drops the records that compaction removed from the model.
     fn check(&mut self) {
         let actual = self.compare();
         self.records.retain(|offset, _| actual.contains_key(offset));
@@ -377,8 +388,8 @@ impl Model {
         let bases: BTreeSet<u64> = headers.iter().map(|header| header.base_offset().0).collect();
         for header in &headers {
             let base = header.base_offset().0;
-            if let Some(TxnEvent::Data { last, .. }) = self.events.get(&base) {
-                assert_eq!(header.last_offset().0, *last, "the batch's last offset changed");
+            if let Some(TxnEvent::Data { last_offset, .. }) = self.events.get(&base) {
+                assert_eq!(header.last_offset().0, *last_offset, "the batch's last offset changed");
                 let marker = markers.get(&base);
                 assert!(
                     marker.is_none_or(|marker| bases.contains(marker)),
@@ -404,14 +415,14 @@ impl Model {
         for (offset, record) in self.records.iter().filter(|(offset, _)| !actual.contains_key(offset)) {
             let batch = self.batch_of(*offset);
             let is_aborted = record.producer.is_some() && aborted.contains(&batch);
-            let is_replaced = latest.get(&*record.key).is_some_and(|last| last > offset);
+            let is_replaced = latest.get(&*record.key).is_some_and(|last_offset| last_offset > offset);
             let is_expired = record.value.is_none()
                 && record.first_cleanable_at.is_some_and(|since| now >= since + self.min_delete_retention);
             assert!(is_aborted || is_replaced || is_expired, "offset {offset} was lost: {record:?}, now {now}");
         }
         let start = self.partition.log_start_offset().0;
         // If truncation removed the marker of a transaction below the log start offset, the transaction's state depends
-        // on which files remain.
+        // on which files remain. The model cannot predict that state, so skip the remaining checks.
         if open.iter().any(|base| *base < start) {
             return actual;
         }
@@ -420,8 +431,9 @@ impl Model {
             stable.max(start)
         };
         let stable_from_batches = stable_offset_for(open.iter().filter(|base| bases.contains(base)).min().copied());
-        // If compaction removed a transaction's data and truncation then removed its marker, a snapshot may still list
-        // it as open. This can apply to any open transaction.
+        // If compaction removed a transaction's data and truncation then removed its marker, a producer snapshot may
+        // still list the transaction as open. The last stable offset may therefore be at any undecided batch, even a
+        // removed one.
         let mut stable_from_snapshots = open.iter().map(|base| stable_offset_for(Some(*base)).min(stable_from_batches));
         let stable = self.partition.last_stable_offset().0;
         let is_expected = stable == stable_from_batches || stable_from_snapshots.any(|candidate| candidate == stable);
@@ -463,6 +475,7 @@ proptest! {
 
     #[test]
     fn compacted_partition_matches_model_with_small_offset_map(steps in prop::collection::vec(step(), 1..120)) {
+        // The offset map has four slots of 24 bytes.
         let mut model = Model::new(24 * 4);
         for step in &steps {
             model.run(step);

@@ -3,6 +3,12 @@
 //! Compaction removes a transaction's marker once its data is gone, but a producer snapshot taken before the marker
 //! still lists the transaction as open. Replaying the log from that snapshot would never find the marker, and the last
 //! stable offset would never advance.
+//!
+//! The `put` helpers append one batch of (key, value, timestamp) rows. `put_from_producer` first takes the producer id,
+//! the base sequence and whether the batch is transactional.
+//!
+//! `storage.kill()` simulates a process crash, and `storage.crash(seed)` a power loss. Both return the storage as the
+//! next process finds it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,7 +66,7 @@ fn assert_no_open_transaction(partition: &Partition, context: &str) {
         "{context}: a completed transaction is open again"
     );
     let keys: Vec<_> =
-        read(partition, IsolationLevel::ReadCommitted).into_iter().filter_map(|record| record.1).collect();
+        read(partition, IsolationLevel::ReadCommitted).into_iter().filter_map(|(_, key, _)| key).collect();
     assert_eq!(keys, ["x", "a", "c", "z"], "{context}");
 }
 
@@ -101,7 +107,10 @@ fn completed_transaction_stays_closed_after_truncation() {
     partition.roll().unwrap();
     put(&partition, &[(Some("z"), Some("1"), 1)]);
     compact(&partition);
-    assert_eq!(batch_layout(&partition).iter().map(|batch| batch.0).collect::<Vec<_>>(), [0, 3, 4, 5, 6, 7]);
+    assert_eq!(
+        batch_layout(&partition).iter().map(|(base_offset, ..)| *base_offset).collect::<Vec<_>>(),
+        [0, 3, 4, 5, 6, 7]
+    );
     assert_eq!(partition.truncate_to(Offset(4), TruncateMode::Force).unwrap(), Offset(4));
     assert_eq!(partition.last_stable_offset(), Offset(4));
     put(&partition, &[(Some("after"), Some("1"), 1)]);

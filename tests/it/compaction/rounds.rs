@@ -1,5 +1,8 @@
 //! Tests for the life cycle of a compaction round: interruption, `compact_all` during a round, the cost of the segment
 //! swap, and retries.
+//!
+//! The `put` helpers append one batch of (key, value, timestamp) rows. `record_lines` formats each committed record as
+//! "offset key value", with "-" for null.
 
 use std::time::Duration;
 
@@ -21,6 +24,7 @@ fn fill(partition: &Partition, first: u64) {
     }
 }
 
+/// Runs the smallest possible compaction step, and asserts that the round is still in progress.
 fn step_round(partition: &Partition) {
     assert!(matches!(partition.compact(at_millis(1000), 1).unwrap(), CompactionStatus::InProgress { .. }));
 }

@@ -1,4 +1,10 @@
 //! Example-based tests for each log compaction rule.
+//!
+//! The `put` helpers append one batch of (key, value, timestamp) rows. `put_from_producer` first takes the producer id,
+//! the base sequence and whether the batch is transactional.
+//!
+//! `batch_layout` returns the (base offset, last offset, record count) of each batch. `record_lines` formats each
+//! committed record as "offset key value", with "-" for null.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,9 +20,13 @@ use taffrail::{BatchBuilder, Error, Offset, Partition, ReadOptions, Timestamp};
 use crate::support::compacted::*;
 
 const HUNDRED_MS: Duration = Duration::from_millis(100);
+/// The size of one slot in the cleaner's offset map. The cleaner always leaves some slots empty.
+const MAP_SLOT_BYTES: usize = 24;
+const TXN_INDEX_ENTRY_BYTES: usize = 34;
 
-fn compact(partition: &Partition, millis: i64) -> taffrail::partition::CompactionReport {
-    let report = partition.compact_all(at_millis(millis)).unwrap();
+/// Compacts the whole partition as if the wall time were `now_ms`.
+fn compact(partition: &Partition, now_ms: i64) -> taffrail::partition::CompactionReport {
+    let report = partition.compact_all(at_millis(now_ms)).unwrap();
     assert_eq!(report.stop_reason, CompactionStopReason::Complete);
     report
 }
@@ -123,7 +133,9 @@ fn aborted_records_are_removed_before_their_marker() {
     let expected = ["0 a old", "3 b committed", "6 c committed", "8 end 1"];
     assert_eq!(record_lines(&partition), expected);
     let txn_index_entries = |storage: &MemoryStorage| {
-        storage.contents(format!("{PATH}/00000000000000000000.txnindex")).map_or(0, |bytes| bytes.len() / 34)
+        storage
+            .contents(format!("{PATH}/00000000000000000000.txnindex"))
+            .map_or(0, |bytes| bytes.len() / TXN_INDEX_ENTRY_BYTES)
     };
     assert_eq!(txn_index_entries(&storage), 1);
 
@@ -271,14 +283,14 @@ fn segments_are_merged_and_small_offset_map_converges() {
     assert_eq!((reference.stats().segments, batch_layout(&reference)[0]), (2, (150, 150, 1)));
 
     let (storage, clock) = (MemoryStorage::new(3), Arc::new(ManualClock::at(Timestamp(1000))));
-    let small_map = CleanerConfig::new().dedupe_buffer_size(24 * 12);
+    let small_map = CleanerConfig::new().dedupe_buffer_size(12 * MAP_SLOT_BYTES);
     let partition = builder(&storage, &clock, config()).cleaner(small_map).open().unwrap();
     fill(&partition);
     let mut ends = Vec::new();
     loop {
         match partition.compact(at_millis(1000), 1 << 30).unwrap() {
             CompactionStatus::Finished(report) => {
-                assert!(report.keys <= 10 && report.map_bytes <= 24 * 12);
+                assert!(report.keys <= 10 && report.map_bytes <= 12 * MAP_SLOT_BYTES as u64);
                 assert_eq!(record_lines(&partition).last(), record_lines(&reference).last());
                 ends.push(report.cleaned_offset.0);
             }
@@ -296,7 +308,7 @@ fn segments_are_merged_and_small_offset_map_converges() {
 #[test]
 fn round_can_end_mid_batch() {
     let (storage, clock) = (MemoryStorage::new(3), Arc::new(ManualClock::at(Timestamp(1000))));
-    let small_map = CleanerConfig::new().dedupe_buffer_size(24 * 4);
+    let small_map = CleanerConfig::new().dedupe_buffer_size(4 * MAP_SLOT_BYTES);
     let partition = builder(&storage, &clock, config().delete_retention(HUNDRED_MS)).cleaner(small_map).open().unwrap();
     let keys = ["a", "b", "c", "d", "e", "f", "a", "b", "c", "d", "e", "f"];
     let rows: Vec<_> = keys.iter().map(|key| (Some(*key), Some("v"), 1)).collect();
@@ -315,7 +327,7 @@ fn round_can_end_mid_batch() {
 #[test]
 fn delete_horizon_is_set_once_batch_is_fully_mapped() {
     let (storage, clock) = (MemoryStorage::new(3), Arc::new(ManualClock::at(Timestamp(1000))));
-    let small_map = CleanerConfig::new().dedupe_buffer_size(24 * 4);
+    let small_map = CleanerConfig::new().dedupe_buffer_size(4 * MAP_SLOT_BYTES);
     let config = config().delete_retention(HUNDRED_MS).min_cleanable_dirty_ratio(Ratio::new(0.0));
     let partition = builder(&storage, &clock, config).cleaner(small_map).open().unwrap();
     let rows = [(Some("a"), None, 1), (Some("b"), Some("v"), 1), (Some("c"), Some("v"), 1), (Some("d"), None, 1)];
@@ -333,6 +345,7 @@ fn delete_horizon_is_set_once_batch_is_fully_mapped() {
         let header = headers(&partition)[0];
         rounds.push((report.cleaned_offset.0, header.record_count(), header.delete_horizon().map(|horizon| horizon.0)));
     }
+    // Each entry has the cleaned offset, record count and delete horizon after one round.
     assert_eq!(rounds, [(3, 5, None), (5, 4, Some(2100))]);
     assert_eq!(record_lines(&partition), ["0 a -", "1 b v", "2 c v", "3 d -"]);
 }
@@ -560,6 +573,8 @@ fn cleaner_checkpoint_persists_and_is_lowered_by_truncation() {
         let bytes = storage.contents(format!("{PATH}/cleaner-offset-checkpoint")).unwrap();
         String::from_utf8(bytes.to_vec()).unwrap()
     };
+    // A checkpoint file has a version, an entry count, and one "topic partition offset" line per entry. The topic is
+    // named `kept`.
     assert_eq!(checkpoint(&storage), "0\n1\nkept 0 6\n");
     partition.clone().close().unwrap();
     let partition = builder(&storage, &clock, config()).open().unwrap();
@@ -583,6 +598,7 @@ fn records_appended_after_truncation_are_dirty() {
     assert_eq!(compact(&partition, 1).cleaned_offset, Offset(6));
     assert_eq!(partition.truncate_to(Offset(5), TruncateMode::Force).unwrap(), Offset(5));
     let checkpoint = storage.contents(format!("{PATH}/cleaner-offset-checkpoint")).unwrap();
+    // The last line has the topic (`kept`), the partition and the first dirty offset.
     assert_eq!(checkpoint, &b"0\n1\nkept 0 4\n"[..], "expected the base offset of the truncated segment");
     for key in ["k1", "k9"] {
         put(&partition, &[(Some(key), Some("again"), 1)]);

@@ -40,15 +40,16 @@ fn compacted_topic(partitions: u32) -> TopicConfig {
     TopicConfig::new().partitions(partitions).cleanup_policy(CleanupPolicy::Compact).segment_bytes(2000)
 }
 
-fn fill(partition: &Partition, keys: u64, records: u64) {
-    append(partition, keys, records);
+/// Appends `count` records that cycle through `key_count` keys, then rolls the segment so that they can be compacted.
+fn fill(partition: &Partition, key_count: u64, count: u64) {
+    append(partition, key_count, count);
     partition.roll().unwrap();
 }
 
-fn append(partition: &Partition, keys: u64, records: u64) {
-    for n in 0..records {
+fn append(partition: &Partition, key_count: u64, count: u64) {
+    for n in 0..count {
         let mut batch = BatchBuilder::new();
-        let key = format!("key-{}", n % keys);
+        let key = format!("key-{}", n % key_count);
         batch.push(&Record::new(&[b'v'; 100]).key(&key).timestamp(Timestamp(1_000_000))).unwrap();
         partition.append(&mut batch).unwrap().wait().unwrap();
     }
@@ -84,6 +85,7 @@ fn dirtiest_partition_is_compacted_first() {
     assert_eq!(order, [1, 0], "partition 1 is fully dirty, partition 0 only two thirds");
     assert_eq!(record_count(&log.partition("b", 0).unwrap()), 50);
     let checkpoint = fixture.storage.contents("data/cleaner-offset-checkpoint").unwrap();
+    // A checkpoint file has a version, an entry count, and one "topic partition offset" line per entry.
     assert_eq!(checkpoint.trim_ascii_end(), b"0\n2\na 0 60\na 1 50");
     log.close().unwrap();
     let log = fixture.builder().open().unwrap();
@@ -92,6 +94,7 @@ fn dirtiest_partition_is_compacted_first() {
 
 #[test]
 fn cleaner_respects_io_rate_limit() {
+    // Returns the size of the partition in bytes and the time to compact it in milliseconds.
     let measure = |rate: Option<u64>| {
         let fixture = Fixture::new();
         let cleaner = CleanerConfig::new().max_io_bytes_per_second(rate).io_buffer_size(1000);
@@ -261,14 +264,16 @@ fn range_compacted_by_kafka_is_preserved() {
     let config = PartitionConfig::new().segment_bytes(32_768).cleanup_policy(CleanupPolicy::Compact);
     let partition = Partition::open(&path, config).unwrap();
     check_content(&partition);
+    // Kafka compacted the fixture up to offset 167. The pin confines compaction to that range.
     let pin = partition.pin(Offset(167)).unwrap();
     let (before, layout) = (read(&partition, IsolationLevel::ReadCommitted), batch_layout(&partition));
     // This time is before every delete horizon in the fixture.
     let report = partition.compact_all(at_millis(1_600_000_000_000)).unwrap();
     assert_eq!((report.stop_reason.clone(), report.records_dropped), (CompactionStopReason::Complete, 0), "{report}");
     assert_eq!(read(&partition, IsolationLevel::ReadCommitted), before);
-    let retained: Vec<_> = batch_layout(&partition).into_iter().filter(|batch| batch.2 > 0).collect();
-    assert_eq!(retained, layout.into_iter().filter(|batch| batch.2 > 0).collect::<Vec<_>>());
+    let retained: Vec<_> =
+        batch_layout(&partition).into_iter().filter(|(.., record_count)| *record_count > 0).collect();
+    assert_eq!(retained, layout.into_iter().filter(|(.., record_count)| *record_count > 0).collect::<Vec<_>>());
     // This time is after every delete horizon, so the tombstones are removed.
     let report = partition.compact_all(at_millis(1_900_000_000_000)).unwrap();
     let tombstones = before.iter().filter(|(offset, _, value)| *offset < 167 && value.is_none()).count();
@@ -276,6 +281,7 @@ fn range_compacted_by_kafka_is_preserved() {
     drop(pin);
     let report = partition.compact_all(at_millis(1_900_000_000_000)).unwrap();
     assert!(report.records_dropped > 0 && partition.log_end_offset() == Offset(354), "{report}");
+    // The active segment starts at offset 346 and is not compacted.
     let remaining: Vec<_> =
         read(&partition, IsolationLevel::ReadCommitted).into_iter().filter(|record| record.0 < 346).collect();
     let mut latest = BTreeMap::new();

@@ -1,5 +1,8 @@
 //! Tests that committed offsets survive restarts, crashes and reassignment, and that uncommitted records are
 //! redelivered.
+//!
+//! `fixture.send(topic, partition, count)` writes `count` records. `fixture.poll_for(consumers, seconds)` polls for
+//! that much virtual time and returns the records of each consumer.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};

@@ -18,6 +18,8 @@ local_and_remote!(
 );
 
 const DAY: Duration = Duration::from_secs(86_400);
+/// The age of a record that has 6,400 seconds left of a one-day retention period.
+const NEARLY_EXPIRED_AGE_MS: i64 = 80_000_000;
 
 fn produce(log: &Log, count: u64, timestamp: Timestamp) {
     let producer = log.producer().open().unwrap();
@@ -91,7 +93,7 @@ fn monitor_runs_in_background() {
     let log = Log::open(directory.path().join("data")).unwrap();
     log.create_topic("orders", TopicConfig::new().retention(Retention::forever().age(DAY))).unwrap();
     let now = taffrail::clock::SystemClock.wall();
-    produce(&log, 5, Timestamp(now.0 - 80_000_000));
+    produce(&log, 5, Timestamp(now.0 - NEARLY_EXPIRED_AGE_MS));
     consume(&log, "billing", 2);
     let (alert_tx, alerts) = mpsc::channel();
     let monitor =
@@ -119,7 +121,7 @@ fn alert_callback_can_close_log() {
     let path = directory.path().join("data");
     let log = Log::open(&path).unwrap();
     log.create_topic("orders", TopicConfig::new().retention(Retention::forever().age(DAY))).unwrap();
-    produce(&log, 5, Timestamp(taffrail::clock::SystemClock.wall().0 - 80_000_000));
+    produce(&log, 5, Timestamp(taffrail::clock::SystemClock.wall().0 - NEARLY_EXPIRED_AGE_MS));
     consume(&log, "billing", 2);
     let (closed_tx, closed_rx) = mpsc::channel();
     let mut handle = Some(log.clone());
@@ -144,7 +146,7 @@ fn alert_callback_can_close_log_during_concurrent_close() {
     let directory = tempfile::tempdir().unwrap();
     let log = Log::open(directory.path().join("data")).unwrap();
     log.create_topic("orders", TopicConfig::new().retention(Retention::forever().age(DAY))).unwrap();
-    produce(&log, 5, Timestamp(taffrail::clock::SystemClock.wall().0 - 80_000_000));
+    produce(&log, 5, Timestamp(taffrail::clock::SystemClock.wall().0 - NEARLY_EXPIRED_AGE_MS));
     consume(&log, "billing", 2);
     let (alerted_tx, alerted_rx) = mpsc::channel();
     let (closed_tx, closed_rx) = mpsc::channel();
@@ -170,7 +172,7 @@ fn alert_callback_can_close_log_during_concurrent_close() {
 fn blocked_alert_callback_does_not_delay_lingering_batches() {
     let log = Log::builder("data").storage(MemoryStorage::new(1).shared()).open().unwrap();
     log.create_topic("orders", TopicConfig::new().retention(Retention::forever().age(DAY))).unwrap();
-    produce(&log, 5, Timestamp(taffrail::clock::SystemClock.wall().0 - 80_000_000));
+    produce(&log, 5, Timestamp(taffrail::clock::SystemClock.wall().0 - NEARLY_EXPIRED_AGE_MS));
     consume(&log, "billing", 2);
     let (alerted_tx, alerted_rx) = mpsc::channel();
     let (release_tx, release_rx) = mpsc::channel::<()>();

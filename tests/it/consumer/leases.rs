@@ -2,6 +2,9 @@
 //!
 //! A consumer's lease is the period in which it may return records from its assignment. Successful heartbeats renew the
 //! lease.
+//!
+//! `fixture.send(topic, partition, count)` writes `count` records. `fixture.poll_for(consumers, seconds)` polls for
+//! that much virtual time and returns the records of each consumer.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -35,6 +38,7 @@ fn disconnected_consumer_stops_at_lease_expiry_and_resumes() {
         fixture.advance(Duration::from_secs(1));
         let count = first.try_poll().unwrap().records().count();
         total += count;
+        // The lease expires between 40 and 50 seconds after the failure.
         match elapsed_secs {
             0..40 => assert_eq!(count, 1, "{elapsed_secs}"),
             50.. => assert_eq!(count, 0, "{elapsed_secs}"),
@@ -56,7 +60,7 @@ fn disconnected_consumer_stops_at_lease_expiry_and_resumes() {
 struct StallingClock {
     time: ManualClock,
     reads: AtomicU64,
-    stall_at: AtomicU64,
+    stall_at_read: AtomicU64,
 }
 
 impl Clock for StallingClock {
@@ -65,7 +69,7 @@ impl Clock for StallingClock {
     }
 
     fn monotonic(&self) -> MonotonicTime {
-        if self.reads.fetch_add(1, Ordering::Relaxed) + 1 == self.stall_at.load(Ordering::Relaxed) {
+        if self.reads.fetch_add(1, Ordering::Relaxed) + 1 == self.stall_at_read.load(Ordering::Relaxed) {
             self.time.advance(Duration::from_secs(60));
         }
         self.time.monotonic()
@@ -76,9 +80,9 @@ impl Clock for StallingClock {
 #[test]
 fn lease_is_checked_before_and_after_read() {
     let mut empty_polls = 0;
-    for stall_at in 1.. {
+    for stall_at_read in 1.. {
         let time = ManualClock::at(Timestamp(1_000_000));
-        let clock = Arc::new(StallingClock { time, reads: AtomicU64::new(0), stall_at: AtomicU64::new(0) });
+        let clock = Arc::new(StallingClock { time, reads: AtomicU64::new(0), stall_at_read: AtomicU64::new(0) });
         let builder = Log::builder("data").storage(MemoryStorage::new(1).shared()).clock(Arc::clone(&clock) as _);
         let log = builder.background_threads(false).seed(1).open().unwrap();
         log.create_topic("orders", TopicConfig::new()).unwrap();
@@ -87,9 +91,9 @@ fn lease_is_checked_before_and_after_read() {
         log.producer().open().unwrap().send("orders", Record::new("v")).unwrap().wait().unwrap();
 
         clock.reads.store(0, Ordering::Relaxed);
-        clock.stall_at.store(stall_at, Ordering::Relaxed);
+        clock.stall_at_read.store(stall_at_read, Ordering::Relaxed);
         let records = consumer.try_poll().unwrap();
-        if clock.reads.load(Ordering::Relaxed) < stall_at {
+        if clock.reads.load(Ordering::Relaxed) < stall_at_read {
             break;
         }
         if records.is_empty() {

@@ -1,4 +1,7 @@
 //! Tests group membership: consumers that join, close, are dropped, time out and rejoin.
+//!
+//! `fixture.send(topic, partition, count)` writes `count` records. `fixture.poll_for(consumers, seconds)` polls for
+//! that much virtual time and returns the records of each consumer.
 
 use std::time::Duration;
 

@@ -1,4 +1,7 @@
 //! Tests rebalance listener callbacks, their order, and the consumer state that survives a rebalance.
+//!
+//! `fixture.send(topic, partition, count)` writes `count` records. `fixture.poll_for(consumers, seconds)` polls for
+//! that much virtual time and returns the records of each consumer.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -282,6 +285,7 @@ fn blocked_poll_auto_commits() {
 
     let committed_at = Arc::new(OnceLock::new());
     let (hook_committed_at, hook_clock) = (Arc::clone(&committed_at), Arc::clone(&clock));
+    // This hook injects no fault. It only records when the commit is written.
     storage.fail_when(move |operation| {
         let is_segment_write = operation.kind == OperationKind::Write && operation.path.extension()? == "log";
         if is_segment_write {

@@ -35,9 +35,9 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 struct SharedState {
     /// The number of times each record was processed, indexed by record id.
-    processed: Vec<AtomicUsize>,
+    times_processed: Vec<AtomicUsize>,
     /// The number of records that were processed at least once.
-    distinct: AtomicU64,
+    distinct_processed: AtomicU64,
     /// The id of the worker that owns each partition.
     owners: Mutex<BTreeMap<u32, usize>>,
     /// When each hanging worker joined with short timeouts.
@@ -71,15 +71,15 @@ impl SharedState {
     fn wait_until(&self, log: &Log, condition: impl Fn(u64) -> bool) {
         let (mut last, mut since) = (0, Instant::now());
         loop {
-            let distinct = self.distinct.load(Ordering::SeqCst);
-            if condition(distinct) {
+            let distinct_processed = self.distinct_processed.load(Ordering::SeqCst);
+            if condition(distinct_processed) {
                 return;
             }
-            if distinct != last {
-                (last, since) = (distinct, Instant::now());
+            if distinct_processed != last {
+                (last, since) = (distinct_processed, Instant::now());
             }
             if since.elapsed() > STALL_TIMEOUT {
-                let remaining = self.processed.iter().filter(|count| count.load(Ordering::SeqCst) == 0).count();
+                let remaining = self.times_processed.iter().filter(|count| count.load(Ordering::SeqCst) == 0).count();
                 eprintln!("{:#?}", log.describe_group(GROUP));
                 eprintln!("{:#?} {:?}", log.describe_topic(TOPIC).map(|topic| topic.partitions), lock(&self.owners));
                 panic!("stalled with {remaining} unprocessed records");
@@ -214,12 +214,13 @@ fn process(
             "worker {worker_id} read sequence {sequence} of key {key} after {last:?}"
         );
         let record_id = usize::try_from(record_id).unwrap();
-        if shared.processed[record_id].fetch_add(1, Ordering::SeqCst) == 0 {
-            shared.distinct.fetch_add(1, Ordering::SeqCst);
+        if shared.times_processed[record_id].fetch_add(1, Ordering::SeqCst) == 0 {
+            shared.distinct_processed.fetch_add(1, Ordering::SeqCst);
         }
     }
 }
 
+/// Commits asynchronously for workers with odd ids, and synchronously for the others.
 fn commit(consumer: &mut Consumer, worker_id: usize) -> Result<()> {
     if !worker_id.is_multiple_of(2) {
         consumer.commit_async(|_| {});
@@ -266,8 +267,8 @@ fn all_records_are_processed_under_member_churn() {
     let config = TopicConfig::new().partitions(PARTITIONS).durability(Durability::Os);
     log.create_topic(TOPIC, config).unwrap();
     let shared = Arc::new(SharedState {
-        processed: (0..records).map(|_| AtomicUsize::new(0)).collect(),
-        distinct: AtomicU64::new(0),
+        times_processed: (0..records).map(|_| AtomicUsize::new(0)).collect(),
+        distinct_processed: AtomicU64::new(0),
         owners: Mutex::new(BTreeMap::new()),
         hanging_since: Mutex::new(BTreeMap::new()),
         start: Instant::now(),
@@ -292,16 +293,16 @@ fn all_records_are_processed_under_member_churn() {
                 pool.spawn();
             }
         }
-        shared.wait_until(&log, |distinct| record_id < distinct + MAX_BACKLOG);
+        shared.wait_until(&log, |distinct_processed| record_id < distinct_processed + MAX_BACKLOG);
     }
     producer.flush().unwrap();
-    shared.wait_until(&log, |distinct| distinct == records);
+    shared.wait_until(&log, |distinct_processed| distinct_processed == records);
     wait_until("a partition is taken over from an expired member", || shared.takeovers.load(Ordering::Relaxed) > 0);
     shared.shutdown.store(true, Ordering::SeqCst);
     for (_, thread) in pool.threads {
         thread.join().unwrap();
     }
-    let total: usize = shared.processed.iter().map(|count| count.load(Ordering::SeqCst)).sum();
+    let total: usize = shared.times_processed.iter().map(|count| count.load(Ordering::SeqCst)).sum();
     let takeovers = shared.takeovers.load(Ordering::Relaxed);
     println!(
         "{records} records, {} members, {takeovers} partitions taken over from expired members, {} \

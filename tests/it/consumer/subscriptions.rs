@@ -1,4 +1,7 @@
 //! Tests subscriptions: missing topics, patterns, added partitions and resubscribing.
+//!
+//! `fixture.send(topic, partition, count)` writes `count` records. `fixture.poll_for(consumers, seconds)` polls for
+//! that much virtual time and returns the records of each consumer.
 
 use std::time::Duration;
 

@@ -25,10 +25,11 @@ fn start(quota: Option<DiskQuota>) -> TestCluster {
     cluster
 }
 
-fn fill(cluster: &TestCluster, id: u32) {
+fn fill_disk(cluster: &TestCluster, id: u32) {
     cluster.storage(id).set_capacity(Some(cluster.storage(id).used_bytes()));
 }
 
+/// Frees space by lowering the retention size of `t`, then waits until all replicas are in sync.
 fn lower_retention(cluster: &TestCluster) {
     cluster.log(0).set_topic_config("t", topic().retention(Retention::forever().bytes(200_000))).unwrap();
     cluster.run_for(Duration::from_secs(3));
@@ -38,18 +39,18 @@ fn lower_retention(cluster: &TestCluster) {
 #[test]
 fn cluster_fails_over_and_frees_space_when_all_disks_are_full() {
     let cluster = start(None);
-    (0..=3).for_each(|id| fill(&cluster, id));
+    (0..=3).for_each(|id| fill_disk(&cluster, id));
     send_until_full(&cluster.log(0), "t");
     commit(&cluster.log(0), "t", 5).unwrap();
     let leader = cluster.leader("t", 0);
     cluster.power_loss(leader);
     cluster.wait_for_new_leader("t", 0, leader);
-    fill(&cluster, leader);
+    fill_disk(&cluster, leader);
     cluster.restart(leader);
     lower_retention(&cluster);
     send(&cluster.log(0), "t", 5).unwrap();
 
-    (0..=3).for_each(|id| fill(&cluster, id));
+    (0..=3).for_each(|id| fill_disk(&cluster, id));
     cluster.log(0).delete_topic("t").unwrap();
     cluster.run_for(Duration::from_secs(3));
     cluster.create_topic("new", topic());
@@ -59,7 +60,7 @@ fn cluster_fails_over_and_frees_space_when_all_disks_are_full() {
 #[test]
 fn follower_with_a_full_disk_rejoins_after_retention() {
     let cluster = start(None);
-    fill(&cluster, cluster.followers("t", 0)[0]);
+    fill_disk(&cluster, cluster.followers("t", 0)[0]);
     send(&cluster.log(0), "t", 20).unwrap();
     assert_eq!(cluster.isr("t", 0).len(), 2);
     lower_retention(&cluster);

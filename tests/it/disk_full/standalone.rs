@@ -1,4 +1,6 @@
 //! Standalone logs and partitions on a full disk.
+//!
+//! `disk.fill(free_bytes)` takes up disk space, as another program would, until only `free_bytes` are left.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -100,7 +100,8 @@ fn assert_contents(fixture: &ClientFixture) {
     assert!(fixture.log.recovery_problems().is_empty() && fixture.log.group_load_errors().is_empty());
 }
 
-/// The broker's open transaction must have been aborted, because it has a pending offset for this group.
+/// Asserts that the group `billing` resumes from its committed offset. The broker left a transaction open with a
+/// pending offset for this group, so the group can resume only after that transaction is aborted.
 fn assert_billing_resumes(fixture: &ClientFixture) {
     let mut consumer = fixture.log.consumer("billing").subscribe(["orders"]).open().unwrap();
     let records = fixture.poll_for(&mut [&mut consumer], 2).concat();
@@ -108,6 +109,7 @@ fn assert_billing_resumes(fixture: &ClientFixture) {
     assert_eq!(offsets.collect::<Vec<_>>(), [3, 4]);
 }
 
+/// Asserts that the imported internal topics have the same settings as those that a log creates itself.
 fn assert_internal_topics_are_native(log: &Log) {
     let native = ClientFixture::with_topic(Mode::Local, "a", 1);
     native.join_and_drain(&mut native.member("a").open().unwrap());
@@ -119,7 +121,7 @@ fn assert_internal_topics_are_native(log: &Log) {
 }
 
 #[track_caller]
-fn problem<T>(result: Result<T>) -> LogDirProblem {
+fn expect_log_dir_problem<T>(result: Result<T>) -> LogDirProblem {
     match result.err() {
         Some(Error::InvalidLogDir { reason, .. }) => reason,
         other => panic!("expected InvalidLogDir, got {other:?}"),
@@ -135,6 +137,8 @@ fn append_metadata(storage: &MemoryStorage, record_type: u8, version: u8, fields
     storage.set_contents(METADATA_SEGMENT, &[&segment[..], batch.encode().unwrap()].concat()).unwrap();
 }
 
+/// Appends a `ConfigRecord` (type 4) to the broker's metadata log. Its fields are the resource type (2 for a topic),
+/// three compact strings and an empty list of tagged fields.
 fn append_setting(storage: &MemoryStorage, topic: &str, name: &str, value: &str) {
     let strings = [topic, name, value].map(|text| [&[u8::try_from(text.len() + 1).unwrap()], text.as_bytes()].concat());
     append_metadata(storage, 4, 0, &[vec![2], strings.concat(), vec![0]].concat());
@@ -198,7 +202,7 @@ fn unusual_settings_do_not_delete_records() {
     append_setting(&storage, "orders", "min.insync.replicas", "2");
     append_setting(&storage, "orders", "message.timestamp.type", "LogAppendTime");
     append_setting(&storage, "profiles", "min.compaction.lag.ms", &i64::MAX.to_string());
-    // A metadata transaction that never ends has no effect.
+    // Type 23 is `BeginTransactionRecord`. A metadata transaction that never ends has no effect.
     append_metadata(&storage, 23, 0, &[0]);
     append_setting(&storage, "payments", "retention.ms", "1");
     assert_eq!(import(&storage).unwrap().skipped_settings[0].name, "min.insync.replicas");
@@ -252,7 +256,7 @@ fn crashed_broker_is_recovered() {
 fn absent_foreign_lagging_and_corrupt_partitions_are_reported() {
     let storage = load("broker", &["__consumer_offsets-49", "orders-2"]);
     let payments = import(&storage.snapshot()).unwrap().topics.into_iter().find(|topic| topic.name == "payments");
-    // Changes the ISR of payments-0 to broker 2.
+    // This `PartitionChangeRecord` (type 5) changes the ISR of payments-0 to broker 2.
     append_metadata(&storage, 5, 0, &[&[0; 4][..], &payments.unwrap().id.0, &[1, 0, 5, 2, 0, 0, 0, 2]].concat());
     let foreign_id = storage.contents("broker/payments-0/partition.metadata").unwrap();
     storage.set_contents("broker/orders-1/partition.metadata", &foreign_id).unwrap();
@@ -284,6 +288,7 @@ fn unreadable_metadata_is_rejected_before_anything_is_written() {
         assert_rejected(&|storage| storage.set_contents(&path, &bytes[..bytes.len() - 1]).unwrap());
     }
     assert_rejected(&|storage| storage.remove(Path::new(METADATA_SEGMENT)).unwrap());
+    // A `TopicRecord` (type 2) with an unknown version.
     assert_rejected(&|storage| append_metadata(storage, 2, 99, &[]));
 }
 
@@ -294,9 +299,9 @@ fn wrong_source_or_target_is_rejected_and_left_unchanged() {
     let before = snapshot_storage(&storage);
     let run = |source, target| builder(&storage, target).import_from_kafka(source, |_| {});
     for target in ["data", "broker", "broker/new/log"] {
-        assert_eq!(problem(run("broker", target)), LogDirProblem::InvalidImportTarget);
+        assert_eq!(expect_log_dir_problem(run("broker", target)), LogDirProblem::InvalidImportTarget);
     }
-    assert_eq!(problem(run("data", "new")), LogDirProblem::NothingToImport);
+    assert_eq!(expect_log_dir_problem(run("data", "new")), LogDirProblem::NothingToImport);
     assert!(matches!(run("missing", "new"), Err(Error::Io { .. })));
     assert!(snapshot_storage(&storage) == before);
 }
@@ -310,8 +315,8 @@ fn running_broker_and_concurrent_import_are_detected() {
             append_setting(&storage, "orders", "retention.ms", "-1");
         }
     });
-    assert_eq!(problem(result), LogDirProblem::ChangedDuringImport);
-    assert_eq!(problem(builder(&storage, "data").open()), LogDirProblem::UnfinishedImport);
+    assert_eq!(expect_log_dir_problem(result), LogDirProblem::ChangedDuringImport);
+    assert_eq!(expect_log_dir_problem(builder(&storage, "data").open()), LogDirProblem::UnfinishedImport);
     assert!(import(&storage).unwrap().has_all_records());
 }
 
@@ -327,7 +332,7 @@ fn interrupted_import_is_recognized_and_can_be_repeated() {
         assert!(import(&crashed).is_err());
         let storage = crashed.crash(crash_point);
         if storage.contents("data/import.taffrail").is_some() {
-            assert_eq!(problem(builder(&storage, "data").open()), LogDirProblem::UnfinishedImport);
+            assert_eq!(expect_log_dir_problem(builder(&storage, "data").open()), LogDirProblem::UnfinishedImport);
             import(&storage).unwrap();
         } else if storage.list(Path::new("data")).is_err() {
             import(&storage).unwrap();

@@ -1,5 +1,8 @@
 //! Tests that a log imports partition directories that are missing from its cluster metadata: a Kafka broker's topics
 //! and standalone partitions.
+//!
+//! The Kafka fixture has log end offset 354 and leader epoch 6. The flag of `copy_fixture` selects whether the broker's
+//! checkpoints and clean-shutdown file are copied too.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -208,8 +211,8 @@ fn values(partition: &Partition) -> Vec<String> {
 /// Returns storage in which `orders-0` was opened standalone and left with offsets 7 to 9.
 ///
 /// If `created_by_log` is set, a `Log` creates the topic and writes the first 6 records, so its checkpoints are stale.
-/// If `clean` is set, the standalone partition is closed before the process is killed.
-fn storage_after_standalone_use(created_by_log: bool, clean: bool) -> MemoryStorage {
+/// If `closed_cleanly` is set, the standalone partition is closed before the process is killed.
+fn storage_after_standalone_use(created_by_log: bool, closed_cleanly: bool) -> MemoryStorage {
     let storage = MemoryStorage::new(1);
     if created_by_log {
         let log = open_log(&storage).unwrap();
@@ -226,7 +229,7 @@ fn storage_after_standalone_use(created_by_log: bool, clean: bool) -> MemoryStor
         append(&standalone, &offset.to_string());
     }
     standalone.advance_log_start_offset(Offset(7)).unwrap();
-    if clean {
+    if closed_cleanly {
         standalone.close().unwrap();
     } else {
         std::mem::forget(standalone);
@@ -234,6 +237,7 @@ fn storage_after_standalone_use(created_by_log: bool, clean: bool) -> MemoryStor
     storage.kill()
 }
 
+/// Returns the names of the files in `orders-0` that only a standalone partition keeps in its own directory.
 fn standalone_files(storage: &MemoryStorage) -> Vec<String> {
     let names = [".lock", ".kafka_cleanshutdown"].into_iter().chain(CHECKPOINTS);
     let names = names.filter(|name| storage.contents(format!("data/orders-0/{name}")).is_some());
@@ -254,13 +258,13 @@ fn assert_imported(storage: &MemoryStorage, context: &str) {
 }
 
 /// Simulates a power loss at every storage operation of the `open` call that imports the partition.
-fn check_import_at_every_crash_point(created_by_log: bool, clean: bool) {
-    let before = storage_after_standalone_use(created_by_log, clean);
+fn check_import_at_every_crash_point(created_by_log: bool, closed_cleanly: bool) {
+    let before = storage_after_standalone_use(created_by_log, closed_cleanly);
     assert!(standalone_files(&before).contains(&".lock".to_owned()) && standalone_files(&before).len() >= 2);
     let uninterrupted = before.snapshot();
     let log = open_log(&uninterrupted).unwrap();
     let recovered_cleanly = log.partition("orders", 0).unwrap().recovery().clean_shutdown;
-    assert_eq!(recovered_cleanly, clean, "the partition's own clean-shutdown file must be honored");
+    assert_eq!(recovered_cleanly, closed_cleanly, "the partition's own clean-shutdown file must be honored");
     drop(log);
     let operations = {
         let counted = before.snapshot();
@@ -277,8 +281,8 @@ fn check_import_at_every_crash_point(created_by_log: bool, clean: bool) {
         for seed in 0..seeds {
             let survivor = crashed.crash(seed);
             let context = format!(
-                "created by log: {created_by_log}, clean: {clean}, crash at {crash_point} of {operations}, seed \
-                 {seed}"
+                "created by log: {created_by_log}, clean: {closed_cleanly}, crash at {crash_point} of {operations}, \
+                 seed {seed}"
             );
             let names = standalone_files(&survivor);
             assert!(names.is_empty() || names[0] == ".lock", "{context}: the lock file was removed before {names:?}");
@@ -289,14 +293,18 @@ fn check_import_at_every_crash_point(created_by_log: bool, clean: bool) {
 
 #[test]
 fn closed_standalone_partition_is_imported() {
-    check_import_at_every_crash_point(true, true);
-    check_import_at_every_crash_point(false, true);
+    let closed_cleanly = true;
+    for created_by_log in [true, false] {
+        check_import_at_every_crash_point(created_by_log, closed_cleanly);
+    }
 }
 
 #[test]
 fn crashed_standalone_partition_is_imported() {
-    check_import_at_every_crash_point(true, false);
-    check_import_at_every_crash_point(false, false);
+    let closed_cleanly = false;
+    for created_by_log in [true, false] {
+        check_import_at_every_crash_point(created_by_log, closed_cleanly);
+    }
 }
 
 #[test]

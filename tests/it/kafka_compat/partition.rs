@@ -1,5 +1,8 @@
 //! Tests that a partition directory written by Kafka can be opened, read and appended to, with the same results as in
 //! Kafka.
+//!
+//! The Kafka fixture has log end offset 354 and leader epoch 6. The flag of `copy_fixture` selects whether the broker's
+//! checkpoints and clean-shutdown file are copied too.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -14,7 +14,9 @@ fn batch(bytes: usize, compression: Compression) -> BatchBuilder {
 
 /// Returns an LZ4 batch whose records total exactly `bytes` bytes before compression.
 fn batch_of_size(bytes: usize) -> BatchBuilder {
-    let found = (0..bytes).map(|length| batch(length, Compression::Lz4)).find(|batch| batch.size_bytes() == 61 + bytes);
+    let found = (0..bytes)
+        .map(|length| batch(length, Compression::Lz4))
+        .find(|batch| batch.size_bytes() == taffrail::record::HEADER_BYTES + bytes);
     found.unwrap()
 }
 
@@ -27,7 +29,7 @@ fn open(limit: usize) -> Partition {
     Partition::builder("wal-0").config(config(limit)).storage(storage).open().unwrap()
 }
 
-fn read(partition: &Partition, offset: u64) -> Result<usize, Error> {
+fn count_fetched_records(partition: &Partition, offset: u64) -> Result<usize, Error> {
     Ok(partition.read(Offset(offset), ReadOptions::default())?.records().count())
 }
 
@@ -41,7 +43,7 @@ fn append_enforces_exact_decompression_limit() {
     assert_eq!((partition.log_end_offset(), oversized.len()), (Offset(1), 1), "the builder keeps its records");
     let _ = partition.append(&mut batch(5000, Compression::None)).unwrap();
     partition.sync().unwrap();
-    assert_eq!([0, 1].map(|offset| read(&partition, offset).unwrap()), [1, 1]);
+    assert_eq!([0, 1].map(|offset| count_fetched_records(&partition, offset).unwrap()), [1, 1]);
 }
 
 /// The new limit also applies to existing segments.
@@ -50,11 +52,11 @@ fn changed_limit_applies_immediately() {
     let partition = open(1000);
     partition.set_config(config(2000)).unwrap();
     partition.append(&mut batch_of_size(1500)).unwrap().wait().unwrap();
-    assert_eq!(read(&partition, 0).unwrap(), 1);
+    assert_eq!(count_fetched_records(&partition, 0).unwrap(), 1);
     partition.set_config(config(1000)).unwrap();
-    assert!(matches!(read(&partition, 0), Err(Error::DecompressedSizeExceeded { limit: 1000, .. })));
+    assert!(matches!(count_fetched_records(&partition, 0), Err(Error::DecompressedSizeExceeded { limit: 1000, .. })));
     partition.set_config(config(1500)).unwrap();
-    assert_eq!(read(&partition, 0).unwrap(), 1);
+    assert_eq!(count_fetched_records(&partition, 0).unwrap(), 1);
 }
 
 /// A follower must accept every batch that its leader accepted.

@@ -1,5 +1,11 @@
 //! Tests that a leader epoch is never reused, even if all of its records are lost. Readers and followers rely on epochs
 //! to detect log truncation (KIP-320).
+//!
+//! `append(partition, count, value)` writes one batch of `count` records. `leader_batch(offset, value, leader_epoch)`
+//! encodes a one-record batch for a follower append.
+//!
+//! `storage.kill()` simulates a process crash, and `storage.crash(seed)` a power loss. Both return the storage as the
+//! next process finds it.
 
 use taffrail::config::HighWatermarkMode;
 use taffrail::partition::TruncateMode;

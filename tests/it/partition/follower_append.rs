@@ -1,4 +1,10 @@
 //! Tests for follower appends: acknowledged batches are readable, and rejected appends have no effect.
+//!
+//! `append(partition, count, value)` writes one batch of `count` records. `leader_batch(offset, value, leader_epoch)`
+//! encodes a one-record batch for a follower append.
+//!
+//! `storage.kill()` simulates a process crash, and `storage.crash(seed)` a power loss. Both return the storage as the
+//! next process finds it.
 
 use taffrail::config::HighWatermarkMode;
 use taffrail::partition::ReadLimit;

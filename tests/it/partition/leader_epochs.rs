@@ -10,6 +10,7 @@ fn entries(list: &[(i32, u64)]) -> Vec<(LeaderEpoch, Offset)> {
     list.iter().map(|&(epoch, start)| (LeaderEpoch(epoch), Offset(start))).collect()
 }
 
+/// Builds a cache from (leader epoch, start offset) pairs.
 fn epochs(list: &[(i32, u64)]) -> LeaderEpochCache {
     LeaderEpochCache::from_entries(entries(list)).unwrap()
 }
@@ -21,6 +22,7 @@ fn sample_cache() -> LeaderEpochCache {
 
 #[test]
 fn epoch_ends_at_start_of_next_epoch() {
+    // Each case has the requested epoch and the expected (epoch, end offset).
     let cases = [
         (-1, None),
         (0, Some((0, 6))),

@@ -15,14 +15,14 @@ use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, ReadOpti
 #[derive(Clone, Debug)]
 enum Step {
     Append { records: u8, bytes: u16, compression: u8, time_shift: i16 },
-    AppendAt { shift: u8 },
+    AppendAt { offsets_past_end: u8 },
     Read { offset: u16, max_bytes: u16 },
     FindTimestamp { timestamp: i16 },
     Roll,
-    Truncate { back: u8, force: bool },
-    AdvanceLogStart { forward: u8 },
-    DeleteRecords { forward: u8 },
-    Pin { forward: u8 },
+    Truncate { offsets_back: u8, force: bool },
+    AdvanceLogStart { offsets_forward: u8 },
+    DeleteRecords { offsets_forward: u8 },
+    Pin { offsets_forward: u8 },
     Unpin,
     Maintain { millis: u16 },
     Sync,
@@ -38,14 +38,14 @@ fn step() -> impl Strategy<Value = Step> {
             .prop_map(|(records, bytes, compression, time_shift)| {
                 Step::Append { records, bytes, compression, time_shift }
             }),
-        1 => (0..3_u8).prop_map(|shift| Step::AppendAt { shift }),
+        1 => (0..3_u8).prop_map(|offsets_past_end| Step::AppendAt { offsets_past_end }),
         6 => (any::<u16>(), any::<u16>()).prop_map(|(offset, max_bytes)| Step::Read { offset, max_bytes }),
         2 => any::<i16>().prop_map(|timestamp| Step::FindTimestamp { timestamp }),
         1 => Just(Step::Roll),
-        1 => (any::<u8>(), any::<bool>()).prop_map(|(back, force)| Step::Truncate { back, force }),
-        1 => any::<u8>().prop_map(|forward| Step::AdvanceLogStart { forward }),
-        1 => any::<u8>().prop_map(|forward| Step::DeleteRecords { forward }),
-        1 => any::<u8>().prop_map(|forward| Step::Pin { forward }),
+        1 => (any::<u8>(), any::<bool>()).prop_map(|(offsets_back, force)| Step::Truncate { offsets_back, force }),
+        1 => any::<u8>().prop_map(|offsets_forward| Step::AdvanceLogStart { offsets_forward }),
+        1 => any::<u8>().prop_map(|offsets_forward| Step::DeleteRecords { offsets_forward }),
+        1 => any::<u8>().prop_map(|offsets_forward| Step::Pin { offsets_forward }),
         1 => Just(Step::Unpin),
         2 => any::<u16>().prop_map(|millis| Step::Maintain { millis }),
         1 => Just(Step::Sync),
@@ -75,6 +75,7 @@ struct Model {
     partition: Partition,
     durability: Durability,
     log: Vec<ModelBatch>,
+    /// The log start offset.
     start: u64,
     high_watermark: u64,
     pin: Option<taffrail::partition::RetentionPin>,
@@ -151,15 +152,15 @@ impl Model {
                 assert_eq!(offsets, Offset(batch.base)..Offset(batch.end()));
                 self.push(batch);
             }
-            Step::AppendAt { shift } => self.append_at(shift),
+            Step::AppendAt { offsets_past_end } => self.append_at(offsets_past_end),
             Step::Read { offset, max_bytes } => self.read(offset, max_bytes),
             Step::FindTimestamp { timestamp } => self.find_timestamp(1_000_000 + i64::from(timestamp)),
             Step::Roll => self.partition.roll().unwrap(),
-            Step::Truncate { back, force } => self.truncate(back, force),
-            Step::AdvanceLogStart { forward } => self.advance_log_start(forward),
-            Step::DeleteRecords { forward } => self.delete_records(forward),
-            Step::Pin { forward } => {
-                let offset = (self.start + u64::from(forward)).min(self.end());
+            Step::Truncate { offsets_back, force } => self.truncate(offsets_back, force),
+            Step::AdvanceLogStart { offsets_forward } => self.advance_log_start(offsets_forward),
+            Step::DeleteRecords { offsets_forward } => self.delete_records(offsets_forward),
+            Step::Pin { offsets_forward } => {
+                let offset = (self.start + u64::from(offsets_forward)).min(self.end());
                 self.pin = Some(self.partition.pin(Offset(offset)).unwrap());
             }
             Step::Unpin => self.pin = None,
@@ -190,22 +191,23 @@ impl Model {
         self.check_offsets();
     }
 
-    fn append_at(&mut self, shift: u8) {
+    fn append_at(&mut self, offsets_past_end: u8) {
         let (mut builder, batch) = self.batch(1, 10, 0, 0);
-        let expected = Offset(batch.base + u64::from(shift));
+        let expected = Offset(batch.base + u64::from(offsets_past_end));
         match self.partition.append_at(expected, &mut builder) {
             Ok(_) => {
-                assert_eq!(shift, 0);
+                assert_eq!(offsets_past_end, 0);
                 self.push(batch);
             }
             Err(Error::LogEndOffsetMismatch { expected: reported, actual }) => {
-                assert!(shift > 0 && reported == expected && actual == Offset(batch.base));
+                assert!(offsets_past_end > 0 && reported == expected && actual == Offset(batch.base));
             }
             Err(error) => panic!("{error}"),
         }
     }
 
     fn read(&self, from: u16, max_bytes: u16) {
+        // Map `from` to an offset in the log or just outside it, so that some reads are out of range.
         let span = self.end() - self.start + 4;
         let from = (self.start + u64::from(from) % span).saturating_sub(2);
         let options = ReadOptions::new()
@@ -241,8 +243,8 @@ impl Model {
         assert_eq!(found.map(|found| (found.offset.0, found.timestamp.0)), expected, "at {timestamp}");
     }
 
-    fn truncate(&mut self, back: u8, force: bool) {
-        let offset = self.end().saturating_sub(u64::from(back % 12)).max(self.start);
+    fn truncate(&mut self, offsets_back: u8, force: bool) {
+        let offset = self.end().saturating_sub(u64::from(offsets_back % 12)).max(self.start);
         let new_end = self.log.iter().find(|batch| batch.end() > offset).map_or(self.end(), |batch| batch.base);
         let mode = if force { TruncateMode::Force } else { TruncateMode::UncommittedOnly };
         match self.partition.truncate_to(Offset(offset), mode) {
@@ -263,8 +265,8 @@ impl Model {
         self.log.retain(|batch| batch.end() > self.start);
     }
 
-    fn advance_log_start(&mut self, forward: u8) {
-        let offset = self.start + u64::from(forward % 10);
+    fn advance_log_start(&mut self, offsets_forward: u8) {
+        let offset = self.start + u64::from(offsets_forward % 10);
         match self.partition.advance_log_start_offset(Offset(offset)) {
             Ok(start) => {
                 assert!(offset <= self.high_watermark);
@@ -279,8 +281,8 @@ impl Model {
         }
     }
 
-    fn delete_records(&mut self, forward: u8) {
-        let offset = self.start + u64::from(forward % 10);
+    fn delete_records(&mut self, offsets_forward: u8) {
+        let offset = self.start + u64::from(offsets_forward % 10);
         match self.partition.delete_records(Some(Offset(offset))) {
             Ok(start) => {
                 assert_eq!(start.0, offset);
@@ -307,6 +309,7 @@ impl Model {
             self.drop_below(removed.end_offset.0);
         }
         let stats = self.partition.stats();
+        // The log may exceed its retention size by up to two segments.
         assert!(stats.bytes <= 6_000 + 3_000 || self.pin.is_some() || self.high_watermark < self.end());
     }
 
@@ -337,6 +340,7 @@ impl Model {
     }
 }
 
+/// Returns the offset, timestamp and value of each record.
 fn records_of(batch: &ModelBatch) -> impl Iterator<Item = (u64, i64, Vec<u8>)> + '_ {
     (batch.base..).zip(&batch.records).map(|(offset, (timestamp, value))| (offset, *timestamp, value.clone()))
 }

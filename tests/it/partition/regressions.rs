@@ -1,4 +1,10 @@
 //! Regression tests for standalone partitions.
+//!
+//! `append(partition, count, value)` writes one batch of `count` records. `leader_batch(offset, value, leader_epoch)`
+//! encodes a one-record batch for a follower append.
+//!
+//! `storage.kill()` simulates a process crash, and `storage.crash(seed)` a power loss. Both return the storage as the
+//! next process finds it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -148,6 +154,7 @@ fn corrupt_transaction_indexes_are_rebuilt() {
         let paths: Vec<_> = original.paths();
         for path in paths.iter().filter(|path| path.extension().is_some_and(|e| e == "txnindex")) {
             let valid = original.contents(path).unwrap().to_vec();
+            // The index is empty, one byte short, one byte too long, or lacks its first 34-byte entry.
             for invalid in
                 [vec![], valid[..valid.len() - 1].to_vec(), [&valid[..], &[7]].concat(), valid[34..].to_vec()]
             {

@@ -1,5 +1,11 @@
 //! Tests that records below a truncation point stay durable and visible, and that later appends are not mistaken for
 //! synced or committed.
+//!
+//! `append(partition, count, value)` writes one batch of `count` records. `leader_batch(offset, value, leader_epoch)`
+//! encodes a one-record batch for a follower append.
+//!
+//! `storage.kill()` simulates a process crash, and `storage.crash(seed)` a power loss. Both return the storage as the
+//! next process finds it.
 
 use std::time::Duration;
 

@@ -1,5 +1,8 @@
 //! Tests for the partition features that a database needs from its write-ahead log: conditional appends, syncing,
 //! truncation, manual commits, retention and export.
+//!
+//! `storage.kill()` simulates a process crash, and `storage.crash(seed)` a power loss. Both return the storage as the
+//! next process finds it.
 
 use std::fs;
 use std::sync::Arc;
@@ -19,17 +22,17 @@ fn open_on(storage: &MemoryStorage, config: PartitionConfig) -> Partition {
     Partition::builder("data/wal-0").config(config).storage(storage.shared()).clock(clock).open().unwrap()
 }
 
-fn batch(records: u64, bytes: usize, timestamp: i64) -> BatchBuilder {
+fn batch(record_count: u64, value_bytes: usize, timestamp: i64) -> BatchBuilder {
     let mut batch = BatchBuilder::new();
-    for _ in 0..records {
-        let value = vec![b'v'; bytes];
+    for _ in 0..record_count {
+        let value = vec![b'v'; value_bytes];
         batch.push(&Record::new(&value).key("k").timestamp(Timestamp(timestamp))).unwrap();
     }
     batch
 }
 
-fn append(partition: &Partition, records: u64, bytes: usize) -> Offset {
-    let mut batch = batch(records, bytes, 1_000);
+fn append(partition: &Partition, record_count: u64, value_bytes: usize) -> Offset {
+    let mut batch = batch(record_count, value_bytes, 1_000);
     let appended = partition.append(&mut batch).unwrap();
     let start = appended.offsets.start;
     appended.wait().unwrap();

@@ -21,6 +21,7 @@ impl Fixture {
         Self(fixture)
     }
 
+    /// Creates a fixture whose topic acknowledges appends without an fsync.
     pub(super) fn unsynced(mode: Mode, partitions: u32) -> Self {
         Self::new(mode, partitions, unsynced_config())
     }

@@ -47,7 +47,7 @@ impl Rng {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Request {
     Data { producer: u64, epoch: i16, first_sequence: i32, transactional: bool, values: Vec<String> },
-    Marker { producer: u64, epoch: i16, aborts: bool, coordinator_epoch: i32, version: TransactionVersion },
+    Marker { producer: u64, epoch: i16, is_abort: bool, coordinator_epoch: i32, version: TransactionVersion },
 }
 
 /// An accepted request and its base offset.
@@ -64,6 +64,7 @@ impl Entry {
 }
 
 impl Request {
+    /// Returns the number of offsets that the request occupies in the log.
     fn count(&self) -> u64 {
         match self {
             Self::Data { values, .. } => values.len() as u64,
@@ -83,13 +84,15 @@ impl Request {
 struct ProducerState {
     epoch: i16,
     coordinator_epoch: i32,
-    /// The first sequence, last sequence and base offset of the last five batches, and whether a duplicate must be
-    /// detected. Detection is required for the last batch and for those appended since the partition was loaded.
+    /// The last five batches, each as (first sequence, last sequence, base offset, `must_detect`). `must_detect` is set
+    /// if the partition must recognize a retry of the batch as a duplicate. That applies to the last batch and to those
+    /// appended since the partition was loaded.
     recent_batches: Vec<(i32, i32, u64, bool)>,
     in_transaction: bool,
 }
 
-/// The producer, the first offset and, once the transaction has ended, the marker's offset and whether it aborts.
+/// A transaction as (producer, first offset, marker). The marker is (offset, `is_abort`), or `None` while the
+/// transaction is open.
 type Transaction = (u64, u64, Option<(u64, bool)>);
 
 /// The expected result of a request.
@@ -121,7 +124,7 @@ struct Model {
     /// The log start offset.
     start: u64,
     /// The length of `log` when the partition last rebuilt its producer state from disk.
-    loaded_at: usize,
+    entries_at_last_load: usize,
     last_stable_offset: u64,
     /// Every request sent so far, whether or not it was accepted.
     sent: Vec<Request>,
@@ -154,7 +157,7 @@ impl Model {
             partition,
             log: Vec::new(),
             start: 0,
-            loaded_at: 0,
+            entries_at_last_load: 0,
             last_stable_offset: 0,
             sent: Vec::new(),
             coordinator_epoch: 0,
@@ -171,7 +174,7 @@ impl Model {
     fn producer_state(&self, producer: u64) -> Option<ProducerState> {
         let mut state: Option<ProducerState> = None;
         for (index, entry) in self.log.iter().enumerate().filter(|(_, entry)| entry.request.producer() == producer) {
-            let must_detect = index >= self.loaded_at;
+            let must_detect = index >= self.entries_at_last_load;
             match &entry.request {
                 Request::Data { epoch, first_sequence, transactional, values, .. } => {
                     let state = state.get_or_insert_with(|| ProducerState {
@@ -199,8 +202,8 @@ impl Model {
                 }
             }
         }
-        if let Some(last) = state.as_mut().and_then(|state| state.recent_batches.last_mut()) {
-            last.3 = true;
+        if let Some((.., must_detect)) = state.as_mut().and_then(|state| state.recent_batches.last_mut()) {
+            *must_detect = true;
         }
         state
     }
@@ -230,12 +233,14 @@ impl Model {
                     () => Expected::New,
                 }
             }
-            Request::Marker { epoch, coordinator_epoch, version, aborts, .. } => match () {
+            Request::Marker { epoch, coordinator_epoch, version, is_abort, .. } => match () {
                 () if *epoch < state.epoch => Expected::ProducerFenced,
                 () if *coordinator_epoch < state.coordinator_epoch => Expected::CoordinatorFenced,
                 // A power loss removed the open transaction's marker, and the request is a retried commit of a later
                 // transaction.
-                () if state.in_transaction && !aborts && *epoch > state.epoch + 1 => Expected::InvalidTransactionState,
+                () if state.in_transaction && !is_abort && *epoch > state.epoch + 1 => {
+                    Expected::InvalidTransactionState
+                }
                 () if *version == TransactionVersion::V1 || *epoch > state.epoch => Expected::New,
                 () if state.in_transaction => Expected::ProducerFenced,
                 () => Expected::DuplicateMarker,
@@ -297,11 +302,11 @@ impl Model {
             self.coordinator_epoch += 1;
         }
         let coordinator_epoch = self.coordinator_epoch - i32::from(self.rng.one_in(10));
-        let aborts = self.rng.one_in(2);
+        let is_abort = self.rng.one_in(2);
         Request::Marker {
             producer,
             epoch: epoch + i16::from(bumps_epoch),
-            aborts,
+            is_abort,
             coordinator_epoch: coordinator_epoch.max(0),
             version,
         }
@@ -321,9 +326,9 @@ impl Model {
                 }
                 self.partition.append(&mut batch)?
             }
-            Request::Marker { producer, epoch, aborts, coordinator_epoch, version } => {
+            Request::Marker { producer, epoch, is_abort, coordinator_epoch, version } => {
                 let marker = EndTxnMarker {
-                    result: if *aborts { TransactionResult::Aborted } else { TransactionResult::Committed },
+                    result: if *is_abort { TransactionResult::Aborted } else { TransactionResult::Committed },
                     producer_id: producer_id(*producer),
                     producer_epoch: ProducerEpoch(*epoch),
                     coordinator_epoch: *coordinator_epoch,
@@ -411,7 +416,7 @@ impl Model {
         let end = self.partition.log_end_offset().0;
         assert!(self.log.iter().any(|entry| entry.end() == end) || end == 0, "log end offset {end} is inside a batch");
         self.log.retain(|entry| entry.base < end);
-        self.loaded_at = self.log.len();
+        self.entries_at_last_load = self.log.len();
         self.last_stable_offset = self.last_stable_offset.min(self.expected_last_stable_offset());
     }
 
@@ -492,7 +497,7 @@ impl Model {
             let producer = entry.request.producer();
             let open = transactions.iter_mut().find(|(other, _, marker)| *other == producer && marker.is_none());
             match (&entry.request, open) {
-                (Request::Marker { aborts, .. }, Some(open)) => open.2 = Some((entry.base, *aborts)),
+                (Request::Marker { is_abort, .. }, Some(open)) => open.2 = Some((entry.base, *is_abort)),
                 (Request::Data { transactional: true, .. }, None) => transactions.push((producer, entry.base, None)),
                 _ => {}
             }
@@ -525,7 +530,11 @@ impl Model {
                 *producer == entry.request.producer()
                     && (*first..marker.map_or(u64::MAX, |(offset, _)| offset)).contains(&entry.base)
             };
-            transactions.iter().find(contains_entry).and_then(|(.., marker)| *marker).is_some_and(|(_, aborts)| aborts)
+            transactions
+                .iter()
+                .find(contains_entry)
+                .and_then(|(.., marker)| *marker)
+                .is_some_and(|(_, is_abort)| is_abort)
         };
         let committed = self.log.iter().filter(|entry| !is_aborted(entry) || !is_transactional(entry));
         let expected = records_in_range(committed, self.start, stable);

@@ -1,5 +1,8 @@
 //! Tests that producer snapshots preserve producer state across restarts, tolerate corruption and avoid replaying the
 //! log.
+//!
+//! `storage.snapshot()` is unrelated to producer snapshots: it copies the in-memory storage. `storage.kill()` simulates
+//! a process crash and returns the storage as the next process finds it.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -27,14 +30,15 @@ fn open(storage: &MemoryStorage) -> Partition {
     open_at(storage, &Arc::new(ManualClock::at(NOW)))
 }
 
-/// Appends one record from producer `id`. Returns its offset and whether it was a duplicate.
-fn send(partition: &Partition, id: i64, sequence: i32) -> Result<(u64, bool)> {
+/// Appends one record from producer `producer_id`. Returns its offset and whether it was a duplicate.
+fn send(partition: &Partition, producer_id: i64, sequence: i32) -> Result<(u64, bool)> {
     let mut batch = BatchBuilder::new();
     batch.push(&Record::new(&"v".repeat(50)).timestamp(RECORD_TIME)).unwrap();
-    batch.producer(ProducerId(id), ProducerEpoch(0), Sequence(sequence));
+    batch.producer(ProducerId(producer_id), ProducerEpoch(0), Sequence(sequence));
     partition.append(&mut batch).map(|appended| (appended.offsets.start.0, appended.duplicate))
 }
 
+/// Returns whether the append was rejected because the partition expected `sequence` instead.
 fn expects_sequence(result: &Result<(u64, bool)>, sequence: i32) -> bool {
     matches!(result, Err(Error::OutOfOrderSequence { expected, .. }) if expected.0 == sequence)
 }
@@ -190,9 +194,9 @@ fn producer_state_survives_segment_deletion() {
 }
 
 fn assert_sequences_known(partition: &Partition) {
-    for id in [7, 8] {
-        assert!(send(partition, id, 19).unwrap().1);
-        let gap = send(partition, id, 21);
+    for producer_id in [7, 8] {
+        assert!(send(partition, producer_id, 19).unwrap().1);
+        let gap = send(partition, producer_id, 21);
         assert!(expects_sequence(&gap, 20), "{gap:?}");
     }
 }

@@ -1,4 +1,7 @@
 //! Tests round-robin fetching, per-partition errors and isolation levels.
+//!
+//! `append(fixture, topic, partition, count)` writes one batch of `count` records. `poll_once` returns the topic,
+//! partition and record offsets of one poll.
 
 use taffrail::consumer::{OffsetResetPolicy, PartitionSelector};
 use taffrail::types::IsolationLevel;

@@ -12,20 +12,20 @@ use taffrail::{Reader, Record, Result, Timestamp, TopicConfig};
 
 use crate::support::clients::{ClientFixture, ConsumedRecord};
 
-/// Sends one batch of `records` records.
-fn append(fixture: &ClientFixture, topic: &str, partition: u32, records: u64) {
+/// Sends one batch of `count` records.
+fn append(fixture: &ClientFixture, topic: &str, partition: u32, count: u64) {
     let producer = fixture.log.producer().linger(Duration::from_secs(60)).open().unwrap();
-    for _ in 0..records {
+    for _ in 0..count {
         producer.send(topic, Record::new("value").key("key").partition(partition)).unwrap();
     }
     producer.close().unwrap();
 }
 
-/// Begins a transaction and writes one batch of `records` records to the topic `t`.
-fn begin_with_records(producer: &mut TransactionalProducer, records: u64, timestamp: Timestamp) -> Transaction<'_> {
+/// Begins a transaction and writes one batch of `count` records to the topic `t`.
+fn begin_with_records(producer: &mut TransactionalProducer, count: u64, timestamp: Timestamp) -> Transaction<'_> {
     let transaction = producer.begin().unwrap();
     let send = |_| transaction.send("t", Record::new("value").timestamp(timestamp)).unwrap();
-    for delivery in (0..records).map(send).collect::<Vec<_>>() {
+    for delivery in (0..count).map(send).collect::<Vec<_>>() {
         delivery.wait().unwrap();
     }
     transaction

@@ -1,4 +1,7 @@
 //! Tests start offsets, seeks and position validation.
+//!
+//! `append(fixture, topic, partition, count)` writes one batch of `count` records. `poll_once` returns the topic,
+//! partition and record offsets of one poll.
 
 use taffrail::consumer::{PartitionSelector, Position, StartOffset};
 use taffrail::types::{IsolationLevel, LeaderEpoch};
@@ -18,8 +21,8 @@ local_and_remote!(
     rejects_unknown_and_unassigned_partitions
 );
 
-fn position_at(offset: u64, epoch: i32) -> Position {
-    Position { offset: Offset(offset), leader_epoch: Some(LeaderEpoch(epoch)) }
+fn position_at(offset: u64, leader_epoch: i32) -> Position {
+    Position { offset: Offset(offset), leader_epoch: Some(LeaderEpoch(leader_epoch)) }
 }
 
 /// Creates one partition with 20 single-record batches, with timestamps 100, 101 and so on.

@@ -1,4 +1,7 @@
 //! Tests reading from topics that are expanded, deleted or recreated.
+//!
+//! `append(fixture, topic, partition, count)` writes one batch of `count` records. `poll_once` returns the topic,
+//! partition and record offsets of one poll.
 
 use taffrail::consumer::{PartitionSelector, StartOffset};
 use taffrail::{Error, Offset, Reader};

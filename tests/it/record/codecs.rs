@@ -11,6 +11,12 @@ use taffrail::record::{Batches, HEADER_BYTES};
 use taffrail::types::Compression;
 use taffrail::{BatchBuilder, Error, Record, Result, Timestamp};
 
+// The codec ids in a batch's attributes.
+const GZIP: u8 = 1;
+const SNAPPY: u8 = 2;
+const LZ4: u8 = 3;
+const ZSTD: u8 = 4;
+
 /// Returns the uncompressed payload of a batch with one record.
 fn encode_payload(value: &[u8]) -> Vec<u8> {
     let mut builder = BatchBuilder::new();
@@ -56,6 +62,7 @@ fn assert_rejected(codec_id: u8, payload: &[u8], expected_reason: &str) {
     }
 }
 
+/// Compresses `blocks` in the framing of xerial's snappy-java library, which Kafka uses.
 fn xerial_frame(blocks: &[&[u8]]) -> Vec<u8> {
     let mut payload = b"\x82SNAPPY\0\0\0\0\x01\0\0\0\x01".to_vec();
     for block in blocks {
@@ -71,9 +78,9 @@ fn snappy_accepts_xerial_framing_and_raw_block() {
     let value = large_value();
     let records = encode_payload(&value);
     let (first, second) = records.split_at(150_000);
-    assert_decodes(2, &xerial_frame(&[first, second]), &value);
-    assert_decodes(2, &xerial_frame(&[first, &[], second]), &value);
-    assert_decodes(2, &snap::raw::Encoder::new().compress_vec(&records).unwrap(), &value);
+    assert_decodes(SNAPPY, &xerial_frame(&[first, second]), &value);
+    assert_decodes(SNAPPY, &xerial_frame(&[first, &[], second]), &value);
+    assert_decodes(SNAPPY, &snap::raw::Encoder::new().compress_vec(&records).unwrap(), &value);
 }
 
 #[test]
@@ -82,21 +89,21 @@ fn snappy_rejects_google_framing() {
     encoder.write_all(&encode_payload(b"value")).unwrap();
     let payload = encoder.into_inner().unwrap();
     assert!(payload.windows(6).any(|window| window == b"sNaPpY"));
-    assert_rejected(2, &payload, "");
+    assert_rejected(SNAPPY, &payload, "");
 }
 
 #[test]
 fn snappy_rejects_invalid_declared_sizes() {
     let mut payload = vec![0xff, 0xff, 0xff, 0xff, 0x0f]; // Declares 4 GiB − 1 bytes.
     payload.extend_from_slice(&[0; 100]);
-    assert_rejected(2, &payload, "cannot decompress to");
-    assert_rejected(2, &xerial_frame(&[&encode_payload(b"value")])[..18], "truncated");
+    assert_rejected(SNAPPY, &payload, "cannot decompress to");
+    assert_rejected(SNAPPY, &xerial_frame(&[&encode_payload(b"value")])[..18], "truncated");
     let mut bad_length = xerial_frame(&[]);
     bad_length.extend_from_slice(&i32::MAX.to_be_bytes());
-    assert_rejected(2, &bad_length, "truncated");
+    assert_rejected(SNAPPY, &bad_length, "truncated");
     bad_length.truncate(16);
     bad_length.extend_from_slice(&(-1_i32).to_be_bytes());
-    assert_rejected(2, &bad_length, "negative block length");
+    assert_rejected(SNAPPY, &bad_length, "negative block length");
 }
 
 fn lz4_frame(info: FrameInfo, data: &[u8]) -> Vec<u8> {
@@ -111,28 +118,28 @@ fn lz4_accepts_all_kafka_frame_options() {
     let records = encode_payload(&value);
     for size in [BlockSize::Max64KB, BlockSize::Max256KB, BlockSize::Max1MB, BlockSize::Max4MB] {
         let info = FrameInfo::new().block_size(size).block_mode(BlockMode::Independent);
-        assert_decodes(3, &lz4_frame(info.clone(), &records), &value);
-        assert_decodes(3, &lz4_frame(info.clone().block_checksums(true), &records), &value);
-        assert_decodes(3, &lz4_frame(info.clone().content_checksum(true), &records), &value);
+        assert_decodes(LZ4, &lz4_frame(info.clone(), &records), &value);
+        assert_decodes(LZ4, &lz4_frame(info.clone().block_checksums(true), &records), &value);
+        assert_decodes(LZ4, &lz4_frame(info.clone().content_checksum(true), &records), &value);
         let all_options = info.content_size(Some(records.len() as u64)).block_checksums(true).content_checksum(true);
-        assert_decodes(3, &lz4_frame(all_options, &records), &value);
+        assert_decodes(LZ4, &lz4_frame(all_options, &records), &value);
     }
 }
 
 #[test]
 fn lz4_rejects_dependent_blocks() {
     let records = encode_payload(&large_value());
-    assert_rejected(3, &lz4_frame(FrameInfo::new().block_mode(BlockMode::Linked), &records), "dependent blocks");
+    assert_rejected(LZ4, &lz4_frame(FrameInfo::new().block_mode(BlockMode::Linked), &records), "dependent blocks");
 }
 
 #[test]
 fn lz4_rejects_trailing_bytes_and_truncated_frames() {
     let records = encode_payload(b"value");
     let frame = lz4_frame(FrameInfo::new(), &records);
-    assert_rejected(3, &[&frame[..], &frame[..]].concat(), "trailing bytes");
-    assert_rejected(3, &[&frame[..], &[0]].concat(), "trailing bytes");
+    assert_rejected(LZ4, &[&frame[..], &frame[..]].concat(), "trailing bytes");
+    assert_rejected(LZ4, &[&frame[..], &[0]].concat(), "trailing bytes");
     for len in 0..frame.len() {
-        assert_rejected(3, &frame[..len], "truncated");
+        assert_rejected(LZ4, &frame[..len], "truncated");
     }
 }
 
@@ -142,10 +149,10 @@ fn lz4_checksums_are_verified() {
     let frame = lz4_frame(FrameInfo::new().block_checksums(true), &records);
     let mut header = frame.clone();
     header[6] ^= 1;
-    assert_rejected(3, &header, "header checksum mismatch");
+    assert_rejected(LZ4, &header, "header checksum mismatch");
     let mut block = frame;
     block[20] ^= 1;
-    assert_rejected(3, &block, "block checksum mismatch");
+    assert_rejected(LZ4, &block, "block checksum mismatch");
 }
 
 #[test]
@@ -160,6 +167,7 @@ fn lz4_stores_incompressible_blocks_uncompressed() {
     builder.push(&Record::new(&value)).unwrap();
     let bytes = builder.encode().unwrap().to_vec();
     assert!(bytes.len() < value.len() + 200, "{}", bytes.len());
+    // A 4-byte little-endian block size follows the 7-byte frame header. Its top bit marks an uncompressed block.
     assert_ne!(bytes[HEADER_BYTES + 7 + 3] & 0x80, 0, "the first block should be uncompressed");
     let batches = Batches::parse(Bytes::from(bytes.clone()), 1 << 20).unwrap();
     assert_eq!(batches.iter().next().unwrap().records().next().unwrap().value(), Some(&value[..]));
@@ -179,9 +187,9 @@ fn gzip_and_zstd_accept_concatenated_streams() {
         encoder.write_all(data).unwrap();
         encoder.finish().unwrap()
     };
-    assert_decodes(1, &[member(first), member(second)].concat(), &value);
+    assert_decodes(GZIP, &[member(first), member(second)].concat(), &value);
     let frame = |data: &[u8]| zstd::bulk::compress(data, 1).unwrap();
-    assert_decodes(4, &[frame(first), frame(second)].concat(), &value);
+    assert_decodes(ZSTD, &[frame(first), frame(second)].concat(), &value);
 }
 
 #[test]
@@ -191,7 +199,7 @@ fn zstd_accepts_streamed_frame_with_large_window() {
     encoder.include_checksum(true).unwrap();
     encoder.window_log(27).unwrap();
     encoder.write_all(&encode_payload(&value)).unwrap();
-    assert_decodes(4, &encoder.finish().unwrap(), &value);
+    assert_decodes(ZSTD, &encoder.finish().unwrap(), &value);
 }
 
 #[test]
@@ -201,7 +209,7 @@ fn zstd_rejects_huge_declared_size() {
     payload.extend_from_slice(&(1_u64 << 62).to_le_bytes());
     payload.extend_from_slice(&[1, 0, 0]);
     assert!(matches!(
-        parse(4, &payload),
+        parse(ZSTD, &payload),
         Err(Error::InvalidBatch { .. } | Error::DecompressedSizeExceeded { codec: "zstd", .. })
     ));
 }

@@ -14,13 +14,14 @@ use taffrail::record::{
 use taffrail::types::{Compression, LeaderEpoch, ProducerEpoch, ProducerId, Sequence};
 use taffrail::{BatchBuilder, Offset, Record, Timestamp};
 
+/// The time that the timestamps in the golden batches count from.
 const T0: i64 = 1_700_000_000_000;
 const MAX_DECOMPRESSED_BYTES: usize = 1 << 20;
 
 struct TestVector {
     bytes: Vec<u8>,
     /// The Java client's encoding of the same batch, if it is recorded separately.
-    alternative: Option<Vec<u8>>,
+    java_bytes: Option<Vec<u8>>,
     matches_java_client: bool,
 }
 
@@ -33,7 +34,7 @@ fn vectors() -> BTreeMap<String, TestVector> {
             let bytes = hex("batch_hex").unwrap();
             assert_eq!(entry["length_bytes"].as_u64().unwrap(), bytes.len() as u64, "{name}");
             let matches_java_client = entry["byte_identical_to_java_client"].as_bool().unwrap();
-            (name.clone(), TestVector { bytes, alternative: hex("alternative_batch_hex_java"), matches_java_client })
+            (name.clone(), TestVector { bytes, java_bytes: hex("alternative_batch_hex_java"), matches_java_client })
         })
         .collect()
 }
@@ -91,7 +92,7 @@ fn all_vectors_validate_and_keep_their_bytes() {
     let vectors = vectors();
     assert_eq!(vectors.len(), 13);
     for (name, vector) in &vectors {
-        for bytes in [Some(&vector.bytes), vector.alternative.as_ref()].into_iter().flatten() {
+        for bytes in [Some(&vector.bytes), vector.java_bytes.as_ref()].into_iter().flatten() {
             let header = BatchHeader::parse(bytes).unwrap_or_else(|error| panic!("{name}: {error}"));
             assert_eq!(header.size(), bytes.len() as u64, "{name}");
             verify_checksum(bytes, &header).unwrap_or_else(|error| panic!("{name}: {error}"));
@@ -173,7 +174,7 @@ fn check_compressed(letter: char, compression: Compression) {
             expected_record(i, T0 + i.cast_signed(), Some(&format!("key-{i}")), Some(&value))
         })
         .collect();
-    for bytes in [Some(&vector.bytes), vector.alternative.as_ref()].into_iter().flatten() {
+    for bytes in [Some(&vector.bytes), vector.java_bytes.as_ref()].into_iter().flatten() {
         let batches = parse(bytes);
         assert_eq!(single_batch(&batches).header().compression(), compression);
         assert_eq!(read_records(single_batch(&batches)), expected);

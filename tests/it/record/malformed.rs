@@ -30,12 +30,13 @@ fn builder(codec: Compression) -> BatchBuilder {
     builder
 }
 
-/// Wraps `payload` in a header that declares `codec` and `count` records, with a valid length and checksum.
-fn batch_with_payload(codec: u8, count: u32, payload: &[u8]) -> Vec<u8> {
+/// Wraps `payload` in a header that declares `codec_id` and `count` records, with a valid length and checksum.
+fn batch_with_payload(codec_id: u8, count: u32, payload: &[u8]) -> Vec<u8> {
     let mut batch = BatchBuilder::new();
     batch.push(&Record::new("").timestamp(Timestamp(1_000))).unwrap();
     let mut bytes = batch.encode().unwrap()[..HEADER_BYTES].to_vec();
-    bytes[22] = codec;
+    // Overwrite the low byte of `attributes`, then `lastOffsetDelta` and `recordCount`.
+    bytes[22] = codec_id;
     bytes[23..27].copy_from_slice(&(count.max(1) - 1).to_be_bytes());
     bytes[57..61].copy_from_slice(&count.to_be_bytes());
     bytes.extend_from_slice(payload);
@@ -67,6 +68,7 @@ fn detects_any_bit_flip_in_checksummed_bytes() {
     for codec in enabled_codecs() {
         let bytes = builder(codec).encode().unwrap().to_vec();
         assert!(parse(&bytes).is_ok());
+        // The checksum starts at byte 17 and covers everything after it.
         for position in 17..bytes.len() {
             for bit in 0..8 {
                 let mut corrupted = bytes.clone();
@@ -143,6 +145,8 @@ fn validates_each_header_field() {
 
 #[test]
 fn rejects_malformed_records() {
+    // A record consists of its length, attributes, timestamp delta, offset delta, key length, key, value length, value,
+    // header count and headers. The numbers are zigzag varints: the byte 1 means -1, and 0x0c means 6.
     let cases: [(&str, &[u8]); 18] = [
         ("no record", &[]),
         ("length beyond the batch", &[0x20, 0, 0, 0, 1, 1, 0]),
@@ -191,6 +195,7 @@ fn accepts_overlong_varints() {
 #[test]
 fn rejects_control_record_without_key() {
     let mut bytes = batch_with_payload(0, 1, &[0x0c, 0, 0, 0, 1, 1, 0]);
+    // Set the control flag in `attributes`.
     bytes[22] = 0x20;
     fix_length_and_checksum(&mut bytes);
     assert!(matches!(parse_error(&bytes), Corruption::Record { index: 0, .. }));

@@ -74,6 +74,7 @@ fn read_skipping_corruption(partition: &Partition, options: ReadOptions) -> (Vec
 
 #[test]
 fn corrupt_last_offset_delta_is_reported() {
+    // These header bytes hold `lastOffsetDelta`.
     for byte in 23..=26 {
         for bit in 0..8 {
             let storage = MemoryStorage::new(1);
@@ -94,21 +95,21 @@ fn corrupt_last_offset_delta_is_reported() {
 /// following batches or the log end offset.
 #[test]
 fn corrupt_base_offset_is_reported_in_log_with_gaps() {
-    for last in [false, true] {
+    for is_last_batch in [false, true] {
         for (byte, bit) in [(1, 0), (3, 5), (5, 0), (6, 7), (7, 5)] {
             let storage = MemoryStorage::new(1);
             let partition = open(&storage, PartitionConfig::new());
             append(&partition, 1);
             append_after_gap(&partition, 5);
-            if !last {
+            if !is_last_batch {
                 append(&partition, 2);
             }
             storage.flip_bit(last_segment_path(&storage), first_batch_size(&storage) + byte, bit).unwrap();
             let (read, lost) = read_skipping_corruption(&partition, ReadOptions::new());
-            let expected = if last { vec![0] } else { vec![0, 6, 7] };
-            assert_eq!(read, expected, "byte {byte}, bit {bit}, last {last}");
-            assert_eq!(lost.len(), 1, "byte {byte}, bit {bit}, last {last}: {lost:?}");
-            assert!(lost[0].0 <= 5 && lost[0].1 == 6, "byte {byte}, bit {bit}, last {last}: {lost:?}");
+            let expected = if is_last_batch { vec![0] } else { vec![0, 6, 7] };
+            assert_eq!(read, expected, "byte {byte}, bit {bit}, last {is_last_batch}");
+            assert_eq!(lost.len(), 1, "byte {byte}, bit {bit}, last {is_last_batch}: {lost:?}");
+            assert!(lost[0].0 <= 5 && lost[0].1 == 6, "byte {byte}, bit {bit}, last {is_last_batch}: {lost:?}");
         }
     }
 }

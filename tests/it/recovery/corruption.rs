@@ -101,10 +101,10 @@ fn bit_flip_in_sealed_segment_affects_only_its_batch() {
     let (path, batches) = &segments[1];
     let index = batches.len() / 2;
     let (position, header) = batches[index];
-    let all_offsets: Vec<u64> = (0..open(&storage.kill()).unwrap().log_end_offset().0).collect();
+    let all_offsets: Vec<u64> = (0..open(&storage.snapshot()).unwrap().log_end_offset().0).collect();
     for byte in 0..header.size() {
         for bit in [0, 6] {
-            let corrupted = storage.kill();
+            let corrupted = storage.snapshot();
             corrupted.flip_bit(path, position + byte, bit).unwrap();
             let partition = open(&corrupted).unwrap();
             let (read, skipped) = read_skipping_corruption(&partition);
@@ -132,7 +132,7 @@ fn recovery_reports_corruption_in_sealed_segments() {
     let (position, header) = batches[batches.len() / 2];
     let before = storage.contents(path).unwrap();
     for byte in 0..header.size() {
-        let corrupted = storage.kill();
+        let corrupted = storage.snapshot();
         corrupted.flip_bit(path, position + byte, 3).unwrap();
         let changed = corrupted.contents(path).unwrap();
         let partition = open(&corrupted).unwrap();
@@ -155,7 +155,7 @@ fn invalid_unsynced_batch_after_power_loss_truncates_and_saves_tail() {
     let (position, header) = batches[batches.len() / 2];
     let original = storage.contents(path).unwrap();
     for byte in 0..header.size() {
-        let corrupted = storage.kill();
+        let corrupted = storage.snapshot();
         corrupted.flip_bit(path, position + byte, 5).unwrap();
         let changed = corrupted.contents(path).unwrap();
         // Only after a power loss can the invalid batch be a hole between unsynced writes.
@@ -182,7 +182,7 @@ fn torn_tail_is_truncated() {
     let bytes = storage.contents(path).unwrap();
     for len in 0..header.size() {
         for filler in [None, Some(0), Some(0xff)] {
-            let torn = storage.kill();
+            let torn = storage.snapshot();
             let keep = usize::try_from(position + len).unwrap();
             let mut contents = bytes[..keep].to_vec();
             if let Some(filler) = filler {
@@ -213,7 +213,7 @@ fn torn_tail_is_truncated() {
 #[test]
 fn corrupt_indexes_are_rebuilt() {
     let (storage, _) = setup(true);
-    let expected = read_content(&open(&storage.kill()).unwrap());
+    let expected = read_content(&open(&storage.snapshot()).unwrap());
     let segments = layout(&storage);
     let index_path = |index: usize, suffix: &str| segments[index].0.replace(".log", suffix);
     for suffix in [".index", ".timeindex"] {
@@ -233,7 +233,7 @@ fn corrupt_indexes_are_rebuilt() {
                 ("noise", noise),
                 ("empty", vec![]),
             ] {
-                let corrupted = storage.kill();
+                let corrupted = storage.snapshot();
                 corrupted.set_contents(&path, &invalid).unwrap();
                 let partition = open(&corrupted).unwrap_or_else(|error| panic!("{case} {path}: {error}"));
                 assert_eq!(read_content(&partition), expected, "{case} {path}");
@@ -243,6 +243,7 @@ fn corrupt_indexes_are_rebuilt() {
                 }
                 for timestamp in [0, 1_000, 1_020, 1_050, 2_000] {
                     let found = partition.offset_for_timestamp(Timestamp(timestamp)).unwrap();
+                    // The record at offset n has the timestamp 1001 + n.
                     let first = u64::try_from((timestamp - 1_001).max(0)).unwrap();
                     assert_eq!(
                         found.map(|found| found.offset.0),
@@ -259,7 +260,7 @@ fn corrupt_indexes_are_rebuilt() {
 fn missing_segment_is_reported() {
     let (storage, _) = setup(true);
     let segments = layout(&storage);
-    let missing = storage.kill();
+    let missing = storage.snapshot();
     let partition = {
         let shared = missing.shared();
         shared.remove(std::path::Path::new(&segments[1].0)).unwrap();
@@ -276,7 +277,7 @@ fn missing_segment_is_reported() {
 fn corrupt_checkpoints_lose_no_records() {
     for close in [true, false] {
         let (storage, oracle) = setup(close);
-        let expected = read_content(&open(&storage.kill()).unwrap());
+        let expected = read_content(&open(&storage.snapshot()).unwrap());
         let invalid: [&[u8]; 5] = [b"", b"0\n2\n5 10\n3 20\n", b"0\n1\n9 0\n", b"\xff\xfe noise", b"0\n7\n0 0\n"];
         for name in [
             "leader-epoch-checkpoint",
@@ -285,7 +286,7 @@ fn corrupt_checkpoints_lose_no_records() {
             "log-start-offset-checkpoint",
         ] {
             for bytes in invalid {
-                let corrupted = storage.kill();
+                let corrupted = storage.snapshot();
                 corrupted.set_contents(format!("{DIRECTORY}/{name}"), bytes).unwrap();
                 let Ok(partition) = open(&corrupted) else { panic!("{name}: {}", String::from_utf8_lossy(bytes)) };
                 if name == "leader-epoch-checkpoint" && bytes == b"0\n1\n9 0\n" {

@@ -3,6 +3,9 @@
 //! After a failed sync, a later sync does not cover the earlier writes. With `Durability::Os`, recovery does not
 //! normally rewrite the data that it finds. Without the `sync-failed.taffrail` file, the next sync or clean shutdown
 //! would therefore wrongly report that data as synced.
+//!
+//! `storage.kill()` simulates a process crash, and `storage.crash(seed)` a power loss. Both return the storage as the
+//! next process finds it.
 
 use taffrail::config::Durability;
 use taffrail::partition::AppendInfo;

@@ -14,11 +14,11 @@ fn open_and_create_topic_complete_on_failing_disk() {
     let log = open(&reference).unwrap();
     log.create_topic("orders", TopicConfig::new()).unwrap();
     let mut opened = 0;
-    for first in 0..reference.operation_count() {
+    for first_failure in 0..reference.operation_count() {
         for fault in [Fault::NoSpace, Fault::Io, Fault::SyncFailure, Fault::PermissionDenied] {
-            for count in [1, 3, 10, 10_000] {
-                let storage = MemoryStorage::new(first);
-                storage.fail_between(first..first + count, fault);
+            for failure_count in [1, 3, 10, 10_000] {
+                let storage = MemoryStorage::new(first_failure);
+                storage.fail_between(first_failure..first_failure + failure_count, fault);
                 if let Ok(log) = open(&storage) {
                     // The first call may fail. The second must succeed once the faults are cleared.
                     let _ = log.create_topic("orders", TopicConfig::new());
@@ -27,6 +27,8 @@ fn open_and_create_topic_complete_on_failing_disk() {
                     opened += 1;
                 }
                 storage.clear_faults();
+                // The log must also open after a process crash. `kill` returns the storage as the next process finds
+                // it.
                 open(&storage.kill()).unwrap();
             }
         }

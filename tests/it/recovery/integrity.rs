@@ -1,4 +1,7 @@
 //! Durable data that is corrupt or missing is reported, and takes only its own partition offline.
+//!
+//! `storage.kill()` simulates a process crash, and `storage.crash(seed)` a power loss. Both return the storage as the
+//! next process finds it.
 
 use std::ops::Range;
 
@@ -16,11 +19,12 @@ fn open(storage: &MemoryStorage, policy: CorruptionPolicy) -> Log {
     Log::builder("data").storage(storage.shared()).background_threads(false).corruption_policy(policy).open().unwrap()
 }
 
-fn segment(base: u64) -> String {
+fn segment_path(base: u64) -> String {
     format!("data/t-0/{base:020}.log")
 }
 
-/// Returns a log in which `t-0` has three segments of four batches, both after a kill and after a clean shutdown.
+/// Returns the storage of two logs in which `t-0` has three segments of four batches. The first log was killed, and the
+/// second was closed cleanly.
 fn stopped_logs(policy: CleanupPolicy) -> [MemoryStorage; 2] {
     [true, false].map(|is_killed| {
         let storage = MemoryStorage::new(1);
@@ -34,17 +38,18 @@ fn stopped_logs(policy: CleanupPolicy) -> [MemoryStorage; 2] {
     })
 }
 
-fn reported(partition: &Partition) -> Vec<u64> {
+fn reported_corrupt_offsets(partition: &Partition) -> Vec<u64> {
     partition.recovery().corrupt_ranges.iter().flat_map(|range| range.offsets.start.0..range.offsets.end.0).collect()
 }
 
-/// Checks the report of `lost` on each open, and that all other records are readable once it is acknowledged.
+/// Asserts that each open reports the offsets in `lost` and takes `t-0` offline. Then acknowledges the loss, and
+/// asserts that all other records are readable.
 #[track_caller]
 fn assert_offline_until_acknowledged(storage: &MemoryStorage, lost: Range<u64>) {
     for should_acknowledge in [false, true] {
         let log = open(storage, CorruptionPolicy::default());
         let partition = log.partition("t", 0).unwrap();
-        assert_eq!((reported(&partition), log.recovery_problems().len()), (lost.clone().collect(), 1));
+        assert_eq!((reported_corrupt_offsets(&partition), log.recovery_problems().len()), (lost.clone().collect(), 1));
         let error = wal::offsets(&partition).unwrap_err().to_string();
         assert!(error.contains("t-0 is offline") && error.contains(&format!("offsets {lost:?}")), "{error}");
         let send = |index| log.producer().open()?.send("t", Record::new("v").key("k").partition(index))?.wait();
@@ -66,11 +71,11 @@ fn assert_offline_until_acknowledged(storage: &MemoryStorage, lost: Range<u64>) 
 #[test]
 fn missing_offsets_are_named_at_open() {
     for original in [CleanupPolicy::Delete, CleanupPolicy::Compact].into_iter().flat_map(stopped_logs) {
-        for (damage, kept) in [(Damage::Delete, 0), (Damage::Empty, 0), (Damage::Halve, 2)] {
+        for (damage, surviving_batches) in [(Damage::Delete, 0), (Damage::Empty, 0), (Damage::Halve, 2)] {
             for base in [0, 4, 8] {
                 let storage = original.snapshot();
-                damage.apply(&storage, segment(base));
-                assert_offline_until_acknowledged(&storage, base + kept..base + 4);
+                damage.apply(&storage, segment_path(base));
+                assert_offline_until_acknowledged(&storage, base + surviving_batches..base + 4);
             }
         }
     }
@@ -80,9 +85,11 @@ fn missing_offsets_are_named_at_open() {
 fn flipped_bit_after_a_crash_truncates_no_acknowledged_record() {
     let [killed, _] = stopped_logs(CleanupPolicy::Delete);
     for (index, offset) in (8..12).enumerate() {
+        // These byte positions are in a batch's base offset (twice), length, leader epoch, magic byte, last offset
+        // delta and value.
         for position in [3, 7, 10, 15, 16, 26, 68] {
             let storage = killed.snapshot();
-            Damage::Flip(index * BATCH_BYTES + position).apply(&storage, segment(8));
+            Damage::Flip(index * BATCH_BYTES + position).apply(&storage, segment_path(8));
             assert_offline_until_acknowledged(&storage, offset..offset + 1);
         }
     }
@@ -93,10 +100,10 @@ fn restoring_the_file_clears_the_report() {
     for (storage, base) in
         [0, 4, 8].into_iter().flat_map(|base| stopped_logs(CleanupPolicy::Delete).map(|log| (log, base)))
     {
-        let backup = storage.contents(segment(base)).unwrap();
-        Damage::Delete.apply(&storage, segment(base));
+        let backup = storage.contents(segment_path(base)).unwrap();
+        Damage::Delete.apply(&storage, segment_path(base));
         assert_eq!(open(&storage, CorruptionPolicy::Offline).recovery_problems().len(), 1);
-        storage.set_contents(segment(base), &backup).unwrap();
+        storage.set_contents(segment_path(base), &backup).unwrap();
         let log = open(&storage, CorruptionPolicy::Offline);
         assert!(log.recovery_problems().is_empty(), "{:?}", log.recovery_problems());
         assert_eq!(wal::offsets(&log.partition("t", 0).unwrap()).unwrap().len(), 12);
@@ -106,7 +113,7 @@ fn restoring_the_file_clears_the_report() {
 #[test]
 fn tolerated_missing_segment_is_not_mistaken_for_a_compacted_range() {
     let [_, storage] = stopped_logs(CleanupPolicy::Compact);
-    Damage::Delete.apply(&storage, segment(4));
+    Damage::Delete.apply(&storage, segment_path(4));
     for _ in 0..2 {
         let log = open(&storage, CorruptionPolicy::Tolerate);
         let partition = log.partition("t", 0).unwrap();
@@ -122,10 +129,12 @@ fn tolerated_missing_segment_is_not_mistaken_for_a_compacted_range() {
 #[test]
 fn open_reads_no_sealed_segment_but_verify_does() {
     let [_, storage] = stopped_logs(CleanupPolicy::Delete);
-    Damage::Flip(68).apply(&storage, segment(4));
+    Damage::Flip(68).apply(&storage, segment_path(4));
     storage.record_history();
     let log = open(&storage, CorruptionPolicy::Offline);
-    assert!(!storage.history().iter().any(|step| step.kind == OperationKind::Read && step.path.ends_with(segment(4))));
+    assert!(
+        !storage.history().iter().any(|step| step.kind == OperationKind::Read && step.path.ends_with(segment_path(4)))
+    );
     assert_eq!(log.partition("t", 0).unwrap().verify().unwrap().len(), 1);
     log.close().unwrap();
     assert_offline_until_acknowledged(&storage, 4..5);

@@ -1,7 +1,7 @@
 //! Tests recovery when the checkpointed log start offset is beyond the log end offset.
 //!
-//! The checkpoint has no checksum, so one corrupt digit could delete every record. Recovery quarantines the segments
-//! instead.
+//! In a checkpoint without a checksum, one corrupt digit could delete every record. Recovery quarantines the segments
+//! instead, by adding `.kept` to their names.
 
 use taffrail::storage::MemoryStorage;
 use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, ReadOptions, Record};
@@ -51,6 +51,7 @@ fn corrupt_log_start_offset_quarantines_segments() {
             storage.kill()
         };
         for round in 1..=2 {
+            // A checkpoint file has a version, an entry count, and one "topic partition offset" line per entry.
             storage.set_contents(CHECKPOINT, format!("0\n1\nwal 0 {}\n", 900 * round).as_bytes()).unwrap();
             let partition = open(&storage);
             assert_eq!(

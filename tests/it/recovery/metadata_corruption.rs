@@ -29,7 +29,8 @@ fn describe_topics(log: &Log) -> Topics {
     log.list_topics().into_iter().map(describe).collect()
 }
 
-/// Creates a log with a few topics. Its last metadata record creates the topic `drafts`.
+/// Creates a log with a few topics. Its last metadata record creates the topic `drafts`. More than 1,000
+/// `config_changes` make the log write a metadata snapshot.
 fn populated_log(config_changes: u64) -> (MemoryStorage, Log) {
     let storage = MemoryStorage::new(1);
     let log = open(&storage).unwrap();
@@ -183,7 +184,7 @@ fn snapshot_with_missing_or_truncated_log_is_rejected() {
     let path = metadata_segment_path(&storage);
     let bytes = storage.contents(&path).unwrap();
     for length in [0, bytes.len() / 8, bytes.len() / 2] {
-        let corrupted = storage.kill();
+        let corrupted = storage.snapshot();
         corrupted.set_contents(&path, &bytes[..length]).unwrap();
         let result = open(&corrupted).map(|log| describe_topics(&log));
         assert!(
@@ -191,7 +192,7 @@ fn snapshot_with_missing_or_truncated_log_is_rejected() {
             "{length}: {result:?}"
         );
     }
-    let corrupted = storage.kill();
+    let corrupted = storage.snapshot();
     corrupted.shared().remove(path.as_ref()).unwrap();
     let checkpoints = ["data/recovery-point-offset-checkpoint", "data/log-start-offset-checkpoint"];
     for path in checkpoints {
@@ -201,8 +202,8 @@ fn snapshot_with_missing_or_truncated_log_is_rejected() {
     assert!(matches!(result, Err(Error::CorruptMetadataLog { .. })), "{result:?}");
 }
 
-/// Checkpoints have no checksum. A wrong log start offset could make the metadata log appear empty, so that every topic
-/// would be imported again without its configuration.
+/// A checkpoint may lack a checksum. A wrong log start offset could make the metadata log appear empty, so that every
+/// topic would be imported again without its configuration.
 #[test]
 fn log_start_offset_without_snapshot_is_rejected() {
     let (storage, log) = populated_log(0);

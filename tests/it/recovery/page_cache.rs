@@ -1,5 +1,11 @@
 //! Tests explicit syncs with `Durability::Os`. Appends are acknowledged once written, but records covered by a
 //! successful `sync` must also survive a power loss.
+//!
+//! `append(partition, count, value)` writes one batch of `count` records. `leader_batch(offset, value, leader_epoch)`
+//! encodes a one-record batch for a follower append.
+//!
+//! `storage.kill()` simulates a process crash, and `storage.crash(seed)` a power loss. Both return the storage as the
+//! next process finds it.
 
 use taffrail::config::{Durability, HighWatermarkMode};
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};

@@ -97,6 +97,7 @@ fn rejects_overlong_paths_and_symlink_loops() {
 
 #[test]
 fn read_only_file_system_is_not_retriable() {
+    // Error 30 is `EROFS`.
     let source = Arc::new(io::Error::from_raw_os_error(30));
     let error = Error::Io { operation: "write", path: "/mnt/wal-0/.lock".into(), source };
     assert_eq!(error.kind(), ErrorKind::NonRetriable, "{error}");

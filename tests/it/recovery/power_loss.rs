@@ -6,6 +6,9 @@
 //!
 //! `TAFFRAIL_CRASH_SEEDS` sets the number of seeds per crash point. With `TAFFRAIL_CRASH_STRIDE=n`, one in `n`
 //! recoveries is also interrupted at each of its operations.
+//!
+//! `storage.kill()` simulates a process crash, and `storage.crash(seed)` a power loss. Both return the storage as the
+//! next process finds it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,8 +42,8 @@ fn open(storage: &MemoryStorage, durability: Durability) -> Result<Partition> {
 }
 
 /// Appends one batch and, if `wait` is set, waits until it is durable.
-fn append(partition: &Partition, oracle: &mut Oracle, records: u64, bytes: usize, wait: bool) -> Result<()> {
-    let (mut batch, values) = oracle.next_batch(records, bytes);
+fn append(partition: &Partition, oracle: &mut Oracle, record_count: u64, bytes: usize, wait: bool) -> Result<()> {
+    let (mut batch, values) = oracle.next_batch(record_count, bytes);
     oracle.record_attempt(partition.log_end_offset(), &values);
     let appended = partition.append(&mut batch)?;
     let base_offset = appended.offsets.start;
@@ -56,7 +59,7 @@ fn append(partition: &Partition, oracle: &mut Oracle, records: u64, bytes: usize
 fn run_workload(storage: &MemoryStorage, durability: Durability, oracle: &mut Oracle) -> Result<()> {
     let clock = ManualClock::at(Timestamp(1_000_000));
     let partition = open(storage, durability)?;
-    let mut checkpointed = 0;
+    let mut recovery_point = 0;
     for round in 0..3_u64 {
         append(&partition, oracle, 1, 40, true)?;
         append(&partition, oracle, 3, 60, false)?;
@@ -75,8 +78,9 @@ fn run_workload(storage: &MemoryStorage, durability: Durability, oracle: &mut Or
         append(&partition, oracle, 2, 70, true)?;
         if round == 2 {
             // Force a truncation across several segments to below the checkpointed recovery point, so that unsynced
-            // appends land below it. Truncation removes whole batches of up to three records.
-            let target = checkpointed - 2;
+            // appends land below it. Truncation removes whole batches of up to three records, so up to two records
+            // before the target may be removed too.
+            let target = recovery_point - 2;
             oracle.forget_from(target - 2);
             oracle.record_truncation(partition.truncate_to(taffrail::Offset(target), TruncateMode::Force)?);
             for bytes in [60, 150, 90, 60] {
@@ -91,7 +95,7 @@ fn run_workload(storage: &MemoryStorage, durability: Durability, oracle: &mut Or
             oracle.min_log_start = last.end_offset.0;
         }
         oracle.observe(&partition);
-        checkpointed = partition.high_watermark().0;
+        recovery_point = partition.high_watermark().0;
     }
     let log_start = partition.advance_log_start_offset(taffrail::Offset(partition.log_start_offset().0 + 1))?;
     oracle.min_log_start = log_start.0;
@@ -110,17 +114,23 @@ fn check(survivor: &MemoryStorage, durability: Durability, oracle: &Oracle, cont
 }
 
 /// Interrupts recovery at each of its operations and checks that the final content is the same.
-fn crash_during_recovery(survivor: &MemoryStorage, seeds: u64, oracle: &Oracle, expected: &Content, context: &str) {
+fn crash_during_recovery(
+    survivor: &MemoryStorage,
+    seed_count: u64,
+    oracle: &Oracle,
+    expected: &Content,
+    context: &str,
+) {
     let operations = {
-        let copy = survivor.kill();
+        let copy = survivor.snapshot();
         let partition = open(&copy, Durability::Sync).unwrap();
         let operations = copy.operation_count();
         drop(partition);
         operations
     };
     for crash_point in 0..operations {
-        for seed in 0..seeds {
-            let copy = survivor.kill();
+        for seed in 0..seed_count {
+            let copy = survivor.snapshot();
             copy.crash_at(crash_point);
             drop(open(&copy, Durability::Sync));
             let crashed_twice = copy.crash(seed);
@@ -134,24 +144,24 @@ fn crash_during_recovery(survivor: &MemoryStorage, seeds: u64, oracle: &Oracle, 
 
 #[test]
 fn survives_power_loss_at_every_operation() {
-    let seeds = env_count("TAFFRAIL_CRASH_SEEDS", 2);
+    let seed_count = env_count("TAFFRAIL_CRASH_SEEDS", 2);
     let stride = env_count("TAFFRAIL_CRASH_STRIDE", 3);
-    let total = {
+    let operation_count = {
         let storage = MemoryStorage::new(0);
         run_workload(&storage, Durability::Sync, &mut Oracle::default()).unwrap();
         storage.operation_count()
     };
-    assert!(total > 150, "the workload is too short: {total} operations");
-    for operation in 0..total {
-        for seed in 0..seeds {
+    assert!(operation_count > 150, "the workload is too short: {operation_count} operations");
+    for operation in 0..operation_count {
+        for seed in 0..seed_count {
             let storage = MemoryStorage::new(seed);
             storage.crash_at(operation);
             let mut oracle = Oracle::default();
             let result = run_workload(&storage, Durability::Sync, &mut oracle);
             assert!(result.is_err(), "operation {operation} did not crash");
             let survivor = storage.crash(seed);
-            let context = format!("power loss at operation {operation} of {total} (seed {seed})");
-            let recovered_log = check(&survivor.kill(), Durability::Sync, &oracle, &context);
+            let context = format!("power loss at operation {operation} of {operation_count} (seed {seed})");
+            let recovered_log = check(&survivor.snapshot(), Durability::Sync, &oracle, &context);
             if (operation + seed) % stride == 0 {
                 crash_during_recovery(&survivor, 2, &oracle, &recovered_log, &context);
             }
@@ -162,18 +172,18 @@ fn survives_power_loss_at_every_operation() {
 /// With `Durability::Os`, acknowledged records survive a process crash at any point.
 #[test]
 fn survives_process_crash_at_every_operation() {
-    let total = {
+    let operation_count = {
         let storage = MemoryStorage::new(0);
         run_workload(&storage, Durability::Os, &mut Oracle::default()).unwrap();
         storage.operation_count()
     };
-    for operation in 0..total {
+    for operation in 0..operation_count {
         let storage = MemoryStorage::new(operation);
         // Failing every later operation simulates a dead process.
         storage.fail_from(operation, Fault::Io);
         let mut oracle = Oracle::default();
         assert!(run_workload(&storage, Durability::Os, &mut oracle).is_err(), "operation {operation} did not fail");
         let survivor = storage.kill();
-        check(&survivor, Durability::Os, &oracle, &format!("killed at operation {operation} of {total}"));
+        check(&survivor, Durability::Os, &oracle, &format!("killed at operation {operation} of {operation_count}"));
     }
 }

@@ -81,6 +81,7 @@ fn check_torn_batch_below_old_recovery_point(durability: Durability) {
     let durable = storage.durable_contents(SEGMENT_PATH).unwrap().len();
     assert_eq!(durable, 4 * size, "the new batches should be unsynced");
 
+    // Simulate a power loss in which every write reached the disk, except for part of the batch at offset 5.
     let survivor = reboot(&storage.kill());
     drop(partition);
     tear(&survivor, 5 * size..6 * size);

@@ -22,6 +22,7 @@ fn open(path: &Path, read_mode: ReadMode) -> taffrail::Result<Partition> {
 #[test]
 fn huge_sparse_file_is_not_read_into_memory() {
     let temp_dir = tempfile::tempdir().unwrap();
+    // Each case has a file name, and whether the partition must stay usable when that file is oversized.
     let cases = [
         ("recovery-point-offset-checkpoint", true),
         ("log-start-offset-checkpoint", true),

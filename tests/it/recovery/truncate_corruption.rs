@@ -54,22 +54,22 @@ fn read_all(partition: &Partition) -> Vec<u64> {
 #[test]
 fn truncation_at_corruption_keeps_preceding_batches() {
     let (_, partition, path, positions) = setup();
-    let first: u64 = path.file_stem().and_then(|stem| stem.to_str()).unwrap().parse().unwrap();
+    let segment_base: u64 = path.file_stem().and_then(|stem| stem.to_str()).unwrap().parse().unwrap();
     drop(partition);
     // Corrupt the payload, length, last offset delta (twice), base offset and checksum.
     for (byte, bit) in [(80, 1), (11, 2), (26, 0), (26, 4), (7, 1), (17, 3)] {
-        for (batch_index, offset) in [(1, 2), (1, 3), (0, 0), (0, 1)] {
+        for (batch_index, relative_offset) in [(1, 2), (1, 3), (0, 0), (0, 1)] {
             for reopened in [false, true] {
                 let (storage, mut partition, path, _) = setup();
-                let expected = Offset(first + 2 * batch_index);
+                let expected = Offset(segment_base + 2 * batch_index);
                 storage.flip_bit(&path, positions[usize::try_from(batch_index).unwrap()] + byte, bit).unwrap();
                 if reopened {
                     partition.close().unwrap();
                     partition = open(&storage);
                 }
-                let result = partition.truncate_to(Offset(first + offset), TruncateMode::Force);
+                let result = partition.truncate_to(Offset(segment_base + relative_offset), TruncateMode::Force);
                 let context =
-                    format!("byte {byte} of batch {batch_index}, truncated to {offset}, reopened: {reopened}");
+                    format!("byte {byte} of batch {batch_index}, truncated to {relative_offset}, reopened: {reopened}");
                 assert_eq!(result.expect(&context), expected, "{context}");
                 assert_eq!(read_all(&partition), (0..expected.0).collect::<Vec<_>>(), "{context}");
                 append(&partition);

@@ -377,6 +377,7 @@ fn power_loss_can_occur_at_every_operation() {
             assert!(replace_checkpoints(&storage, 3).is_err());
             assert_eq!(storage.operation_count(), crash_point + 1);
             let recovered = storage.crash(seed);
+            // Each replacement takes five operations: create, write, sync, rename and directory sync.
             let completed = u8::try_from(crash_point / 5).unwrap();
             let current = recovered.contents("/it");
             let version = current.as_ref().map_or(0, |bytes| bytes[0]);

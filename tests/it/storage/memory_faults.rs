@@ -1,4 +1,7 @@
 //! Tests for `MemoryStorage` between crashes: fault injection, locks, file handles and inspection helpers.
+//!
+//! `storage.kill()` simulates a process crash, and `storage.crash(seed)` a power loss. Both return the storage as the
+//! next process finds it.
 
 use std::io::{ErrorKind, IoSlice};
 use std::path::{Path, PathBuf};

@@ -54,6 +54,7 @@ fn committed_values(fixture: &ClientFixture, topic: &str) -> BTreeSet<String> {
     values_at(fixture, topic, IsolationLevel::ReadCommitted)
 }
 
+/// Advances the clock by `duration` in 20 steps, running the scheduled work after each.
 fn tick_for(fixture: &ClientFixture, duration: Duration) {
     (0..20).for_each(|_| fixture.advance(duration / 20));
 }
@@ -409,13 +410,13 @@ fn truncated_transaction_cannot_commit() {
 #[test]
 fn lost_marker_is_rewritten_after_power_loss() {
     for seed in 0..40 {
-        let commits = seed % 2 == 0;
+        let should_commit = seed % 2 == 0;
         let fixture = setup(Mode::Local, Durability::Os);
         let mut producer = open_producer(&fixture);
         let transaction = producer.begin().unwrap();
         send_and_wait(&transaction, "orders", "old");
         fixture.log.partition("orders", 0).unwrap().sync().unwrap();
-        let result = if commits { transaction.commit() } else { transaction.abort() };
+        let result = if should_commit { transaction.commit() } else { transaction.abort() };
         result.unwrap();
         tick_for(&fixture, Duration::from_millis(100));
         drop(producer);
@@ -423,7 +424,7 @@ fn lost_marker_is_rewritten_after_power_loss() {
         tick_for(&fixture, Duration::from_millis(100));
         let partition = fixture.log.partition("orders", 0).unwrap();
         assert_eq!(partition.last_stable_offset(), partition.log_end_offset(), "seed {seed}: hanging transaction");
-        let mut values = if commits { set(&["old"]) } else { set(&[]) };
+        let mut values = if should_commit { set(&["old"]) } else { set(&[]) };
         assert_eq!(committed_values(&fixture, "orders"), values, "seed {seed}");
         let mut producer = open_producer(&fixture);
         commit_one(&mut producer, "new");
@@ -443,7 +444,8 @@ fn lost_marker_is_rewritten_once_its_shard_loads() {
         partition.truncate_to(taffrail::Offset(1), taffrail::partition::TruncateMode::Force).unwrap();
         fixture.log.close().unwrap();
 
-        // The last read of the state topic during startup loads the shard.
+        // The last read of the state topic during startup loads the coordinator shard. Find that read in a trial run,
+        // then make it fail.
         let reads_state = |operation: &Operation| {
             operation.kind == OperationKind::Read && operation.path.to_string_lossy().contains("__transaction_state")
         };
@@ -493,11 +495,11 @@ fn marker_commits_only_its_own_transaction() {
 
 /// Appends a marker from another coordinator, such as the application's own or that of the log from which the partition
 /// was copied.
-fn append_foreign_marker(fixture: &ClientFixture, id: i64, epoch: i16) {
+fn append_foreign_marker(fixture: &ClientFixture, producer_id: i64, producer_epoch: i16) {
     let marker = EndTxnMarker {
         result: TransactionResult::Committed,
-        producer_id: ProducerId(id),
-        producer_epoch: ProducerEpoch(epoch),
+        producer_id: ProducerId(producer_id),
+        producer_epoch: ProducerEpoch(producer_epoch),
         coordinator_epoch: 12,
         timestamp: fixture.now(),
     };
@@ -671,15 +673,15 @@ fn transactions_are_atomic_across_power_loss() {
         let mut in_doubt = None;
         for index in 0..40 {
             let value = format!("{index}");
-            let commits = random.below(3) > 0;
+            let should_commit = random.below(3) > 0;
             let Ok(transaction) = producer.begin() else { break };
             let partitions = [random.below(2), random.below(2)];
             let sent = ["orders", "invoices"].iter().zip(partitions).try_for_each(|(topic, partition)| {
                 let partition = u32::try_from(partition).unwrap();
                 transaction.send(topic, Record::new(&value).partition(partition)).map(drop)
             });
-            let result = sent.and_then(|()| if commits { transaction.commit() } else { transaction.abort() });
-            match (result, commits) {
+            let result = sent.and_then(|()| if should_commit { transaction.commit() } else { transaction.abort() });
+            match (result, should_commit) {
                 (Ok(()), true) => drop(committed.insert(value)),
                 (Err(_), true) => in_doubt = Some(value),
                 (_, false) => {}
@@ -715,6 +717,7 @@ fn transactions_are_atomic_across_power_loss() {
     }
 }
 
+/// An xorshift random number generator.
 struct Random(u64);
 
 impl Random {

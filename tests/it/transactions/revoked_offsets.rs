@@ -147,6 +147,7 @@ fn lost_partition_fails_transaction(mode: Mode) {
     let (fixture, mut producer, mut consumer) = setup(mode);
     let transaction = producer.begin().unwrap();
     assert_eq!(process(&fixture, &mut consumer, &transaction, 2), 2);
+    // Let 70 seconds pass, which exceeds the maximum poll interval.
     for _ in 0..140 {
         fixture.advance(Duration::from_millis(500));
     }

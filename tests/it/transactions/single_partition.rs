@@ -1,5 +1,8 @@
 //! Tests for transaction state within one partition: marker validation under transaction versions 1 and 2 (KIP-890),
 //! and the transaction index.
+//!
+//! `storage.kill()` simulates a process crash, and `storage.crash(seed)` a power loss. Both return the storage as the
+//! next process finds it.
 
 use taffrail::clock::{ClockReading, MonotonicTime};
 use taffrail::config::{Durability, HighWatermarkMode};
@@ -36,10 +39,16 @@ fn open_at_offset_100(storage: &MemoryStorage) -> Partition {
     partition
 }
 
-/// Appends a batch with sequence numbers `first..=last`. Returns its start offset and exclusive end offset.
-fn append_data(partition: &Partition, epoch: i16, first: i32, last: i32, transactional: bool) -> Result<(u64, u64)> {
-    let mut batch = batch((last - first + 1).cast_unsigned());
-    batch.producer(PRODUCER_ID, ProducerEpoch(epoch), Sequence(first));
+/// Appends a batch with one record per sequence number. Returns its start offset and exclusive end offset.
+fn append_data(
+    partition: &Partition,
+    producer_epoch: i16,
+    first_sequence: i32,
+    last_sequence: i32,
+    transactional: bool,
+) -> Result<(u64, u64)> {
+    let mut batch = batch((last_sequence - first_sequence + 1).cast_unsigned());
+    batch.producer(PRODUCER_ID, ProducerEpoch(producer_epoch), Sequence(first_sequence));
     batch.transactional(transactional);
     partition.append(&mut batch).map(|appended| offset_range(&appended))
 }
@@ -48,14 +57,14 @@ fn append_data(partition: &Partition, epoch: i16, first: i32, last: i32, transac
 fn append_marker(
     partition: &Partition,
     result: TransactionResult,
-    epoch: i16,
+    producer_epoch: i16,
     coordinator_epoch: i32,
     version: TransactionVersion,
 ) -> Result<(u64, u64)> {
     let marker = EndTxnMarker {
         result,
         producer_id: PRODUCER_ID,
-        producer_epoch: ProducerEpoch(epoch),
+        producer_epoch: ProducerEpoch(producer_epoch),
         coordinator_epoch,
         timestamp: Timestamp(6),
     };
@@ -71,6 +80,7 @@ fn offset_range(appended: &AppendInfo<'_>) -> (u64, u64) {
 fn txn_index_entries(storage: &MemoryStorage) -> Vec<[i64; 4]> {
     let Some(bytes) = storage.contents(format!("{DIRECTORY}/00000000000000000000.txnindex")) else { return Vec::new() };
     let word = |entry: &[u8], position: usize| i64::from_be_bytes(entry[position..position + 8].try_into().unwrap());
+    // Each 34-byte entry has a 2-byte version followed by the four fields.
     bytes.chunks_exact(34).map(|entry| [word(entry, 2), word(entry, 10), word(entry, 18), word(entry, 26)]).collect()
 }
 
