@@ -28,12 +28,13 @@ use program::AppResult;
 #[derive(Debug, Default)]
 pub(crate) struct AllReplicas {
     state: PartitionState,
+    /// The node epoch of each active node. A node gets a new epoch when it restarts.
     active_nodes: BTreeMap<NodeId, u64>,
     /// The latest fetch of each follower whose log matches the leader's.
     fetches: BTreeMap<NodeId, Fetch>,
     /// An earlier leader may have committed any record below this offset.
-    epoch_start: Offset,
-    next_proposal: MonotonicTime,
+    leader_epoch_start_offset: Offset,
+    next_isr_proposal_at: MonotonicTime,
 }
 
 impl AllReplicas {
@@ -52,7 +53,7 @@ impl Replication for AllReplicas {
     fn on_metadata(&mut self, metadata: &PartitionMetadata<'_>, log: &LogView<'_>, _now: MonotonicTime) {
         if metadata.state.leader_epoch != self.state.leader_epoch {
             self.fetches.clear();
-            self.epoch_start = log.log_end_offset;
+            self.leader_epoch_start_offset = log.log_end_offset;
         }
         self.state.clone_from(metadata.state);
         self.active_nodes.clone_from(metadata.active_nodes);
@@ -74,19 +75,20 @@ impl Replication for AllReplicas {
     fn poll(&mut self, log: &LogView<'_>, now: MonotonicTime) -> LeaderOutput {
         let PartitionState { ref replicas, ref isr, leader_epoch, partition_epoch, .. } = self.state;
         // `None` is less than any offset, so one missing replica stops all commits.
-        let Some(replicated) = replicas.iter().map(|replica| self.durable_offset(*replica, log)).min().flatten() else {
+        let Some(replicated_offset) = replicas.iter().map(|replica| self.durable_offset(*replica, log)).min().flatten()
+        else {
             return LeaderOutput::default();
         };
-        let mut output = LeaderOutput { high_watermark: replicated, ..LeaderOutput::default() };
+        let mut output = LeaderOutput { high_watermark: replicated_offset, ..LeaderOutput::default() };
 
         // The controller elects leaders from the ISR and removes failed nodes from it. Add them again when they return.
-        if isr.len() < replicas.len() && replicated >= log.high_watermark.max(self.epoch_start) {
-            if now >= self.next_proposal {
+        if isr.len() < replicas.len() && replicated_offset >= log.high_watermark.max(self.leader_epoch_start_offset) {
+            if now >= self.next_isr_proposal_at {
                 let isr = replicas.iter().map(|replica| (*replica, self.active_nodes[replica])).collect();
                 output.isr_change = Some(IsrChange { leader_epoch, partition_epoch, isr });
-                self.next_proposal = now.after(Duration::from_secs(1));
+                self.next_isr_proposal_at = now.after(Duration::from_secs(1));
             }
-            output.deadline = Some(self.next_proposal);
+            output.deadline = Some(self.next_isr_proposal_at);
         }
         output
     }

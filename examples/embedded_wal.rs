@@ -151,6 +151,7 @@ fn run_crash_test(rounds: u32) -> AppResult<()> {
         }
         next = last + 1;
         let store = Store::open(&directory)?;
+        // The change in flight may have become durable before the kill.
         if store.map != expected {
             let (key, value) = nth_change(next);
             apply(&mut expected, &key, value);

@@ -1,4 +1,5 @@
-//! Runs one node of a cluster over TCP. It publishes the lines of its standard input, and prints those of all nodes.
+//! Runs one node of a cluster over TCP. It publishes the lines of its standard input, and prints the lines that any
+//! node has published.
 //!
 //! ```text
 //! cargo run --release --features raft,tcp --example tcp_node    # demonstrates three processes on loopback

@@ -22,7 +22,7 @@ const IDLE_PARTITIONS: u32 = 1000;
 const TOPIC: &str = "events";
 const RECORD_BYTES: usize = 1024;
 const VOTER: NodeId = NodeId(1);
-/// The voter is last, so that it is dropped last.
+/// The voter comes last, so that the controller is still running while the other nodes shut down.
 const NODES: [NodeId; 3] = [NodeId(3), NodeId(2), VOTER];
 
 /// The node that the producer runs on.

@@ -63,6 +63,7 @@ pub(crate) fn read(log: Log, records: usize, client: ClientKind) -> Workload {
                 let elapsed = started.elapsed();
                 std::hint::black_box(sum);
                 consumer.close().expect("failed to close the consumer");
+                // Scale the time up to account for the records of the untimed first poll.
                 elapsed.mul_f64(records as f64 / (records - untimed) as f64)
             }
             ClientKind::Reader => {

@@ -50,10 +50,10 @@ fn main() -> ExitCode {
         }
     };
     println!("{}", Measurement::heading(arguments.markdown));
-    let mut found = false;
+    let mut has_run_a_row = false;
     for row in rows::all(&arguments) {
         if arguments.is_selected(row.name) {
-            found = true;
+            has_run_a_row = true;
             let is_compaction = row.name == compaction::NAME;
             let is_synced_transaction = row.name == transactions::SYNCED_ROW;
             let measurement = row.measure(&arguments);
@@ -67,11 +67,11 @@ fn main() -> ExitCode {
         }
     }
     // Creating the partitions takes too long for a quick run of all rows.
-    if arguments.is_selected(cluster::IDLE_ROW) && !(arguments.quick && found) {
-        found = true;
+    if arguments.is_selected(cluster::IDLE_ROW) && !(arguments.quick && has_run_a_row) {
+        has_run_a_row = true;
         println!("\n{}", cluster::idle_summary(Duration::from_secs(arguments.full_or_quick(30, 10))));
     }
-    if found {
+    if has_run_a_row {
         return ExitCode::SUCCESS;
     }
     eprintln!("unknown row name; available rows: {}", rows::names(&arguments).join(", "));

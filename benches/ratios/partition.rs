@@ -21,8 +21,8 @@ use crate::measure::Workload;
 use crate::raw_sync::time_concurrently;
 use crate::rows::read_bytes;
 
-const OS: PartitionConfig = PartitionConfig::new().durability(Durability::Os);
-const SYNC: PartitionConfig = PartitionConfig::new().durability(Durability::Sync);
+const OS_CONFIG: PartitionConfig = PartitionConfig::new().durability(Durability::Os);
+const SYNC_CONFIG: PartitionConfig = PartitionConfig::new().durability(Durability::Sync);
 
 fn create(path: &Path, config: PartitionConfig) -> Partition {
     Partition::open(path, config).expect("failed to open the partition")
@@ -57,7 +57,7 @@ fn append_as(directory: &Path, params: AppendParams, producer: Option<ProducerId
     assert_eq!(batch.size_bytes(), expected, "the baseline must write the same number of bytes");
     batch.clear();
     Box::new(move || {
-        let partition = create(&path, OS);
+        let partition = create(&path, OS_CONFIG);
         let mut next_sequence = Sequence(0);
         let started = Instant::now();
         for _ in 0..params.batches {
@@ -79,7 +79,7 @@ fn append_as(directory: &Path, params: AppendParams, producer: Option<ProducerId
 pub(crate) fn synced_appends(directory: PathBuf, params: SyncParams) -> Workload {
     Box::new(move || {
         let paths: Vec<_> = (0..params.files).map(|index| directory.join(format!("subject-{index}"))).collect();
-        let partitions: Vec<_> = paths.iter().map(|path| create(path, SYNC)).collect();
+        let partitions: Vec<_> = paths.iter().map(|path| create(path, SYNC_CONFIG)).collect();
         let elapsed = time_concurrently(params.threads, |thread| {
             let partition = &partitions[thread % partitions.len()];
             let mut source = RecordSource::new(params.record_bytes);
@@ -118,7 +118,7 @@ pub(crate) fn write_log(partition: &Partition, record_bytes: usize, bytes: usize
 /// Creates a partition with one segment, and returns the path of its `.log` file.
 pub(crate) fn create_filled_log(directory: &Path, record_bytes: usize, bytes: usize) -> PathBuf {
     let path = directory.join("read-0");
-    let partition = create(&path, OS);
+    let partition = create(&path, OS_CONFIG);
     write_log(&partition, record_bytes, bytes);
     partition.close().expect("failed to close the partition");
     path.join("00000000000000000000.log")
@@ -130,7 +130,7 @@ fn scan(log: &Path, read_mode: ReadMode, mut visit: impl FnMut(RecordView<'_>) -
     let storage = Arc::new(FileStorage::new().read_mode(read_mode));
     let options = ReadOptions::new().max_bytes(read_bytes(read_mode));
     let partition =
-        Partition::builder(directory).config(OS).storage(storage).open().expect("failed to open the partition");
+        Partition::builder(directory).config(OS_CONFIG).storage(storage).open().expect("failed to open the partition");
     Box::new(move || {
         let started = Instant::now();
         let mut offset = partition.log_start_offset();
@@ -176,7 +176,7 @@ pub(crate) struct CrashedPartition {
 impl CrashedPartition {
     pub(crate) fn new(directory: &Path, tail_bytes: usize) -> Self {
         let directory = directory.join("crashed-0");
-        let partition = create(&directory, OS);
+        let partition = create(&directory, OS_CONFIG);
         write_log(&partition, 1024, tail_bytes);
         partition.roll().expect("failed to roll the segment");
         let tail = partition.log_end_offset();
@@ -203,7 +203,7 @@ impl CrashedPartition {
         Box::new(move || {
             self.crash();
             let started = Instant::now();
-            let partition = Partition::open(&self.directory, OS).expect("failed to open the partition");
+            let partition = Partition::open(&self.directory, OS_CONFIG).expect("failed to open the partition");
             let elapsed = started.elapsed();
             assert!(!partition.recovery().clean_shutdown, "expected recovery from an unclean shutdown");
             elapsed

@@ -29,8 +29,8 @@ struct SharedFile {
     end: Mutex<EndPositions>,
     /// The number of bytes to preallocate ahead of the data, or `None` if the whole file is preallocated.
     preallocation: Option<u64>,
-    written: AtomicU64,
-    synced: AtomicU64,
+    written_position: AtomicU64,
+    synced_position: AtomicU64,
     syncing: Mutex<bool>,
     sync_finished: Condvar,
 }
@@ -52,8 +52,8 @@ impl SharedFile {
             file,
             end: Mutex::new(EndPositions { data: 0, preallocated }),
             preallocation,
-            written: AtomicU64::new(0),
-            synced: AtomicU64::new(0),
+            written_position: AtomicU64::new(0),
+            synced_position: AtomicU64::new(0),
             syncing: Mutex::new(false),
             sync_finished: Condvar::new(),
         }
@@ -64,7 +64,7 @@ impl SharedFile {
         let mut end = self.end.lock();
         self.file.write_all_at(block, end.data).expect("failed to write the file");
         end.data += block.len() as u64;
-        self.written.store(end.data, Ordering::Release);
+        self.written_position.store(end.data, Ordering::Release);
         end.data
     }
 
@@ -81,7 +81,7 @@ impl SharedFile {
     /// Blocks until all bytes before `position` are synced.
     fn sync_to(&self, position: u64) {
         let mut syncing = self.syncing.lock();
-        while self.synced.load(Ordering::Acquire) < position {
+        while self.synced_position.load(Ordering::Acquire) < position {
             if *syncing {
                 self.sync_finished.wait(&mut syncing);
                 continue;
@@ -91,9 +91,9 @@ impl SharedFile {
             if let Some(preallocation) = self.preallocation {
                 self.preallocate(preallocation);
             }
-            let end = self.written.load(Ordering::Acquire);
+            let end = self.written_position.load(Ordering::Acquire);
             self.file.sync_data().expect("failed to sync the file");
-            self.synced.store(end, Ordering::Release);
+            self.synced_position.store(end, Ordering::Release);
             syncing = self.syncing.lock();
             *syncing = false;
             self.sync_finished.notify_all();

@@ -89,8 +89,8 @@ impl Workload {
         let retained_bytes = bytes * DAY * u128::from(self.retention_days);
         let nodes = (bytes * replicas).div_ceil(u128::from(self.node_mb_per_second) * MEGA);
         let partitions = self.partition_count();
-        let read_bytes = self.consume_rate();
-        let drain_bytes = read_bytes.saturating_sub(bytes);
+        let read_bytes_per_second = self.consume_rate();
+        let surplus_bytes_per_second = read_bytes_per_second.saturating_sub(bytes);
         let (outage_hours, retention_hours) = (u128::from(self.outage_hours), u128::from(self.retention_days) * 24);
         let backlog_bytes = bytes * outage_hours.min(retention_hours) * HOUR;
         let lost_hours = outage_hours.saturating_sub(retention_hours);
@@ -103,19 +103,19 @@ impl Workload {
             nodes,
             disk_bytes_per_node: retained_bytes * replicas / nodes,
             partitions,
-            partition_events: events / partitions,
-            partition_bytes: bytes / partitions,
-            partition_event_seconds: partitions / events,
-            segment_seconds: SEGMENT_BYTES * partitions / bytes,
+            partition_events_per_second: events / partitions,
+            partition_bytes_per_second: bytes / partitions,
+            seconds_between_events: partitions / events,
+            segment_fill_seconds: SEGMENT_BYTES * partitions / bytes,
             retained_bytes_per_partition: retained_bytes / partitions,
             backlog_events: backlog_bytes / size,
             backlog_bytes,
             lost_hours,
             lost_events: events * lost_hours * HOUR,
             lost_bytes: bytes * lost_hours * HOUR,
-            drain_events: drain_bytes / size,
-            catch_up_seconds: (drain_bytes > 0).then(|| backlog_bytes.div_ceil(drain_bytes)),
-            read_bytes,
+            surplus_events_per_second: surplus_bytes_per_second / size,
+            catch_up_seconds: (surplus_bytes_per_second > 0).then(|| backlog_bytes.div_ceil(surplus_bytes_per_second)),
+            read_bytes_per_second,
         }
     }
 
@@ -150,7 +150,7 @@ const SEGMENT_BYTES: u128 = 1_000_000_000;
 /// Maximum number of partitions in a topic.
 const MAX_PARTITIONS: u128 = 100_000;
 
-/// The resources that a workload needs. Rates are per second unless named otherwise.
+/// The resources that a workload needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Plan {
     pub(crate) events_per_day: u128,
@@ -163,12 +163,12 @@ pub(crate) struct Plan {
     pub(crate) disk_bytes_per_node: u128,
     pub(crate) partitions: u128,
     /// The rate at which one partition receives events.
-    pub(crate) partition_events: u128,
-    pub(crate) partition_bytes: u128,
+    pub(crate) partition_events_per_second: u128,
+    pub(crate) partition_bytes_per_second: u128,
     /// Seconds between events in one partition, or 0 if less than a second.
-    pub(crate) partition_event_seconds: u128,
+    pub(crate) seconds_between_events: u128,
     /// Seconds that one partition takes to fill a segment.
-    pub(crate) segment_seconds: u128,
+    pub(crate) segment_fill_seconds: u128,
     pub(crate) retained_bytes_per_partition: u128,
     /// Events produced during the outage that are still retained when it ends.
     pub(crate) backlog_events: u128,
@@ -178,11 +178,11 @@ pub(crate) struct Plan {
     pub(crate) lost_events: u128,
     pub(crate) lost_bytes: u128,
     /// The rate at which the lag shrinks after the outage.
-    pub(crate) drain_events: u128,
+    pub(crate) surplus_events_per_second: u128,
     /// `None` if the consumers never catch up.
     pub(crate) catch_up_seconds: Option<u128>,
     /// The rate at which one group reads while it catches up.
-    pub(crate) read_bytes: u128,
+    pub(crate) read_bytes_per_second: u128,
 }
 
 impl fmt::Display for Plan {
@@ -206,8 +206,11 @@ impl fmt::Display for Plan {
             line("", format!("a topic has at most {max}: split the topic, or use fewer, faster consumers"))?;
         }
         line("partition size", format!("{} per replica", format_nonzero_bytes(self.retained_bytes_per_partition)))?;
-        let fill_seconds =
-            if self.segment_seconds > 0 { format_count(self.segment_seconds) } else { "less than 1".to_owned() };
+        let fill_seconds = if self.segment_fill_seconds > 0 {
+            format_count(self.segment_fill_seconds)
+        } else {
+            "less than 1".to_owned()
+        };
         line("1 GB segment", format!("fills in {fill_seconds} s"))?;
         let backlog = format!("{} events, {}", format_count(self.backlog_events), format_bytes(self.backlog_bytes));
         line("backlog", backlog)?;
@@ -217,7 +220,7 @@ impl fmt::Display for Plan {
             line("LOST", format!("{lost} events, {}: {reason}", format_bytes(self.lost_bytes)))?;
         }
         line("catching up", self.format_catch_up())?;
-        line("catch-up reads", format!("{} per second per group", format_bytes(self.read_bytes)))
+        line("catch-up reads", format!("{} per second per group", format_bytes(self.read_bytes_per_second)))
     }
 }
 
@@ -226,7 +229,7 @@ impl Plan {
         let Some(seconds) = self.catch_up_seconds else {
             return "never: consumers are no faster than producers".to_owned();
         };
-        let surplus = match self.drain_events {
+        let surplus = match self.surplus_events_per_second {
             0 => "less than 1 event".to_owned(),
             1 => "1 event".to_owned(),
             surplus => format!("{} events", format_count(surplus)),
@@ -235,8 +238,8 @@ impl Plan {
     }
 
     fn format_partition_rate(&self) -> String {
-        let bytes = format_nonzero_bytes(self.partition_bytes);
-        match (self.partition_events, self.partition_event_seconds) {
+        let bytes = format_nonzero_bytes(self.partition_bytes_per_second);
+        match (self.partition_events_per_second, self.seconds_between_events) {
             (0, 0..2) => format!("less than 1 event and {bytes} per second"),
             (0, seconds) => format!("1 event every {} s, {bytes} per second", format_count(seconds)),
             (1, _) => format!("1 event and {bytes} per second"),
@@ -339,8 +342,13 @@ pub(crate) fn reference_values() -> Vec<ReferenceValue> {
         ..base.clone()
     };
     let (plan, bandwidth_limited) = (base.plan(), bandwidth_limited.plan());
-    let partition =
-        |plan: &Plan| format!("{}/s, {}/s", format_count(plan.partition_events), format_bytes(plan.partition_bytes));
+    let partition = |plan: &Plan| {
+        format!(
+            "{}/s, {}/s",
+            format_count(plan.partition_events_per_second),
+            format_bytes(plan.partition_bytes_per_second)
+        )
+    };
     let value = |name, actual, expected| ReferenceValue { name, actual, expected };
     vec![
         value("events per day", format_count(plan.events_per_day), "86.4 billion"),
@@ -357,11 +365,11 @@ pub(crate) fn reference_values() -> Vec<ReferenceValue> {
             plan.format_catch_up(),
             "lag shrinks by 5,000,000 events per second: 17,280 s = 4.8 h",
         ),
-        value("catch-up reads", format_bytes(plan.read_bytes), "6 GB"),
+        value("catch-up reads", format_bytes(plan.read_bytes_per_second), "6 GB"),
         value("nodes at 500 MB/s", format_count(fast.nodes), "6"),
         value("disk per node", format_bytes(fast.disk_bytes_per_node), "302 TB"),
         value("partitions for 50 MB/s each", format_count(bandwidth_limited.partitions), "10"),
-        value("seconds to fill a segment", format_count(bandwidth_limited.segment_seconds), "20"),
+        value("seconds to fill a segment", format_count(bandwidth_limited.segment_fill_seconds), "20"),
         value("partition size", format_bytes(bandwidth_limited.retained_bytes_per_partition), "30.2 TB"),
         value(
             "catch-up without spare throughput",

@@ -73,6 +73,7 @@ pub(crate) fn run(
     let mut random = SystemTime::now().duration_since(UNIX_EPOCH)?.subsec_nanos() | 1;
     let mut kills = 0;
     for _ in 0..rounds {
+        // A xorshift generator picks the time of the kill.
         random ^= random << 13;
         random ^= random >> 17;
         random ^= random << 5;

@@ -106,5 +106,6 @@ fn days_since_1970(year: i64, month: i64, day: i64) -> i64 {
     let years = year - 1;
     let before_year = years * 365 + years.div_euclid(4) - years.div_euclid(100) + years.div_euclid(400);
     let before_month: i64 = (1..month).map(|month| days_in_month(year, month)).sum();
+    // There are 719,162 days from 0001-01-01 to 1970-01-01.
     before_year + before_month + day - 1 - 719_162
 }

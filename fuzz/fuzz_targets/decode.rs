@@ -20,7 +20,8 @@ fuzz_target!(|data: &[u8]| {
     }
 });
 
-/// Corrects the length, magic and checksum. The checksum is taken from the verification error.
+/// Corrects the length (bytes 8..12), magic (byte 16) and checksum (bytes 17..21). The checksum is taken from the
+/// verification error.
 fn with_valid_framing(data: &[u8]) -> Option<Bytes> {
     let mut bytes = data.to_vec();
     let length = u32::try_from(bytes.len().checked_sub(12)?).ok()?;

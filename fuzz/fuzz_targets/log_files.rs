@@ -62,6 +62,7 @@ fn fixture() -> (&'static MemoryStorage, &'static str) {
         let storage = MemoryStorage::new(1);
         let log = open(&storage).expect("opening an empty log failed");
         log.create_topic("orders", TopicConfig::new().partitions(2)).expect("create_topic failed");
+        // Write enough metadata records to trigger a snapshot.
         for index in 0..1_010 {
             log.set_topic_config("orders", TopicConfig::new().partitions(2).segment_bytes(1_000 + index))
                 .expect("set_topic_config failed");

@@ -9,10 +9,10 @@ use taffrail::segment::{ReadBounds, SegmentConfig};
 use taffrail::storage::MemoryStorage;
 use taffrail::{BatchBuilder, Offset, OffsetIndex, Record, Segment, Timestamp};
 
-const BASE: u64 = 1000;
+const BASE_OFFSET: u64 = 1000;
 
 fuzz_target!(|data: &[u8]| {
-    if let Ok(index) = OffsetIndex::from_bytes(Offset(BASE), data) {
+    if let Ok(index) = OffsetIndex::from_bytes(Offset(BASE_OFFSET), data) {
         assert_eq!(index.to_bytes(), data);
         let entries = index.entries();
         for target in entries.iter().flat_map(|e| [e.offset.0 - 1, e.offset.0, e.offset.0 + 1]).map(Offset) {
@@ -22,13 +22,13 @@ fuzz_target!(|data: &[u8]| {
     }
     let storage = MemoryStorage::new(1);
     let log = build_log();
-    storage.set_contents(format!("/{BASE:020}.log"), &log).expect("no storage faults are injected");
-    storage.set_contents(format!("/{BASE:020}.index"), data).expect("no storage faults are injected");
+    storage.set_contents(format!("/{BASE_OFFSET:020}.log"), &log).expect("no storage faults are injected");
+    storage.set_contents(format!("/{BASE_OFFSET:020}.index"), data).expect("no storage faults are injected");
     let config = SegmentConfig { index_interval_bytes: 0, ..SegmentConfig::default() };
-    let loaded = Segment::load(&storage.shared(), Path::new("/"), Offset(BASE), log.len() as u64, &config);
+    let loaded = Segment::load(&storage.shared(), Path::new("/"), Offset(BASE_OFFSET), log.len() as u64, &config);
     let segment = loaded.expect("no storage faults are injected");
     let bounds = ReadBounds { contiguous: true, ..ReadBounds::default() };
-    for offset in BASE..BASE + 8 {
+    for offset in BASE_OFFSET..BASE_OFFSET + 8 {
         let fetched = segment.reader().read(Offset(offset), 1, &bounds).expect("reading a valid log should succeed");
         let batch = fetched.batches.iter().next().expect("every offset should be in a batch");
         assert!(batch.header().base_offset().0 == offset / 2 * 2);
@@ -41,7 +41,7 @@ fn build_log() -> Vec<u8> {
     let mut builder = BatchBuilder::new();
     for i in 0..4 {
         builder.clear();
-        builder.base_offset(Offset(BASE + i * 2));
+        builder.base_offset(Offset(BASE_OFFSET + i * 2));
         for _ in 0..2 {
             builder.push(&Record::new("value").timestamp(Timestamp(5))).expect("the record fits in a batch");
         }

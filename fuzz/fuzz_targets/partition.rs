@@ -174,7 +174,8 @@ impl Model {
         };
         match result {
             Ok(()) => self.durable_offset = self.durable_offset.max(self.partition.high_watermark().0),
-            // The operation may have partly completed, so a failed truncation can still have removed durable records.
+            // The operation may have partly completed, so a failed truncation (operation 6) can still have removed
+            // durable records.
             Err(_) => {
                 if operation % 12 == 6 {
                     self.durable_offset = 0;

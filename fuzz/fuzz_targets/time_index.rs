@@ -9,10 +9,10 @@ use taffrail::segment::{ReadBounds, SegmentConfig, TimeIndex};
 use taffrail::storage::MemoryStorage;
 use taffrail::{BatchBuilder, Offset, Record, Segment, Timestamp};
 
-const BASE: u64 = 1000;
+const BASE_OFFSET: u64 = 1000;
 
 fuzz_target!(|data: &[u8]| {
-    if let Ok(index) = TimeIndex::from_bytes(Offset(BASE), data) {
+    if let Ok(index) = TimeIndex::from_bytes(Offset(BASE_OFFSET), data) {
         assert_eq!(index.to_bytes(), data);
         let entries = index.entries();
         for target in entries.iter().flat_map(|e| [e.timestamp.0 - 1, e.timestamp.0, e.timestamp.0.saturating_add(1)]) {
@@ -22,14 +22,14 @@ fuzz_target!(|data: &[u8]| {
     }
     let storage = MemoryStorage::new(1);
     let log = build_log();
-    storage.set_contents(format!("/{BASE:020}.log"), &log).expect("no storage faults are injected");
-    storage.set_contents(format!("/{BASE:020}.timeindex"), data).expect("no storage faults are injected");
+    storage.set_contents(format!("/{BASE_OFFSET:020}.log"), &log).expect("no storage faults are injected");
+    storage.set_contents(format!("/{BASE_OFFSET:020}.timeindex"), data).expect("no storage faults are injected");
     let config = SegmentConfig { index_interval_bytes: 0, ..SegmentConfig::default() };
-    let loaded = Segment::load(&storage.shared(), Path::new("/"), Offset(BASE), log.len() as u64, &config);
+    let loaded = Segment::load(&storage.shared(), Path::new("/"), Offset(BASE_OFFSET), log.len() as u64, &config);
     let segment = loaded.expect("no storage faults are injected");
     for timestamp in 0..8 {
         let result = segment.reader().offset_for_timestamp(Timestamp(timestamp), Offset(0), &ReadBounds::default());
-        let expected = (timestamp <= 6).then(|| Offset(BASE + timestamp.cast_unsigned().div_ceil(2)));
+        let expected = (timestamp <= 6).then(|| Offset(BASE_OFFSET + timestamp.cast_unsigned().div_ceil(2)));
         assert_eq!(result.expect("searching a valid log should succeed").map(|(_, offset, _)| offset), expected);
     }
 });
@@ -40,7 +40,7 @@ fn build_log() -> Vec<u8> {
     let mut builder = BatchBuilder::new();
     for i in 0..4 {
         builder.clear();
-        builder.base_offset(Offset(BASE + i));
+        builder.base_offset(Offset(BASE_OFFSET + i));
         let record = Record::new("value").timestamp(Timestamp(2 * i.cast_signed()));
         builder.push(&record).expect("the record fits in a batch");
         bytes.extend_from_slice(builder.encode().expect("the batch is not empty"));

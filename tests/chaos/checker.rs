@@ -22,6 +22,7 @@ pub(crate) enum Anomaly {
     Skipped,
     /// A group member went back, or started before a committed offset.
     Rewound,
+    /// A record was sent and acknowledged while its producer's node was cut off from all other nodes.
     AcknowledgedInIsolation,
 }
 
@@ -74,9 +75,11 @@ struct FinalLog {
     ids: BTreeMap<(u32, u64), u64>,
     /// Offsets by partition and record id.
     offsets: BTreeMap<(u32, u64), u64>,
+    /// The number of records by transaction id.
     transaction_sizes: BTreeMap<u64, usize>,
 }
 
+/// Checks a history of (node id, event) pairs.
 pub(crate) fn check(history: &[(u32, Event)]) -> Report {
     let (mut log, mut report) = (FinalLog::default(), Report::default());
     for &(_, event) in history {
@@ -112,7 +115,7 @@ fn check_producers(history: &[(u32, Event)], log: &FinalLog, report: &mut Report
             Event::Acknowledged { partition, offset, id } => {
                 report.acknowledged += 1;
                 report.require(log.ids.get(&(partition, offset)) == Some(&id), Anomaly::Lost, event);
-                raise(&mut last_acknowledged, partition, offset);
+                track_highest_offset(&mut last_acknowledged, partition, offset);
             }
             Event::FinalRead { partition, id, .. } => {
                 report.require(sent.contains(&(partition % PARTITIONS, id)), Anomaly::NeverSent, event);
@@ -165,7 +168,7 @@ fn check_group(history: &[(u32, Event)], log: &FinalLog, report: &mut Report) {
             }
             Event::OffsetsCommitted => {
                 for (&(_, partition), &(next, _)) in positions.range((node, 0)..(node + 1, 0)) {
-                    raise(&mut committed, partition, next);
+                    track_highest_offset(&mut committed, partition, next);
                 }
             }
             Event::FinalRead { partition, offset, .. } => {
@@ -208,7 +211,7 @@ fn check_pipeline(history: &[(u32, Event)], log: &FinalLog, report: &mut Report)
     }
 }
 
-fn raise(offsets: &mut BTreeMap<u32, u64>, partition: u32, offset: u64) {
+fn track_highest_offset(offsets: &mut BTreeMap<u32, u64>, partition: u32, offset: u64) {
     offsets.entry(partition).and_modify(|highest| *highest = offset.max(*highest)).or_insert(offset);
 }
 

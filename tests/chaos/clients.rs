@@ -1,7 +1,7 @@
 //! The clients that run on every node: a producer, a member of a consumer group and a pipeline worker.
 //!
 //! The producers write record ids to the input topic. The workers copy them to the output topic in transactions. The
-//! consumer group reads both topics.
+//! consumer group reads both topics. A record's value is its id and its transaction id, which is 0 in the input.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -20,7 +20,7 @@ pub(crate) const INPUT: &str = "input";
 pub(crate) const OUTPUT: &str = "output";
 pub(crate) const PARTITIONS: u32 = 3;
 /// The id of the last record of each partition.
-pub(crate) const END: u64 = 0;
+pub(crate) const END_RECORD_ID: u64 = 0;
 const IDS_PER_PROCESS: u64 = 1_000_000_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -91,17 +91,17 @@ impl Clients {
         self.consumers.drain(..).for_each(|thread| thread.join().unwrap());
     }
 
-    /// Appends [`END`] to each input partition. All producers must have stopped.
+    /// Appends [`END_RECORD_ID`] to each input partition. All producers must have stopped.
     pub(crate) fn end_input(&self) {
         let producer = self.context.log.producer().open().unwrap();
         for partition in 0..PARTITIONS {
-            self.context.recorder.record(Event::Sending { partition, id: END });
-            producer.send(INPUT, Record::new(&format!("{END} 0")).partition(partition)).unwrap();
+            self.context.recorder.record(Event::Sending { partition, id: END_RECORD_ID });
+            producer.send(INPUT, Record::new(&format!("{END_RECORD_ID} 0")).partition(partition)).unwrap();
         }
         producer.close().unwrap();
     }
 
-    /// Reads both topics up to [`END`].
+    /// Reads both topics up to [`END_RECORD_ID`].
     pub(crate) fn read_everything(&self) {
         let mut reader =
             self.context.log.reader().topics([INPUT, OUTPUT]).isolation_level(ReadCommitted).open().unwrap();
@@ -112,7 +112,7 @@ impl Clients {
             let partition = partition_number(records.topic(), records.partition());
             for (offset, id, transaction) in decode(&records) {
                 self.context.recorder.record(Event::FinalRead { partition, offset, id, transaction });
-                ended += u32::from(id == END);
+                ended += u32::from(id == END_RECORD_ID);
             }
         }
     }
@@ -220,7 +220,7 @@ impl Context {
         producer: &mut TransactionalProducer,
         consumer: &mut Consumer,
         records: &ConsumerRecords,
-        commits: bool,
+        should_commit: bool,
     ) -> Result<()> {
         let (open, transaction) = (producer.begin()?, self.new_id());
         let mut deliveries = Vec::new();
@@ -229,8 +229,8 @@ impl Context {
             deliveries.push(open.send(OUTPUT, Record::new(&value).partition(records.partition()))?);
         }
         open.send_offsets(consumer.transaction_offsets())?;
-        if !commits {
-            // An abort would discard the records that have not been written.
+        if !should_commit {
+            // Wait until the records are in the log, because an abort discards those that are still buffered.
             deliveries.pop().unwrap().wait()?;
             self.recorder.record(Event::Aborted { transaction });
             return open.abort();

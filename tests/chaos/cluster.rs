@@ -13,7 +13,7 @@ use taffrail::{Acks, Log, TopicConfig};
 use tempfile::TempDir;
 
 use crate::checker::{self, Report};
-use crate::clients::{Clients, END, INPUT, OUTPUT, Options, PARTITIONS};
+use crate::clients::{Clients, END_RECORD_ID, INPUT, OUTPUT, Options, PARTITIONS};
 use crate::history::{Event, History};
 use crate::node::{self, CHECK_INTERVAL, CLIENT, NODES, NodeProcess, SERVERS};
 use crate::proxy::{Link, Proxy};
@@ -81,7 +81,8 @@ impl Cluster {
         }
         clients.end_input();
         for number in 0..2 * PARTITIONS {
-            let is_end = |_, event| matches!(event, Event::Polled { partition, id: END, .. } if partition == number);
+            let is_end =
+                |_, event| matches!(event, Event::Polled { partition, id: END_RECORD_ID, .. } if partition == number);
             self.wait_for_event(&format!("the group reaches the end of partition {number}"), started, is_end);
         }
         clients.stop();
@@ -142,7 +143,7 @@ impl Cluster {
         self.wait_for_event(&format!("node {node} finishes `{command}`"), started, is_finished);
     }
 
-    /// Changes the links for whose source and destination `is_selected` returns `true`.
+    /// Sets the state of each link for which `is_selected(source, destination)` returns `true`.
     pub(crate) fn set_links(&self, link: Link, is_selected: impl Fn(u32, u32) -> bool) {
         let links: Vec<_> = self.proxies.keys().filter(|&&(from, to)| from != to && is_selected(from, to)).collect();
         self.history.recorder().note(format_args!("setting links to {link:?}: {links:?}"));
@@ -206,7 +207,7 @@ impl Cluster {
         self.wait_until("all replicas and voters are in sync", is_ready);
     }
 
-    /// Passes each event from the time `since` to `is_awaited`, with its node, until that returns `true`.
+    /// Waits until `is_awaited(node, event)` returns `true` for an event at or after the time `since`.
     fn wait_for_event(&mut self, description: &str, since: Instant, mut is_awaited: impl FnMut(u32, Event) -> bool) {
         let mut seen = 0;
         self.wait_until(description, |history| {

@@ -16,8 +16,8 @@ const MAX_LINE_BYTES: usize = 512;
 
 macro_rules! events {
     ($($(#[$doc:meta])* $name:ident $({ $($field:ident: $type:ty),* })?,)*) => {
-        /// Something that a client did or observed. The numbers of the output partitions follow those of the input
-        /// partitions. Ids of records and transactions are unique across processes.
+        /// Something that a client did or observed. Partitions are numbered across both topics, input first. Ids of
+        /// records and transactions are unique across processes.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub(crate) enum Event {
             $($(#[$doc])* $name $({ $($field: $type),* })?,)*

@@ -123,7 +123,7 @@ pub(crate) fn run_if_child(acks: Acks) {
 
 /// Returns the lines of standard input. Ends this process if the test process dies.
 fn receive_commands() -> mpsc::Receiver<String> {
-    // A stopped process cannot notice that its input has closed.
+    // A stopped process cannot notice that its input has closed, so have the kernel kill it instead.
     #[cfg(target_os = "linux")]
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL)).unwrap();
     let (sender, commands) = mpsc::channel();

@@ -14,7 +14,7 @@ use crate::node::{CLIENT, ELECTION_TIMEOUT, SESSION_TIMEOUT};
 pub(crate) struct Pauses(BTreeMap<(Fault, bool), Vec<Duration>>);
 
 impl Pauses {
-    /// Adds and returns the pause of a round that has these entries in the history.
+    /// Computes a round's pause from its history entries, stores the pause and returns it.
     pub(crate) fn add(&mut self, round: &Round, entries: &[Entry]) -> Duration {
         let (mut sent_at, mut pause) = (BTreeMap::new(), Duration::ZERO);
         for entry in entries.iter().filter(|entry| entry.node == CLIENT) {
@@ -57,6 +57,7 @@ impl fmt::Display for Pauses {
     }
 }
 
+/// Returns the longest pause that the failure of a single node may cause.
 fn bound() -> Duration {
     SESSION_TIMEOUT + 2 * ELECTION_TIMEOUT + Duration::from_secs(1)
 }

@@ -25,7 +25,7 @@ impl Actor for Admin {
         let Some(process) = world.random_process(rng).filter(|_| !self.has_recovered) else { return millis(100) };
         let call = |name, result: Result<()>| world.success(&process, format_args!("admin {name}"), result).is_some();
         let log = &process.log;
-        if !world.has_faults() {
+        if !world.is_fault_phase() {
             self.has_recovered = call("elects preferred leaders", log.elect_preferred_leaders().map(drop));
             return millis(100);
         }
@@ -52,7 +52,8 @@ impl Actor for Admin {
 }
 
 impl Admin {
-    /// Deletes the temporary topic if it exists, and creates it otherwise. Returns `false` if its state is in doubt.
+    /// Deletes the temporary topic if it exists, and creates it otherwise. Returns `false` if it is unknown whether the
+    /// topic now exists.
     fn create_or_delete(&mut self, world: &World, process: &Process) -> bool {
         let (event, result) = if self.topic_exists {
             ("topics deleted", process.log.delete_topic(TEMPORARY))

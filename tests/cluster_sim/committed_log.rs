@@ -18,7 +18,7 @@ pub(crate) fn record_id(record: &RecordView<'_>) -> Option<usize> {
 pub(crate) struct Entry {
     pub(crate) offset: Offset,
     pub(crate) id: Option<usize>,
-    epoch: Option<LeaderEpoch>,
+    leader_epoch: Option<LeaderEpoch>,
     /// The producer of a transactional record or a marker.
     transaction: Option<ProducerId>,
     control: Option<ControlRecord>,
@@ -39,7 +39,7 @@ impl Entry {
                 entries.extend(records.map(|record| Self {
                     offset: record.offset(),
                     id: record_id(&record),
-                    epoch: batch.header().leader_epoch(),
+                    leader_epoch: batch.header().leader_epoch(),
                     transaction: batch.header().producer_id().filter(|_| batch.header().is_transactional()),
                     control: batch.control(),
                     key: record.key().map(<[u8]>::to_vec),
@@ -113,7 +113,7 @@ impl CommittedLog {
     }
 
     /// Returns the entries in `offsets` that a read must not skip.
-    pub(crate) fn required(
+    pub(crate) fn required_entries(
         &self,
         offsets: Range<Offset>,
         isolation: IsolationLevel,

@@ -1,4 +1,4 @@
-//! Corrupts the files of a node that is down. The node finds the damage when it starts, or when it reads there.
+//! Corrupts the files of a node that is down. The node finds the damage when it starts, or when it reads the data.
 
 use std::path::{Path, PathBuf};
 
@@ -14,9 +14,9 @@ use crate::world::World;
 pub(crate) fn corrupt_voter_identity(world: &World, rng: &mut Rng, node: u32) {
     let (storage, model) = (world.cluster.storage(node), &mut *world.model.lock());
     let path = Path::new(DIRECTORY).join("__taffrail_metadata-0/voter.taffrail");
-    // After voter changes, the node may remember itself as the only voter, and rightly refuse to start.
+    // Skip runs with voter changes: the node may remember itself as the only voter, and rightly refuse to start.
     if !world.plan.changes_voters
-        && model.metadata.survives_wipe(Some(node))
+        && model.metadata.keeps_majority(Some(node))
         && let Some(bytes) = storage.contents(&path)
     {
         model.trace.count("corrupt voter identities");
@@ -42,7 +42,7 @@ pub(crate) fn corrupt_segment(world: &World, rng: &mut Rng, node: u32) {
         |path: &PathBuf| path.starts_with(&directory) && path.extension().is_some_and(|extension| extension == "log");
     let segments: Vec<_> = storage.paths().into_iter().filter(is_segment).collect();
     let Some(path) = segments.get(rng.index(segments.len())) else { return };
-    // Preallocated space consists of zeros.
+    // Exclude the zero-filled preallocation at the end of the file.
     let Some(last_position) = storage.contents(path).unwrap().iter().rposition(|byte| *byte != 0) else { return };
     if rng.one_in(3) {
         trace.log(format_args!("node {node} loses {}", path.display()));

@@ -1,7 +1,7 @@
 //! Injects faults into the network, the processes, the clocks and the disks, and repairs them later.
 //!
-//! Whether a node that died has also lost power or its disk is decided when it restarts. No other node can tell the
-//! difference, and by then it is known which replicas the controller still relies on.
+//! The injector waits until a dead node restarts to decide whether the node also lost power or its disk. The other
+//! nodes cannot observe this delay, and by then the injector knows which replicas the controller still relies on.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,7 +23,7 @@ use crate::world::{Actor, World};
 #[derive(Clone, Copy, Debug)]
 enum Kind {
     LossyNetwork,
-    Partition,
+    NetworkPartition,
     /// Some links delay all frames until the fault ends.
     Clog,
     Pause,
@@ -43,7 +43,7 @@ enum Kind {
 /// The relative frequency of each kind of fault.
 const WEIGHTS: [(u64, Kind); 12] = [
     (2, Kind::LossyNetwork),
-    (5, Kind::Partition),
+    (5, Kind::NetworkPartition),
     (3, Kind::Clog),
     (2, Kind::Pause),
     (1, Kind::ClockJump),
@@ -92,7 +92,7 @@ pub(crate) struct FaultInjector {
 impl Actor for FaultInjector {
     fn step(&mut self, world: &World, rng: &mut Rng) -> Duration {
         let (cluster, now) = (&world.cluster, world.cluster.now());
-        let is_due = |time| time <= now || !world.has_faults();
+        let is_due = |time| time <= now || !world.is_fault_phase();
         for ((from, to), _) in self.blocked_until.extract_if(.., |_, until| is_due(*until)) {
             cluster.unblock(from, to);
         }
@@ -104,13 +104,14 @@ impl Actor for FaultInjector {
             match self.repairs.get(&node) {
                 Some(&(time, repair)) if is_due(time) => self.repair(world, rng, node, repair),
                 Some(_) => {}
-                // Delay the verification, so that clients and followers can find the corruption first.
+                // `clear_damage_if_recovered` verifies the replicas. Delay it, so that clients and followers can find
+                // the corruption first.
                 None if world.model.lock().damaged.get(&node) == Some(&Damage::Corruption) && !rng.one_in(40) => {}
-                None => protection::forget_reported_damage(&mut world.model.lock(), node),
+                None => protection::clear_damage_if_recovered(&mut world.model.lock(), node),
             }
         }
-        let voter = world.model.lock().metadata.latest_vote.take();
-        if !world.has_faults() {
+        let voter = world.model.lock().metadata.latest_voter.take();
+        if !world.is_fault_phase() {
             cluster.set_faults(Faults::NONE);
             world.plan.nodes().for_each(|node| cluster.storage(node).clear_faults());
         } else if let Some(node) = voter.filter(|_| std::mem::take(&mut self.awaits_vote)) {
@@ -154,7 +155,7 @@ impl FaultInjector {
                 duplicate_percent: rng.pick(&[0, 10, 50]),
                 max_delay_ms: rng.pick(&[0, 3, 10, 30]),
             }),
-            Kind::Partition => {
+            Kind::NetworkPartition => {
                 world.count("network partitions");
                 for (from, to) in random_links(world, rng, node) {
                     cluster.block(from, to);
@@ -245,7 +246,7 @@ fn restart(world: &World, rng: &mut Rng, node: u32, loss: Loss) {
     let loss = if would_hide_corruption { Loss::Nothing } else { loss };
     let is_harmless = matches!(loss, Loss::Nothing | Loss::VoterIdentity)
         || (loss == Loss::Power && world.plan.durability == Durability::Sync);
-    let keeps_quorum = loss != Loss::Disk || world.model.lock().metadata.survives_wipe(Some(node));
+    let keeps_quorum = loss != Loss::Disk || world.model.lock().metadata.keeps_majority(Some(node));
     let damage = if loss == Loss::Segment { Damage::Corruption } else { Damage::LostData };
     let is_allowed =
         is_harmless || (keeps_quorum && protection::try_damage(&mut world.model.lock(), &world.plan, node, damage));
@@ -263,7 +264,7 @@ fn restart(world: &World, rng: &mut Rng, node: u32, loss: Loss) {
         Loss::Disk => wipe(world, rng, node),
     }
     let storage = cluster.storage(node);
-    if world.has_faults() && rng.one_in(6) {
+    if world.is_fault_phase() && rng.one_in(6) {
         storage.kill_at(rng.below(400));
     }
     let mut config = cluster.config().clone();
@@ -280,7 +281,8 @@ fn restart(world: &World, rng: &mut Rng, node: u32, loss: Loss) {
 fn wipe(world: &World, rng: &mut Rng, node: u32) {
     world.count("lost disks");
     world.cluster.wipe(node);
-    // This is a mistake, but it must be harmless. Formatting a sole initial voter would create another cluster.
+    // Formatting a wiped initial voter is an operator mistake that must be harmless. A sole initial voter is excluded,
+    // because formatting it would create another cluster.
     if world.plan.initial_voters > node.max(1) && rng.one_in(2) {
         world.log(format_args!("node {node} is formatted again"));
         world.count("voters formatted again");

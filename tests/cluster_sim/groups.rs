@@ -24,16 +24,16 @@ struct GroupPartition {
     /// The offset of each commit, in the order in which they started.
     commits: Vec<Offset>,
     /// The index in `commits` of the latest acknowledged commit.
-    acknowledged: Option<usize>,
-    /// The value of `acknowledged` when the owner was assigned the partition.
-    acknowledged_at_assignment: Option<usize>,
+    acknowledged_index: Option<usize>,
+    /// The value of `acknowledged_index` when the owner was assigned the partition.
+    acknowledged_index_at_assignment: Option<usize>,
 }
 
 impl GroupPartition {
-    /// Returns the committed offsets that the coordinator may report once the commit at index `acknowledged` has
+    /// Returns the committed offsets that the coordinator may report once the commit at `acknowledged_index` has
     /// succeeded: the offset of that commit or of any later one.
-    fn allowed_offsets(&self, acknowledged: Option<usize>) -> Vec<Offset> {
-        acknowledged
+    fn allowed_offsets(&self, acknowledged_index: Option<usize>) -> Vec<Offset> {
+        acknowledged_index
             .map_or_else(|| [&[Offset::ZERO], &self.commits[..]].concat(), |index| self.commits[index..].to_vec())
     }
 }
@@ -52,7 +52,7 @@ impl SharedGroup {
     pub(crate) fn check_final_offsets(&self, world: &World) {
         for (id, offset) in final_offsets(world, GROUP) {
             let partition = &self.0.lock().partitions[id.1 as usize];
-            let allowed = partition.allowed_offsets(partition.acknowledged);
+            let allowed = partition.allowed_offsets(partition.acknowledged_index);
             assert!(allowed.contains(&offset), "the committed offset of {id:?} is {offset}, not one of {allowed:?}");
         }
     }
@@ -81,7 +81,8 @@ impl Listener {
             let partition = &mut group.partitions[name.partition as usize];
             partition.owner.take_if(|owner| *owner == self.member);
             if is_assigned {
-                (partition.owner, partition.acknowledged_at_assignment) = (Some(self.member), partition.acknowledged);
+                (partition.owner, partition.acknowledged_index_at_assignment) =
+                    (Some(self.member), partition.acknowledged_index);
             }
         }
     }
@@ -125,7 +126,7 @@ impl Member {
 impl Actor for Member {
     fn step(&mut self, world: &World, rng: &mut Rng) -> Duration {
         let ended =
-            self.session.take_if(|session| !session.process.is_alive() || (world.has_faults() && rng.one_in(80)));
+            self.session.take_if(|session| !session.process.is_alive() || (world.is_fault_phase() && rng.one_in(80)));
         if let Some(Session { id, consumer, process, .. }) = ended.filter(|_| rng.one_in(2)) {
             world.success(&process, format_args!("member {id:x} closes"), consumer.close());
         }
@@ -142,7 +143,7 @@ impl Actor for Member {
         let (group, model) = (self.group.0.lock(), world.model.lock());
         EVENT_PARTITIONS.iter().zip(&group.partitions).all(|(id, partition)| {
             let (log, offset) = (&model.partitions[id].log, partition.commits.last().copied().unwrap_or_default());
-            log.required(offset..log.end(), ReadCommitted, false).next().is_none()
+            log.required_entries(offset..log.end(), ReadCommitted, false).next().is_none()
         })
     }
 }
@@ -173,7 +174,7 @@ impl Session {
         );
         let position = position.unwrap_or_else(|| {
             let first = records.iter().next().unwrap().offset();
-            let allowed = partition.allowed_offsets(partition.acknowledged_at_assignment);
+            let allowed = partition.allowed_offsets(partition.acknowledged_index_at_assignment);
             let start = allowed.iter().copied().filter(|offset| *offset <= first).max();
             start.unwrap_or_else(|| panic!("lost commit: {id:?} resumes at {first}, not at one of {allowed:?}"))
         });
@@ -188,7 +189,7 @@ impl Session {
             let partition = &mut group.partitions[id.1 as usize];
             let (index, is_owner) = (partition.commits.len(), partition.owner == Some(self.id));
             if is_owner {
-                if partition.allowed_offsets(partition.acknowledged) == [offset] {
+                if partition.allowed_offsets(partition.acknowledged_index) == [offset] {
                     continue;
                 }
                 partition.commits.push(offset);
@@ -202,7 +203,7 @@ impl Session {
                 assert!(is_owner, "ownership: the fenced member {:x} commits {id:?}", self.id);
                 world.count("offset commits");
                 let partition = &mut self.group.0.lock().partitions[id.1 as usize];
-                partition.acknowledged = partition.acknowledged.max(Some(index));
+                partition.acknowledged_index = partition.acknowledged_index.max(Some(index));
             }
         }
     }

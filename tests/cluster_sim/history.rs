@@ -12,6 +12,7 @@ struct Sent {
     partition: PartitionId,
     producer: u64,
     transaction: Option<usize>,
+    /// The record's offset, once the high watermark has passed it.
     committed_at: Option<Offset>,
     /// Whether the producer was told that the record was not written.
     has_failed: bool,
@@ -48,6 +49,7 @@ impl History {
         id
     }
 
+    /// Checks a record that the high watermark has passed. Its transaction, if any, may still be open.
     pub(crate) fn on_committed(&mut self, id: usize, partition: PartitionId, offset: Offset) {
         let sent = &mut self.records[id];
         assert_eq!(sent.partition, partition, "record {id} is in the wrong partition");

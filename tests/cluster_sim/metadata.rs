@@ -39,7 +39,7 @@ pub(crate) struct MetadataModel {
     /// The nodes whose removal from the quorum was requested, and may still take effect.
     pub(crate) pending_removals: Vec<u32>,
     /// The node that most recently voted for another node.
-    pub(crate) latest_vote: Option<u32>,
+    pub(crate) latest_voter: Option<u32>,
 }
 
 /// The events that the observer of each quorum reports.
@@ -80,7 +80,8 @@ impl MetadataModel {
         overwrite(&mut self.members.get_mut(&key).unwrap().log, &write.entries);
     }
 
-    /// Checks that the entries of a member's `log` in `range` match the committed entries, or may extend them.
+    /// Checks that the entries of a member's `log` in `range` match the committed entries. A newly committed entry must
+    /// have been synced by a majority.
     pub(crate) fn on_commit(&mut self, node: NodeId, log: &[LeaderEpoch], range: Range<Offset>, trace: &mut Trace) {
         for (index, &epoch) in log[..range.end.0 as usize].iter().enumerate().skip(range.start.0 as usize) {
             let id = EntryId { index: Offset(index as u64), epoch };
@@ -88,7 +89,8 @@ impl MetadataModel {
                 assert!(known == epoch, "node {node} commits metadata entry {id} instead of that of epoch {known}");
                 continue;
             }
-            // A later entry may have been committed together with this one, by other voters.
+            // This entry may have been committed together with a later one that has a different voter set, so a
+            // majority of any of those sets is enough.
             let mut sets = (index..log.len()).map(|last| self.voter_set_of(&log[..=last]));
             assert!(
                 sets.any(|set| self.has_majority(set, |synced| synced.log.get(index) == Some(&epoch))),
@@ -133,7 +135,8 @@ impl MetadataModel {
         self.committed[..=index].to_vec()
     }
 
-    /// Records that a member is replacing its log with a snapshot of the entries in `log`, or has done so.
+    /// Records that a member is replacing its log with a snapshot of the entries in `log`. `is_synced` is `true` once
+    /// the replacement is durable.
     pub(crate) fn on_restore(&mut self, key: ReplicaKey, log: &[LeaderEpoch], is_synced: bool) {
         let synced = &mut self.members.get_mut(&key).unwrap().log;
         let common = synced.iter().zip(log).take_while(|(old, new)| old == new).count();
@@ -168,7 +171,7 @@ impl MetadataModel {
             let is_member =
                 self.voter_sets.values().chain([&self.initial_voter_set]).any(|set| set.voters.contains(&key));
             assert!(is_member, "node {node} votes in epoch {epoch}, but its disk never joined the quorum");
-            self.latest_vote = (candidate != node).then_some(node.0);
+            self.latest_voter = (candidate != node).then_some(node.0);
         }
     }
 
@@ -200,10 +203,10 @@ impl MetadataModel {
         ids(&self.voter_set_of(&self.committed).voters)
     }
 
-    /// Returns `true` if a majority of the voters keeps its disks if `node` loses its disk, whichever of the pending
-    /// voter changes take effect.
-    pub(crate) fn survives_wipe(&self, node: Option<u32>) -> bool {
-        let is_lost = |key: &ReplicaKey| self.wiped.contains(key) || node == Some(key.node_id.0);
+    /// Returns `true` if a majority of the voters still have their disks, whichever pending voter changes take effect.
+    /// The disk of `node_to_wipe`, if given, counts as lost.
+    pub(crate) fn keeps_majority(&self, node_to_wipe: Option<u32>) -> bool {
+        let is_lost = |key: &ReplicaKey| self.wiped.contains(key) || node_to_wipe == Some(key.node_id.0);
         let stays = |key: &&ReplicaKey| !is_lost(key) && !self.pending_removals.contains(&key.node_id.0);
         let uncommitted = self.voter_sets.iter().filter(|(id, _)| id.index.0 as usize >= self.committed.len());
         uncommitted.map(|(_, set)| set).chain([self.voter_set_of(&self.committed)]).all(|set| {

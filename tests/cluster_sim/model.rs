@@ -55,7 +55,8 @@ pub(crate) struct Model {
 impl Model {
     /// Ends the run and returns its trace. Also removes the processes, which form a reference cycle with the model.
     pub(crate) fn take_trace(&mut self) -> Trace {
-        // Closing a node that has panicked could panic again. After a successful run, there are no processes left.
+        // Leak the processes, because closing a node that has panicked could panic again. After a successful run, there
+        // are no processes left.
         std::mem::take(&mut self.processes).into_values().for_each(std::mem::forget);
         std::mem::take(&mut self.trace)
     }

@@ -26,7 +26,7 @@ pub(crate) fn create(model: &SharedModel, context: &ReplicationContext) -> Box<d
     let has_disk_errors = model.lock().damaged.get(&node) == Some(&Damage::DiskErrors);
     match model.lock().partitions.iter_mut().find(|(id, _)| **id == (name.topic.as_str(), name.partition)) {
         Some((&id, partition)) => {
-            // The partition may have been moved off this node and back.
+            // The partition may have been moved off this node and back, so discard the model's old replica.
             partition.forget_replica(node);
             if !has_disk_errors {
                 partition.unrecovered.remove(&node);

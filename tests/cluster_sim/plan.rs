@@ -28,7 +28,7 @@ pub(crate) const fn millis(count: u64) -> Duration {
 pub(crate) struct Plan {
     pub(crate) seed: u64,
     /// The number of nodes that hold replicas.
-    pub(crate) data_nodes: u32,
+    pub(crate) data_node_count: u32,
     /// An additional node without replicas, which may be a voter.
     pub(crate) client_only_node: Option<u32>,
     /// The number of initial voters, which are the nodes with the lowest ids.
@@ -59,19 +59,19 @@ pub(crate) struct Plan {
 impl Plan {
     pub(crate) fn new(seed: u64) -> Self {
         let mut rng = Rng::seeded(seed);
-        let data_nodes = rng.pick(&[3, 3, 4, 4, 5]);
+        let data_node_count = rng.pick(&[3, 3, 4, 4, 5]);
         let (replication_factor, min_isr) =
-            rng.weighted(&[(6, (3, 2)), (1, (3, 1)), (1, (2, 1)), (1, (data_nodes, 3))]);
-        let client_only_node = rng.pick(&[None, None, None, Some(0), Some(data_nodes)]);
-        let has_five_nodes = data_nodes + u32::from(client_only_node.is_some()) >= 5;
+            rng.weighted(&[(6, (3, 2)), (1, (3, 1)), (1, (2, 1)), (1, (data_node_count, 3))]);
+        let client_only_node = rng.pick(&[None, None, None, Some(0), Some(data_node_count)]);
+        let has_five_nodes = data_node_count + u32::from(client_only_node.is_some()) >= 5;
         let voters = rng.weighted(&[(1, 1), (4, 3), (4 * u64::from(has_five_nodes), 5)]);
         Self {
             seed: rng.next_seed(),
-            data_nodes,
+            data_node_count,
             client_only_node,
             initial_voters: if cfg!(feature = "raft") { voters } else { 1 },
             changes_voters: (rng.one_in(2) || voters == 1) && cfg!(feature = "raft"),
-            moves_replicas: rng.below(4) < if data_nodes > replication_factor { 3 } else { 1 },
+            moves_replicas: rng.below(4) < if data_node_count > replication_factor { 3 } else { 1 },
             racks: rng.pick(&[0, 0, 2, 3]),
             snapshot_interval: rng.pick(&[3, 10, 1_000]),
             replication_factor,
@@ -90,7 +90,7 @@ impl Plan {
     }
 
     pub(crate) fn nodes(&self) -> Range<u32> {
-        0..self.data_nodes + u32::from(self.client_only_node.is_some())
+        0..self.data_node_count + u32::from(self.client_only_node.is_some())
     }
 
     pub(crate) fn random_node(&self, rng: &mut Rng) -> u32 {

@@ -32,7 +32,7 @@ struct Session {
 
 impl Actor for ProducerActor {
     fn step(&mut self, world: &World, rng: &mut Rng) -> Duration {
-        self.session.take_if(|session| !session.process.is_alive() || (world.has_faults() && rng.one_in(80)));
+        self.session.take_if(|session| !session.process.is_alive() || (world.is_fault_phase() && rng.one_in(80)));
         match &mut self.session {
             Some(session) => session.step(world, rng),
             None => self.session = Session::open(world, rng),
@@ -60,13 +60,13 @@ impl Session {
     }
 
     fn step(&mut self, world: &World, rng: &mut Rng) {
-        let should_send = if world.has_faults() {
+        let should_send = if world.is_fault_phase() {
             self.pending.len() < MAX_PENDING
         } else {
             !self.is_working && self.pending.is_empty()
         };
         if should_send {
-            self.is_working = !world.has_faults();
+            self.is_working = !world.is_fault_phase();
             for partition in world.pick_partitions(rng) {
                 let (id, result) =
                     world.send(rng, partition, (self.id, None), &|topic, record| self.producer.try_send(topic, record));

@@ -1,12 +1,13 @@
 //! Decides which nodes may lose data, so that each partition keeps an electable replica with all committed records.
 //!
-//! It is not enough that such a replica exists at the time of the fault, because it could leave the ISR before the
-//! controller learns of the damage. However, a replica that leaves the ISR stays electable unless the ISR has at least
-//! `min.insync.replicas` members. If fewer damaged replicas than that can be in the ISR, such an ISR always contains an
-//! intact replica.
+//! One intact replica at the time of the fault is not enough, because it could leave the ISR before the controller
+//! learns of the damage. A replica that leaves the ISR stays electable until the ISR has `min.insync.replicas` members.
+//! The simulator therefore keeps the number of damaged replicas that can be in the ISR below `min.insync.replicas`. An
+//! ISR that reaches the minimum size then always contains an intact replica.
 //!
-//! A replica is also never corrupted if it has not been opened since a power loss or a disk error, or the reverse. Those
-//! faults can lose the record of how much was synced, and recovery then cannot tell corruption from an unsynced write.
+//! The simulator also never combines corruption with a power loss or a disk error, unless the replica is opened between
+//! the two faults. A power loss or a disk error can lose the record of how much was synced, and recovery then cannot
+//! tell corruption from an unsynced write.
 
 use taffrail::types::NodeId;
 
@@ -55,14 +56,14 @@ pub(crate) fn has_unseen_corruption(model: &Model, node: u32) -> bool {
 
 /// Stops counting a node as damaged once the controller no longer relies on data that the node may have lost. The
 /// node's disk must be working again.
-pub(crate) fn forget_reported_damage(model: &mut Model, node: u32) {
+pub(crate) fn clear_damage_if_recovered(model: &mut Model, node: u32) {
     let (Some(&damage), Some(process)) = (model.damaged.get(&node), model.processes.get(&node)) else { return };
     // A node has no metadata until it has registered.
     if !process.is_alive() || process.log.list_topics().is_empty() {
         return;
     }
     let mut assigned = model.partitions.values().filter(|partition| partition.state().replicas.contains(&NodeId(node)));
-    let is_reported = damage == Damage::LostData
+    let has_recovered = damage == Damage::LostData
         || assigned.all(|partition| {
             partition.state().isr.contains(&NodeId(node))
                 && partition.applied_epochs.get(&node) == Some(&partition.state().partition_epoch)
@@ -71,7 +72,7 @@ pub(crate) fn forget_reported_damage(model: &mut Model, node: u32) {
                     .get(&node)
                     .is_some_and(|replica| replica.is_healthy() && (damage != Damage::Corruption || replica.verify()))
         });
-    if is_reported {
+    if has_recovered {
         model.refresh_states();
         model.damaged.remove(&node);
         model.trace.log(format_args!("node {node} no longer counts as damaged"));

@@ -20,7 +20,7 @@ struct Observer {
     /// The epoch of each entry that this member has written, by index.
     log: Vec<LeaderEpoch>,
     /// The index after the last entry that this member has committed.
-    committed: Offset,
+    committed_end: Offset,
     unsynced: Vec<Persist>,
     /// Whether the latest output was a snapshot, which the node syncs before it polls again.
     is_restoring: bool,
@@ -36,7 +36,7 @@ pub(crate) fn create(model: &SharedModel, context: &QuorumContext<'_>) -> Result
         model: model.clone(),
         key: context.local,
         log: model.lock().metadata.on_start(context),
-        committed: context.log.start_index(),
+        committed_end: context.log.start_index(),
         unsynced: Vec::new(),
         is_restoring: false,
     }))
@@ -47,23 +47,23 @@ impl Observer {
         let (Model { metadata, trace, .. }, node) = (&mut *self.model.lock(), self.key.node_id);
         match output {
             Output::Persist(write) => {
-                let keeps_commits = write.entries.iter().all(|entry| entry.index >= self.committed);
+                let keeps_commits = write.entries.iter().all(|entry| entry.index >= self.committed_end);
                 assert!(keeps_commits, "node {node} overwrites committed metadata");
                 overwrite(&mut self.log, &write.entries);
                 metadata.on_write(self.key, &write.entries, trace);
                 self.unsynced.push(write.clone());
             }
             Output::Committed(range) => {
-                assert_eq!(range.start, self.committed, "the metadata commits of node {node} are not contiguous");
-                self.committed = range.end;
+                assert_eq!(range.start, self.committed_end, "the metadata commits of node {node} are not contiguous");
+                self.committed_end = range.end;
                 metadata.on_commit(node, &self.log, range.clone(), trace);
             }
             Output::Restore { last_included, snapshot, .. } => {
                 trace.log(format_args!("node {node} restores the metadata snapshot {last_included}"));
                 trace.count("metadata snapshots restored");
-                assert!(last_included.index >= self.committed, "node {node} restores an outdated snapshot");
+                assert!(last_included.index >= self.committed_end, "node {node} restores an outdated snapshot");
                 self.log = metadata.on_snapshot(*last_included, snapshot);
-                (self.committed, self.is_restoring) = (Offset(self.log.len() as u64), true);
+                (self.committed_end, self.is_restoring) = (Offset(self.log.len() as u64), true);
                 metadata.on_restore(self.key, &self.log, false);
             }
             &Output::Leadership { epoch, leader: Some(leader) } => {
@@ -113,7 +113,7 @@ impl MetadataQuorum for Observer {
         self.model.lock().metadata.on_snapshot(last_included, &snapshot);
         self.model.lock().trace.count("metadata snapshots");
         // The node may have fetched committed entries before its quorum learned of the commit.
-        self.committed = self.committed.max(Offset(last_included.index.0 + 1));
+        self.committed_end = self.committed_end.max(Offset(last_included.index.0 + 1));
         self.inner.on_snapshot_created(last_included, snapshot);
     }
 
@@ -142,7 +142,8 @@ impl MetadataQuorum for Observer {
 
     fn status(&self) -> QuorumStatus {
         let status = self.inner.status();
-        // The node would recover from this by reloading its log, which would hide the bug.
+        // Fail here, because the node would recover from a stopped quorum by reloading its log, which would hide the
+        // bug.
         assert!(!matches!(status.error, Some(Error::QuorumStopped { .. })), "the quorum has failed: {status:?}");
         status
     }

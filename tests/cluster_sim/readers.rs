@@ -26,12 +26,12 @@ struct Session {
 
 impl Actor for ReaderActor {
     fn step(&mut self, world: &World, rng: &mut Rng) -> Duration {
-        self.session.take_if(|session| !session.process.is_alive() || (world.has_faults() && rng.one_in(30)));
-        if world.has_faults() {
+        self.session.take_if(|session| !session.process.is_alive() || (world.is_fault_phase() && rng.one_in(30)));
+        if world.is_fault_phase() {
             read_from_lagging_leader(world, rng);
         }
         match &mut self.session {
-            Some(session) if world.has_faults() && rng.one_in(6) => {
+            Some(session) if world.is_fault_phase() && rng.one_in(6) => {
                 let id = rng.pick(&USER_PARTITIONS);
                 session.reposition(world, rng, id);
             }
@@ -45,12 +45,14 @@ impl Actor for ReaderActor {
         let Some(session) = &self.session else { return false };
         session.positions.iter().all(|(id, position)| {
             let log = &world.model.lock().partitions[id].log;
-            log.required(*position..log.end(), session.isolation, world.plan.is_compacted(id.0)).next().is_none()
+            log.required_entries(*position..log.end(), session.isolation, world.plan.is_compacted(id.0))
+                .next()
+                .is_none()
         })
     }
 }
 
-/// Briefly opens a reader on a leader that could give outdated answers. A random choice rarely finds such a node.
+/// Briefly opens a reader on a leader that could return outdated offsets. A random choice rarely finds such a node.
 fn read_from_lagging_leader(world: &World, rng: &mut Rng) -> Option<()> {
     let id = rng.pick(&USER_PARTITIONS);
     let node = world.model.lock().partitions[&id].lagging_leader()?;
@@ -76,7 +78,7 @@ impl Session {
 
     /// Seeks in a partition, or checks the result of `seek_to_end` and then seeks back.
     fn reposition(&mut self, world: &World, rng: &mut Rng, id: PartitionId) -> Option<()> {
-        let replicas = |offset: fn(&Partition) -> Offset| {
+        let max_over_replicas = |offset: fn(&Partition) -> Offset| {
             let model = world.model.lock();
             model.partitions[&id]
                 .replicas
@@ -85,11 +87,12 @@ impl Session {
                 .map(|replica| offset(&replica.partition))
                 .max()
         };
-        // A follower that never copied the deleted records of an open transaction is ahead of its leader.
+        // A follower's last stable offset can exceed its leader's, if the records of an open transaction were deleted
+        // before the follower copied them. The model's last stable offset therefore caps the result.
         let last_stable = world.model.lock().partitions[&id].log.last_stable_offset();
         let visible_end = match self.isolation {
-            IsolationLevel::ReadCommitted => replicas(Partition::last_stable_offset)?.min(last_stable),
-            _ => replicas(Partition::high_watermark)?,
+            IsolationLevel::ReadCommitted => max_over_replicas(Partition::last_stable_offset)?.min(last_stable),
+            _ => max_over_replicas(Partition::high_watermark)?,
         };
         match rng.below(5) {
             0 => self.seek(world, id, Offset(rng.between(0, visible_end.0))),

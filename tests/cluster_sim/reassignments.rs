@@ -22,7 +22,7 @@ pub(crate) struct ReassignmentAdmin {
 impl Actor for ReassignmentAdmin {
     fn step(&mut self, world: &World, rng: &mut Rng) -> Duration {
         let Some(process) = world.random_process(rng).filter(|_| !self.has_recovered) else { return millis(100) };
-        if !world.has_faults() {
+        if !world.is_fault_phase() {
             let running =
                 world.success(&process, format_args!("admin lists reassignments"), process.log.reassignments());
             self.has_recovered = running.is_some_and(|running| running.is_empty());
@@ -53,7 +53,7 @@ impl ReassignmentAdmin {
             }
             (3, _) => call("rebalances", log.rebalance().map(drop)),
             (4 | 5, Some(node)) => call("nodes uncordoned", log.uncordon_node(node)).map(|()| self.drained = None),
-            (4, None) if plan.data_nodes > plan.replication_factor.max(3) => {
+            (4, None) if plan.data_node_count > plan.replication_factor.max(3) => {
                 let node = *self.drained.insert(random_nodes(plan, rng, 1)[0]);
                 call("nodes drained", log.drain_node(node).map(drop))
             }

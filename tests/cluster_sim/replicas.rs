@@ -80,7 +80,7 @@ impl PartitionModel {
         self.state().isr.iter().chain(&self.state().eligible_leaders).map(|node| node.0)
     }
 
-    /// Returns a node that considers itself the leader, but does not know that all committed records are committed. It
+    /// Returns a node that considers itself the leader, but whose high watermark is behind the committed log. The node
     /// has either been replaced or just been elected.
     pub(crate) fn lagging_leader(&self) -> Option<u32> {
         self.applied_epochs.iter().find_map(|(&node, epoch)| {
@@ -162,10 +162,10 @@ impl PartitionModel {
                 self.id
             );
         }
-        if !self.merge(leader, self.log.end()..end, history, damaged) {
+        if !self.compare_and_extend(leader, self.log.end()..end, history, damaged) {
             let intact = self.electable().find(|node| !damaged.contains_key(node) && self.replicas.contains_key(node));
             if let Some(follower) = intact {
-                self.merge(follower, self.log.end()..end, history, damaged);
+                self.compare_and_extend(follower, self.log.end()..end, history, damaged);
             }
         }
     }
@@ -188,11 +188,11 @@ impl PartitionModel {
                 "the high watermark of {id:?} on node {node} fell from {checked} to {high_watermark}"
             );
             (replica.checked, replica.end) = (high_watermark, end);
-            // Reading old records would find the corruption before the node does.
+            // Skip the old records of a corrupt replica, or this check would find the corruption before the node does.
             let is_corrupt = damaged.get(&node) == Some(&Damage::Corruption);
             let checked = if is_corrupt { checked.max(self.log.end().min(high_watermark)) } else { checked };
             let first = if self.plan.has_retention(id.0) { checked.max(start) } else { checked };
-            if !self.merge(node, first..high_watermark, history, damaged) {
+            if !self.compare_and_extend(node, first..high_watermark, history, damaged) {
                 self.replicas.get_mut(&node).unwrap().checked = checked;
             }
             self.check_electable(damaged);
@@ -217,7 +217,13 @@ impl PartitionModel {
 
     /// Compares a replica's records in `offsets` with the committed log, and appends those that the log lacks.
     /// Returns `false` if a fault has made the records unreadable.
-    fn merge(&mut self, node: u32, offsets: Range<Offset>, history: &mut History, damaged: &Damaged) -> bool {
+    fn compare_and_extend(
+        &mut self,
+        node: u32,
+        offsets: Range<Offset>,
+        history: &mut History,
+        damaged: &Damaged,
+    ) -> bool {
         let (id, replica) = (self.id, &self.replicas[&node]);
         let entries = match Entry::read(&replica.partition, offsets.clone()) {
             Ok(entries) => entries,
@@ -226,7 +232,7 @@ impl PartitionModel {
             Err(error) => panic!("cannot read {offsets:?} of {id:?} on node {node}: {error}"),
         };
         let is_compacted = self.plan.is_compacted(id.0);
-        for entry in self.log.required(offsets, IsolationLevel::ReadUncommitted, is_compacted) {
+        for entry in self.log.required_entries(offsets, IsolationLevel::ReadUncommitted, is_compacted) {
             let position = entries.binary_search_by_key(&entry.offset, |entry| entry.offset);
             assert!(position.is_ok(), "lost records: {id:?} on node {node} lacks {entry:?}");
         }
@@ -274,7 +280,7 @@ impl PartitionModel {
         for NodeId(node) in self.state().replicas.clone() {
             let replica = self.replicas[&node].partition.clone();
             let start = if self.plan.has_retention(id.0) { replica.log_start_offset() } else { Offset::ZERO };
-            self.merge(node, start..self.log.end(), history, &Damaged::new());
+            self.compare_and_extend(node, start..self.log.end(), history, &Damaged::new());
             let (mut next, mut offsets, mut latest) = (start, Vec::new(), BTreeMap::new());
             while next < self.log.end() {
                 let data =
@@ -288,7 +294,7 @@ impl PartitionModel {
             for (entry, _) in latest.into_values().filter_map(|offset| self.log.get(offset)) {
                 assert!(!self.log.is_superseded(entry), "{id:?} on node {node} resurrects {entry:?}");
             }
-            if offsets.len() < self.log.required(start..next, IsolationLevel::ReadCommitted, false).count() {
+            if offsets.len() < self.log.required_entries(start..next, IsolationLevel::ReadCommitted, false).count() {
                 trace.count("compacted records");
             }
         }
@@ -314,7 +320,7 @@ impl PartitionModel {
             };
             assert!(is_allowed, "invalid read: {entry:?} of {id:?} is {status:?}");
         }
-        for entry in self.log.required(range, isolation, self.plan.is_compacted(id.0)) {
+        for entry in self.log.required_entries(range, isolation, self.plan.is_compacted(id.0)) {
             assert!(offsets.binary_search(&entry.offset).is_ok(), "poll skip: {entry:?} of {id:?}");
         }
     }

@@ -61,7 +61,7 @@ fn large_cluster_survives_node_failure() {
 }
 
 /// Each follower keeps one fetch open to each of its leaders, so the traffic does grow until all nodes follow each
-/// other. The first topic achieves that with few partitions.
+/// other. The first topic has a replica on every node, so it reaches that limit with few partitions.
 #[test]
 fn idle_traffic_does_not_grow_with_partition_count() {
     if std::env::var_os("SIM_SEED").is_some() {

@@ -16,6 +16,7 @@ use crate::world::{Actor, World};
 const GROUP: &str = "processors";
 
 pub(crate) struct TransactionActor {
+    /// Selects the transactional id. A run has at most two of these actors, 0 and 1.
     index: u64,
     session: Option<Session>,
     has_recovered: bool,
@@ -39,21 +40,21 @@ impl TransactionActor {
 
 impl Actor for TransactionActor {
     fn step(&mut self, world: &World, rng: &mut Rng) -> Duration {
-        let has_faults = world.has_faults();
+        let is_fault_phase = world.is_fault_phase();
         self.session
-            .take_if(|session| !session.process.is_alive() || session.is_fenced || (has_faults && rng.one_in(25)));
+            .take_if(|session| !session.process.is_alive() || session.is_fenced || (is_fault_phase && rng.one_in(25)));
         match &mut self.session {
             _ if self.has_recovered => self.session = None,
             Some(session) => {
                 if session.transact(world, rng).is_some() {
-                    self.has_recovered = !has_faults;
+                    self.has_recovered = !is_fault_phase;
                 } else {
                     session.rewind();
                 }
             }
             None => {
                 // Sometimes use the transactional id of the other actor, which fences its producer.
-                let index = self.index ^ u64::from(has_faults && rng.one_in(4));
+                let index = self.index ^ u64::from(is_fault_phase && rng.one_in(4));
                 self.session = Session::open(world, rng, &format!("transactions-{index}"));
             }
         }
@@ -108,10 +109,10 @@ impl Session {
             world.success(process, format_args!("transaction {id} sends offsets"), result)?;
             world.count("transactional offset commits");
         }
-        if world.has_faults() && rng.one_in(4) {
+        if world.is_fault_phase() && rng.one_in(4) {
             world.cluster.run_for(millis(rng.below(150)));
         }
-        if world.has_faults() && rng.one_in(4) {
+        if world.is_fault_phase() && rng.one_in(4) {
             world.count("transactions aborted");
             if !rng.one_in(3) {
                 world.success(process, format_args!("transaction {id} aborts"), transaction.abort());
@@ -153,7 +154,7 @@ pub(crate) fn check_final_offsets(world: &World) {
     for (id, offset) in final_offsets(world, GROUP) {
         let model = world.model.lock();
         let log = &model.partitions[&id].log;
-        for entry in log.required(Offset::ZERO..log.end(), ReadCommitted, false) {
+        for entry in log.required_entries(Offset::ZERO..log.end(), ReadCommitted, false) {
             assert!(
                 model.history.is_consumed(entry.id.unwrap()) == (entry.offset < offset),
                 "exactly once: the committed offset {offset} of {id:?} is wrong about {entry:?}"

@@ -17,15 +17,15 @@ pub(crate) struct VoterAdmin {
 impl Actor for VoterAdmin {
     fn step(&mut self, world: &World, rng: &mut Rng) -> Duration {
         let Some(process) = world.random_process(rng).filter(|_| !self.has_recovered) else { return millis(100) };
-        let (node, has_faults) = (world.plan.random_node(rng), world.has_faults());
+        let (node, is_fault_phase) = (world.plan.random_node(rng), world.is_fault_phase());
         let voters = world.model.lock().metadata.voters();
-        if has_faults && voters.contains(&node) && (voters.len() > 3 || rng.one_in(3)) {
+        if is_fault_phase && voters.contains(&node) && (voters.len() > 3 || rng.one_in(3)) {
             remove_voter(world, &process, node);
         } else {
             world.log(format_args!("admin starts to add voter {node}"));
             let result = process.log.add_voter(NodeId(node));
             let is_added = world.success(&process, format_args!("admin adds voter {node}"), result).is_some();
-            self.has_recovered = is_added && !has_faults;
+            self.has_recovered = is_added && !is_fault_phase;
         }
         millis(rng.between(1, if voters.len() < 3 { 200 } else { 700 }))
     }
@@ -35,11 +35,11 @@ impl Actor for VoterAdmin {
     }
 }
 
-/// Removes a voter, unless the quorum needs it because others have lost their disks. The controller cannot know that
-/// immediately.
+/// Removes a voter, unless the quorum needs it because others have lost their disks. The simulator must check this
+/// itself, because the controller learns of a lost disk only later.
 fn remove_voter(world: &World, process: &Process, node: u32) {
     world.model.lock().metadata.pending_removals.push(node);
-    let is_safe = world.model.lock().metadata.survives_wipe(None);
+    let is_safe = world.model.lock().metadata.keeps_majority(None);
     if is_safe {
         world.log(format_args!("admin starts to remove voter {node}"));
         let result = process.log.remove_voter(NodeId(node));

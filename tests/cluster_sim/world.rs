@@ -30,7 +30,7 @@ pub(crate) struct World {
 
 impl World {
     /// Returns `true` until fault injection ends and the recovery phase begins.
-    pub(crate) fn has_faults(&self) -> bool {
+    pub(crate) fn is_fault_phase(&self) -> bool {
         self.cluster.now() < self.faults_end
     }
 
@@ -89,7 +89,7 @@ impl World {
 
     /// Returns the partitions to write to next. After the faults, each of them must accept a record.
     pub(crate) fn pick_partitions(&self, rng: &mut Rng) -> Vec<PartitionId> {
-        if self.has_faults() {
+        if self.is_fault_phase() {
             (0..rng.between(1, 3)).map(|_| rng.pick(&USER_PARTITIONS)).collect()
         } else {
             USER_PARTITIONS.to_vec()

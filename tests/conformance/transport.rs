@@ -71,6 +71,7 @@ fn in_process_queues_are_bounded() {
     let network = InProcessNetwork::new();
     let (sender, receiver) = (network.join(NodeId(1)), network.join(NodeId(2)));
     let mebibytes = |count| Frame::new(vec![vec![0; 1 << 20].into(); count]);
+    // A queue holds at most 4,096 frames or 256 MiB, and a frame at most 128 MiB. Draining a queue frees its space.
     for _ in 0..2 {
         assert_eq!(transfer(&sender, &receiver, &vec![0].into(), 5000), 4096);
         assert_eq!(transfer(&sender, &receiver, &mebibytes(1), 300), 256);

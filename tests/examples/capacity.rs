@@ -23,9 +23,9 @@ fn default_plan_is_exact() {
     assert_eq!(plan.replicated_bytes_per_day, 259_200_000_000_000);
     assert_eq!((plan.retained_bytes, plan.disk_bytes), (604_800_000_000_000, 1_814_400_000_000_000));
     assert_eq!((plan.nodes, plan.disk_bytes_per_node), (20, 90_720_000_000_000));
-    assert_eq!((plan.segment_seconds, plan.retained_bytes_per_partition), (200, 3_024_000_000_000));
+    assert_eq!((plan.segment_fill_seconds, plan.retained_bytes_per_partition), (200, 3_024_000_000_000));
     assert_eq!((plan.backlog_events, plan.backlog_bytes), (86_400_000_000, 86_400_000_000_000));
-    assert_eq!((plan.drain_events, plan.catch_up_seconds), (5_000_000, Some(17_280)));
+    assert_eq!((plan.surplus_events_per_second, plan.catch_up_seconds), (5_000_000, Some(17_280)));
 }
 
 #[test]
@@ -158,7 +158,7 @@ fn fractional_values_are_not_printed_as_zero() {
 fn consumers_below_one_event_per_second_catch_up() {
     let large = "--events-per-second 1 --event-bytes 3000000 --consumers 4 --consumer-mb-per-second 1";
     let plan = parse(large).unwrap().plan();
-    assert_eq!((plan.read_bytes, plan.drain_events), (4_000_000, 0));
+    assert_eq!((plan.read_bytes_per_second, plan.surplus_events_per_second), (4_000_000, 0));
     assert_eq!(plan.catch_up_seconds, Some(3 * 86_400));
     let catch_up = plan_line(large, "catching up");
     assert_eq!(catch_up.as_deref(), Some("lag shrinks by less than 1 event per second: 259,200 s = 72 h"));

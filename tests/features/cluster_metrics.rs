@@ -16,7 +16,8 @@ use crate::support::cluster::TestCluster;
 
 const PREFIX: &str = "taffrail_cluster_";
 
-/// Stores each metric under its name and label values, separated by spaces.
+/// Stores each metric under its name and label values, separated by spaces. The first label is the id of the reporting
+/// node.
 #[derive(Default)]
 struct Values(RefCell<BTreeMap<String, Arc<AtomicU64>>>);
 
@@ -29,6 +30,7 @@ impl Values {
     #[track_caller]
     fn assert(&self, expected: &[(&str, u32)]) {
         for &(key, value) in expected {
+            // A counter stores an integer, and a gauge stores the bits of an `f64`.
             let bits = if key.contains("_total") { value.into() } else { f64::from(value).to_bits() };
             let found = self.0.borrow().get(&format!("{PREFIX}{key}")).map(|found| found.load(Ordering::Relaxed));
             assert_eq!(found, Some(bits), "{key}");

@@ -44,8 +44,9 @@ fn several_voters_conform() {
 
 #[test]
 fn forged_messages_never_stop_a_node() {
-    // The positions of a Raft message's type, the low byte of each number, the flag, and the first entry's term.
-    const FIELDS: [u8; 9] = [58, 66, 74, 82, 90, 98, 106, 107, 115];
+    // Byte positions in an encoded Raft message: its type, the low byte of each integer field, its boolean flag, and
+    // the first entry's term.
+    const FIELD_POSITIONS: [u8; 9] = [58, 66, 74, 82, 90, 98, 106, 107, 115];
     for seed in fewer_seeds() {
         let mut random = fastrand::Rng::with_seed(seed);
         let mut script = vec![random.u8(..)];
@@ -54,7 +55,7 @@ fn forged_messages_never_stop_a_node() {
             for _ in 0..2 {
                 let is_targeted = seed % 2 == 0 || random.bool();
                 script.extend(if is_targeted {
-                    [random.choice(FIELDS).unwrap(), random.u8(..10)]
+                    [random.choice(FIELD_POSITIONS).unwrap(), random.u8(..10)]
                 } else {
                     [random.u8(..), random.u8(..)]
                 });

@@ -119,7 +119,7 @@ fn start_from_standalone_log(cluster: &TestCluster) -> u32 {
         log.create_topic(topic, TopicConfig::new().partitions(PARTITIONS)).unwrap();
     }
     let mut workload = Workload::open(&log, 0);
-    // Nothing advances the clock while a standalone log waits.
+    // Nothing advances the clock while a standalone log waits, so a poll with a timeout could block forever.
     workload.poll_timeout = Duration::ZERO;
     (0..20).for_each(|_| workload.during(|| ()));
     let written = workload.close();

@@ -14,15 +14,17 @@ use taffrail::types::NodeId;
 pub(crate) const ANY_PORT: &str = "127.0.0.1:0";
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
-const PAUSE: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// The priority byte in the handshake of a control connection.
 const CONTROL: u8 = 0;
+/// The priority byte in the handshake of a bulk connection.
 const BULK: u8 = 1;
 /// A handshake response with the longest timeout.
 const ACCEPTED: &[u8] = b"TFRL\xff\xff\xff\xff\0";
 /// The id of the peer that a raw socket plays.
-const RAW: u32 = 9;
+const RAW_PEER_ID: u32 = 9;
 
-/// The connection timeout is so long that no test passes merely because it expires.
+/// Returns a builder whose connections never time out, so that a timeout cannot make a test pass by accident.
 pub(crate) fn builder(id: u32) -> TcpTransportBuilder {
     TcpTransport::builder(NodeId(id)).connection_timeout(Duration::MAX)
 }
@@ -41,7 +43,7 @@ pub(crate) fn wait_until(transport: &TcpTransport, mut condition: impl FnMut(&Tc
     let deadline = Instant::now() + TIMEOUT;
     while !condition(&transport.status()) {
         assert!(Instant::now() < deadline, "timed out: {:#?}", transport.status());
-        thread::sleep(PAUSE);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -73,7 +75,7 @@ pub(crate) fn assert_connected(first: &TcpTransport, second: &TcpTransport) {
         for frame in [unique("control"), unique("bulk").bulk()] {
             wait_until(sender, |_| {
                 sender.send(NodeId(to), frame.clone());
-                std::iter::from_fn(|| receiver.recv(PAUSE)).any(|(source, arrived)| {
+                std::iter::from_fn(|| receiver.recv(POLL_INTERVAL)).any(|(source, arrived)| {
                     assert_eq!(source, NodeId(from));
                     arrived.to_bytes() == frame.to_bytes()
                 })
@@ -82,7 +84,7 @@ pub(crate) fn assert_connected(first: &TcpTransport, second: &TcpTransport) {
     }
 }
 
-/// Returns a handshake request to node 0.
+/// Returns a handshake request to node 0: magic, version, priority, sender id, destination id and timeout.
 pub(crate) fn handshake(from: u32, priority: u8) -> Vec<u8> {
     [&b"TFRL\x01"[..], &[priority], &from.to_be_bytes(), &[0; 4], &[0xff; 4]].concat()
 }
@@ -95,13 +97,13 @@ pub(crate) fn dial(transport: &TcpTransport) -> TcpStream {
 
 fn add_raw_peer(transport: &TcpTransport) -> TcpListener {
     let listener = TcpListener::bind(ANY_PORT).unwrap();
-    transport.set_peer(NodeId(RAW), listener.local_addr().unwrap()).unwrap();
+    transport.set_peer(NodeId(RAW_PEER_ID), listener.local_addr().unwrap()).unwrap();
     listener
 }
 
 fn connect_raw(transport: &TcpTransport, priority: u8) -> TcpStream {
     let (mut socket, mut response) = (dial(transport), [0; 9]);
-    socket.write_all(&handshake(RAW, priority)).unwrap();
+    socket.write_all(&handshake(RAW_PEER_ID, priority)).unwrap();
     socket.read_exact(&mut response).unwrap();
     assert_eq!(response[8], 0, "{}", transport.status());
     socket
@@ -163,7 +165,7 @@ fn peers_are_added_moved_and_removed_at_run_time() {
     assert_connected(&first, &moved);
 
     let (_listener, socket) = (add_raw_peer(&first), connect_raw(&first, CONTROL));
-    first.remove_peer(NodeId(RAW));
+    first.remove_peer(NodeId(RAW_PEER_ID));
     assert_closed(&socket);
 }
 
@@ -194,7 +196,7 @@ fn invalid_settings_are_rejected() {
     let settings = [
         builder(0).connection_timeout(Duration::ZERO),
         builder(0).reconnect_backoff(Duration::ZERO, TIMEOUT),
-        builder(0).reconnect_backoff(TIMEOUT, PAUSE),
+        builder(0).reconnect_backoff(TIMEOUT, POLL_INTERVAL),
         builder(0).max_queued_bytes(0),
     ];
     for builder in addresses.into_iter().chain(settings) {
@@ -206,6 +208,7 @@ fn invalid_settings_are_rejected() {
 fn half_a_frame_delays_nothing_else() {
     let [first, second] = start(builder);
     let (_listener, mut bulk) = (add_raw_peer(&first), connect_raw(&first, BULK));
+    // A length prefix of 128 MiB, followed by only four bytes.
     bulk.write_all(b"\x08\0\0\0half").unwrap();
     assert_connected(&first, &second);
     let mut control = connect_raw(&first, CONTROL);
@@ -218,7 +221,7 @@ fn half_a_frame_times_out_and_is_discarded() {
     let [node] = start(|id| builder(id).connection_timeout(SHORT_TIMEOUT));
     let (_listener, mut socket) = (add_raw_peer(&node), connect_raw(&node, CONTROL));
     socket.write_all(b"\0\0\0\x08half").unwrap();
-    expect_incoming_error(&node, RAW, "the peer was silent for 300ms");
+    expect_incoming_error(&node, RAW_PEER_ID, "the peer was silent for 300ms");
     assert_closed(&socket);
     assert!(node.recv(Duration::ZERO).is_none());
 }
@@ -228,7 +231,7 @@ fn oversized_frame_closes_the_connection() {
     let [node] = start(builder);
     let (_listener, mut socket) = (add_raw_peer(&node), connect_raw(&node, CONTROL));
     socket.write_all(&u32::try_from(MAX_FRAME_BYTES + 1).unwrap().to_be_bytes()).unwrap();
-    expect_incoming_error(&node, RAW, "a frame of 134217729 bytes exceeds the limit");
+    expect_incoming_error(&node, RAW_PEER_ID, "a frame of 134217729 bytes exceeds the limit");
     assert_closed(&socket);
 }
 
@@ -253,13 +256,13 @@ fn peer_that_never_reads_fills_only_its_own_queue() {
     let [first, second] = start(|id| builder(id).max_queued_bytes(4 << 20));
     let [mut control, bulk] = accept_raw(&add_raw_peer(&first));
     let frame = Frame::new(vec![vec![0; 1 << 20].into(); 64]).bulk();
-    first.send(NodeId(RAW), frame.clone());
+    first.send(NodeId(RAW_PEER_ID), frame.clone());
     bulk.peek(&mut [0]).unwrap();
-    (0..100).for_each(|_| first.send(NodeId(RAW), frame.clone()));
-    wait_for_peer(&first, RAW, |peer| (peer.queued_bytes, peer.dropped_frames) == (frame.len(), 99));
+    (0..100).for_each(|_| first.send(NodeId(RAW_PEER_ID), frame.clone()));
+    wait_for_peer(&first, RAW_PEER_ID, |peer| (peer.queued_bytes, peer.dropped_frames) == (frame.len(), 99));
     assert_connected(&first, &second);
 
-    first.send(NodeId(RAW), b"beat".to_vec().into());
+    first.send(NodeId(RAW_PEER_ID), b"beat".to_vec().into());
     let mut bytes = [0; 8];
     control.read_exact(&mut bytes).unwrap();
     assert_eq!(&bytes, b"\0\0\0\x04beat");
@@ -272,15 +275,16 @@ fn silent_connections_are_replaced_whether_idle_or_blocked() {
     let [node] = start(|id| builder(id).connection_timeout(SHORT_TIMEOUT));
     let listener = add_raw_peer(&node);
     let _silent = accept_raw(&listener);
-    node.send(NodeId(RAW), Frame::new(vec![vec![0; 1 << 20].into(); 64]).bulk());
-    expect_outgoing_error(&node, RAW, "the peer was silent for 300ms");
+    node.send(NodeId(RAW_PEER_ID), Frame::new(vec![vec![0; 1 << 20].into(); 64]).bulk());
+    expect_outgoing_error(&node, RAW_PEER_ID, "the peer was silent for 300ms");
     // Only a new attempt to connect frees the queue of a blocked connection.
-    node.send(NodeId(RAW), Frame::from(vec![1]).bulk());
-    wait_for_peer(&node, RAW, |peer| peer.queued_bytes == 0);
-    expect_outgoing_error(&node, RAW, "the handshake did not finish");
+    node.send(NodeId(RAW_PEER_ID), Frame::from(vec![1]).bulk());
+    wait_for_peer(&node, RAW_PEER_ID, |peer| peer.queued_bytes == 0);
+    expect_outgoing_error(&node, RAW_PEER_ID, "the handshake did not finish");
 }
 
-/// Only node 0 has a short timeout, and neither node reconnects.
+/// Checks that idle connections outlive the connection timeout. Only node 0 has a short timeout, and neither node
+/// reconnects.
 pub(crate) fn check_idle_connections(builder: fn(u32) -> TcpTransportBuilder) {
     let timeout = |id| if id == 0 { Duration::from_secs(1) } else { Duration::MAX };
     let [first, second] =

@@ -24,7 +24,8 @@ fn config(name: &str) -> TlsConfig {
     TlsConfig::from_pem(file("ca.pem"), file(&format!("{name}.pem")), file(&format!("{name}.key"))).unwrap()
 }
 
-/// Allowing plaintext must not weaken a node that has TLS.
+/// Returns a builder with node `id`'s certificate. It also sets `allow_plaintext`, which must not weaken a node that
+/// has TLS.
 fn secure(id: u32) -> TcpTransportBuilder {
     builder(id).tls(config(&format!("node-{id}"))).allow_plaintext(true)
 }

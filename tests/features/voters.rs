@@ -41,7 +41,7 @@ fn ids(members: &[QuorumMember]) -> Vec<u32> {
 }
 
 /// Returns the controller, followed by the other two of the nodes 1 to 3.
-fn roles(cluster: &TestCluster) -> [u32; 3] {
+fn controller_and_followers(cluster: &TestCluster) -> [u32; 3] {
     let controller = cluster.controller();
     [controller, controller % 3 + 1, (controller + 1) % 3 + 1]
 }
@@ -82,7 +82,7 @@ fn pause_after_the_controller_fails_is_bounded() {
         let (old, epoch, failed_at) = (cluster.controller(), quorum(&cluster).epoch, cluster.now());
         fail(&cluster, old);
         write(&producer, "b");
-        // The election overlaps with the old controller's session.
+        // The election overlaps with the old controller's session timeout, so it does not add to the pause.
         let pause = cluster.now().since(failed_at);
         assert!(pause <= cluster.config().session_timeout + SECOND, "{pause:?} with seed {seed}");
         assert_eq!(active_nodes(&cluster.log(0)).len(), 3);
@@ -97,7 +97,8 @@ fn pause_is_bounded_if_the_controller_can_send_but_not_receive() {
         let cluster = start(three_voters(3).seed(seed.into()));
         let (producer, config) = (cluster.log(0).producer().open().unwrap(), cluster.config());
         write(&producer, "a");
-        // The controller checks once per election timeout whether it has heard from a majority.
+        // The controller checks once per election timeout whether it has heard from a majority. Each seed starts the
+        // fault at a different point of that period.
         cluster.run_for(config.election_timeout * seed / 8);
         let (old, failed_at) = (cluster.controller(), cluster.now());
         (0..=3).for_each(|node| cluster.block(node, old));
@@ -144,7 +145,7 @@ fn admin_calls_succeed_if_the_controller_fails_before_it_responds() {
 fn admin_calls_time_out_without_a_quorum_while_clients_continue() {
     let builder = three_voters(5).config(|config| config.api_timeout(5 * SECOND));
     let cluster = start(builder.customize(|id, builder| builder.client_only(id <= 3)));
-    let ([_, second, third], log) = (roles(&cluster), cluster.log(0));
+    let ([_, second, third], log) = (controller_and_followers(&cluster), cluster.log(0));
     cluster.kill(second);
     cluster.kill(third);
     for result in [log.create_topic("u", TopicConfig::new()).map(drop), log.remove_voter(NodeId(third))] {
@@ -349,7 +350,7 @@ fn voter_that_lost_its_metadata_replaces_its_old_identity() {
     let cluster = start(three_voters(3));
     write(&cluster.log(0).producer().open().unwrap(), "a");
     // Each round needs the vote of the node that was replaced in the previous one.
-    for (lose, id) in losses.into_iter().zip(roles(&cluster).into_iter().cycle()) {
+    for (lose, id) in losses.into_iter().zip(controller_and_followers(&cluster).into_iter().cycle()) {
         cluster.kill(id);
         lose(&cluster, id);
         cluster.restart(id);
@@ -384,7 +385,7 @@ fn corrupt_metadata_log_is_kept_aside_despite_a_power_loss() {
 #[test]
 fn wiped_and_formatted_voter_does_not_help_an_outdated_voter_to_win() {
     let cluster = start(three_voters(3));
-    let [controller, wiped, outdated] = roles(&cluster);
+    let [controller, wiped, outdated] = controller_and_followers(&cluster);
     cluster.kill(outdated);
     cluster.create_topic("u", TopicConfig::new());
     cluster.kill(controller);
@@ -457,7 +458,7 @@ fn one_voter_grows_to_three_and_shrinks_again() {
         for _ in 0..2 {
             cluster.log(0).remove_voter(NodeId(cluster.controller())).unwrap();
         }
-        let [last, second, third] = roles(&cluster);
+        let [last, second, third] = controller_and_followers(&cluster);
         assert_eq!(ids(&quorum(&cluster).voters), [last]);
         cluster.kill(third);
         cluster.restart(last);
@@ -512,7 +513,7 @@ fn nodes_find_the_controller_after_all_initial_voters_were_replaced() {
 #[test]
 fn change_that_would_lose_the_majority_is_refused() {
     let cluster = start(three_voters(3));
-    let ([controller, running, down], log) = (roles(&cluster), cluster.log(0));
+    let ([controller, running, down], log) = (controller_and_followers(&cluster), cluster.log(0));
     cluster.kill(down);
     cluster.run_for(10 * SECOND);
     assert!(quorum(&cluster).voters[down as usize - 1].lag > Some(0));

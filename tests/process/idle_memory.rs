@@ -29,6 +29,7 @@ const MAX_OPEN_PARTITIONS: usize = 100;
 fn resident_bytes() -> Option<usize> {
     let text = fs::read_to_string("/proc/self/statm").ok()?;
     let pages = |field: usize| text.split(' ').nth(field)?.parse::<usize>().ok();
+    // Field 1 counts all resident pages, and field 2 the file-backed ones.
     Some(4096 * (pages(1)? - pages(2)?))
 }
 

@@ -176,6 +176,7 @@ fn log_keeps_acknowledged_records_after_sigkill() {
     let mut acknowledged = BTreeSet::new();
     let mut random = 0x9e37_79b9_u64;
     for round in 0..rounds {
+        // A linear congruential generator picks the point of the kill.
         random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         let kill_after = 1 + usize::try_from((random >> 33) % 1_500).unwrap();
         acknowledged.extend(run_and_kill(&path, round, kill_after));

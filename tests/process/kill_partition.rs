@@ -120,6 +120,7 @@ fn partition_keeps_acknowledged_records_after_sigkill() {
     let path = directory.path().join("wal-0");
     let mut random = 0x9e37_79b9_u64;
     for round in 0..rounds {
+        // A linear congruential generator picks the point of the kill.
         random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         let (start, end) = run_and_kill(&path, round, 1 + (random >> 33) % 300);
         child::run(&format!("check {round} {start} {end} {}", path.display()));

@@ -153,17 +153,17 @@ impl World {
     /// Records a config change that was applied, or that may have been if `is_certain` is false.
     fn on_config_change(&mut self, name: &str, config: &TopicConfig, is_certain: bool) {
         let topic = self.model.topic(name);
-        let was_synced = topic.is_synced();
+        let was_already_syncing = topic.syncs_before_ack();
         topic.add_possible_config(config);
         if !is_certain {
             return;
         }
         self.resolve_topic(name);
         let topic = self.model.topic(name);
-        if let Some(id) = topic.id.filter(|_| !was_synced && topic.is_synced()) {
-            // Switching away from `Durability::Os` fsyncs all existing records. However, an earlier failed call may
-            // already have made the switch, so an fsync may still be pending. Only the records below the high watermark
-            // are known to be durable.
+        if let Some(id) = topic.id.filter(|_| !was_already_syncing && topic.syncs_before_ack()) {
+            // Switching away from `Durability::Os` fsyncs all existing records. If an earlier failed call already made
+            // the switch, that fsync may still be pending. Therefore, only the records below the high watermark are
+            // known to be durable.
             self.model.mark_committed_durable(id);
         }
     }

@@ -252,6 +252,7 @@ impl World {
         let is_latest = starts_at_latest && !is_new_partition;
         let is_default_start = offset == if is_latest { end } else { start };
         let is_corrupt = self.model.groups[group_index].is_corrupt;
+        // The offset came from a commit or from the configured start offset. In the first branch, it could be either.
         let (position, may_be_truncated, committed) = if (is_corrupt || is_committed && may_be_none) && is_default_start
         {
             let position =

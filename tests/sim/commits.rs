@@ -44,7 +44,8 @@ impl World {
         [definite, optional]
     }
 
-    /// Registers an in-flight commit of the member's positions in the model.
+    /// Registers an in-flight commit of the member's positions in the model. If `include_unchanged` is set, the commit
+    /// also covers positions that the member has already committed.
     pub(super) fn begin_commit(&mut self, group_index: usize, member_index: usize, include_unchanged: bool) -> Commit {
         let [definite, optional] = self.offsets_to_commit(group_index, member_index, include_unchanged);
         let optional = self.model.begin_offset_commit(group_index, optional);
@@ -89,7 +90,7 @@ impl World {
 
     /// Commits the member's positions and returns whether that succeeded.
     pub(super) fn commit_sync(&mut self, group_index: usize, member_index: usize) -> bool {
-        // Auto-commit may have committed these offsets already.
+        // Auto-commit may have committed these offsets already, in which case this commit is empty.
         let is_automatic = matches!(self.groups[group_index].members[member_index].commit_mode, CommitMode::Auto(..));
         let has_offsets = !is_automatic && !self.offsets_to_commit(group_index, member_index, false)[0].is_empty();
         let commit = self.begin_commit(group_index, member_index, true);
@@ -212,7 +213,8 @@ impl World {
             let is_owner = owner.is_none_or(|owner| owner == member.id);
             assert!(is_owner, "{member} committed {topic_partition}, which is owned by {owner:?}");
         }
-        let is_fenced = member.fenced == InstanceFenced::Yes && commit.definite.commit_id > member.fenced_after_commit;
+        let is_fenced =
+            member.fenced == InstanceFenced::Yes && commit.definite.commit_id > member.fenced_after_commit_id;
         assert!(!is_fenced, "{member} committed after its instance id was fenced");
     }
 

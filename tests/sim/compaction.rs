@@ -68,7 +68,7 @@ impl World {
         if compacted.is_empty() {
             return;
         }
-        // Pinned records are not compacted.
+        // Release the pins, because pinned records are not compacted.
         self.pins.clear();
         for round in 0..3 {
             // Older tombstones keep the delete horizon from an earlier config, so wait for the longest possible one.
@@ -81,6 +81,7 @@ impl World {
         }
     }
 
+    /// Runs one round of the final compaction. Round 0 rolls the partition first, and round 2 must leave no tombstones.
     fn compact_fully(&mut self, name: &str, partition_id: PartitionId, round: u32) {
         let Some(partition) = self.partition(name, partition_id.0, partition_id.1) else { return };
         let is_corrupt = self.model.partition(partition_id).may_be_corrupt();

@@ -4,6 +4,7 @@
 pub(crate) const MIN_SEEDS_FOR_COMMON_EVENTS: u64 = 100;
 const MIN_SEEDS_FOR_RARE_EVENTS: u64 = 1_000;
 
+/// Each list of events, with the number of seeds that must cover it.
 pub(crate) const REQUIRED_EVENTS: &[(u64, &[&str])] =
     &[(MIN_SEEDS_FOR_COMMON_EVENTS, COMMON_EVENTS), (MIN_SEEDS_FOR_RARE_EVENTS, RARE_EVENTS)];
 

@@ -123,6 +123,7 @@ impl World {
         let is_log = |path: &PathBuf| path.parent() == Some(&directory) && path.extension().is_some_and(|e| e == "log");
         let mut logs: Vec<_> = self.storage.paths().into_iter().filter(is_log).collect();
         logs.sort();
+        // Leave the two newest segments intact.
         logs.truncate(logs.len().saturating_sub(2));
         if logs.is_empty() {
             return;
@@ -147,6 +148,7 @@ impl World {
         // Most of these segments are empty or contain only preallocated zeros.
         let has_batches = |path: &PathBuf| {
             let bytes = self.storage.contents(path).unwrap_or_default();
+            // Bytes 8..12 are the length field of the first batch.
             bytes.get(8..12).is_some_and(|length| length != [0; 4])
         };
         let mut logs: Vec<_> = self.storage.paths().into_iter().filter(is_log).filter(has_batches).collect();

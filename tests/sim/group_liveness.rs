@@ -123,7 +123,7 @@ impl World {
                 let Some(partition) = self.partition(name, topic.id, index) else { continue };
                 let Some(snapshot) = self.read_and_check(partition_id, &partition) else { continue };
                 let group = &self.model.groups[group_index];
-                let first_required = group.may_skip_below.get(&partition_id).copied().unwrap_or(0);
+                let first_required = group.first_required_offsets.get(&partition_id).copied().unwrap_or(0);
                 let was_skipped = |(offset, serial): &(u64, u64)| {
                     let is_hidden =
                         self.model.is_aborted(*serial) || self.model.may_have_lost_marker(partition_id, *serial);

@@ -35,7 +35,7 @@ pub(super) struct GroupModel {
     /// The serial numbers of the records delivered to any member.
     pub(super) delivered: BTreeSet<u64>,
     /// Per partition, the offset below which records may legitimately have been skipped, for example by a seek.
-    pub(super) may_skip_below: BTreeMap<PartitionId, u64>,
+    pub(super) first_required_offsets: BTreeMap<PartitionId, u64>,
 }
 
 /// A commit that may determine a partition's committed offset.
@@ -348,7 +348,7 @@ impl GroupModel {
 
     /// Exempts the records below `offset` from the at-least-once check.
     pub(super) fn allow_skip_below(&mut self, partition_id: PartitionId, offset: u64) {
-        let limit = self.may_skip_below.entry(partition_id).or_default();
+        let limit = self.first_required_offsets.entry(partition_id).or_default();
         *limit = (*limit).max(offset);
     }
 }

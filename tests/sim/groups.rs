@@ -240,15 +240,16 @@ impl World {
         let Some(committed_at) = group.earliest_commit_time(topic_partition) else { return false };
         let is_subscribed = self.groups[group_index].subscribes_to(&topic_partition.topic);
         let last_used = if is_subscribed { group.last_active.max(committed_at) } else { committed_at };
-        self.exceeds_offsets_retention(last_used) || is_subscribed && committed_at <= group.expiry_cutoff
+        self.may_exceed_offsets_retention(last_used) || is_subscribed && committed_at <= group.expiry_cutoff
     }
 
     /// Returns whether an offset last used at `last_used` may be old enough to expire. The result errs towards `true`,
     /// because the wall clock can go backwards and a member can be removed before it notices.
-    fn exceeds_offsets_retention(&self, last_used: Timestamp) -> bool {
+    fn may_exceed_offsets_retention(&self, last_used: Timestamp) -> bool {
         self.max_wall_time.0 - last_used.0 >= self.min_offsets_retention_ms()
     }
 
+    /// Returns the offsets retention, less a safety margin for clock rewinds and unnoticed member removals.
     fn min_offsets_retention_ms(&self) -> i64 {
         self.plan.offsets_retention.saturating_sub(Duration::from_secs(120)).as_millis() as i64
     }

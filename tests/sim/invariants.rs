@@ -57,12 +57,12 @@ impl World {
 
     /// Checks that log start offset <= high watermark <= log end offset, and that the high watermark never regresses.
     fn check_offsets(&mut self, partition_id: PartitionId, stats: &PartitionStats) {
-        let (is_synced, is_durable) =
-            (self.model.is_synced(partition_id.0), self.model.survives_power_loss(partition_id));
+        let (syncs_before_ack, is_durable) =
+            (self.model.syncs_before_ack(partition_id.0), self.model.survives_power_loss(partition_id));
         let (start, end, high_watermark) = (stats.log_start_offset.0, stats.log_end_offset.0, stats.high_watermark.0);
         assert!(start <= high_watermark && high_watermark <= end, "{partition_id:?}: {stats:?}");
         assert!(
-            !is_synced || high_watermark <= stats.synced_offset.0,
+            !syncs_before_ack || high_watermark <= stats.synced_offset.0,
             "{partition_id:?} exposes unsynced records: {stats:?}"
         );
         let partition = self.model.partition(partition_id);

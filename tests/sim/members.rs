@@ -36,7 +36,7 @@ pub(super) struct MemberActor {
     last_poll_seq: u64,
     pub(super) fenced: InstanceFenced,
     /// Commits with a greater id were made after the member was fenced.
-    pub(super) fenced_after_commit: u64,
+    pub(super) fenced_after_commit_id: u64,
     pub(super) listener: RecordingListener,
     pub(super) assignment: BTreeMap<(String, u32), AssignedPartition>,
     /// The partition count of each topic when the consumer was opened.
@@ -215,7 +215,7 @@ impl World {
             member_id: None,
             joined_poll_seq: 0,
             last_poll_seq: self.poll_count,
-            fenced_after_commit: 0,
+            fenced_after_commit_id: 0,
             listener,
             assignment,
             initial_partition_counts,
@@ -266,11 +266,11 @@ impl World {
                 other.member_id.is_some() && other.consumer.as_ref().and_then(Consumer::member_id) == other.member_id;
             let joined_earlier = has_same_member_id && other.joined_poll_seq <= previous_poll_seq;
             other.fenced = if has_joined && joined_earlier { InstanceFenced::Yes } else { InstanceFenced::Maybe };
-            other.fenced_after_commit = last_commit_id;
+            other.fenced_after_commit_id = last_commit_id;
         }
         let member = &mut self.groups[group_index].members[member_index];
         if is_contested && member.fenced == InstanceFenced::No {
-            (member.fenced, member.fenced_after_commit) = (InstanceFenced::Maybe, last_commit_id);
+            (member.fenced, member.fenced_after_commit_id) = (InstanceFenced::Maybe, last_commit_id);
         }
     }
 

@@ -85,7 +85,7 @@ pub(super) struct PartitionModel {
     /// The flag is set if the process exits without recording a possible fsync failure on disk, while the topic may use
     /// `Durability::Os`. The next process then does not rewrite the data, even if the topic later switches to
     /// `Durability::Sync`. A power loss clears the flag.
-    tainted: bool,
+    may_hide_sync_failure: bool,
 }
 
 impl PartitionModel {
@@ -109,24 +109,24 @@ impl PartitionModel {
         self.records = self.records.split_off(&self.log_start_offset);
     }
 
-    fn on_power_loss(&mut self, is_synced: bool) {
+    fn on_power_loss(&mut self, syncs_before_ack: bool) {
         self.records.retain(|_, record| record.durable);
-        self.may_be_truncated = !is_synced || self.tainted;
+        self.may_be_truncated = !syncs_before_ack || self.may_hide_sync_failure;
         if self.may_be_truncated {
             self.scanned_up_to = 0;
         }
         self.may_be_torn |= self.may_be_truncated;
-        if self.tainted {
+        if self.may_hide_sync_failure {
             self.superseded.clear();
         }
-        self.tainted = false;
+        self.may_hide_sync_failure = false;
         self.high_watermark = self.durable_high_watermark;
         self.last_stable_offset = self.durable_last_stable_offset;
     }
 
     /// Marks all known records below `end` as fsynced.
     fn mark_durable(&mut self, end: u64) {
-        if self.tainted {
+        if self.may_hide_sync_failure {
             return;
         }
         self.records.range_mut(..end).for_each(|(_, record)| record.durable = true);
@@ -250,7 +250,8 @@ impl Model {
 
     /// Discards all expectations about data that was not fsynced.
     pub(super) fn on_power_loss(&mut self) {
-        let synced: BTreeSet<_> = self.live_topic_ids().into_iter().filter(|topic| self.is_synced(*topic)).collect();
+        let synced: BTreeSet<_> =
+            self.live_topic_ids().into_iter().filter(|topic| self.syncs_before_ack(*topic)).collect();
         for (partition_id, partition) in &mut self.partitions {
             partition.on_power_loss(synced.contains(&partition_id.0));
             if partition.may_be_truncated {
@@ -290,8 +291,9 @@ impl Model {
 
     /// Returns whether records acknowledged by or read from the partition must survive a power loss.
     pub(super) fn survives_power_loss(&self, partition_id: PartitionId) -> bool {
-        let tainted = self.partitions.get(&partition_id).is_some_and(|partition| partition.tainted);
-        self.is_synced(partition_id.0) && !tainted
+        let may_hide_sync_failure =
+            self.partitions.get(&partition_id).is_some_and(|partition| partition.may_hide_sync_failure);
+        self.syncs_before_ack(partition_id.0) && !may_hide_sync_failure
     }
 
     /// Asserts that an injected fault explains why `offsets` is unreadable.
@@ -309,27 +311,28 @@ impl Model {
     }
 
     /// Returns whether the topic fsyncs records before exposing them.
-    pub(super) fn is_synced(&self, id: TopicId) -> bool {
-        self.topic_by_id(id).is_some_and(TopicModel::is_synced)
+    pub(super) fn syncs_before_ack(&self, id: TopicId) -> bool {
+        self.topic_by_id(id).is_some_and(TopicModel::syncs_before_ack)
     }
 
     /// Records that the process exited after an fsync may have failed. `has_sync_failed_file` returns whether a
     /// partition persisted that failure.
     pub(super) fn on_unclean_exit(&mut self, has_sync_failed_file: impl Fn(&str, u32) -> bool) {
-        let synced: BTreeSet<_> = self.live_topic_ids().into_iter().filter(|topic| self.is_synced(*topic)).collect();
+        let synced: BTreeSet<_> =
+            self.live_topic_ids().into_iter().filter(|topic| self.syncs_before_ack(*topic)).collect();
         let topics = &self.topics;
         let name_of = |id| topics.iter().find(|(_, topic)| topic.id == Some(id)).map(|(name, _)| name);
         for ((topic, index), partition) in &mut self.partitions {
             let has_sync_failed_file = name_of(*topic).is_some_and(|name| has_sync_failed_file(name, *index));
-            partition.tainted |= !synced.contains(topic) && !has_sync_failed_file;
+            partition.may_hide_sync_failure |= !synced.contains(topic) && !has_sync_failed_file;
         }
     }
 
     /// Returns the partitions for which a clean close does not guarantee durability.
-    pub(super) fn tainted_partitions(&self) -> BTreeSet<PartitionId> {
+    pub(super) fn partitions_with_unrecorded_sync_failure(&self) -> BTreeSet<PartitionId> {
         self.partitions
             .iter()
-            .filter(|(_, partition)| partition.tainted)
+            .filter(|(_, partition)| partition.may_hide_sync_failure)
             .map(|(partition_id, _)| *partition_id)
             .collect()
     }

@@ -18,7 +18,9 @@ pub(super) struct FetchState {
     pub(super) topic_partition: TopicPartition,
     partition_id: PartitionId,
     position: u64,
+    /// The log start offset.
     start: u64,
+    /// The log end offset.
     end: u64,
 }
 

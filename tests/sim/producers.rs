@@ -24,15 +24,15 @@ pub(super) struct ProducerActor {
     compression: Option<Compression>,
     producer: Option<Producer>,
     /// The number of times that `producer` has been reset, which distinguishes successive producers of this actor.
-    generation: u64,
+    instance_number: u64,
     pending: Vec<PendingDelivery>,
 }
 
 /// A sent record whose result has not been observed yet.
 struct PendingDelivery {
     serial: u64,
-    /// The actor's `generation` when the record was sent.
-    generation: u64,
+    /// The actor's `instance_number` when the record was sent.
+    instance_number: u64,
     delivery: Delivery,
 }
 
@@ -58,7 +58,7 @@ impl ProducerActor {
             buffer_memory: rng.pick(&[4 * batch_size, 32 << 20]),
             compression: rng.one_in(3).then(|| random_compression(rng)),
             producer: None,
-            generation: 0,
+            instance_number: 0,
             pending: Vec::new(),
         }
     }
@@ -68,8 +68,8 @@ impl ProducerActor {
     /// Creates an actor with ordinary, non-random settings.
     pub(super) fn with_acks(id: usize, acks: Acks) -> Self {
         let (linger, batch_size, buffer_memory) = (Duration::ZERO, 16 << 10, 32 << 20);
-        let (compression, producer, generation, pending) = (None, None, 0, Vec::new());
-        Self { id, acks, linger, batch_size, buffer_memory, compression, producer, generation, pending }
+        let (compression, producer, instance_number, pending) = (None, None, 0, Vec::new());
+        Self { id, acks, linger, batch_size, buffer_memory, compression, producer, instance_number, pending }
     }
 }
 
@@ -98,7 +98,7 @@ impl World {
 
     fn drop_producer(&mut self, index: usize) {
         self.producers[index].producer = None;
-        self.producers[index].generation += 1;
+        self.producers[index].instance_number += 1;
     }
 
     /// Opens the producer if necessary and returns whether it is open. Allocating a producer id needs I/O and can fail.
@@ -136,6 +136,7 @@ impl World {
         let partition = self.rng.one_in(8).then(|| u32::try_from(self.rng.below(3)).unwrap_or(0));
         let timestamp = self.rng.one_in(6).then(|| self.clock.wall().0 - self.rng.below(90_000) as i64);
         let timestamp_or_now = timestamp.map_or(self.clock.wall(), Timestamp);
+        // `topic`, `partition` and `rejected` are placeholders until a producer accepts the record.
         let sent = SentRecord {
             producer,
             topic: TopicId([0; 16]),
@@ -180,8 +181,8 @@ impl World {
                 }
                 self.trace
                     .log(format_args!("producer {index} sends {serial} to {name}-{}, {:?}", sent.partition, sent.key));
-                let generation = self.producers[index].generation;
-                self.producers[index].pending.push(PendingDelivery { serial, generation, delivery });
+                let instance_number = self.producers[index].instance_number;
+                self.producers[index].pending.push(PendingDelivery { serial, instance_number, delivery });
             }
             Err(error) => {
                 self.trace.log(format_args!("producer {index} fails to send {serial} to {name}: {error}"));
@@ -211,7 +212,7 @@ impl World {
         let result = producer.flush();
         self.trace.log(format_args!("producer {index} flushes: {result:?}"));
         let actor = &self.producers[index];
-        let mut current = actor.pending.iter().filter(|pending| pending.generation == actor.generation);
+        let mut current = actor.pending.iter().filter(|pending| pending.instance_number == actor.instance_number);
         let incomplete = current.find(|pending| pending.delivery.try_wait().is_none());
         // If the fsync fails only because the disk is full, the delivery stays pending until a later fsync succeeds.
         let may_be_incomplete = result.is_err() && self.errors_allowed;
@@ -243,13 +244,13 @@ impl World {
     /// Processes the producer's completed deliveries.
     pub(super) fn poll_deliveries(&mut self, index: usize, log_state: LogState) {
         let pending = std::mem::take(&mut self.producers[index].pending);
-        for PendingDelivery { serial, generation, delivery } in pending {
+        for PendingDelivery { serial, instance_number, delivery } in pending {
             if let Some(result) = delivery.try_wait() {
                 self.on_delivery_result(self.producers[index].acks, serial, result, log_state);
                 continue;
             }
             assert!(log_state == LogState::Open, "record {serial} is still pending after the log stopped");
-            self.producers[index].pending.push(PendingDelivery { serial, generation, delivery });
+            self.producers[index].pending.push(PendingDelivery { serial, instance_number, delivery });
         }
     }
 

@@ -56,7 +56,9 @@ struct FetchState {
     topic: String,
     partition_id: PartitionId,
     position: Position,
+    /// The log start offset.
     start: u64,
+    /// The log end offset.
     end: u64,
     high_watermark: u64,
 }

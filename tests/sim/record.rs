@@ -8,6 +8,7 @@ use taffrail::{Record, Timestamp};
 /// The model's entry for a record passed to `send`.
 #[derive(Clone, Debug)]
 pub(super) struct SentRecord {
+    /// The id of the actor that sent the record.
     pub(super) producer: usize,
     pub(super) topic: TopicId,
     pub(super) partition: u32,

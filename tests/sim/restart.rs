@@ -55,6 +55,7 @@ impl World {
     fn kill(&mut self) {
         self.trace.log("the process is killed");
         self.trace.count("kills");
+        // `kill` returns the storage as the next process will see it.
         let next_storage = self.storage.kill();
         self.abandon_log(LogState::Closed);
         self.storage = next_storage;

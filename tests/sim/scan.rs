@@ -21,9 +21,11 @@ use super::world::World;
 /// The contents of a partition at the time of a scan.
 #[derive(Debug)]
 pub(super) struct PartitionSnapshot {
+    /// The log start offset.
     pub(super) start: u64,
     high_watermark: u64,
     pub(super) last_stable_offset: u64,
+    /// Each entry with its offset.
     entries: Vec<(u64, Entry)>,
     /// Whether the scan found no corruption.
     is_intact: bool,
@@ -48,6 +50,7 @@ enum Entry {
 struct OpenTxn {
     first_offset: u64,
     epoch: ProducerEpoch,
+    /// The serial numbers of the transaction's records.
     records: Vec<u64>,
 }
 
@@ -247,6 +250,7 @@ impl World {
                 Entry::Marker { producer, epoch, is_commit } => {
                     let txn = open_txns.remove(&producer);
                     txn.map(|txn| {
+                        // A marker has the producer epoch of its transaction, or the next epoch.
                         let epoch_matches = epoch.0 <= txn.epoch.0 + 1;
                         (txn, *offset, is_commit && epoch_matches)
                     })

@@ -51,7 +51,7 @@ impl TopicModel {
     }
 
     /// Returns whether every possible config fsyncs records before acknowledging or exposing them.
-    pub(super) fn is_synced(&self) -> bool {
+    pub(super) fn syncs_before_ack(&self) -> bool {
         self.configs.iter().all(|config| config.partition.durability != Durability::Os)
     }
 

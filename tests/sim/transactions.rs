@@ -22,7 +22,7 @@ use super::world::World;
 /// The producers that share one transactional id. Persists across restarts.
 pub(super) struct TxnProducerActor {
     /// Identifies this actor in the model. Unrelated to the producer id that the log assigns.
-    producer_id: usize,
+    actor_id: usize,
     transactional_id: &'static str,
     timeout: Duration,
     batch_size: usize,
@@ -56,14 +56,14 @@ pub(super) enum Fenced {
 
 const TRANSACTIONAL_IDS: [&str; 3] = ["billing", "shipping", "audit"];
 /// Higher than the id of any non-transactional producer actor.
-const FIRST_PRODUCER_ID: usize = 100;
+const FIRST_ACTOR_ID: usize = 100;
 const MAX_INSTANCES: usize = 3;
 
 impl TxnProducerActor {
     pub(super) fn new(actor_index: usize, rng: &mut Rng) -> Self {
         let batch_size = rng.pick(&[100, 200, 500, 16 << 10]);
         Self {
-            producer_id: FIRST_PRODUCER_ID + actor_index,
+            actor_id: FIRST_ACTOR_ID + actor_index,
             transactional_id: TRANSACTIONAL_IDS[actor_index],
             timeout: Duration::from_millis(rng.pick(&[500, 5_000, 60_000, 60_000, 900_000])),
             batch_size,
@@ -244,7 +244,7 @@ impl World {
     /// Sends a record in the open transaction, to `target` or to a random topic.
     fn send_txn_record(&mut self, actor_index: usize, instance_index: usize, target: Option<(&'static str, u32)>) {
         let name = target.map_or_else(|| self.random_topic_name(), |(name, _)| name);
-        let (mut sent, mut partition, timestamp) = self.random_record(self.txn_producers[actor_index].producer_id);
+        let (mut sent, mut partition, timestamp) = self.random_record(self.txn_producers[actor_index].actor_id);
         partition = target.map_or(partition, |(_, partition)| Some(partition));
         let description = self.observe_topic(name);
         let serial = self.model.sent.len() as u64;
@@ -530,6 +530,7 @@ impl World {
 const MAX_ABORT_TICKS: u32 = 40;
 
 impl Fenced {
+    /// Returns `other`, unless the instance is already known to be fenced.
     fn escalate(self, other: Self) -> Self {
         if self == Self::Yes { self } else { other }
     }

@@ -126,6 +126,7 @@ impl World {
 
     fn step(&mut self) {
         let (has_transactions, has_groups) = (self.plan.txn_producers > 0, self.plan.groups > 0);
+        // Each action with its relative frequency.
         let actions = [
             (if has_transactions { 22 } else { 45 }, Action::Produce),
             (if has_transactions { 33 } else { 0 }, Action::Transaction),

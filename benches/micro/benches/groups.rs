@@ -54,6 +54,7 @@ fn time_reconciliation() -> Duration {
     let started = Instant::now();
     let records = (0..MEMBERS).map(|member| members.heartbeat(member)).sum::<usize>();
     let elapsed = started.elapsed();
+    // A target assignment and a current assignment per member, and one record for the group.
     assert_eq!(records, 2 * MEMBERS + 1);
     elapsed
 }

@@ -13,7 +13,7 @@ const COMMIT_INTERVAL: Duration = Duration::from_secs(120);
 
 pub(crate) struct Group {
     name: &'static str,
-    members: usize,
+    member_count: usize,
     /// Payments that the whole group can process per step, or `None` for no limit.
     max_per_step: Option<u64>,
     /// Payments consumed over the limit, because polls return whole batches. They count against later steps.
@@ -23,8 +23,15 @@ pub(crate) struct Group {
 }
 
 impl Group {
-    pub(crate) fn new(name: &'static str, members: usize, max_per_step: Option<u64>) -> Self {
-        Self { name, members, max_per_step, excess: 0, consumers: Vec::new(), consumed: ConsumedPayments::default() }
+    pub(crate) fn new(name: &'static str, member_count: usize, max_per_step: Option<u64>) -> Self {
+        Self {
+            name,
+            member_count,
+            max_per_step,
+            excess: 0,
+            consumers: Vec::new(),
+            consumed: ConsumedPayments::default(),
+        }
     }
 
     pub(crate) fn name(&self) -> &'static str {
@@ -41,7 +48,7 @@ impl Group {
 
     /// Starts the members, which share the partitions and resume from the committed offsets.
     pub(crate) fn start(&mut self, log: &Log) -> AppResult<()> {
-        for _ in 0..self.members {
+        for _ in 0..self.member_count {
             // Auto-commit runs at this interval and whenever a partition is revoked.
             let consumer = log.consumer(self.name).subscribe([TOPIC]).auto_commit(COMMIT_INTERVAL);
             self.consumers.push(consumer.max_bytes(4096).open()?);

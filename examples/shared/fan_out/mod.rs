@@ -150,6 +150,7 @@ impl Simulation {
             group.stop()?;
             group.verify(&self.payments)?;
         }
+        // At six times the produce rate, the loader clears its backlog in a fifth of the outage. Allow 5% deviation.
         if let Some(ratio) = self.catch_up_ratios.iter().find(|ratio| (*ratio - 0.2).abs() > 0.2 * 0.05) {
             return Err(format!("catching up took {ratio:.3} of the outage, expected 0.2").into());
         }

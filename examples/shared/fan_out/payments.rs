@@ -13,7 +13,7 @@ const ACCOUNTS: u64 = 500;
 pub(crate) struct PaymentGenerator {
     rng_state: u64,
     count: u64,
-    by_account: BTreeMap<String, u64>,
+    last_sequence_by_account: BTreeMap<String, u64>,
 }
 
 pub(crate) struct Payment {
@@ -23,13 +23,14 @@ pub(crate) struct Payment {
 
 impl PaymentGenerator {
     pub(crate) fn new() -> Self {
-        Self { rng_state: 1, count: 0, by_account: BTreeMap::new() }
+        Self { rng_state: 1, count: 0, last_sequence_by_account: BTreeMap::new() }
     }
 
     pub(crate) fn next(&mut self) -> Payment {
+        // A linear congruential generator, whose high bits are the most random.
         self.rng_state = self.rng_state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         let account = format!("account-{}", (self.rng_state >> 33) % ACCOUNTS);
-        let sequence = self.by_account.entry(account.clone()).or_default();
+        let sequence = self.last_sequence_by_account.entry(account.clone()).or_default();
         *sequence += 1;
         self.count += 1;
         let value = format!("{{\"number\":{sequence},\"cents\":{}}}", (self.rng_state >> 40) % 100_000);
@@ -51,7 +52,7 @@ impl Payment {
 #[derive(Default)]
 pub(crate) struct ConsumedPayments {
     count: u64,
-    by_account: BTreeMap<String, u64>,
+    last_sequence_by_account: BTreeMap<String, u64>,
 }
 
 impl ConsumedPayments {
@@ -64,9 +65,9 @@ impl ConsumedPayments {
         let account = std::str::from_utf8(record.key().unwrap_or_default())?;
         let payment: serde_json::Value = serde_json::from_slice(record.value().unwrap_or_default())?;
         let sequence = payment["number"].as_u64().unwrap_or_default();
-        let last = match self.by_account.get_mut(account) {
+        let last = match self.last_sequence_by_account.get_mut(account) {
             Some(last) => last,
-            None => self.by_account.entry(account.to_owned()).or_default(),
+            None => self.last_sequence_by_account.entry(account.to_owned()).or_default(),
         };
         if sequence != *last + 1 {
             return Err(format!("payment {sequence} of {account} arrived after payment {last}").into());
@@ -78,6 +79,6 @@ impl ConsumedPayments {
 
     /// Returns whether every generated payment has been consumed.
     pub(crate) fn is_complete(&self, payments: &PaymentGenerator) -> bool {
-        self.by_account == payments.by_account
+        self.last_sequence_by_account == payments.last_sequence_by_account
     }
 }

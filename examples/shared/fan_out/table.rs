@@ -42,6 +42,7 @@ impl LagTable {
         }
         let lines = format_table(simulation);
         if self.is_terminal && self.previous_height > 0 {
+            // Move the cursor up to the previous table, and erase from there.
             write!(out, "\x1b[{}A\x1b[0J", self.previous_height)?;
         }
         self.previous_height = lines.len();

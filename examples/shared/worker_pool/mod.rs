@@ -93,6 +93,7 @@ impl Pool {
 
     fn publish(&mut self, count: u64) -> AppResult<()> {
         for _ in 0..count {
+            // 31 is coprime to `CUSTOMERS`, so each cycle gives every customer one job, in a scattered order.
             let (customer, job) = (self.jobs_published * 31 % CUSTOMERS, self.jobs_published / CUSTOMERS);
             let value = format!("{customer}:{job}");
             self.producer.send(TOPIC, Record::new(&value).key(&format!("customer-{customer}")))?;

@@ -25,6 +25,7 @@ enum Fault {
     Down,
 }
 
+/// A transport that behaves normally until a fault is stored in its `OnceLock`.
 #[derive(Debug)]
 struct FaultyTransport(InProcessTransport, Arc<OnceLock<Fault>>);
 

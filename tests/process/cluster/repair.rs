@@ -30,6 +30,7 @@ fn replicas_restore_real_files_under_load() {
     fs::remove_dir_all(directory(NodeId(3)).join("input-2")).unwrap();
     for (id, index) in [(VOTER, 0), (NodeId(2), 0), (VOTER, 1), (NodeId(2), 2)] {
         let path = first_segment(id, index);
+        // Byte 62 is in the first record, just after the 61-byte batch header.
         let flipped = fs::read(&path).unwrap()[62] ^ 1;
         fs::File::options().write(true).open(path).unwrap().write_all_at(&[flipped], 62).unwrap();
     }

@@ -19,7 +19,7 @@ use crate::support::{WATCHDOG, wait_until};
 const FAILING_NODE: NodeId = NodeId(3);
 /// The names of the jobs that copy the input. Each job uses its name for its output topic, group and transactional id.
 /// The names map to coordinators on different nodes.
-const COPIES: [&str; 3] = ["copy-0", "copy-1", "copy-2"];
+const COPY_JOBS: [&str; 3] = ["copy-0", "copy-1", "copy-2"];
 
 #[test]
 fn concurrent_clients_survive_failover_and_restart() {
@@ -33,12 +33,12 @@ fn concurrent_clients_survive_failover_and_restart() {
         first.wait_for_nodes(3, WATCHDOG).unwrap();
         first.create_topic("input", topic_config()).unwrap();
         first.create_topic("scratch", topic_config()).unwrap();
-        for (name, durability) in COPIES.into_iter().zip([Durability::Auto, Durability::Os, Durability::Sync]) {
+        for (name, durability) in COPY_JOBS.into_iter().zip([Durability::Auto, Durability::Os, Durability::Sync]) {
             first.create_topic(name, topic_config().durability(durability)).unwrap();
         }
 
         let writers = Writers::start(&[&first, &second], "input");
-        let copiers = [(&first, COPIES[0]), (&second, COPIES[1]), (&second, COPIES[2])].map(|(log, name)| {
+        let copiers = [(&first, COPY_JOBS[0]), (&second, COPY_JOBS[1]), (&second, COPY_JOBS[2])].map(|(log, name)| {
             let (log, commits) = (log.clone(), Arc::new(AtomicU32::new(0)));
             (Arc::clone(&commits), std::thread::spawn(move || copy(&log, name, &commits)))
         });
@@ -75,7 +75,7 @@ fn concurrent_clients_survive_failover_and_restart() {
             node.close().unwrap();
         }
         let nodes = [FAILING_NODE, NodeId(2), VOTER].map(open);
-        for topic in COPIES.into_iter().chain(["input"]) {
+        for topic in COPY_JOBS.into_iter().chain(["input"]) {
             assert_exactly_once(&nodes[0], topic, &counts);
         }
         drop(nodes);

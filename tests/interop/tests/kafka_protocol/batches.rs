@@ -96,6 +96,7 @@ fn reference_decoder_reads_transaction_markers() {
         let decoded = decode(&bytes);
         assert_eq!(decoded.len(), 1);
         assert!(decoded[0].control && decoded[0].transactional);
+        // After a two-byte version, the key has the marker type and the value has the coordinator epoch (0x0102).
         assert_eq!(decoded[0].key.as_deref(), Some(&[0, 0, 0, kind][..]));
         assert_eq!(decoded[0].value.as_deref(), Some(&[0, 0, 0, 0, 1, 2][..]));
     }

@@ -38,6 +38,7 @@ fn messages_match_kafka_field_by_field() {
 fn swapped_fields_are_detected() {
     let mut sample = samples(0).into_iter().find(|sample| sample.name == "FetchRequest").unwrap();
     let mut bytes = sample.bytes.to_vec();
+    // Swap two adjacent four-byte fields, the first of which is `min_bytes`.
     bytes[4..12].rotate_left(4);
     sample.bytes = bytes.into();
     check::<kafka::FetchRequest>(&sample);
