@@ -177,7 +177,7 @@ pub enum LogDirProblem {
     )]
     MetadataLogReplaced,
     /// The controller lacks metadata that this node has applied, for example because the voter was restored from a
-    /// backup. Following it could delete topics and reuse leader epochs and producer ids.
+    /// backup. Using the controller's metadata could delete topics and reuse leader epochs and producer ids.
     #[error(
         "the cluster's metadata log lacks changes that this node has applied; restore the voter's latest directory, \
          or use an empty directory"

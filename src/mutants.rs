@@ -26,7 +26,7 @@ pub(crate) const TOMBSTONE_REMOVED_EARLY: &str = "tombstone-removed-early";
 /// A new leader does not start its leader epoch in the log, so its batches continue the previous one.
 pub(crate) const CLUSTER_SKIPPED_EPOCH_ENTRY: &str = "cluster-skipped-epoch-entry";
 
-/// Metadata writes fail on a full disk instead of using the reserve.
+/// Metadata writes fail on a full disk instead of using the disk space reserved for them.
 pub(crate) const UNUSED_DISK_RESERVE: &str = "unused-disk-reserve";
 
 /// The leader advances the high watermark without waiting for its followers.

@@ -61,7 +61,8 @@ impl ClusterConfig {
     /// Creates a configuration with the default timeouts. Nodes other than the [voters](Self::voters) need not be
     /// listed: they register with the controller when they start.
     ///
-    /// Several voters need the `raft` feature. Three voters tolerate the failure of one, and five tolerate two.
+    /// A cluster with more than one voter requires the `raft` feature. Three voters tolerate the failure of one, and
+    /// five tolerate two.
     pub fn new(id: impl Into<String>, voters: impl IntoIterator<Item = NodeId>) -> Self {
         Self {
             id: id.into(),

@@ -34,8 +34,9 @@ pub struct DiskQuota {
 pub enum QuotaPolicy {
     /// An append that would exceed the quota fails as on a full disk. See [`Error::is_disk_full`].
     RejectWrites,
-    /// The segments with the oldest timestamps are deleted, even if their retention has not expired or a group holds
-    /// them. Deletion runs once per second, so the log can exceed the quota by what is appended in that time.
+    /// The segments with the oldest timestamps are deleted, even if their retention has not expired or a consumer group
+    /// in `Retention::hold_for_groups` has not read them. Deletion runs once per second, so the log can exceed the
+    /// quota by what is appended in that time.
     ///
     /// Pinned records, records above the high watermark, and topics whose cleanup policy is only compaction are never
     /// deleted. While these alone exceed the quota, appends are rejected.
@@ -56,7 +57,8 @@ impl DiskQuota {
         Ok(())
     }
 
-    /// Lowers a default segment size, so that a topic with this many partitions can free part of the quota at a time.
+    /// Reduces `segment_bytes`, if it has its default value, to a fraction of each partition's share of the quota. Only
+    /// whole segments are deleted, so large segments would remove too much data at once.
     pub(crate) fn limit_segment_bytes(&self, config: &mut PartitionConfig, partitions: u32) {
         if config.segment_bytes == DEFAULT_SEGMENT_BYTES {
             let share = self.max_bytes / u64::from(partitions.max(1));

@@ -249,9 +249,9 @@ impl PartitionConfig {
 
     /// Sets the maximum segment size in bytes, up to 2^31 − 1 (Kafka: `segment.bytes`). Default: 1 GiB.
     ///
-    /// Only whole segments are deleted. While this has its default value, segments are limited to an eighth of
-    /// [`Retention::bytes()`], and to an eighth of any [`DiskQuota`] divided by the topic's partition count. Neither
-    /// limit goes below 1 MiB or `max_message_bytes`. Any other value is used as it is.
+    /// Only whole segments are deleted, so the default shrinks to suit a size limit. It is at most an eighth of
+    /// [`Retention::bytes()`], and at most an eighth of the [`DiskQuota`] divided by the topic's partition count. It
+    /// never shrinks below 1 MiB or `max_message_bytes`. A value other than 1 GiB is never adjusted.
     #[doc(alias = "segment.bytes")]
     pub const fn segment_bytes(mut self, bytes: u32) -> Self {
         self.segment_bytes = bytes;

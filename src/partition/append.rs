@@ -36,7 +36,7 @@ pub struct AppendInfo<'p> {
 
 /// The conditions of a leader append that are checked under the writer lock.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Expected {
+pub(super) struct AppendPreconditions {
     pub(super) log_end: Option<Offset>,
     /// Ignored unless the partition is replicated.
     pub(super) leader_epoch: Option<LeaderEpoch>,
@@ -114,7 +114,7 @@ impl Partition {
         origin: AppendOrigin,
         leader_epoch: Option<LeaderEpoch>,
     ) -> Result<AppendInfo<'_>> {
-        self.seal_and_append(origin, Expected { log_end: None, leader_epoch }, batch)
+        self.seal_and_append(origin, AppendPreconditions { log_end: None, leader_epoch }, batch)
     }
 
     /// Appends one encoded batch from an untrusted client.
@@ -133,7 +133,7 @@ impl Partition {
         inner.health.check_writable()?;
         let validator = LogValidator { settings: &inner.settings, clock: &*inner.clock };
         let ValidatedBatch { header, mut bytes, append_time } = validator.validate(batch)?;
-        let expected = Expected { log_end: None, leader_epoch };
+        let expected = AppendPreconditions { log_end: None, leader_epoch };
         let info = self.append_bytes(ProducerCheck::Batch(origin), expected, header, &mut bytes)?;
         Ok(info.with_append_time(append_time))
     }
@@ -145,7 +145,8 @@ impl Partition {
         expected_end: Option<Offset>,
         batch: &mut BatchBuilder,
     ) -> Result<AppendInfo<'_>> {
-        let info = self.seal_and_append(origin, Expected { log_end: expected_end, leader_epoch: None }, batch)?;
+        let info =
+            self.seal_and_append(origin, AppendPreconditions { log_end: expected_end, leader_epoch: None }, batch)?;
         batch.clear();
         Ok(info)
     }
@@ -155,7 +156,7 @@ impl Partition {
     fn seal_and_append(
         &self,
         origin: AppendOrigin,
-        expected: Expected,
+        expected: AppendPreconditions,
         batch: &mut BatchBuilder,
     ) -> Result<AppendInfo<'_>> {
         let inner = &*self.inner;
@@ -173,7 +174,7 @@ impl Partition {
     pub(super) fn append_bytes(
         &self,
         check: ProducerCheck<'_>,
-        expected: Expected,
+        expected: AppendPreconditions,
         header: BatchHeader,
         bytes: &mut [u8],
     ) -> Result<AppendInfo<'_>> {
@@ -191,7 +192,7 @@ impl Partition {
         let generation = inner.flusher.state().generation();
         let has_waiters = inner.published.changed().has_waiters();
         drop(writer);
-        // Even a failed append may have rolled, which syncs earlier records.
+        // Wake readers even if the append failed. It may have rolled the segment, which syncs earlier records.
         if has_waiters && !duplicate {
             inner.published.changed().notify();
         }

@@ -22,7 +22,7 @@ impl BatchLimits {
 
     /// Creates limits for partitions that may be on other nodes.
     pub(crate) fn new(config: &PartitionConfig) -> Self {
-        Self(Arc::new(AtomicSettings::new(config, true)))
+        Self(Arc::new(AtomicSettings::new(config, /* is_replicated */ true)))
     }
 
     /// Changes limits that were created by [`Self::new`].

@@ -15,19 +15,21 @@ use crate::{metrics, trace};
 /// The response to corruption in durable data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Handling {
-    /// Opening fails. Such a partition stores neither a manifest nor findings.
+    /// Opening fails. Such a partition persists neither its list of segments nor the corruption it finds.
     Fail,
     /// The node restores the data from another replica.
     Repair,
+    /// The corruption is reported, and the policy decides whether the partition stays online.
     Report(CorruptionPolicy),
 }
 
-/// The findings in memory. Its lock is never held during I/O.
+/// Holds the *findings*: the corruption and data loss that have been neither repaired nor acknowledged. Its lock is
+/// never held during I/O.
 #[derive(Debug)]
 pub(super) struct CorruptionTracker {
     handling: Handling,
     topic: String,
-    /// `None` while everything is empty, which keeps healthy partitions small.
+    /// `None` if there is nothing to track, which keeps healthy partitions small.
     state: Mutex<Option<Box<CorruptionState>>>,
     needs_repair: AtomicBool,
     rejects_clients: AtomicBool,
@@ -36,9 +38,11 @@ pub(super) struct CorruptionTracker {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct CorruptionState {
     pub(super) findings: Findings,
-    /// The bytes of the findings file, or `None` if there is none. Empty if they are unknown.
+    /// The contents of the findings file, or `None` if there is no file. After a failed write this is an empty vector,
+    /// which forces the next save to update the file.
     pub(super) stored: Option<Vec<u8>>,
-    /// The base offsets of the segments with a range that no replica has, and whether that loss was acknowledged.
+    /// The segments that no replica can repair, by base offset. The value is `true` once the application has
+    /// acknowledged the loss.
     pub(super) unrepairable: BTreeMap<Offset, bool>,
 }
 
@@ -52,7 +56,7 @@ impl CorruptionTracker {
         self.handling
     }
 
-    /// Returns whether durable data is known to be corrupt or missing, or a replay is pending.
+    /// Returns whether durable data is known to be corrupt or missing, or the producer state must be rebuilt.
     pub(super) fn needs_repair(&self) -> bool {
         self.needs_repair.load(Ordering::Acquire)
     }
@@ -74,11 +78,12 @@ impl CorruptionTracker {
         let result = operation(state);
         let CorruptionState { findings: Findings { ranges, replay_from, .. }, unrepairable, .. } = state;
         unrepairable.retain(|base, _| ranges.iter().any(|range| range.segment() == Some(*base)));
-        let is_lost = |range: &CorruptRange| range.segment().is_some_and(|base| unrepairable.contains_key(&base));
+        let is_unrepairable =
+            |range: &CorruptRange| range.segment().is_some_and(|base| unrepairable.contains_key(&base));
         let is_corrupt = ranges.iter().any(|range| range.was_durable);
         let rejects_clients = match self.handling {
             Handling::Fail => false,
-            Handling::Repair => replay_from.is_some() && !(is_corrupt && ranges.iter().all(is_lost)),
+            Handling::Repair => replay_from.is_some() && !(is_corrupt && ranges.iter().all(is_unrepairable)),
             Handling::Report(policy) => is_corrupt && policy == CorruptionPolicy::Offline,
         };
         self.needs_repair.store(is_corrupt || replay_from.is_some(), Ordering::Release);
@@ -101,7 +106,7 @@ impl CorruptionTracker {
     pub(super) fn repairable_range(&self, error: &Error) -> Option<CorruptRange> {
         let (path, position, offsets, reason) = match error {
             _ if self.handling != Handling::Repair => return None,
-            // The checksum is valid, so every replica has the same bytes.
+            // The checksum is valid, so every replica has the same bad records and copying would not help.
             Error::Corrupt { reason: Corruption::Record { .. } | Corruption::Compression { .. }, .. } => return None,
             Error::Corrupt { path, position, offsets, reason } => (path, *position, Some(offsets), reason.clone()),
             Error::CorruptFile { path, reason } => (path, 0, None, reason.clone()),

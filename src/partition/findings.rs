@@ -1,4 +1,4 @@
-//! The corruption and data loss that have been neither repaired nor acknowledged.
+//! Stores a partition's *findings*: the corruption and data loss that have been neither repaired nor acknowledged.
 //!
 //! `corruption.taffrail` exists only while there are findings. Version 1 is a 4-byte count followed by entries, each of
 //! which starts with a 1-byte type. Numbers have 8 bytes. A *location* is a file name, a byte position, and the reason
@@ -27,7 +27,7 @@ use crate::types::Offset;
 pub(super) const FINDINGS_FILE: &str = "corruption.taffrail";
 const VERSION: u16 = 1;
 const MAX_FILE_BYTES: u64 = 64 << 20;
-/// Beyond this many ranges in one segment, a new one extends an existing one.
+/// Beyond this many ranges in one segment, a new range is merged into an existing range.
 const MAX_RANGES_PER_SEGMENT: usize = 64;
 
 /// The content of `corruption.taffrail`. Most fields have a counterpart in the recovery report.
@@ -37,10 +37,11 @@ pub(crate) struct Findings {
     pub(crate) ranges: Vec<CorruptRange>,
     pub(crate) truncated_tail: Option<TruncatedTail>,
     pub(crate) lost_offsets: Option<Range<Offset>>,
+    /// The log start offset, if recovery found that the log ended below it and started an empty log there.
     pub(crate) restarted_at: Option<Offset>,
     /// From this offset on, the producer state and the transaction indexes may have been derived from corrupt data.
     pub(super) replay_from: Option<Offset>,
-    /// Whether a replica has started to discard its log, so that what remains of it must not be used.
+    /// Set while a replica deletes its whole log. If that is interrupted, the remaining segments must not be used.
     pub(super) is_discarding: bool,
 }
 
@@ -57,7 +58,8 @@ impl Findings {
 
     /// Adds `range`. Returns `false` if it was already known.
     pub(super) fn add(&mut self, range: CorruptRange) -> bool {
-        // Reads rely on the entry for missing data, so no other kind of entry can stand in for it.
+        // Reads detect missing data only through a `Corruption::Missing` entry. Such a range is therefore added even if
+        // an entry with another reason covers the same offsets.
         let is_comparable =
             |known: &CorruptRange| known.path == range.path && (known.is_missing() || !range.is_missing());
         let mut comparable: Vec<_> = self.ranges.iter_mut().filter(|known| is_comparable(known)).collect();

@@ -46,7 +46,8 @@ pub(super) struct PendingSync {
     pub(super) snapshots: Vec<Offset>,
     /// The active segment. Appends made during this sync are left to the next one.
     pub(super) active: Option<Arc<SegmentReader>>,
-    /// Set if the directory needs a sync. The value changes whenever a segment is created or deleted.
+    /// Set if the directory needs a sync. Holds the active segment's base offset and a deletion counter, so it changes
+    /// whenever a segment is created or deleted.
     pub(super) directory_version: Option<(Offset, u64)>,
 }
 
@@ -151,7 +152,8 @@ impl FlushState {
         self.clear_timer();
     }
 
-    /// Starts a new generation for a recovered log. Earlier appends stay valid only if they were already synced.
+    /// Starts a new generation for a recovered log. Waiting for an earlier append succeeds only if it was already
+    /// synced.
     pub(super) fn reset(&self, synced_offset: Offset, log_end: Offset) {
         self.clear_timer();
         self.group_commit.reset(synced_offset.0, self.synced_offset().min(log_end).0);

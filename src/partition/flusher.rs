@@ -89,11 +89,13 @@ impl Flusher {
         self.state.group_commit().sync_to(offset.0, generation, || self.run_sync(), publish, || self.writer.lock())
     }
 
-    /// Persists deferred flags ahead of the sync, so that a full disk does not poison the partition.
+    /// Writes pending changes to the `PartitionFlags`. This happens before the sync, because a failure during the sync
+    /// would poison the partition even if the disk is merely full.
     fn flush_flags_before_sync(&self) -> Result<()> {
         let writer = self.writer.lock();
         if self.health.check_writable().is_err() {
-            return Ok(()); // a close may have synced the offset; the group commit decides
+            // Let the group commit report the result, because closing may have synced the requested offset.
+            return Ok(());
         }
         writer.flush_flags().map_err(|error| {
             if !error.is_disk_full() {

@@ -1,8 +1,8 @@
 //! Appends batches fetched from the leader, preserving their offsets, leader epochs and compression.
 //!
-//! All batches are parsed and validated first, then split into chunks that fit in a segment. For each chunk, the flags
-//! and leader epochs are persisted before the roll and the write. A chunk is a single write, so readers see all of it
-//! or none. If a write fails, earlier chunks remain in the log.
+//! All batches are parsed and validated first, then split into chunks that fit in a segment. For each chunk, the
+//! `PartitionFlags` and leader epochs are persisted before the roll and the write. A chunk is a single write, so
+//! readers see all of it or none. If a write fails, earlier chunks remain in the log.
 
 use super::Partition;
 use super::append::AppendInfo;
@@ -93,6 +93,7 @@ pub(super) fn parse_fetched_batches(bytes: &[u8], epoch: LeaderEpoch) -> Result<
 
 /// Rejects negative leader epochs other than −1, which means no epoch.
 fn check_epoch(batch: &[u8], header: &BatchHeader) -> std::result::Result<(), Corruption> {
+    // The leader epoch is at bytes 12..16 of the batch header.
     let raw = i32::from_be_bytes(std::array::from_fn(|index| batch.get(12 + index).copied().unwrap_or_default()));
     if header.leader_epoch().is_none() && raw != -1 {
         return Err(Corruption::Epoch { found: raw, expected: None });

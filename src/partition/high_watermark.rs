@@ -14,7 +14,7 @@ use crate::types::Offset;
 pub(super) struct HighWatermark {
     mode: HighWatermarkMode,
     /// Only used in manual mode, where the high watermark advances under this lock.
-    request: Mutex<Request>,
+    request: Mutex<ManualTarget>,
     /// Set once a transactional batch is in the log; until then the last stable offset is the high watermark.
     has_transactions: AtomicBool,
     published: Arc<PublishedState>,
@@ -22,7 +22,7 @@ pub(super) struct HighWatermark {
     producers: Arc<Mutex<ProducerState>>,
 }
 
-struct Request {
+struct ManualTarget {
     /// The high watermark that the application or the node has requested.
     offset: Offset,
     is_suspended: bool,
@@ -46,7 +46,7 @@ impl HighWatermark {
     ) -> Self {
         Self {
             mode,
-            request: Mutex::new(Request { offset: published.high_watermark(), is_suspended: false }),
+            request: Mutex::new(ManualTarget { offset: published.high_watermark(), is_suspended: false }),
             has_transactions: AtomicBool::new(false),
             published: Arc::clone(published),
             flush: Arc::clone(flush),
@@ -105,7 +105,8 @@ impl HighWatermark {
     }
 
     /// Returns whether the high watermark moved. The caller must hold the lock on the request. The durable offset is
-    /// read under that lock, because syncs can become required at any time.
+    /// read under that lock. A value read earlier could be too high, because a change to the config or the ISR can make
+    /// unsynced records stop counting as durable.
     fn advance_if_durable(&self, offset: Offset) -> bool {
         let offset = offset.min(self.flush.durable_offset());
         let moves = offset > self.published.high_watermark();

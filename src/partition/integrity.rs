@@ -52,7 +52,7 @@ impl Partition {
             }
         }
         let _writer = self.inner.lock_writer()?;
-        // Reads still succeed if a file was deleted while it was open or mapped.
+        // Check that each file still exists. The reads above succeed on a deleted file that is still open or mapped.
         let view = self.inner.published.view();
         for (index, segment) in view.segments.iter().enumerate().filter(|(_, segment)| segment.size() > 0) {
             if let Err(error) = segment.modified() {
@@ -86,10 +86,9 @@ impl Partition {
         let inner = &*self.inner;
         inner.health.check_writable()?;
         if self.is_replicated() {
-            inner
-                .dir
-                .corruption
-                .with_state(|state| state.unrepairable.values_mut().for_each(|accepted| *accepted = true));
+            inner.dir.corruption.with_state(|state| {
+                state.unrepairable.values_mut().for_each(|is_acknowledged| *is_acknowledged = true);
+            });
         } else {
             let mut cleaner = inner.cleaner.pause();
             cleaner.reset();
@@ -110,7 +109,7 @@ impl Partition {
     }
 
     fn discard_unreadable(&self, base: Offset) -> Result<()> {
-        let Some(mut repair) = SegmentRepair::start_without_cleaner(self, base)? else { return Ok(()) };
+        let Some(mut repair) = SegmentRepair::start_with_cleaner_paused(self, base)? else { return Ok(()) };
         loop {
             match repair.advance()? {
                 RepairStep::Copied => {}
@@ -135,7 +134,7 @@ impl Partition {
         self.inner.dir.corruption.findings().ranges.iter().filter_map(CorruptRange::segment).collect()
     }
 
-    /// Schedules the repair of the ranges that recovery found and the node has decided not to truncate.
+    /// Marks all known corrupt ranges as durable data, so that they are restored from other replicas, not truncated.
     pub(crate) fn repair_remaining_ranges(&self) {
         let tracker = &self.inner.dir.corruption;
         tracker.with_state(|state| state.findings.ranges.iter_mut().for_each(|range| range.was_durable = true));
@@ -168,8 +167,8 @@ impl Partition {
         self.config().cleanup_policy.compacts() && self.recovery().lost_offsets.is_some()
     }
 
-    /// Records that no replica has a range of the segment at `base`, so that reads fail there instead of waiting.
-    /// Returns `false` if that was already known.
+    /// Records that no replica can repair the segment at `base`. Reads of its corrupt ranges then report the corruption
+    /// instead of a retriable error. Returns `false` if that was already known.
     pub(crate) fn mark_unrepairable(&self, base: Offset) -> bool {
         let is_new = self.inner.dir.corruption.with_state(|state| {
             let is_new = !state.unrepairable.contains_key(&base);
@@ -185,8 +184,9 @@ impl Partition {
         self.inner.dir.corruption.with_state(|state| state.unrepairable.get(&base) == Some(&true))
     }
 
-    /// Rebuilds the producer state and the transaction indexes, if they were derived from corrupt data. The role and
-    /// the offsets stay the same. If that is impossible, the partition is poisoned.
+    /// Rebuilds the producer state and the transaction indexes, if they were derived from corrupt data. This changes
+    /// neither the replica's role nor its offsets. If the rebuild fails or finds a different log end offset, the
+    /// partition is poisoned.
     pub(crate) fn replay_after_repair(&self) -> Result<()> {
         let inner = &*self.inner;
         if inner.dir.corruption.findings().replay_from.is_none() {
@@ -210,6 +210,8 @@ impl Partition {
     pub(crate) fn read_for_repair(&self, wanted: &WantedRange) -> Result<(Bytes, Offset)> {
         let requested = wanted.offsets.start;
         let result = self.with_consistent_view(|view, offsets| {
+            // Serve only records that must match the requester's: those in the same leader epoch or, if the epoch is
+            // unknown, committed ones.
             let end = match wanted.leader_epoch {
                 None => offsets.high_watermark,
                 epoch if epoch == view.epoch_before(requested.min(offsets.log_end).plus(1)) => {

@@ -1,4 +1,6 @@
-//! The steps of recovery that compare the segments with the manifest, and keep the findings up to date.
+//! Detects missing data during recovery. The *manifest* is a file that lists the expected segments and the synced
+//! offset. Data that it lists but the segments lack is added to the *findings*, the persistent record of unresolved
+//! corruption.
 
 use std::ops::Range;
 
@@ -18,9 +20,10 @@ const READ_BYTES: usize = 1 << 20;
 pub(super) struct IntegrityCheck<'a> {
     dir: &'a PartitionDir,
     manifest: Manifest,
-    /// Whether unsynced writes have survived too. The log can then have an incomplete last write, but no holes.
-    kept_all_writes: bool,
-    /// No crash explains the loss of a record below this offset.
+    /// Set if only the process was restarted, with no reboot or failed sync. The log can then have an incomplete last
+    /// write, but no holes.
+    unsynced_writes_survived: bool,
+    /// Records below this offset should have survived the crash, so a missing one indicates corruption.
     durable_end: Offset,
     /// The offset ranges of the sealed segments that are missing or too short.
     incomplete: Vec<Range<Offset>>,
@@ -28,8 +31,9 @@ pub(super) struct IntegrityCheck<'a> {
 }
 
 impl<'a> IntegrityCheck<'a> {
-    /// Compares `files` with the manifest. Creates an empty file in place of each missing sealed segment, so that the
-    /// log start offset stays the same and every missing range belongs to a segment.
+    /// Compares `files`, the base offset and size of each segment file, with the manifest. Creates an empty file in
+    /// place of each missing sealed segment, so that the log start offset stays the same and every missing range
+    /// belongs to a segment.
     pub(super) fn start(
         dir: &'a PartitionDir,
         files: &mut Vec<(Offset, u64)>,
@@ -42,18 +46,20 @@ impl<'a> IntegrityCheck<'a> {
 
         let manifest =
             if dir.manifest.is_some() { Manifest::read(&*dir.storage, &dir.path)? } else { Manifest::default() };
-        let kept_all_writes = !is_reopen && manifest.is_from_current_boot(&*dir.storage) && !dir.has_failed_sync();
-        let active_base = manifest.active_base_offset().filter(|_| kept_all_writes);
+        let unsynced_writes_survived =
+            !is_reopen && manifest.is_from_current_boot(&*dir.storage) && !dir.has_failed_sync();
+        let active_base = manifest.active_base_offset().filter(|_| unsynced_writes_survived);
         let is_replica = dir.corruption.handling() == Handling::Repair;
-        let committed = checkpoints.high_watermark.filter(|_| kept_all_writes && is_replica);
+        let committed = checkpoints.high_watermark.filter(|_| unsynced_writes_survived && is_replica);
         let known_ends = [checkpoints.recovery_point, active_base, committed];
         let durable_end = known_ends.into_iter().flatten().fold(manifest.synced_offset, Offset::max);
         let is_active_segment_missing = active_base > files.last().map(|(base, _)| *base);
         let mut incomplete =
             manifest.incomplete_segments(files, checkpoints.log_start.unwrap_or_default()..durable_end);
         if is_replica && let Some(&(first, _)) = files.first() {
-            // A power loss can leave an outdated manifest or none. The gap before the first segment may be harmless. If
-            // it is not, the other replicas would adopt the higher log start offset.
+            // A power loss can leave an outdated manifest or none. A gap before the first segment may therefore be a
+            // deliberate deletion or a lost file. Treat it as lost. Otherwise the other replicas could adopt the higher
+            // log start offset and delete their copies too.
             let start = checkpoints.log_start.max(manifest.first_base_offset()).unwrap_or_default();
             if start < first && incomplete.iter().all(|offsets| offsets.start >= first) {
                 incomplete.push(start..first);
@@ -66,7 +72,7 @@ impl<'a> IntegrityCheck<'a> {
                 files.insert(index, (base, 0));
             }
         }
-        Ok(Self { dir, manifest, kept_all_writes, durable_end, incomplete, is_active_segment_missing })
+        Ok(Self { dir, manifest, unsynced_writes_survived, durable_end, incomplete, is_active_segment_missing })
     }
 
     pub(super) const fn durable_end(&self) -> Offset {
@@ -97,7 +103,7 @@ impl<'a> IntegrityCheck<'a> {
         state.replay_from = tracker.findings().replay_from;
         state.durable_end = self.durable_end;
         if !self.dir.fails_on_corruption() {
-            state.holes_possible_from = if self.kept_all_writes { Offset::MAX } else { self.durable_end };
+            state.holes_possible_from = if self.unsynced_writes_survived { Offset::MAX } else { self.durable_end };
         }
         state.report.may_have_lost_tail = self.is_active_segment_missing;
         Ok(())
@@ -120,7 +126,8 @@ impl<'a> IntegrityCheck<'a> {
         self.dir.save_findings()
     }
 
-    /// Merges the report with the earlier findings and saves them. This must precede any step that erases the evidence.
+    /// Merges the report with the earlier findings and saves them. Call this before updating the checkpoints or the
+    /// manifest, after which another recovery could no longer detect the loss.
     pub(super) fn save_findings(&self, state: &mut RecoveryState) -> Result<()> {
         let (tracker, report) = (&self.dir.corruption, &mut state.report);
         let active_base = state.segments.last().map(Segment::base_offset);
@@ -142,7 +149,7 @@ impl<'a> IntegrityCheck<'a> {
             result => result?,
         }
         if !report.clean_shutdown
-            && (!self.kept_all_writes || !report.is_intact())
+            && (!self.unsynced_writes_survived || !report.is_intact())
             && let Some(writer) = &self.dir.manifest
         {
             writer.retract(&readers_of(&state.segments), &[], self.manifest.synced_offset.min(state.end))?;
@@ -170,7 +177,7 @@ impl<'a> IntegrityCheck<'a> {
     }
 }
 
-/// Returns whether a range that was corrupt has batches again, and all of them are valid.
+/// Returns whether a previously corrupt range now contains at least one batch and no corruption.
 fn is_restored(state: &RecoveryState, range: &CorruptRange) -> Result<bool> {
     let mut segments = state.segments.iter().peekable();
     let (mut offset, mut has_batches) = (range.offsets.start, false);

@@ -96,18 +96,18 @@ impl LocalLog {
         &mut self.files.active
     }
 
-    /// Writes batches to the active segment. On failure, removes the transaction index entry `indexed`, which was
-    /// written ahead of them.
+    /// Writes batches to the active segment. `indexed_abort` is the transaction index entry that was already written
+    /// for them, if any. It is removed if the write fails.
     #[expect(clippy::inline_always, reason = "the CPU mispredicts function returns that follow a system call")]
     #[inline(always)]
     pub(super) fn append(
         &mut self,
         bytes: &[u8],
         headers: &[BatchHeader],
-        indexed: Option<AbortedTransaction>,
+        indexed_abort: Option<AbortedTransaction>,
     ) -> Result<()> {
         if let Err(error) = self.files.active.append(bytes, headers) {
-            if indexed.is_some() {
+            if indexed_abort.is_some() {
                 self.files.active.remove_last_txn_entry().map_err(|error| self.health.poison(error))?;
             }
             return Err(if matches!(error, Error::Poisoned { .. }) { self.health.poison(error) } else { error });
@@ -247,8 +247,8 @@ impl LocalLog {
         }
     }
 
-    /// Retries renaming deleted segments. Skips a segment if a truncation has moved the start of the log back to or
-    /// below it, because that truncation already removed its files.
+    /// Retries renaming deleted segments. Skips segments that are no longer below the first live segment. Only a
+    /// truncation can cause that, and it has already removed their files.
     pub(super) fn retry_failed_deletes(&mut self) {
         let start = self.published.view().segments.first().map_or(Offset::ZERO, |segment| segment.base_offset());
         for segment in std::mem::take(&mut self.failed_deletes) {

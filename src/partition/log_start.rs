@@ -76,8 +76,8 @@ impl Partition {
         self.inner.retention.delete_segments_while(predicate)
     }
 
-    /// Returns the oldest deletable segments, until their total size reaches `max_bytes`. Each comes with the newest
-    /// timestamp in it or in an earlier segment.
+    /// Returns the oldest deletable segments, until their total size reaches `max_bytes`. Each is paired with the
+    /// largest timestamp up to and including that segment, so the timestamps never decrease.
     pub(crate) fn quota_candidates(&self, max_bytes: u64, now: Timestamp) -> Result<Vec<(Timestamp, SegmentSummary)>> {
         self.inner.retention.quota_candidates(max_bytes, now)
     }

@@ -36,7 +36,7 @@ impl LogValidator<'_> {
         for batch in &Batches::parse(copy.clone(), self.settings.max_decompressed_bytes())? {
             self.check_records(batch, append_time)?;
         }
-        // This is the only handle by now, so the conversion reuses the buffer.
+        // All clones of `copy` have been dropped, so the conversion reuses the buffer.
         let mut bytes = Vec::from(copy);
         if let Some(time) = append_time {
             header::set_log_append_time(&mut bytes, &mut header, time);

@@ -1,6 +1,7 @@
 //! Records which data a partition should have, so that recovery can tell lost data from an unsynced tail.
 //!
-//! `segments.taffrail` consists of two frames of version 1. Their contents are, with sizes in bytes:
+//! `segments.taffrail` consists of two checksummed frames (see `storage::checkpoint::framed`), both at version 1. Their
+//! contents are, with sizes in bytes:
 //!
 //! ```text
 //!  first    8  offset below which the log is synced
@@ -11,9 +12,10 @@
 //! The first frame is overwritten after each sync. The whole file is overwritten when the list of segments changes, and
 //! zeros at the end of the second frame keep it from shrinking.
 //!
-//! These writes are not synced, so a power loss can leave an older version or none. An older version must not cause a
-//! false report. Data is therefore durably *retracted* from the file before it is truncated or replaced. Segments below
-//! the checkpointed log start offset need no retraction.
+//! These writes are not synced, so a power loss can leave an older version or none. An outdated file must not make
+//! recovery report deliberately removed data as lost. Before segments are truncated or replaced, they are therefore
+//! *retracted*: the file is rewritten to stop expecting their data, and synced. Segments below the checkpointed log
+//! start offset need no retraction.
 
 use std::io::{self, IoSlice};
 use std::ops::Range;
@@ -130,7 +132,8 @@ impl ManifestWriter {
         Self { storage: Arc::clone(storage), directory: directory.to_owned(), synced_offset: Mutex::new(Offset::ZERO) }
     }
 
-    /// Overwrites the file, unless its content is known to be `stored` and would not change.
+    /// Writes the list of segments and the synced offset. `stored` is the file's current content, if known. The write
+    /// is skipped if nothing would change.
     pub(super) fn record_segments(&self, segments: &[Arc<SegmentReader>], synced: Offset, stored: Option<&Manifest>) {
         let mut synced_offset = self.synced_offset.lock();
         *synced_offset = synced.max(*synced_offset);
@@ -142,8 +145,9 @@ impl ManifestWriter {
         }
     }
 
-    /// Durably records only `segments`, without the sizes of those in `replaced`, and sets the synced offset. Removes the
-    /// file if it cannot be written.
+    /// Rewrites and syncs the file before data is removed on purpose. The new file lists only `segments`. Those that
+    /// are also in `replaced` get size 0, so that recovery accepts any size for them. Removes the file if it cannot be
+    /// written.
     pub(super) fn retract(
         &self,
         segments: &[Arc<SegmentReader>],

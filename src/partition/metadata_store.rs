@@ -200,7 +200,7 @@ impl MetadataStore {
         Ok(())
     }
 
-    /// Saves the current leader epoch in the flags file if `epochs` lacks it, so that it is never reused.
+    /// Saves the current leader epoch in the flags file if `epochs` lacks it, so that the epoch is never reused.
     pub(super) fn persist_highest_epoch(&mut self, epochs: &LeaderEpochCache) -> Result<()> {
         if epochs.latest() >= Some(self.current.epoch) || self.current.flags.highest_epoch >= Some(self.current.epoch) {
             return Ok(());

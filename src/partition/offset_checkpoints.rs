@@ -4,7 +4,7 @@
 //!
 //! [`OffsetCheckpoints::write`] sets an entry and rewrites the file durably. [`OffsetCheckpoints::stage`] only sets it
 //! in memory, until the next write of that file or [`OffsetCheckpoints::save`]. Losing a staged entry is safe: a stale
-//! recovery point or high watermark only costs time.
+//! recovery point or high watermark only causes work to be repeated after a restart.
 //!
 //! A checkpoint's lock is held while its file is written, so the file is always a consistent snapshot of the entries.
 
@@ -130,13 +130,13 @@ impl OffsetCheckpoints {
         self.creating.lock().contains(partition)
     }
 
-    /// Marks the partition's directory as being created. Until that finishes, a later open cannot assume that its
-    /// entries are durable.
+    /// Marks the partition's directory as being created. Until that finishes, a later open cannot assume that the files
+    /// in the directory are durable.
     pub(super) fn begin_creation(&self, partition: &TopicPartition) {
         self.creating.lock().insert(partition.clone());
     }
 
-    /// Records that all entries in the partition's new directory are durable.
+    /// Records that all files in the partition's new directory are durable.
     pub(super) fn finish_creation(&self, partition: &TopicPartition) {
         self.creating.lock().remove(partition);
     }
@@ -172,8 +172,8 @@ impl OffsetCheckpoints {
         }
     }
 
-    /// Sets an entry and writes the file. On error the entry remains set in memory, and may or may not be on disk.
-    /// The exception is a log start offset that does not fit on the disk, which has no effect.
+    /// Sets an entry and writes the file. On error the entry remains set in memory, and may or may not be on disk. If a
+    /// new log start offset cannot be written because the disk is full, the previous entry is restored instead.
     pub(super) fn write(&self, kind: CheckpointKind, partition: &TopicPartition, offset: Offset) -> Result<()> {
         let mut state = self.state(kind).lock();
         if state.entries.get(partition) == Some(&offset) && !state.is_dirty {

@@ -16,8 +16,8 @@ pub(crate) struct OffsetLocation {
     pub(crate) last_stable_offset: Offset,
     pub(crate) high_watermark: Offset,
     pub(crate) log_end_offset: Offset,
-    /// The truncation point if the log was truncated below the offset, even if it has grown since. The fields below
-    /// then refer to this point.
+    /// Set if a truncation removed the record before the offset. Holds the offset at which the log diverged, which the
+    /// fields below then use instead.
     pub(crate) truncated_at: Option<Offset>,
     /// Approximate bytes between the offset and the last stable offset. The index is sparse, so each end can be early
     /// by one index interval plus one batch.

@@ -158,7 +158,7 @@ pub(super) struct PartitionDir {
     /// Set while the leader epoch checkpoint lacks changes that recovery could not write on a full disk.
     has_deferred_epochs: AtomicBool,
     pub(super) corruption: CorruptionTracker,
-    /// `None` if the partition fails on corruption.
+    /// Maintains `segments.taffrail`. `None` under `Handling::Fail`, which does not use that file.
     pub(super) manifest: Option<ManifestWriter>,
 }
 
@@ -273,7 +273,8 @@ impl PartitionDir {
         Some(Error::PartitionOffline { partition, cause: Arc::new(cause) })
     }
 
-    /// Reads the stored findings. If their file is corrupt, has recovery verify the whole log instead.
+    /// Loads the known corruption from `corruption.taffrail`. If that file is itself corrupt, makes recovery verify the
+    /// whole log.
     pub(super) fn load_findings(&self) -> Result<()> {
         let stored = if self.fails_on_corruption() {
             Ok(Findings::default())
@@ -458,7 +459,7 @@ impl PartitionDir {
 
     /// Writes the clean-shutdown file if standalone. A log writes its own after closing all partitions.
     ///
-    /// The shutdown is not clean if the leader epochs are still deferred.
+    /// If a full disk has left the leader epoch checkpoint out of date, the shutdown is not marked as clean.
     pub(super) fn write_clean_shutdown_file(&self) -> Result<()> {
         match &self.store {
             CheckpointStore::Log { checkpoints } if self.has_deferred_epochs() => {
@@ -543,7 +544,7 @@ impl PartitionDir {
     }
 
     /// Writes the epochs that recovery has determined. On a full disk, defers the write, which must then happen before
-    /// the next append or clean shutdown. Until then, another recovery determines the epochs again.
+    /// the next append or clean shutdown. If the process stops first, the next recovery determines the epochs again.
     pub(super) fn write_or_defer_epochs(&self, entries: &[(LeaderEpoch, Offset)]) -> Result<()> {
         let is_written = checkpoint::skip_if_disk_full(self.write_epochs(entries))?;
         self.has_deferred_epochs.store(!is_written, Ordering::Relaxed);

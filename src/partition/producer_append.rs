@@ -1,7 +1,7 @@
 //! Appends transaction markers and coordinator batches, and manages transaction verification (KIP-890).
 
 use super::Partition;
-use super::append::{AppendInfo, Expected};
+use super::append::{AppendInfo, AppendPreconditions};
 use super::producer_state::AppendOrigin;
 use super::producer_state_manager::ProducerCheck;
 use crate::error::{Error, Result};
@@ -19,8 +19,8 @@ impl Partition {
     ///
     /// A [`Log`](crate::Log) writes the markers for its own transactions, so this method is for applications that
     /// coordinate transactions themselves. Inside a log, such applications must use producer ids that the log never
-    /// allocates. On open, a log that uses transactions ends every open transaction that its coordinators do not know,
-    /// if the producer id is one of the log's own. Imported topics are exempt until their config is set.
+    /// allocates. Otherwise the log can end their open transactions the next time it is opened, because its own
+    /// coordinators do not know them. It skips that cleanup for an imported topic until the topic's config is set.
     ///
     /// # Errors
     ///
@@ -45,7 +45,7 @@ impl Partition {
         self.inner.health.check_writable()?;
         let mut bytes = marker_batch(marker);
         let header = BatchHeader::parse(&bytes).map_err(|_| INVALID_MARKER_PRODUCER)?;
-        let expected = Expected { log_end: None, leader_epoch };
+        let expected = AppendPreconditions { log_end: None, leader_epoch };
         self.append_bytes(ProducerCheck::Marker(marker, version), expected, header, &mut bytes)
     }
 

@@ -97,7 +97,8 @@ impl ProducerStateManager {
             ProducerCheck::Batch(origin) => self.producers.lock().check_batch(header, origin),
             ProducerCheck::Marker(marker, version) => {
                 let mut producers = self.producers.lock();
-                // Even a rejected marker invalidates the coordinator's earlier confirmation.
+                // Any marker shows that the coordinator is ending the transaction. Revoke the producer's permission to
+                // open it (the verification guard) even if the marker is then rejected.
                 producers.clear_verification_guard(marker.producer_id, version.max_ended_epoch(marker.producer_epoch));
                 let is_new = producers.check_marker(marker, version)?;
                 drop(producers);

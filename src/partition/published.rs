@@ -179,7 +179,7 @@ impl<V> PublishedState<V> {
         }
     }
 
-    /// Returns the view and offsets that do not exceed it.
+    /// Returns the current view and offsets. The view contains all records below those offsets.
     pub(super) fn load(&self) -> (sync::Arc<V>, LogOffsets) {
         self.view.load_with(|| self.offsets())
     }

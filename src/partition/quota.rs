@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::config::{DiskQuota, QuotaPolicy};
 
-/// The use of a quota, shared by the partitions of a log.
+/// A disk quota and the number of bytes counted against it, shared by the partitions of a log.
 #[derive(Debug)]
 pub(crate) struct QuotaUsage {
     quota: DiskQuota,

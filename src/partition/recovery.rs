@@ -12,8 +12,8 @@
 //!
 //! - Recovery can be interrupted and repeated. It changes nothing until the clean-shutdown file is removed, and a
 //!   second run truncates the same bytes.
-//! - The log ends at the first invalid batch in the active segment that a crash can explain. If valid batches follow,
-//!   the tail is saved to `<base>.cut-<position>` before it is truncated.
+//! - The log ends at the first invalid batch in the active segment that could be an interrupted write. If valid
+//!   batches follow, the tail is saved to `<base>.cut-<position>` before it is truncated.
 //! - All other corrupt ranges are reported and left in place. Reads fail there and can resume after them.
 
 use std::collections::BTreeSet;
@@ -69,7 +69,8 @@ pub(super) struct LogLoader<'a> {
     /// On reopen, the segments that are already open. Their file handles are reused so that existing readers stay
     /// valid.
     pub(super) open_segments: &'a [Arc<SegmentReader>],
-    /// The base offsets of the open segments whose files were replaced by this run, or by an earlier one that failed.
+    /// The base offsets of the segments that recovery has replaced by completing a compaction swap. Their old file
+    /// handles must not be reused. The set is kept across failed attempts.
     pub(super) replaced: &'a mut BTreeSet<Offset>,
     pub(super) clean_shutdown: bool,
     /// Whether a cluster assigns all leader epochs, including the first.
@@ -100,7 +101,7 @@ impl LogLoader<'_> {
         let previous_end = Some(integrity.durable_end())
             .filter(|previous_end| segment_files.is_empty() && *previous_end > previous_start);
         let log_start = previous_end
-            .filter(|_| !self.dir.fails_on_corruption() && !self.keeps_lost_offsets())
+            .filter(|_| !self.dir.fails_on_corruption() && !self.reserves_lost_offsets())
             .unwrap_or(previous_start);
         let mut state =
             self.load_state(&segment_files, snapshots, &checkpoints, log_start, is_new && previous_end.is_none())?;
@@ -129,7 +130,7 @@ impl LogLoader<'_> {
         }
         let missing = state.end.max(state.log_start)..state.durable_end;
         state.record_lost(Some(missing.clone()).filter(|lost| !lost.is_empty()));
-        if !missing.is_empty() && self.keeps_lost_offsets() {
+        if !missing.is_empty() && self.reserves_lost_offsets() {
             integrity.record_lost_tail(&mut state, missing)?;
             state.end = state.durable_end;
             state.segments.push(self.create_segment(state.end)?);
@@ -161,8 +162,9 @@ impl LogLoader<'_> {
         }
     }
 
-    /// Returns whether offsets that are lost from the end of the log stay reserved, so that they can be restored.
-    fn keeps_lost_offsets(&self) -> bool {
+    /// Returns whether new records must skip the offsets lost from the end of the log, so that the lost records can
+    /// still be restored.
+    fn reserves_lost_offsets(&self) -> bool {
         matches!(self.dir.corruption.handling(), Handling::Repair | Handling::Report(CorruptionPolicy::Offline))
     }
 
@@ -191,9 +193,9 @@ impl LogLoader<'_> {
     /// Renames a segment to `.kept` because the log ends below its start offset.
     ///
     /// There are two possible causes. Under `Durability::Os`, a power loss can drop unsynced records below a log start
-    /// offset that was already durable. Alternatively, the checkpoint, which has no checksum, may be corrupt. Kafka
-    /// deletes the segments in both cases. The cases are indistinguishable and the second would lose the whole log, so
-    /// the files are kept and reported.
+    /// offset that was already durable. Alternatively, the checkpoint may be corrupt. Kafka deletes the segments in
+    /// both cases. The cases are indistinguishable and the second would lose the whole log, so the files are kept and
+    /// reported.
     fn quarantine(&self, base: Offset, quarantined: &mut Vec<PathBuf>) -> Result<()> {
         let names: Vec<_> = self.dir.list()?.into_iter().map(|entry| entry.name).collect();
         for extension in ["log", "txnindex"] {
@@ -380,7 +382,7 @@ impl LogLoader<'_> {
         Ok(())
     }
 
-    /// Removes the invalid tail of the active segment, unless it holds durable offsets that stay reserved.
+    /// Removes the invalid tail of the active segment, unless the tail held durable records that may still be restored.
     fn truncate_tail(&self, state: &mut RecoveryState, index: usize, tail: &InvalidTail) -> Result<()> {
         let is_fatal_loss = self.has_fatal_data_loss(state);
         let Some(segment) = state.segments.get_mut(index) else { return Ok(()) };
@@ -394,7 +396,7 @@ impl LogLoader<'_> {
         }
         let was_durable = state.end.max(state.log_start) < state.durable_end;
         if !tail.all_zeros {
-            if was_durable && self.keeps_lost_offsets() {
+            if was_durable && self.reserves_lost_offsets() {
                 state.corrupt_tail = Some((tail.position, tail.reason.clone()));
                 return Ok(());
             }

@@ -35,7 +35,8 @@ pub struct RecoveryReport {
     pub quarantined: Vec<PathBuf>,
     /// The leader epoch that was started because of an unclean shutdown.
     pub new_leader_epoch: Option<LeaderEpoch>,
-    /// Whether unsynced records are gone that would have survived a process crash.
+    /// Whether the end of the log shows damage that a process crash alone cannot cause, so that acknowledged but
+    /// unsynced records may be missing.
     pub(crate) may_have_lost_tail: bool,
 }
 
@@ -51,7 +52,8 @@ impl RecoveryReport {
             && self.restarted_at.is_none()
     }
 
-    /// Returns the offset from which a replica's log may be an incomplete tail, which it should fetch again.
+    /// Returns the first corrupt offset in data that may never have been synced. A replica should truncate its log
+    /// there and fetch the rest again.
     pub(crate) fn first_corrupt_offset(&self) -> Option<Offset> {
         self.corrupt_ranges.iter().filter(|range| !range.was_durable).map(|range| range.offsets.start).min()
     }

@@ -25,9 +25,10 @@ pub(super) struct RecoveryState {
     /// The offset after the last batch seen so far.
     pub(super) end: Offset,
     pub(super) recovery_point: Offset,
-    /// No crash explains the loss of a record below this offset.
+    /// Records below this offset should have survived the crash, so a missing one indicates corruption.
     pub(super) durable_end: Offset,
-    /// From this offset on, valid batches after an invalid one may be unsynced writes that reached the disk first.
+    /// From this offset on, unsynced writes may have reached the disk out of order. A crash can then leave a *hole*: an
+    /// invalid batch followed by valid ones.
     pub(super) holes_possible_from: Offset,
     /// Verification starts no later than this offset, because the data there was restored.
     pub(super) replay_from: Option<Offset>,
@@ -270,7 +271,7 @@ fn replay_segment(
         aborted.extend(producers.apply(header, parse_control_record(header, bytes), now));
     })?;
     if is_replica && (has_bad_header || has_bad_checksum) {
-        // The repair finds the exact offsets.
+        // Report the segment with an empty offset range. The repair scans it to find the unreadable offsets.
         let (base, reason) =
             (reader.base_offset(), Corruption::Malformed("the segment has an invalid batch".to_owned()));
         if !dir.corruption.findings().ranges.iter().any(|range| range.segment() == Some(base)) {
@@ -318,6 +319,7 @@ fn restore_uncommitted(
     if range.is_empty() {
         return Ok(());
     }
+    // Returns the state at `range.end`, and whether a transaction marker was replayed.
     let replay = |from: Offset, mut state: ProducerState| -> Result<(ProducerState, bool)> {
         let mut has_marker = false;
         for reader in readers.iter().skip(segment_index(readers, from)) {

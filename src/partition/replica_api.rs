@@ -51,7 +51,7 @@ impl Partition {
     }
 
     /// Durably starts `epoch` at the log end offset, unless it has already started, and accepts leader appends. Returns
-    /// the epoch's start offset. The tickets of a partition that already leads stay valid.
+    /// the epoch's start offset. If this replica is already the leader, its pending appends can still be committed.
     ///
     /// # Errors
     ///

@@ -67,7 +67,7 @@ impl RetentionManager {
         self.health.check_writable()?;
         let mut writer = self.writer.lock();
         self.health.check_writable()?;
-        writer.check_leader(None)?;
+        writer.check_leader(/* expected epoch */ None)?;
         let pinned = self.pins.min_offset().unwrap_or(Offset::MAX);
         self.check_deletable(offset)?;
         self.advance_log_start(&mut writer, offset.min(pinned))?;
@@ -89,7 +89,7 @@ impl RetentionManager {
         self.health.check_writable()?;
         let mut writer = self.writer.lock();
         self.health.check_writable()?;
-        writer.check_leader(None)?;
+        writer.check_leader(/* expected epoch */ None)?;
         if !writer.config().cleanup_policy.deletes() {
             return Err(Error::PolicyViolation("delete_records requires a cleanup policy that includes delete"));
         }
@@ -112,7 +112,7 @@ impl RetentionManager {
         let count = candidates.iter().take_while(|summary| predicate(summary)).count();
         let mut writer = self.writer.lock();
         self.health.check_writable()?;
-        writer.check_leader(None)?;
+        writer.check_leader(/* expected epoch */ None)?;
         let (view, deletable) = self.deletable_segments()?;
         let pairs = candidates.iter().zip(&deletable).zip(old_view.segments.iter().zip(&view.segments));
         let unchanged = pairs

@@ -1,4 +1,5 @@
-//! Tracks whether a replicated partition is the leader, and how far each leadership committed the log.
+//! Tracks whether a replicated partition is the leader, and the high watermark that it reached in each *leadership* (an
+//! uninterrupted period as the leader).
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -31,7 +31,9 @@ pub(crate) struct SegmentRepair {
     /// The end of the latest unreadable range.
     unreadable_end: Offset,
     has_gaps: bool,
+    /// Whether the original's transaction index is missing or corrupt, and must be rebuilt after the repair.
     lost_txn_index: bool,
+    /// The number of truncations and reopens when the repair started. Another one invalidates the copy.
     rewind_count: u64,
 }
 
@@ -43,7 +45,8 @@ pub(crate) enum RepairStep {
     Complete,
 }
 
-/// Offsets within one leader epoch. All replicas that have an offset in the same epoch have the same record there.
+/// A range of offsets to request from other replicas, all within one leader epoch. All replicas that have an offset in
+/// the same epoch have the same record there.
 #[derive(Clone, Debug)]
 pub(crate) struct WantedRange {
     pub(crate) offsets: Range<Offset>,
@@ -54,13 +57,14 @@ impl SegmentRepair {
     /// Starts to repair the segment at `base`, sealing it if it is active. If the segment no longer exists or holds no
     /// offsets, forgets its corruption and returns `None`.
     pub(crate) fn start(partition: &Partition, base: Offset) -> Result<Option<Self>> {
-        // Compaction uses the same file names. It does not resume while the partition needs repair.
+        // Stop compaction, which also writes `.cleaned` files. Compaction does not resume while the partition needs
+        // repair.
         partition.inner.cleaner.pause().reset();
-        Self::start_without_cleaner(partition, base)
+        Self::start_with_cleaner_paused(partition, base)
     }
 
     /// Like [`Self::start`], for a caller that has already stopped compaction.
-    pub(super) fn start_without_cleaner(partition: &Partition, base: Offset) -> Result<Option<Self>> {
+    pub(super) fn start_with_cleaner_paused(partition: &Partition, base: Offset) -> Result<Option<Self>> {
         let inner = &*partition.inner;
         let mut writer = inner.lock_writer()?;
         let log_end = inner.published.log_end();
@@ -139,7 +143,8 @@ impl SegmentRepair {
         let (inner, base) = (&*self.partition.inner, self.original.base_offset());
         let has_gaps = self.has_gaps || self.output.next_offset() < self.remaining.end;
         let copies = self.output.seal()?;
-        // The original may have been deleted. The time matters only for the retention of records without timestamps.
+        // Ignore errors, because the original file may have been deleted. The modification time matters only for the
+        // retention of records without timestamps.
         drop(copies.iter().try_for_each(|copy| copy.copy_modified_time(&self.original)));
         let mut writer = inner.lock_writer()?;
         let is_current = inner.published.view().segments.iter().any(|segment| Arc::ptr_eq(segment, &self.original));
@@ -176,7 +181,7 @@ impl SegmentRepair {
 pub(crate) struct Patch {
     headers: Vec<BatchHeader>,
     records: Bytes,
-    /// After the last batch if compaction left a gap.
+    /// The exclusive end of the covered offsets. It is beyond the last batch if compaction left a gap there.
     next_offset: Offset,
 }
 
@@ -199,7 +204,7 @@ impl Patch {
     }
 }
 
-/// Removes a segment's ranges from the findings. The caller must hold the writer lock.
+/// Removes a segment's ranges from the partition's known corruption. The caller must hold the writer lock.
 fn forget_segment(partition: &Partition, base: Offset) -> Result<()> {
     let inner = &*partition.inner;
     inner.dir.corruption.with_state(|state| state.findings.ranges.retain(|range| range.segment() != Some(base)));

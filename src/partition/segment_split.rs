@@ -26,7 +26,7 @@ pub(super) fn split_next(dir: &PartitionDir, contents: &mut DirectoryContents, c
         trace::info(&segment.reader().path(), || {
             format!("splitting into {} segments: its offsets overflow", parts.len())
         });
-        // Without later snapshots, recovery replays the parts and rebuilds their transaction indexes.
+        // Delete later producer snapshots, so that recovery replays the parts and rebuilds their transaction indexes.
         contents.snapshots.remove_above(dir, base)?;
         dir.invalidate_manifest()?;
         let path = |base: Offset, suffix| dir.join(&format!("{:020}.log.{suffix}", base.0));

@@ -13,6 +13,7 @@ use crate::record::header::{BatchHeader, HEADER_BYTES};
 use crate::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering};
 use crate::types::{Compression, Offset, Timestamp};
 
+// The bits of `AtomicSettings::flags`.
 const DURABILITY_SYNC: u32 = 1;
 const COMPACTED: u32 = 2;
 const LOG_APPEND_TIME: u32 = 4;

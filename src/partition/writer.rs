@@ -64,7 +64,8 @@ pub(super) struct Writer {
     producers: ProducerStateManager,
     quota: Option<QuotaShare>,
     rewind_count: u64,
-    /// The published segments whose files a failed reopen has replaced.
+    /// The base offsets of the segments whose files were replaced during a reopen that then failed. The next attempt
+    /// must not reuse their file handles.
     replaced_segments: BTreeSet<Offset>,
     last_checkpoint: MonotonicTime,
     dir: Arc<PartitionDir>,
@@ -302,7 +303,7 @@ impl Writer {
         if !is_empty || first.last_offset() < end {
             return Ok(false);
         }
-        // The name of the first segment will no longer imply the log start offset.
+        // Checkpoint the log start offset, because the new first segment will start below it.
         self.dir.write_checkpoint(CheckpointKind::LogStart, end)?;
         self.log.remove_stray_segments(&view)?;
         Ok(true)
@@ -406,11 +407,13 @@ impl Writer {
         Ok(())
     }
 
-    /// Durably removes the data at and after `end` from the manifest.
+    /// Durably updates the manifest (the list of expected segments), so that recovery does not report the data at and
+    /// after `end` as lost.
     fn retract_from(&self, end: Offset) -> Result<()> {
         let (Some(manifest), view) = (&self.dir.manifest, self.published.view()) else { return Ok(()) };
         let kept = &view.segments[..view.segments.partition_point(|segment| segment.base_offset() < end)];
-        // Without the segment at `end`, a gap can make the log end anywhere in the previous one.
+        // Offset gaps can make the log end anywhere in the last kept segment, so record at most that segment's base
+        // offset as synced.
         let synced = kept.last().map_or(Offset::ZERO, |last| last.base_offset().min(self.flush.recovery_point()));
         manifest.retract(kept, &[], synced)
     }
@@ -612,7 +615,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Drops the findings about data that a truncation has removed.
+    /// Forgets the known corruption in data that a truncation has removed.
     fn forget_corruption_from(&self, end: Offset) -> Result<()> {
         self.dir.corruption.with_state(|state| {
             state.findings.ranges.retain(|range| range.offsets.start < end);
@@ -632,8 +635,8 @@ impl Writer {
     /// 2. Publish a view without those segments.
     /// 3. Rename their files, oldest first. Each is unlinked when its last reader is dropped.
     ///
-    /// While there is no space for step 1, segments are deleted one at a time without it. Some may be gone even
-    /// if this fails.
+    /// If the disk is too full for step 1, the oldest segments are deleted one at a time until the checkpoint fits.
+    /// Some segments may therefore have been deleted even if an error is returned.
     pub(super) fn delete_oldest_segments(&mut self, mut count: usize, start: Offset) -> Result<()> {
         loop {
             match self.checkpoint_and_delete(count, start) {
@@ -648,7 +651,8 @@ impl Writer {
     fn delete_first_segment(&mut self) -> Result<bool> {
         let view = self.published.view();
         let [first, next, ..] = view.segments.as_slice() else { return Ok(false) };
-        // The metadata log can be replayed only from certain offsets.
+        // Only the cluster's metadata log fails on corruption. It cannot be replayed from an arbitrary segment, so its
+        // segments must not be deleted one at a time.
         if self.dir.fails_on_corruption() {
             return Ok(false);
         }
@@ -721,7 +725,7 @@ impl Writer {
         removed_markers: &[RemovedMarker],
     ) -> Result<()> {
         self.producers.close_transactions(removed_markers)?;
-        self.replace_segments(old, new, true)
+        self.replace_segments(old, new, /* has_gaps */ true)
     }
 
     /// Replaces the sealed segments `old` with `new`. `has_gaps` tells whether `new` lacks any of their offsets.

@@ -258,7 +258,8 @@ impl SegmentFiles {
         for kind in FileKind::ALL.into_iter().rev() {
             // An earlier attempt may already have renamed some files.
             match self.rename_if_exists(kind, FileState::Live, to) {
-                // The longer name may not fit in the directory. Freeing space takes priority over reads in progress.
+                // A rename can need space for the longer name. Remove the file instead, even though reads in progress
+                // may then fail.
                 Err(error) if error.is_disk_full() => {
                     let path = self.path_in_state(kind, FileState::Live);
                     self.storage.remove(&path).map_err(|error| Error::io("remove", path, error))?;

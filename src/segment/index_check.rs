@@ -72,6 +72,7 @@ pub(super) fn time_index_matches_log(log: &LogFile, index: &TimeIndex, offset_in
     {
         return Ok(false);
     }
+    // An empty index is valid only if no batch has a timestamp, that is, none has one larger than -1.
     let sentinel = TimeIndexEntry { timestamp: Timestamp(-1), offset: log.base_offset };
     time_entry_matches_log(log, last.unwrap_or(sentinel), offset_index, /* is_last */ true)
 }

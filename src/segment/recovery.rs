@@ -224,7 +224,7 @@ impl RecoveryScan<'_> {
                 Err(reason) if self.options.mode == RecoveryMode::Active => {
                     let tail = self.inspect_tail(position, expected, reason.clone())?;
                     let can_skip = tail.next_valid_position.is_some() && tail.legacy_magic.is_none();
-                    // The tail starts at the first invalid batch that no valid batch follows.
+                    // Keep the first of several consecutive invalid batches. A later valid batch clears it.
                     self.report.invalid_tail.get_or_insert(tail);
                     if !can_skip || expected.offset >= self.options.holes_possible_from {
                         break;
@@ -297,7 +297,9 @@ impl RecoveryScan<'_> {
         })
     }
 
-    /// An interrupted write leaves the start of a valid batch, followed by preallocated zeros or the end of the file.
+    /// Returns whether the invalid batch at `position` appears to have been written in full and corrupted later. An
+    /// interrupted write instead leaves the start of a valid batch, followed by preallocated zeros or the end of the
+    /// file.
     fn is_complete_batch(&mut self, position: u64) -> io::Result<bool> {
         /// A complete batch can end in zeros too, for example a transaction marker.
         const MAX_TRAILING_ZEROS: usize = 16;

@@ -51,6 +51,7 @@ pub(super) fn roll_reason(
     max_age: Option<Duration>,
     now: Timestamp,
 ) -> Option<RollReason> {
+    // An offset index entry has 8 bytes, and a time index entry has 12.
     let max_entries = |entry_bytes: u32| (config.segment_index_bytes / entry_bytes) as usize;
     let relative_offset = params.last_offset.0.checked_sub(segment.base_offset.0);
     match () {

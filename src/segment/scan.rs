@@ -150,6 +150,7 @@ impl<'a> BatchCursor<'a> {
 
     /// Returns the magic byte if there is a valid v0 or v1 message at `position`.
     pub(super) fn legacy_magic(&mut self, position: u64) -> io::Result<Option<i8>> {
+        // Every format starts with an 8-byte offset and a 4-byte length, and has its magic byte at position 16.
         let prefix = self.read_bytes(position, 17)?;
         let Some(magic @ (0 | 1)) = prefix.get(16) else { return Ok(None) };
         let magic = magic.cast_signed();
@@ -252,6 +253,7 @@ fn search_range(
             break;
         }
         let last = window.len() - HEADER_BYTES;
+        // Byte 16 of a batch is the magic byte, which must be 2.
         let Some(skip) = (0..=last)
             .find(|i| window[i + 16] == 2 && could_start_batch(&window[*i..], end - position, validator, expected))
         else {
@@ -285,6 +287,7 @@ fn could_start_batch(bytes: &[u8], available: u64, validator: &BatchValidator<'_
     let max_base_offset = validator
         .next_base_offset
         .map_or(validator.base_offset.0.saturating_add(i32::MAX.unsigned_abs().into()), |next| next.0);
+    // The length field excludes the first 12 bytes of the 61-byte header, so it is at least 49.
     (expected.offset.0..=max_base_offset).contains(&base_offset) && length >= 49 && length < available
 }
 

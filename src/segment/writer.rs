@@ -391,7 +391,7 @@ impl Segment {
         if result.is_ok() {
             self.file_len = target_len;
         } else {
-            // Leave the last free space to other files.
+            // The disk may be full, so release any space that was preallocated before the failure.
             drop(self.truncate_file(self.file_len));
             self.file_len = self.reader.log.file().len().unwrap_or(target_len).max(self.file_len);
         }

@@ -362,12 +362,12 @@ mod loom_tests {
 
     #[test]
     fn loom_leased_bytes_are_never_truncated_or_changed() {
-        model(true, false);
+        model(/* write_again */ true, /* remap */ false);
     }
 
     #[test]
     fn loom_replaced_map_still_protects_its_leases() {
-        model(false, true);
+        model(/* write_again */ false, /* remap */ true);
     }
 
     /// One of the two readers has already released its lease.

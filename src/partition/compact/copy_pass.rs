@@ -3,9 +3,10 @@
 //! Segments are rewritten in groups. Each group is swapped in as soon as it is complete, and only the swap holds the
 //! writer lock. Transaction state carries over between segments and groups.
 //!
-//! The last batch of the pass always keeps its header. So does the last batch of a group if nothing else would remain
-//! of the group's last segment. The output must reach into that segment, because recovery from an interrupted swap uses
-//! the output's offset range to find the segments it replaces.
+//! Two kinds of batch keep their header even if all their records are removed. One is the last batch of the pass, which
+//! preserves the next offset. The other is the last batch of a group whose last segment would otherwise leave nothing
+//! in the output. Recovery from an interrupted swap deletes only the old segments that overlap the output's offset
+//! range, so it would miss that segment.
 
 use std::sync::Arc;
 
@@ -270,8 +271,8 @@ fn record_filter<'a>(
         map_end,
         now: *now,
         delete_horizon: *delete_horizon,
-        fully_replicated: plan.fully_replicated,
-        preserved_epochs: plan.preserved_epochs(),
+        fully_replicated_offset: plan.fully_replicated_offset,
+        preserved_leader_epochs: plan.preserved_leader_epochs(),
         aborted,
         producers,
     }

@@ -15,20 +15,20 @@ use crate::types::Offset;
 /// Counts the dirty records in order to size the offset map.
 #[derive(Debug)]
 pub(super) struct RecordCounter {
-    index: usize,
+    source_index: usize,
     records: u64,
 }
 
 impl RecordCounter {
     pub(super) fn new(plan: &CompactionPlan) -> Self {
-        Self { index: plan.source_index(plan.selection.first_dirty), records: 0 }
+        Self { source_index: plan.source_index(plan.selection.first_dirty), records: 0 }
     }
 
     /// Counts one segment. Returns an estimate of the bytes read, or `None` if no segments remain.
     pub(super) fn step(&mut self, plan: &CompactionPlan) -> Result<Option<u64>> {
-        let Some(source) = plan.sources.get(self.index) else { return Ok(None) };
+        let Some(source) = plan.sources.get(self.source_index) else { return Ok(None) };
         self.records = self.records.saturating_add(source.count_records(plan.selection.first_dirty)?);
-        self.index += 1;
+        self.source_index += 1;
         // Only batch headers were read, so count a small fraction of the segment's size.
         Ok(Some(source.size() / 64))
     }
@@ -39,14 +39,14 @@ impl RecordCounter {
         config: &CleanerConfig,
         random: &mut Random,
     ) -> Result<MapPass> {
-        let index = plan.source_index(plan.selection.first_dirty);
-        let source = plan.sources.get(index);
+        let source_index = plan.source_index(plan.selection.first_dirty);
+        let source = plan.sources.get(source_index);
         let position = source.map_or(Ok(0), |source| source.indexed_position(plan.selection.first_dirty))?;
         Ok(MapPass {
             map: OffsetMap::new(self.records, config.dedupe_buffer_size, random),
             live_counts: LiveRecordCounts::default(),
             end: plan.selection.first_dirty,
-            index,
+            source_index,
             position,
             next_offset: Offset::ZERO,
             batch_keys: Vec::new(),
@@ -61,7 +61,7 @@ pub(super) struct MapPass {
     live_counts: LiveRecordCounts,
     /// Exclusive end of the offsets mapped so far.
     pub(super) end: Offset,
-    index: usize,
+    source_index: usize,
     position: u64,
     next_offset: Offset,
     /// Scratch buffer, reused for each batch.
@@ -86,7 +86,9 @@ impl MapPass {
 
     /// Maps one chunk of about `io_buffer_size` bytes.
     pub(super) fn step(&mut self, plan: &CompactionPlan, io_buffer_size: u64) -> Result<MapStatus> {
-        let Some((source, next_base)) = plan.sources.get(self.index).zip(plan.end_offsets.get(self.index)) else {
+        let Some((source, next_base)) =
+            plan.sources.get(self.source_index).zip(plan.end_offsets.get(self.source_index))
+        else {
             self.end = plan.selection.first_uncleanable;
             return Ok(MapStatus::Complete);
         };
@@ -98,7 +100,7 @@ impl MapPass {
         )?;
         if batches.is_empty() {
             self.end = self.end.max(*next_base);
-            self.index += 1;
+            self.source_index += 1;
             self.position = 0;
             self.next_offset = *next_base;
             return Ok(MapStatus::InProgress { bytes: 0 });

@@ -339,7 +339,7 @@ impl Cleaner {
         if let Some(failure) = self.failure.lock().as_ref().filter(|failure| failure.is_permanent) {
             return Err(failure.error.clone());
         }
-        // Compaction would turn missing records into an ordinary gap.
+        // Do not compact a corrupt log. Its missing records would then look like records that compaction removed.
         if self.dir.corruption.needs_repair() {
             let first = self.dir.corruption.findings().ranges.into_iter().next();
             return first.map_or(Ok(CompactionStatus::Idle), |range| Err(range.to_error()));

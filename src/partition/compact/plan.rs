@@ -38,8 +38,8 @@ pub(super) struct CompactionPlan {
     pub(super) now: Timestamp,
     /// The delete horizon for batches that get one in this round.
     pub(super) delete_horizon: Timestamp,
-    /// Tombstones and transaction markers expire only below this offset.
-    pub(super) fully_replicated: Offset,
+    /// The offset below which every replica has synced the log. Tombstones and markers expire only below it.
+    pub(super) fully_replicated_offset: Offset,
     is_replicated: bool,
     pub(super) aborted: AbortedTransactions,
     /// The last record of each active producer.
@@ -52,7 +52,7 @@ pub(super) struct Planner {
     offsets: LogOffsets,
     state: CleanerOffsets,
     config: PartitionConfig,
-    fully_replicated: Offset,
+    fully_replicated_offset: Offset,
     is_replicated: bool,
     rewind_count: u64,
 }
@@ -141,8 +141,16 @@ impl Planner {
         };
         let config = writer.config().clone();
         let settings = writer.settings();
-        let (fully_replicated, is_replicated) = (settings.fully_replicated_offset(), settings.is_replicated());
-        Self { view, offsets, state, config, fully_replicated, is_replicated, rewind_count: writer.rewind_count() }
+        let (fully_replicated_offset, is_replicated) = (settings.fully_replicated_offset(), settings.is_replicated());
+        Self {
+            view,
+            offsets,
+            state,
+            config,
+            fully_replicated_offset,
+            is_replicated,
+            rewind_count: writer.rewind_count(),
+        }
     }
 
     /// Returns the sealed segment that follows `selection`, if `min.compaction.lag.ms` applies to it.
@@ -228,12 +236,12 @@ impl CompactionPlan {
             && config.cleanup_policy.compacts()
             && config.min_compaction_lag <= self.min_lag
             && config.delete_retention <= self.delete_retention
-            && writer.settings().fully_replicated_offset() >= self.fully_replicated.min(end)
+            && writer.settings().fully_replicated_offset() >= self.fully_replicated_offset.min(end)
             && pins.min_offset().is_none_or(|pinned| pinned >= end)
     }
 
     /// Returns the leader epochs whose first batch must keep its header.
-    pub(super) fn preserved_epochs(&self) -> &[(LeaderEpoch, Offset)] {
+    pub(super) fn preserved_leader_epochs(&self) -> &[(LeaderEpoch, Offset)] {
         if self.is_replicated { &self.epochs } else { &[] }
     }
 

@@ -146,8 +146,9 @@ pub(super) struct RecordFilter<'a> {
     /// The delete horizon for batches that get one in this pass.
     pub(super) delete_horizon: Timestamp,
     /// The offset below which every replica has synced the log.
-    pub(super) fully_replicated: Offset,
-    pub(super) preserved_epochs: &'a [(LeaderEpoch, Offset)],
+    pub(super) fully_replicated_offset: Offset,
+    /// The leader epochs whose first batch must keep its header, with their start offsets.
+    pub(super) preserved_leader_epochs: &'a [(LeaderEpoch, Offset)],
     pub(super) aborted: &'a AbortedTransactions,
     pub(super) producers: &'a BTreeMap<ProducerId, LastRecord>,
 }
@@ -263,11 +264,12 @@ impl RecordFilter<'_> {
     /// Returns whether the batch's tombstones or marker can be removed.
     fn has_expired(&self, header: &BatchHeader) -> bool {
         header.delete_horizon().is_some_and(|horizon| horizon <= self.now)
-            && header.next_offset() <= self.fully_replicated
+            && header.next_offset() <= self.fully_replicated_offset
     }
 
     fn is_header_needed(&self, header: &BatchHeader) -> bool {
-        let starts_epoch = self.preserved_epochs.binary_search_by_key(&header.base_offset(), |(_, start)| *start);
+        let starts_epoch =
+            self.preserved_leader_epochs.binary_search_by_key(&header.base_offset(), |(_, start)| *start);
         starts_epoch.is_ok() || self.is_last_of_producer(header)
     }
 

@@ -176,7 +176,7 @@ impl CleanedSegmentWriter {
     /// Returns the segments, sealed and synced.
     pub(in crate::partition) fn seal(mut self) -> Result<Vec<Segment>> {
         self.flush()?;
-        // These entries remain if their markers were lost.
+        // A transaction index entry is normally written with its abort marker. Write those whose marker was lost.
         self.aborted.iter().try_for_each(|entry| self.current.append_aborted_transaction(*entry))?;
         self.current.seal()?;
         self.current.sync()?;

@@ -14,13 +14,13 @@ struct TestLog {
     now: Timestamp,
 }
 
-/// Returns the header of a batch of `count` records whose base sequence is `first`.
-fn batch(epoch: i16, first: i32, count: u32, transactional: bool, timestamp: i64) -> BatchHeader {
+/// Returns the header of a batch of `count` records from producer `ID`, with producer epoch `epoch`.
+fn batch(epoch: i16, base_sequence: i32, count: u32, transactional: bool, timestamp: i64) -> BatchHeader {
     let mut builder = BatchBuilder::new();
     for _ in 0..count {
         builder.push(&Record::new("v").timestamp(Timestamp(timestamp))).unwrap();
     }
-    builder.producer(ID, ProducerEpoch(epoch), Sequence(first));
+    builder.producer(ID, ProducerEpoch(epoch), Sequence(base_sequence));
     builder.transactional(transactional);
     *builder.seal(None).unwrap()
 }
@@ -152,7 +152,7 @@ fn detects_duplicates_of_last_five_batches() {
 #[test]
 fn marker_with_newer_epoch_resets_sequence() {
     let mut log = TestLog::default();
-    assert!(is_new(&log.push(Some(AppendOrigin::Client), &batch(0, 0, 3, true, 0))));
+    assert!(is_new(&log.push(Some(AppendOrigin::Client), &batch(0, 0, 3, /* transactional */ true, 0))));
     let result = log.append_client(0, 3, 3);
     assert!(matches!(result, Err(Error::InvalidTransactionState(_))), "{result:?}");
     let aborted = log.append_marker(1, TransactionResult::Aborted).unwrap();
@@ -180,19 +180,19 @@ const DAY: Duration = Duration::from_secs(86_400);
 fn expiration_uses_later_of_record_and_local_time() {
     let mut log = TestLog { now: Timestamp(100 * HOUR), ..TestLog::default() };
     // A record with an old timestamp expires by its append time.
-    log.push(None, &batch(0, 0, 1, false, 5)).unwrap();
+    log.push(None, &batch(0, 0, 1, /* transactional */ false, 5)).unwrap();
     assert_eq!(log.producers.expire(Timestamp(124 * HOUR - 1), DAY), 0);
     let mut copy = log.producers.clone();
     assert_eq!(copy.expire(Timestamp(124 * HOUR), DAY), 1);
     assert!(
-        is_new(&copy.check_batch(&batch(0, 77, 1, false, 5), AppendOrigin::Client)),
+        is_new(&copy.check_batch(&batch(0, 77, 1, /* transactional */ false, 5), AppendOrigin::Client)),
         "an expired producer can use any sequence"
     );
     // Loading a snapshot restarts the timer.
     log.producers.reset_last_seen(Timestamp(123 * HOUR));
     assert_eq!(log.producers.expire(Timestamp(147 * HOUR - 1), DAY), 0);
     // A record with a future timestamp expires by that timestamp.
-    log.push(None, &batch(0, 1, 1, false, 200 * HOUR)).unwrap();
+    log.push(None, &batch(0, 1, 1, /* transactional */ false, 200 * HOUR)).unwrap();
     assert_eq!(log.producers.expire(Timestamp(224 * HOUR - 1), DAY), 0);
     assert_eq!(log.producers.expire(Timestamp(224 * HOUR), DAY), 1);
 }
@@ -200,7 +200,7 @@ fn expiration_uses_later_of_record_and_local_time() {
 #[test]
 fn open_transaction_prevents_expiration() {
     let mut log = TestLog::default();
-    log.push(None, &batch(0, 0, 1, true, 0)).unwrap();
+    log.push(None, &batch(0, 0, 1, /* transactional */ true, 0)).unwrap();
     assert_eq!(log.producers.expire(Timestamp(1_000 * HOUR), DAY), 0);
     log.now = Timestamp(1_000 * HOUR);
     assert_eq!(log.append_marker(0, TransactionResult::Committed), None);
@@ -216,40 +216,40 @@ fn producer_entry_is_small() {
 #[test]
 fn newer_epoch_cannot_join_open_transaction() {
     let mut log = TestLog::default();
-    assert!(is_new(&log.push(Some(AppendOrigin::Client), &batch(0, 0, 1, true, 0))));
+    assert!(is_new(&log.push(Some(AppendOrigin::Client), &batch(0, 0, 1, /* transactional */ true, 0))));
     for origin in [AppendOrigin::Client, AppendOrigin::VerifiedClient, AppendOrigin::Coordinator] {
         log.producers.set_verification_guard(ID, ProducerEpoch(1));
-        let result = log.push(Some(origin), &batch(1, 0, 1, true, 0));
+        let result = log.push(Some(origin), &batch(1, 0, 1, /* transactional */ true, 0));
         assert!(matches!(result, Err(Error::InvalidTransactionState(_))), "{origin:?}: {result:?}");
     }
     log.append_marker(1, TransactionResult::Aborted).unwrap();
-    assert!(is_new(&log.push(Some(AppendOrigin::Client), &batch(1, 0, 1, true, 0))));
+    assert!(is_new(&log.push(Some(AppendOrigin::Client), &batch(1, 0, 1, /* transactional */ true, 0))));
 }
 
 #[test]
 fn opening_transaction_requires_verification_guard() {
     let mut log = TestLog::default();
     let is_rejected = |log: &mut TestLog, epoch: i16, first: i32| {
-        let result = log.push(Some(AppendOrigin::VerifiedClient), &batch(epoch, first, 1, true, 0));
+        let result = log.push(Some(AppendOrigin::VerifiedClient), &batch(epoch, first, 1, /* transactional */ true, 0));
         matches!(result, Err(Error::TransactionAborted))
     };
     assert!(is_rejected(&mut log, 0, 0), "no guard is set");
     log.producers.set_verification_guard(ID, ProducerEpoch(0));
     assert!(is_rejected(&mut log, 1, 0), "the guard is for another epoch");
-    assert!(is_new(&log.push(Some(AppendOrigin::VerifiedClient), &batch(0, 0, 1, true, 0))));
+    assert!(is_new(&log.push(Some(AppendOrigin::VerifiedClient), &batch(0, 0, 1, /* transactional */ true, 0))));
     log.producers.clear_verification_guard(ID, ProducerEpoch(0));
     assert!(
-        is_new(&log.push(Some(AppendOrigin::VerifiedClient), &batch(0, 1, 1, true, 0))),
+        is_new(&log.push(Some(AppendOrigin::VerifiedClient), &batch(0, 1, 1, /* transactional */ true, 0))),
         "an open transaction needs no guard"
     );
     log.append_marker(0, TransactionResult::Committed);
     assert!(is_rejected(&mut log, 0, 2), "the transaction has ended");
     assert!(
-        is_new(&log.push(Some(AppendOrigin::VerifiedClient), &batch(0, 2, 1, false, 0))),
+        is_new(&log.push(Some(AppendOrigin::VerifiedClient), &batch(0, 2, 1, /* transactional */ false, 0))),
         "a non-transactional batch needs no guard"
     );
     assert!(
-        is_new(&log.push(Some(AppendOrigin::Client), &batch(0, 3, 1, true, 0))),
+        is_new(&log.push(Some(AppendOrigin::Client), &batch(0, 3, 1, /* transactional */ true, 0))),
         "an application-managed transaction needs no guard"
     );
 }
@@ -262,8 +262,8 @@ fn transaction_with_lost_marker_is_aborted() {
         Some(AbortedTransaction { producer_id: ID, first_offset, last_offset, last_stable_offset })
     };
     let mut log = TestLog::default();
-    assert!(is_new(&log.push(None, &batch(0, 0, 2, true, 0))));
-    let next = batch(1, 0, 1, true, 0).with_offset_and_epoch(Offset(5), None);
+    assert!(is_new(&log.push(None, &batch(0, 0, 2, /* transactional */ true, 0))));
+    let next = batch(1, 0, 1, /* transactional */ true, 0).with_offset_and_epoch(Offset(5), None);
     assert_eq!(
         log.producers.apply(&next, None, Timestamp(0)),
         aborted(0, 5, 5),
@@ -273,24 +273,24 @@ fn transaction_with_lost_marker_is_aborted() {
     assert_eq!(log.append_marker(2, TransactionResult::Committed), None, "the second transaction commits");
     assert_eq!(log.producers.update_last_stable(log.end), Offset(7));
 
-    assert!(is_new(&log.push(None, &batch(2, 0, 1, true, 0))));
+    assert!(is_new(&log.push(None, &batch(2, 0, 1, /* transactional */ true, 0))));
     log.end = Offset(9);
     assert_eq!(
         log.append_marker(4, TransactionResult::Committed),
         aborted(7, 9, 10),
         "a later transaction's commit aborts the open one"
     );
-    let non_transactional = batch(4, 0, 1, false, 0);
+    let non_transactional = batch(4, 0, 1, /* transactional */ false, 0);
     assert!(is_new(&log.push(None, &non_transactional)));
-    assert!(is_new(&log.push(None, &batch(4, 1, 1, true, 0))));
-    let non_transactional = batch(5, 0, 1, false, 0).with_offset_and_epoch(Offset(20), None);
+    assert!(is_new(&log.push(None, &batch(4, 1, 1, /* transactional */ true, 0))));
+    let non_transactional = batch(5, 0, 1, /* transactional */ false, 0).with_offset_and_epoch(Offset(20), None);
     assert_eq!(log.producers.apply(&non_transactional, None, Timestamp(0)), aborted(11, 20, 21));
 }
 
 #[test]
 fn commit_must_match_open_transaction() {
     let mut log = TestLog::default();
-    assert!(is_new(&log.push(None, &batch(3, 0, 1, true, 0))));
+    assert!(is_new(&log.push(None, &batch(3, 0, 1, /* transactional */ true, 0))));
     let check = |log: &TestLog, epoch: i16, result: TransactionResult, version| {
         let (producer_id, producer_epoch) = (ID, ProducerEpoch(epoch));
         let marker =
@@ -316,7 +316,7 @@ fn commit_must_match_open_transaction() {
 fn stale_epoch_cannot_clear_newer_guard() {
     let mut producers = ProducerState::default();
     let can_open = |producers: &ProducerState, epoch: i16| {
-        producers.check_batch(&batch(epoch, 0, 1, true, 0), AppendOrigin::VerifiedClient).is_ok()
+        producers.check_batch(&batch(epoch, 0, 1, /* transactional */ true, 0), AppendOrigin::VerifiedClient).is_ok()
     };
     producers.set_verification_guard(ID, ProducerEpoch(4));
     producers.set_verification_guard(ID, ProducerEpoch(2));

@@ -1,4 +1,7 @@
 //! Following a leader: restarts, truncation, the log start offset and compaction.
+//!
+//! `batch(n)` has `n` records. `idempotent_batch` and `transactional` take a sequence number. `encoded_at` takes a
+//! batch, its base offset and its leader epoch.
 
 use super::*;
 use crate::clock::ClockReading;
@@ -15,7 +18,7 @@ fn catch_up(follower: &Partition, leader: &Partition) {
     while follower.log_end_offset() < leader.log_end_offset() {
         let fetched = leader.read_raw(follower.log_end_offset(), None, TO_LOG_END).unwrap();
         assert!(!fetched.records.is_empty());
-        follow(follower, &fetched.records).unwrap();
+        replicate(follower, &fetched.records).unwrap();
     }
     follower.update_high_watermark(leader.high_watermark());
 }
@@ -36,9 +39,10 @@ fn tombstones(count: usize, compression: Compression) -> BatchBuilder {
 
 #[test]
 fn uncommitted_marker_holds_last_stable_offset_after_snapshot_is_loaded() {
+    // `MemoryStorage::kill` simulates a process kill and returns the storage that the next process sees.
     for event in ["close", "kill", "reopen", "truncate"] {
         let storage = MemoryStorage::new(1);
-        let mut partition = open_manual(&storage, PartitionConfig::new());
+        let mut partition = open_with_manual_watermark(&storage, PartitionConfig::new());
         append(&partition, transactional(0));
         append(&partition, transactional(1));
         end_transaction(&partition, TransactionResult::Committed).unwrap();
@@ -50,9 +54,9 @@ fn uncommitted_marker_holds_last_stable_offset_after_snapshot_is_loaded() {
         match event {
             "close" => {
                 partition.close().unwrap();
-                partition = open_manual(&storage, PartitionConfig::new());
+                partition = open_with_manual_watermark(&storage, PartitionConfig::new());
             }
-            "kill" => partition = open_manual(&storage.kill(), PartitionConfig::new()),
+            "kill" => partition = open_with_manual_watermark(&storage.kill(), PartitionConfig::new()),
             "reopen" => partition.reopen().unwrap(),
             _ => {
                 append(&partition, batch(1));
@@ -70,9 +74,9 @@ fn uncommitted_marker_holds_last_stable_offset_after_snapshot_is_loaded() {
 fn uncommitted_batches_are_deduplicated_after_restart() {
     let storage = MemoryStorage::new(1);
     for is_retry in [false, true] {
-        let partition = open_manual(&storage, PartitionConfig::new());
+        let partition = open_with_manual_watermark(&storage, PartitionConfig::new());
         for sequence in 0..5 {
-            assert_eq!(partition.append(&mut sequenced(sequence)).unwrap().duplicate, is_retry);
+            assert_eq!(partition.append(&mut idempotent_batch(sequence)).unwrap().duplicate, is_retry);
         }
     }
 }
@@ -80,31 +84,31 @@ fn uncommitted_batches_are_deduplicated_after_restart() {
 #[test]
 fn high_watermark_of_lost_records_does_not_commit_new_ones() {
     let (storage, config) = (MemoryStorage::new(1), || PartitionConfig::new().durability(Durability::Os));
-    let partition = open_manual(&storage, config());
+    let partition = open_with_manual_watermark(&storage, config());
     append(&partition, batch(3));
     partition.advance_high_watermark(Offset(3)).unwrap();
     partition.stage_checkpoints().unwrap();
     let storage = storage.kill();
     storage.set_contents("data/t-0/00000000000000000000.log", &[]).unwrap();
-    let partition = open_manual(&storage, config());
+    let partition = open_with_manual_watermark(&storage, config());
     append(&partition, batch(3));
-    assert_eq!(open_manual(&storage.kill(), config()).high_watermark(), Offset(0));
+    assert_eq!(open_with_manual_watermark(&storage.kill(), config()).high_watermark(), Offset(0));
 }
 
 #[test]
 fn batch_that_spans_log_start_does_not_move_it() {
     for epoch in [0, 2] {
         let storage = MemoryStorage::new(1);
-        let partition = open_manual(&storage, PartitionConfig::new());
-        follow(&partition, &stored(batch(5), 0, 0)).unwrap();
+        let partition = open_with_manual_watermark(&storage, PartitionConfig::new());
+        replicate(&partition, &encoded_at(batch(5), 0, 0)).unwrap();
         partition.advance_high_watermark(Offset(5)).unwrap();
         partition.advance_log_start_offset(Offset(5)).unwrap();
-        follow(&partition, &stored(batch(10), 0, epoch)).unwrap();
+        replicate(&partition, &encoded_at(batch(10), 0, epoch)).unwrap();
         assert_eq!(read_offsets(&partition, TO_LOG_END), [5, 6, 7, 8, 9]);
-        let restarted = open_manual(&storage.crash(1), PartitionConfig::new());
+        let restarted = open_with_manual_watermark(&storage.crash(1), PartitionConfig::new());
         assert_eq!(read_offsets(&restarted, TO_LOG_END), [5, 6, 7, 8, 9]);
         for partition in [partition, restarted] {
-            assert_eq!((bounds(&partition), partition.high_watermark()), ((5, 10), Offset(5)));
+            assert_eq!((log_start_and_end(&partition), partition.high_watermark()), ((5, 10), Offset(5)));
             assert_eq!(partition.log_state().epochs(), [(LeaderEpoch(epoch), Offset(5))]);
         }
     }
@@ -114,11 +118,11 @@ fn batch_that_spans_log_start_does_not_move_it() {
 fn truncating_batch_that_spans_log_start_does_not_move_it() {
     let partition = follower(PartitionConfig::new());
     partition.truncate_fully_and_start_at(Offset(5)).unwrap();
-    follow(&partition, &stored(batch(10), 0, 0)).unwrap();
+    replicate(&partition, &encoded_at(batch(10), 0, 0)).unwrap();
     assert_eq!(partition.truncate_as_follower(Offset(7), TruncateMode::UncommittedOnly).unwrap(), Offset(5));
-    assert_eq!((bounds(&partition), partition.log_state().epochs().last()), ((5, 5), None));
-    follow(&partition, &stored(batch(1), 8, 1)).unwrap();
-    assert_eq!((bounds(&partition), read_offsets(&partition, TO_LOG_END)), ((5, 9), vec![8]));
+    assert_eq!((log_start_and_end(&partition), partition.log_state().epochs().last()), ((5, 5), None));
+    replicate(&partition, &encoded_at(batch(1), 8, 1)).unwrap();
+    assert_eq!((log_start_and_end(&partition), read_offsets(&partition, TO_LOG_END)), ((5, 9), vec![8]));
 }
 
 /// Loses power at each step of a full truncation and of the append that follows it.
@@ -130,16 +134,16 @@ fn full_truncation_leaves_prefix_or_new_log_after_crash() {
             let storage = MemoryStorage::new(1);
             let partition = open_replica(&storage, config());
             for (base, sequence) in (0..5).zip(0..) {
-                follow(&partition, &stored(transactional(sequence), base, 1)).unwrap();
+                replicate(&partition, &encoded_at(transactional(sequence), base, 1)).unwrap();
                 partition.roll().unwrap();
             }
             partition.update_high_watermark(Offset(4));
             partition.follow_log_start_offset(Offset(2)).unwrap();
             storage.crash_at(storage.operation_count() + step);
             let truncated = partition.truncate_fully_and_start_at(Offset(start));
-            let appended = follow(&partition, &stored(batch(2), start - 1, 2));
+            let appended = replicate(&partition, &encoded_at(batch(2), start - 1, 2));
             let restarted = open_replica(&storage.crash(step), config());
-            let (log_start, log_end) = bounds(&restarted);
+            let (log_start, log_end) = log_start_and_end(&restarted);
             assert_eq!(read_offsets(&restarted, TO_LOG_END), (log_start..log_end).collect::<Vec<_>>(), "step {step}");
             assert_eq!(restarted.recovery().lost_offsets, None, "step {step}");
             if log_start == start {
@@ -162,17 +166,17 @@ fn follower_deletes_only_below_leaders_log_start() {
     config.retention.bytes = Some(1);
     let partition = follower(config);
     for base in 0..3 {
-        follow(&partition, &stored(batch(1), base, 0)).unwrap();
+        replicate(&partition, &encoded_at(batch(1), base, 0)).unwrap();
         partition.roll().unwrap();
     }
     partition.update_high_watermark(Offset(1));
     partition.follow_log_start_offset(Offset(2)).unwrap();
     partition.update_high_watermark(Offset(3));
     partition.maintain(after_days(100)).unwrap();
-    assert_eq!(bounds(&partition), (1, 3));
+    assert_eq!(log_start_and_end(&partition), (1, 3));
     partition.become_leader(LeaderEpoch(1)).unwrap();
     partition.maintain(after_days(100)).unwrap();
-    assert_eq!(bounds(&partition), (2, 3));
+    assert_eq!(log_start_and_end(&partition), (2, 3));
 }
 
 #[test]
@@ -203,10 +207,10 @@ fn batch_that_compaction_made_larger_than_decompression_limit_is_readable() {
 #[test]
 fn replication_and_recovery_never_decompress() {
     // Byte 22 is the low byte of the attributes: 0x10 means transactional, and 0x04 means zstd.
-    let bytes = patched(stored(transactional(0), 0, 0), 22, &[0x14]);
+    let bytes = patched(encoded_at(transactional(0), 0, 0), 22, &[0x14]);
     let storage = MemoryStorage::new(1);
     let partition = open_replica(&storage, PartitionConfig::new());
-    follow(&partition, &bytes).unwrap();
+    replicate(&partition, &bytes).unwrap();
     let partition = open_replica(&storage.kill(), PartitionConfig::new());
     assert_eq!(partition.read_raw(Offset(0), None, TO_LOG_END).unwrap().records, bytes);
     partition.try_read(Offset(0), TO_LOG_END).unwrap_err();
@@ -220,7 +224,7 @@ fn compaction_keeps_tombstones_and_markers_for_lagging_follower() {
     catch_up(&follower, &leader);
     leader.set_fully_replicated_offset(Offset(2));
     end_transaction(&leader, TransactionResult::Aborted).unwrap();
-    append(&leader, sequenced(1));
+    append(&leader, idempotent_batch(1));
     let mut tombstone = batch(0);
     tombstone.push(&Record::tombstone("k")).unwrap();
     append(&leader, tombstone);
@@ -257,7 +261,7 @@ fn power_loss_leaves_no_hole_in_a_compacted_replica() {
     let (storage, config) = (MemoryStorage::new(1), compacted().durability(Durability::Os).segment_bytes(200));
     let partition = open_replica(&storage, config.clone());
     for offset in 0..10 {
-        follow(&partition, &stored(batch(1), offset, 0)).unwrap();
+        replicate(&partition, &encoded_at(batch(1), offset, 0)).unwrap();
     }
     for seed in 0..50 {
         let recovered = open_replica(&storage.crash(seed), config.clone());
@@ -274,7 +278,7 @@ fn repeated_recovery_reads_the_segments_of_an_interrupted_swap() {
         for (offset, key) in (0..).zip(["a", "b", "b"]) {
             let mut batch = batch(0);
             batch.push(&Record::new("v").key(key)).unwrap();
-            follow(&partition, &stored(batch, offset, 0)).unwrap();
+            replicate(&partition, &encoded_at(batch, offset, 0)).unwrap();
             partition.roll().unwrap();
         }
         partition.update_high_watermark(Offset(3));
@@ -298,7 +302,7 @@ fn recovery_reports_corruption_again_until_it_is_repaired() {
     let (storage, config) = (MemoryStorage::new(1), PartitionConfig::new().segment_bytes(200));
     let partition = open_replica(&storage, config.clone());
     for offset in 0..10 {
-        follow(&partition, &stored(batch(1), offset, 0)).unwrap();
+        replicate(&partition, &encoded_at(batch(1), offset, 0)).unwrap();
     }
     let mut corrupt_count = 0;
     for seed in 0..50 {

@@ -34,7 +34,7 @@ fn builder(storage: &MemoryStorage, config: PartitionConfig) -> PartitionBuilder
     Partition::builder("data/t-0").config(config).storage(storage.shared()).clock(Arc::new(ManualClock::at(NOW)))
 }
 
-fn open_manual(storage: &MemoryStorage, config: PartitionConfig) -> Partition {
+fn open_with_manual_watermark(storage: &MemoryStorage, config: PartitionConfig) -> Partition {
     builder(storage, config.high_watermark_mode(HighWatermarkMode::Manual)).open().unwrap()
 }
 
@@ -51,7 +51,7 @@ fn context(storage: &MemoryStorage, clean_shutdown: bool) -> LogContext {
 }
 
 fn open_replica(storage: &MemoryStorage, config: PartitionConfig) -> Partition {
-    builder(storage, config).in_log(context(storage, false)).open().unwrap()
+    builder(storage, config).in_log(context(storage, /* clean_shutdown */ false)).open().unwrap()
 }
 
 fn follower(config: PartitionConfig) -> Partition {
@@ -68,6 +68,7 @@ fn compacted() -> PartitionConfig {
     PartitionConfig::new().cleanup_policy(CleanupPolicy::Compact)
 }
 
+/// Returns a batch of `records` records, all with the key "k".
 fn batch(records: usize) -> BatchBuilder {
     let mut batch = BatchBuilder::new();
     batch.default_timestamp(NOW);
@@ -77,14 +78,15 @@ fn batch(records: usize) -> BatchBuilder {
     batch
 }
 
-fn sequenced(sequence: i32) -> BatchBuilder {
+/// Returns a one-record batch from idempotent producer 1.
+fn idempotent_batch(sequence: i32) -> BatchBuilder {
     let mut batch = batch(1);
     batch.producer(ProducerId(1), ProducerEpoch(0), Sequence(sequence));
     batch
 }
 
 fn transactional(sequence: i32) -> BatchBuilder {
-    let mut batch = sequenced(sequence);
+    let mut batch = idempotent_batch(sequence);
     batch.transactional(true);
     batch
 }
@@ -100,7 +102,7 @@ fn end_transaction(partition: &Partition, result: TransactionResult) -> Result<(
 }
 
 /// Encodes a batch as a leader stores it.
-fn stored(mut batch: BatchBuilder, base: u64, epoch: i32) -> Vec<u8> {
+fn encoded_at(mut batch: BatchBuilder, base: u64, epoch: i32) -> Vec<u8> {
     batch.base_offset(Offset(base));
     batch.leader_epoch(LeaderEpoch(epoch));
     batch.encode().unwrap().to_vec()
@@ -109,17 +111,18 @@ fn stored(mut batch: BatchBuilder, base: u64, epoch: i32) -> Vec<u8> {
 /// Overwrites part of an encoded batch and corrects its checksum.
 fn patched(mut bytes: Vec<u8>, position: usize, patch: &[u8]) -> Vec<u8> {
     bytes[position..position + patch.len()].copy_from_slice(patch);
+    // The checksum is at bytes 17..21 and covers everything after it.
     let checksum = crate::record::header::crc32c(&bytes[21..]);
     bytes[17..21].copy_from_slice(&checksum.to_be_bytes());
     bytes
 }
 
-fn follow(partition: &Partition, bytes: &[u8]) -> Result<()> {
+fn replicate(partition: &Partition, bytes: &[u8]) -> Result<()> {
     partition.append_from_leader(bytes, LeaderEpoch(i32::MAX))?.wait()
 }
 
 /// Returns the log start offset and the log end offset.
-fn bounds(partition: &Partition) -> (u64, u64) {
+fn log_start_and_end(partition: &Partition) -> (u64, u64) {
     (partition.log_start_offset().0, partition.log_end_offset().0)
 }
 

@@ -1,4 +1,7 @@
 //! Appends from, and reads for, clients on other nodes.
+//!
+//! `batch(n)` has `n` records. `idempotent_batch` and `transactional` take a sequence number. `encoded_at` takes a
+//! batch, its base offset and its leader epoch.
 
 use std::time::Duration;
 
@@ -8,16 +11,18 @@ use crate::config::TimestampType;
 #[test]
 fn invalid_client_batches_are_rejected() {
     let partition = leader(compacted().max_message_bytes(500).max_timestamp_after(Some(Duration::from_secs(1))));
-    let valid = stored(sequenced(0), 0, 0);
+    let valid = encoded_at(idempotent_batch(0), 0, 0);
     let reject = |bytes: &[u8]| partition.append_encoded(bytes, AppendOrigin::Client, None).unwrap_err();
     for len in 0..valid.len() {
         assert!(matches!(reject(&valid[..len]), Error::InvalidBatch { .. }));
     }
+    // Skip the base offset, length and leader epoch in the first 16 bytes, which the checksum does not cover.
     for position in 16..valid.len() {
         let mut bytes = valid.clone();
         bytes[position] ^= 1;
         reject(&bytes);
     }
+    // Each case overwrites the header field at the given byte position.
     for (case, position, byte) in [
         ("log append time", 22, &[0x08][..]),
         ("control batch", 22, &[0x20]),
@@ -31,7 +36,7 @@ fn invalid_client_batches_are_rejected() {
     }
     assert!(matches!(reject(&patched(valid.clone(), 64, &[2])), Error::InvalidBatch { .. }), "offset delta");
     assert!(matches!(reject(&valid.repeat(2)), Error::InvalidRecord(_)));
-    assert!(matches!(reject(&stored(batch(100), 0, 0)), Error::BatchTooLarge { .. }));
+    assert!(matches!(reject(&encoded_at(batch(100), 0, 0)), Error::BatchTooLarge { .. }));
     let reject_record = |record: Record<'_>| {
         let mut batch = batch(1);
         batch.push(&record).unwrap();
@@ -40,14 +45,14 @@ fn invalid_client_batches_are_rejected() {
     assert!(matches!(reject_record(Record::new("v")), Error::NullKey { index: 1 }));
     let late = Record::tombstone("k").timestamp(Timestamp(NOW.0 + 1_001));
     assert!(matches!(reject_record(late), Error::InvalidTimestamp { .. }));
-    assert_eq!(bounds(&partition), (0, 0));
+    assert_eq!(log_start_and_end(&partition), (0, 0));
 }
 
 #[test]
 fn batch_appended_locally_can_be_sent_to_another_leader() {
     for timestamp_type in [TimestampType::CreateTime, TimestampType::LogAppendTime] {
         let [local, remote] = [(); 2].map(|()| leader(PartitionConfig::new().timestamp_type(timestamp_type)));
-        let mut batch = sequenced(0);
+        let mut batch = idempotent_batch(0);
         batch.push(&Record::new("v").timestamp(Timestamp(NOW.0 + 5))).unwrap();
         for is_retry in [false, true] {
             let first = local.append_sealed(&mut batch, AppendOrigin::Client, None).unwrap();
@@ -96,9 +101,12 @@ fn invalid_fetched_batch_is_neither_returned_nor_skipped() {
         let raw = RawFetch { records: records.into(), next_offset, high_watermark, ..RawFetch::default() };
         FetchData::from_raw(raw, Offset(offset), IsolationLevel::ReadUncommitted, 1_000)
     };
-    let at = |base| stored(batch(1), base, 0);
-    for invalid in [at(0), at(5), at(1)[..65].to_vec(), patched(at(1), 61, &[0]), vec![0xff; 80]] {
-        let fetched = decode([at(0), invalid.clone()].concat(), 0).unwrap();
+    let batch_at = |base| encoded_at(batch(1), base, 0);
+    // A repeated offset, a batch at the high watermark, a truncated batch, a zero record length, and garbage.
+    for invalid in
+        [batch_at(0), batch_at(5), batch_at(1)[..65].to_vec(), patched(batch_at(1), 61, &[0]), vec![0xff; 80]]
+    {
+        let fetched = decode([batch_at(0), invalid.clone()].concat(), 0).unwrap();
         assert_eq!((fetched.records().count(), fetched.next_offset()), (1, Offset(1)));
         assert!(matches!(decode(invalid, 1), Err(Error::InvalidBatch { .. })));
     }

@@ -1,4 +1,7 @@
 //! Roles, leader epochs, commits and durability.
+//!
+//! `batch(n)` has `n` records. `idempotent_batch` and `transactional` take a sequence number. `encoded_at` takes a
+//! batch, its base offset and its leader epoch.
 
 use super::*;
 use crate::storage::Fault;
@@ -7,20 +10,20 @@ fn is_committed(partition: &Partition, ticket: AppendTicket) -> bool {
     matches!(partition.poll_committed(ticket), Some(Ok(())))
 }
 
-fn is_lost(partition: &Partition, ticket: AppendTicket) -> bool {
+fn is_leadership_lost(partition: &Partition, ticket: AppendTicket) -> bool {
     matches!(partition.poll_committed(ticket), Some(Err(Error::LeadershipLost { .. })))
 }
 
 #[test]
 fn follower_rejects_appends_and_deletions() {
     let partition = follower(PartitionConfig::new());
-    follow(&partition, &stored(sequenced(0), 0, 0)).unwrap();
+    replicate(&partition, &encoded_at(idempotent_batch(0), 0, 0)).unwrap();
     partition.update_high_watermark(Offset(1));
     for result in [
         partition.append(&mut batch(1)).map(drop),
-        partition.append(&mut sequenced(0)).map(drop),
+        partition.append(&mut idempotent_batch(0)).map(drop),
         partition.append_sealed(&mut batch(1), AppendOrigin::Coordinator, None).map(drop),
-        partition.append_encoded(&stored(batch(1), 0, 0), AppendOrigin::Client, None).map(drop),
+        partition.append_encoded(&encoded_at(batch(1), 0, 0), AppendOrigin::Client, None).map(drop),
         end_transaction(&partition, TransactionResult::Aborted),
         partition.advance_log_start_offset(Offset(1)).map(drop),
         partition.delete_records(None).map(drop),
@@ -28,20 +31,20 @@ fn follower_rejects_appends_and_deletions() {
     ] {
         assert!(matches!(result, Err(Error::NotLeader { .. })), "{result:?}");
     }
-    assert_eq!(bounds(&partition), (0, 1));
+    assert_eq!(log_start_and_end(&partition), (0, 1));
 }
 
 #[test]
 fn public_handle_and_leader_reject_follower_operations() {
     let (follower, leader) = (follower(PartitionConfig::new()), leader(PartitionConfig::new()));
-    let bytes = stored(batch(1), 0, 0);
+    let bytes = encoded_at(batch(1), 0, 0);
     for result in [
         follower.truncate_to(Offset(0), TruncateMode::Force).map(drop),
         follower.append_as_follower(&bytes, LeaderEpoch(0)).map(drop),
         follower.advance_high_watermark(Offset(0)),
         follower.begin_leader_epoch(LeaderEpoch(1)),
         follower.reopen(),
-        follow(&leader, &bytes),
+        replicate(&leader, &bytes),
         leader.truncate_as_follower(Offset(0), TruncateMode::Force).map(drop),
         leader.truncate_fully_and_start_at(Offset(5)),
         leader.follow_log_start_offset(Offset(0)),
@@ -77,13 +80,14 @@ fn append_in_another_epoch_is_rejected() {
         let result = partition.append_sealed(&mut batch, AppendOrigin::Coordinator, Some(LeaderEpoch(epoch)));
         assert_eq!(matches!(result, Err(Error::NotLeader { .. })), epoch != 3);
     }
-    assert_eq!(bounds(&partition), (0, 1));
+    assert_eq!(log_start_and_end(&partition), (0, 1));
 }
 
 #[test]
 fn durable_append_is_not_committed_until_high_watermark_passes() {
     let partition = leader(PartitionConfig::new());
-    let tickets = [append(&partition, sequenced(0)), append(&partition, sequenced(0)), partition.log_end_ticket()];
+    let tickets =
+        [append(&partition, idempotent_batch(0)), append(&partition, idempotent_batch(0)), partition.log_end_ticket()];
     partition.sync().unwrap();
     partition.become_leader(LeaderEpoch(1)).unwrap();
     assert!(tickets.iter().all(|ticket| partition.poll_committed(*ticket).is_none()));
@@ -101,12 +105,16 @@ fn high_watermark_of_later_leader_does_not_commit_append() {
     partition.update_high_watermark(Offset(1));
     partition.become_follower();
     partition.truncate_as_follower(Offset(1), TruncateMode::UncommittedOnly).unwrap();
-    follow(&partition, &stored(batch(1), 1, 1)).unwrap();
+    replicate(&partition, &encoded_at(batch(1), 1, 1)).unwrap();
     partition.update_high_watermark(Offset(2));
     let as_follower = partition.log_end_ticket();
-    assert!(is_lost(&partition, replaced));
+    assert!(is_leadership_lost(&partition, replaced));
     partition.become_leader(LeaderEpoch(2)).unwrap();
-    assert!(is_committed(&partition, committed) && is_lost(&partition, replaced) && is_lost(&partition, as_follower));
+    assert!(
+        is_committed(&partition, committed)
+            && is_leadership_lost(&partition, replaced)
+            && is_leadership_lost(&partition, as_follower)
+    );
 }
 
 #[test]
@@ -117,11 +125,11 @@ fn poisoned_leader_recovers_as_follower() {
     let ticket = append(&partition, batch(1));
     storage.fail_from(storage.operation_count(), Fault::Io);
     partition.sync().unwrap_err();
-    assert!(is_lost(&partition, ticket));
+    assert!(is_leadership_lost(&partition, ticket));
     storage.clear_faults();
     partition.recover().unwrap();
     partition.update_high_watermark(Offset(1));
-    assert!(is_lost(&partition, ticket) && partition.leading_epoch().is_none());
+    assert!(is_leadership_lost(&partition, ticket) && partition.leading_epoch().is_none());
 }
 
 #[test]
@@ -137,7 +145,10 @@ fn verification_guard_does_not_outlive_leadership() {
 #[test]
 fn sole_replica_syncs_everything_before_next_commit() {
     let (storage, requests) = (MemoryStorage::new(1), Arc::new(FlushRequests::default()));
-    let context = LogContext { flush_listener: Some(Arc::clone(&requests) as _), ..context(&storage, false) };
+    let context = LogContext {
+        flush_listener: Some(Arc::clone(&requests) as _),
+        ..context(&storage, /* clean_shutdown */ false)
+    };
     let partition = builder(&storage, PartitionConfig::new()).in_log(context).open().unwrap();
     partition.become_leader(LeaderEpoch(0)).unwrap();
     append(&partition, batch(1));
@@ -186,10 +197,11 @@ fn observer_is_called_after_each_change() {
 #[test]
 fn clean_shutdown_of_log_applies_only_to_first_open() {
     let storage = MemoryStorage::new(1);
-    follow(&open_replica(&storage, PartitionConfig::new()), &stored(batch(1), 0, 0)).unwrap();
-    let checkpoints = context(&storage, true).checkpoints;
+    replicate(&open_replica(&storage, PartitionConfig::new()), &encoded_at(batch(1), 0, 0)).unwrap();
+    let checkpoints = context(&storage, /* clean_shutdown */ true).checkpoints;
     for is_clean in [true, false] {
-        let context = LogContext { checkpoints: Arc::clone(&checkpoints), ..context(&storage, true) };
+        let context =
+            LogContext { checkpoints: Arc::clone(&checkpoints), ..context(&storage, /* clean_shutdown */ true) };
         let partition = builder(&storage, PartitionConfig::new()).in_log(context).open().unwrap();
         assert_eq!(partition.recovery().clean_shutdown, is_clean);
     }

@@ -13,12 +13,12 @@ use crate::segment::{ReadBounds, RecoveryOptions, SegmentBatches, SegmentReader}
 use crate::storage::{Fault, MemoryStorage};
 use crate::types::{LeaderEpoch, Offset, Timestamp};
 
-const INTERVAL: u32 = 250;
+const INDEX_INTERVAL_BYTES: u32 = 250;
 const BASE: u64 = 100;
 
 /// Writes a sealed segment of `count` batches, each with three records and about 100 bytes, and returns the batches.
 fn write_segment(dir: &SegmentDir, count: u64) -> Vec<Vec<u8>> {
-    let mut segment = dir.create_segment(BASE, &config(INTERVAL));
+    let mut segment = dir.create_segment(BASE, &config(INDEX_INTERVAL_BYTES));
     let batches: Vec<_> = (0..count).map(|i| batch(BASE + i * 3, 3, 100 + i as usize % 7, 1000 + i as i64)).collect();
     for bytes in &batches {
         append(&mut segment, bytes);
@@ -27,6 +27,7 @@ fn write_segment(dir: &SegmentDir, count: u64) -> Vec<Vec<u8>> {
     batches
 }
 
+/// Returns the bounds for reading a whole segment of `count` batches from `write_segment`.
 fn bounds(count: u64) -> ReadBounds<'static> {
     ReadBounds {
         up_to: Offset(BASE + count * 3),
@@ -101,7 +102,7 @@ fn invalid_index_files_are_rebuilt() {
                     Some(bytes) => dir.write_file(BASE, extension, &bytes),
                     None => dir.remove_file(BASE, extension),
                 }
-                let segment = dir.load_segment(BASE, &config(INTERVAL));
+                let segment = dir.load_segment(BASE, &config(INDEX_INTERVAL_BYTES));
                 let result = read_all(segment.reader(), Offset(BASE), 400, &bounds(40)).unwrap();
                 assert_eq!(result, batches, "{} {extension} {case}", dir.name);
                 let result = segment.reader().offset_for_timestamp(Timestamp(1030), Offset(0), &bounds(40)).unwrap();
@@ -132,7 +133,7 @@ fn invalid_index_entry_is_detected_on_use() {
         let mut bytes = original.clone();
         bytes[middle + field..middle + field + change.len()].copy_from_slice(&change);
         dir.write_file(BASE, "index", &bytes);
-        let segment = dir.load_segment(BASE, &config(INTERVAL));
+        let segment = dir.load_segment(BASE, &config(INDEX_INTERVAL_BYTES));
         for read_bounds in [bounds(60), ReadBounds { contiguous: false, ..bounds(60) }] {
             for (i, bytes) in batches.iter().enumerate() {
                 for offset in 0..3 {
@@ -151,7 +152,7 @@ fn unwritable_index_stays_in_memory() {
     let dir = root_dir(&storage);
     let batches = write_segment(&dir, 40);
     dir.remove_file(BASE, "index");
-    let segment = dir.load_segment(BASE, &config(INTERVAL));
+    let segment = dir.load_segment(BASE, &config(INDEX_INTERVAL_BYTES));
     storage.fail_when(|operation| {
         let is_index = operation.path.extension().is_some_and(|e| e == "index");
         is_index.then_some(Fault::PermissionDenied)
@@ -177,7 +178,7 @@ fn bit_flip_affects_only_its_batch() {
                 bytes[byte_index] ^= 1 << bit;
                 dir.write_file(BASE, "log", &bytes);
                 dir.write_file(BASE, "index", &index);
-                let segment = dir.load_segment(BASE, &config(INTERVAL));
+                let segment = dir.load_segment(BASE, &config(INDEX_INTERVAL_BYTES));
                 let (readable, corrupt_ranges) = read_skipping_corruption(segment.reader(), &bounds(12));
                 let expected: Vec<_> = [&batches[..target], &batches[target + 1..]].concat();
                 let case = format!("batch {target} byte {} bit {bit}", byte_index - start);
@@ -227,7 +228,7 @@ fn torn_base_offset_after_corruption_is_rejected() {
         for (base, is_readable) in [(BASE, false), (BASE + 15, true)] {
             bytes[last..last + 8].copy_from_slice(&base.to_be_bytes());
             dir.write_file(BASE, "log", &bytes);
-            let mut segment = dir.load_segment(BASE, &config(INTERVAL));
+            let mut segment = dir.load_segment(BASE, &config(INDEX_INTERVAL_BYTES));
             let options = RecoveryOptions { contiguous: true, ..RecoveryOptions::sealed(end) };
             let recovery = segment.recover(&options, &mut ()).unwrap();
             assert_eq!(recovery.next_offset, is_readable.then_some(end), "{}", dir.name);
@@ -246,7 +247,7 @@ fn torn_base_offset_after_corruption_is_rejected() {
 fn leader_epoch_mismatch_is_corruption() {
     let dir = memory_dir();
     let batches = write_segment(&dir, 12);
-    let segment = dir.load_segment(BASE, &config(INTERVAL));
+    let segment = dir.load_segment(BASE, &config(INDEX_INTERVAL_BYTES));
     let epochs = [(EPOCH, Offset(0)), (LeaderEpoch(9), Offset(BASE + 30))];
     let with_later_epoch = ReadBounds { leader_epochs: Some(&epochs), ..bounds(12) };
     let (readable, corrupt_ranges) = read_skipping_corruption(segment.reader(), &with_later_epoch);
@@ -268,7 +269,7 @@ fn reads_continue_past_corrupt_length() {
             }
             bytes[start + 8..start + 12].copy_from_slice(&length.to_be_bytes());
             dir.write_file(BASE, "log", &bytes);
-            let segment = dir.load_segment(BASE, &config(INTERVAL));
+            let segment = dir.load_segment(BASE, &config(INDEX_INTERVAL_BYTES));
             let (readable, corrupt_ranges) = read_skipping_corruption(segment.reader(), &bounds(30));
             assert_eq!(corrupt_ranges, [BASE + 27..BASE + 30], "{} {length}", dir.name);
             assert_eq!(readable.len(), 29);
@@ -293,7 +294,7 @@ fn batch_embedded_in_record_value_is_ignored() {
     let mut bytes = batches.concat();
     bytes[batches[0].len() + 11] ^= 0x40;
     dir.write_file(BASE, "log", &bytes);
-    let segment = dir.load_segment(BASE, &config(INTERVAL));
+    let segment = dir.load_segment(BASE, &config(INDEX_INTERVAL_BYTES));
     let (readable, corrupt_ranges) = read_skipping_corruption(segment.reader(), &bounds(4));
     assert_eq!(corrupt_ranges, [BASE + 3..BASE + 6]);
     assert_eq!(readable, [&batches[0][..], &batches[2], &batches[3]]);
@@ -307,13 +308,13 @@ fn missing_tail_is_corruption() {
         let truncated_len: usize = batches[..10].iter().map(Vec::len).sum();
         for len in [truncated_len, truncated_len + 5, truncated_len + 70] {
             dir.write_file(BASE, "log", &batches.concat()[..len]);
-            let segment = dir.load_segment(BASE, &config(INTERVAL));
+            let segment = dir.load_segment(BASE, &config(INDEX_INTERVAL_BYTES));
             let (readable, corrupt_ranges) = read_skipping_corruption(segment.reader(), &bounds(12));
             assert_eq!(readable, batches[..10], "{}", dir.name);
             assert_eq!(corrupt_ranges, [BASE + 30..BASE + 36]);
         }
         dir.write_file(BASE, "log", &batches.concat()[..truncated_len]);
-        let segment = dir.load_segment(BASE, &config(INTERVAL));
+        let segment = dir.load_segment(BASE, &config(INDEX_INTERVAL_BYTES));
         let gaps_allowed = ReadBounds { contiguous: false, ..bounds(12) };
         let fetched = segment.reader().read(Offset(BASE + 30), 1, &gaps_allowed).unwrap();
         assert!(fetched.end_of_segment && fetched.batches.is_empty());
@@ -329,7 +330,7 @@ fn recovers_tail_torn_at_any_byte() {
         let valid_len: usize = batches[..5].iter().map(Vec::len).sum();
         for torn in 0..batches[5].len() {
             dir.write_file(BASE, "log", &batches.concat()[..valid_len + torn]);
-            let mut segment = dir.load_segment(BASE, &config(INTERVAL));
+            let mut segment = dir.load_segment(BASE, &config(INDEX_INTERVAL_BYTES));
             let recovery = segment.recover(&RecoveryOptions::active(), &mut ()).unwrap();
             assert_eq!(recovery.valid_bytes, valid_len as u64, "{} {torn}", dir.name);
             assert_eq!(recovery.next_offset, Some(Offset(BASE + 15)));
@@ -376,7 +377,7 @@ fn randomly_corrupted_batches_are_never_returned() {
             }
         }
         dir.write_file(BASE, "log", &bytes);
-        let mut segment = dir.load_segment(BASE, &config(INTERVAL));
+        let mut segment = dir.load_segment(BASE, &config(INDEX_INTERVAL_BYTES));
         for read_bounds in [bounds(20), ReadBounds { contiguous: false, ..bounds(20) }] {
             let (readable, _) = read_skipping_corruption(segment.reader(), &read_bounds);
             let mut next = Offset(BASE);

@@ -12,7 +12,7 @@ use crate::segment::{ReadBounds, RecoveryOptions, Segment, SegmentConfig, Segmen
 use crate::storage::{FileStorage, Storage};
 use crate::types::{LeaderEpoch, Offset, Timestamp};
 
-const INTERVAL: u32 = 4096;
+const INDEX_INTERVAL_BYTES: u32 = 4096;
 
 struct Fixture {
     expected: Value,
@@ -25,7 +25,7 @@ fn as_u64(value: &Value) -> u64 {
 }
 
 fn config() -> SegmentConfig {
-    SegmentConfig { index_interval_bytes: INTERVAL, ..SegmentConfig::default() }
+    SegmentConfig { index_interval_bytes: INDEX_INTERVAL_BYTES, ..SegmentConfig::default() }
 }
 
 /// Copies the fixture into `dir`, except for the files that match `skip`, and loads it.

@@ -22,7 +22,7 @@ use crate::trace;
 const MAGIC: [u8; 4] = *b"TAFF";
 const CHECKSUMMED_START: usize = 8;
 pub(crate) const HEADER_BYTES: usize = 10;
-/// The search for a flipped bit takes quadratic time.
+/// Larger files are not corrected, because the search for a flipped bit takes quadratic time.
 const MAX_CORRECTABLE_BYTES: usize = 8 << 10;
 
 /// Atomically and durably replaces a framed file.

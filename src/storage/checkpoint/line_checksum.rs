@@ -4,10 +4,12 @@
 //! preceding bytes as 32 characters, most significant bit first: a space for 0 and a tab for 1. Unlike a checksum in a
 //! second file, it is replaced atomically with the entries, and disappears if another program rewrites them.
 
-const LENGTH: usize = 32;
+const CHECKSUM_CHARS: usize = 32;
 
-/// Adds the checksum to a rendered checkpoint. One without entries becomes an empty file, which means the same.
+/// Adds the checksum to a rendered checkpoint. A checkpoint without entries has no line to attach the checksum to. It
+/// becomes an empty file, which also parses as having no entries.
 pub(crate) fn add(text: &str) -> Vec<u8> {
+    // The first two lines are the version and the entry count.
     if text.lines().nth(2).is_none() {
         return Vec::new();
     }
@@ -17,15 +19,16 @@ pub(crate) fn add(text: &str) -> Vec<u8> {
 
 /// Returns `false` if the file has a checksum that does not match.
 pub(super) fn is_valid(bytes: &[u8]) -> bool {
-    let Some((content, stored)) = bytes.strip_suffix(b"\n").and_then(<[u8]>::split_last_chunk::<LENGTH>) else {
+    let Some((content, stored)) = bytes.strip_suffix(b"\n").and_then(<[u8]>::split_last_chunk::<CHECKSUM_CHARS>) else {
         return true;
     };
-    // A flipped bit can turn the first space into the digit 0, so that character does not decide whether there is one.
+    // Ignore the first character when detecting the checksum. A flipped bit can turn that space into the digit 0, and
+    // the file would then pass as having no checksum and a ten times larger last offset.
     let has_checksum = stored[1..].iter().all(|byte| matches!(byte, b' ' | b'\t'));
     !has_checksum || *stored == encode(content)
 }
 
-fn encode(content: &[u8]) -> [u8; LENGTH] {
+fn encode(content: &[u8]) -> [u8; CHECKSUM_CHARS] {
     let checksum = crc32fast::hash(content);
-    std::array::from_fn(|index| if (checksum >> (LENGTH - 1 - index)) & 1 == 0 { b' ' } else { b'\t' })
+    std::array::from_fn(|index| if (checksum >> (CHECKSUM_CHARS - 1 - index)) & 1 == 0 { b' ' } else { b'\t' })
 }

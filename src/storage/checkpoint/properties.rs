@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! #
-//! #2026-11-30T10:00:00Z                  two lines of comment
+//! #taffrail crc32 <8 hex digits>         checksum of the lines below; Kafka writes a date here
 //! cluster.id=ASNFZ4mrze_-3LqYdlQyEA
 //! version=1
 //! directory.id=...                       optional

@@ -40,7 +40,7 @@ impl FileLock {
                 let pid = std::process::id().to_string();
                 file.set_len(0)?;
                 match file.write_all_at(pid.as_bytes(), 0) {
-                    // The process id only improves error messages.
+                    // Ignore a full disk, because the process id is only used in error messages.
                     Err(error) if is_out_of_space(&error) => {}
                     result => result?,
                 }

@@ -100,6 +100,7 @@ impl DescriptorPool {
         let open = self.open_count.fetch_add(1, Ordering::Relaxed) + 1;
         let enqueued_at = self.tick.fetch_add(1, Ordering::Relaxed) + 1;
         let mut queue = self.queue.lock();
+        // Remove the entries of dropped handles once they clearly outnumber the open files.
         if queue.len() > 2 * open + 64 {
             queue.retain(|entry| entry.file.strong_count() > 0);
         }
@@ -222,21 +223,25 @@ mod tests {
     #[test]
     fn evicts_least_recently_used() {
         let pool = DescriptorPool::new(3);
-        let mut files: Vec<_> = (0..3).map(|_| open(&pool, false, false)).collect();
+        let mut files: Vec<_> = (0..3).map(|_| open(&pool, /* dirty */ false, /* syncs_fail */ false)).collect();
         files[0].last_used.store(pool.current_tick(), Ordering::Relaxed);
-        files.push(open(&pool, false, false));
+        files.push(open(&pool, /* dirty */ false, /* syncs_fail */ false));
         assert_eq!(open_states(&files), [true, false, true, true]);
-        files.push(open(&pool, false, false));
+        files.push(open(&pool, /* dirty */ false, /* syncs_fail */ false));
         assert_eq!(open_states(&files), [true, false, false, true, true]);
     }
 
     #[test]
     fn evicts_dirty_files_last() {
         let pool = DescriptorPool::new(3);
-        let mut files = vec![open(&pool, true, true), open(&pool, true, false), open(&pool, false, false)];
-        files.push(open(&pool, true, false));
+        let mut files = vec![
+            open(&pool, /* dirty */ true, /* syncs_fail */ true),
+            open(&pool, /* dirty */ true, /* syncs_fail */ false),
+            open(&pool, /* dirty */ false, /* syncs_fail */ false),
+        ];
+        files.push(open(&pool, /* dirty */ true, /* syncs_fail */ false));
         assert_eq!(open_states(&files), [true, true, false, true]);
-        files.push(open(&pool, false, false));
+        files.push(open(&pool, /* dirty */ false, /* syncs_fail */ false));
         assert_eq!(
             open_states(&files),
             [true, false, false, true, true],
@@ -249,7 +254,7 @@ mod tests {
     fn dropped_handles_do_not_accumulate() {
         let pool = DescriptorPool::new(10);
         for _ in 0..1000 {
-            drop(open(&pool, false, false));
+            drop(open(&pool, /* dirty */ false, /* syncs_fail */ false));
             pool.record_close();
         }
         assert!(pool.queue.lock().len() < 100);

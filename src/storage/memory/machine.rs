@@ -54,7 +54,7 @@ pub(super) struct SimulatedMachine {
     /// Unreferenced inodes are collected when the inode count exceeds this.
     gc_threshold: usize,
     pub(super) handles: BTreeMap<u64, Handle>,
-    /// The handles that no longer keep the space of a removed file in use.
+    /// The handles on which `release` was called. They count as closed when the used disk space is computed.
     pub(super) released_handles: BTreeSet<u64>,
     next_handle: u64,
     /// The held locks, by inode number.
