@@ -144,7 +144,6 @@ fn surviving_fork_does_not_retain_lock() {
             // SAFETY: As in `in_fork`. The grandchild also terminates with `_exit` when this closure returns.
             let is_grandchild = unsafe { libc::fork() } == 0;
             if is_grandchild {
-                drop(writer.try_clone());
                 wait_for_eof(&reader, &writer);
             }
             0
