@@ -111,13 +111,13 @@ impl<'a> IntegrityCheck<'a> {
 
     /// Durably records that the last segment lacks `lost`, so that the log can continue after those offsets.
     pub(super) fn record_lost_tail(&self, state: &mut RecoveryState, lost: Range<Offset>) -> Result<()> {
-        let Some(last) = state.segments.last() else { return Ok(()) };
-        let (position, reason) = state.corrupt_tail.take().unwrap_or((last.size(), Corruption::Missing));
+        let Some(segment) = state.segments.last() else { return Ok(()) };
+        let (position, reason) = state.corrupt_tail.take().unwrap_or((segment.size(), Corruption::Missing));
         // The end of a replica's log may not have been committed, so the node decides whether to restore it.
         let was_durable = self.dir.corruption.handling() != Handling::Repair;
         self.dir.corruption.with_state(|known| known.findings.ranges.retain(|range| range.offsets.start < lost.start));
         self.dir.corruption.add(&CorruptRange {
-            path: last.reader().path(),
+            path: segment.reader().path(),
             position,
             offsets: lost,
             reason,

@@ -3,6 +3,7 @@
 use std::io::{self, Read};
 use std::process::Stdio;
 use std::thread;
+use std::time::Duration;
 
 use taffrail::{Log, Offset};
 
@@ -16,6 +17,8 @@ fn write(directory: &str) {
     let mut pipeline = Pipeline::new(&Log::open(directory).unwrap());
     while !parent.is_finished() {
         pipeline.step();
+        // At full speed, the log would grow faster than the parent can check its backups.
+        thread::sleep(Duration::from_millis(10));
         if pipeline.count.is_multiple_of(50) {
             pipeline.compact();
         }
@@ -44,8 +47,11 @@ fn tailing_and_backups_work_beside_a_writer_process() {
         });
         assert_eq!(seen, numbers(0..seen.len()));
         last.seek(Offset::ZERO);
-        let latest: usize = read_values(&mut last, 64 << 10).unwrap().last().unwrap().parse().unwrap();
-        assert!(latest + 2 >= seen.len());
+        // A compaction during the read can replace the remaining values with one that was written later.
+        wait_until("a current value has been read", || {
+            let values = read_values(&mut last, 64 << 10).unwrap();
+            values.last().is_some_and(|latest| latest.parse::<usize>().unwrap() + 2 >= seen.len())
+        });
 
         log.backup(&backup).unwrap();
         let restored = other_directory();

@@ -159,29 +159,31 @@ impl RecoveredMetadata {
             }
         }
         for topic in partitions.chunk_by_mut(|a, b| a.summary.partition.topic == b.summary.partition.topic) {
-            let Some(last) = topic.last().map(|partition| partition.summary.partition.clone()) else { continue };
+            let Some(highest) = topic.last().map(|partition| partition.summary.partition.clone()) else { continue };
             let ids = topic.iter().filter_map(|partition| partition.topic_id);
             let id = ids.max_by_key(|id| self.configs.contains_key(id));
             let id = id
-                .or(self.image.topic(&last.topic).map(|topic| topic.id))
-                .unwrap_or_else(|| derive_topic_id(&last.topic));
+                .or(self.image.topic(&highest.topic).map(|topic| topic.id))
+                .unwrap_or_else(|| derive_topic_id(&highest.topic));
             for partition in topic {
                 partition.topic_id = Some(id);
             }
-            let count = self.image.topic_by_id(id).map_or(0, |topic| topic.config.partitions).max(last.partition + 1);
+            let count =
+                self.image.topic_by_id(id).map_or(0, |topic| topic.config.partitions).max(highest.partition + 1);
             let (config, imported) = match self.configs.get(&id) {
-                Some(known) if !known.may_be_outdated || is_internal(&last.topic) => {
+                Some(known) if !known.may_be_outdated || is_internal(&highest.topic) => {
                     (known.config.clone(), known.imported)
                 }
                 known => {
                     let last_known = known.map(|known| known.config.clone().partitions(count));
                     lost.extend(
-                        (!is_internal(&last.topic)).then(|| LostSettings { topic: last.topic.clone(), last_known }),
+                        (!is_internal(&highest.topic))
+                            .then(|| LostSettings { topic: highest.topic.clone(), last_known }),
                     );
                     (TopicConfig::with_unlimited_retention(), true)
                 }
             };
-            events.push(Event::TopicCreated { name: last.topic, id, config: config.partitions(count), imported });
+            events.push(Event::TopicCreated { name: highest.topic, id, config: config.partitions(count), imported });
         }
         let (epoch, mut log) = (LeaderEpoch(1), RaftLog::default());
         let entries = (0..).zip(events).map(|(index, event)| {

@@ -217,7 +217,7 @@ impl Planner {
             segment_config: SegmentConfig::from(&self.config),
             now: now.earliest,
             delete_horizon: Timestamp(now.latest.0.saturating_add(delete_retention_ms)),
-            fully_replicated: self.fully_replicated,
+            fully_replicated_offset: self.fully_replicated_offset,
             is_replicated: self.is_replicated,
             aborted: AbortedTransactions::new(entries),
             producers: producers.lock().last_records(),
