@@ -1226,6 +1226,7 @@ impl Error {
     /// assert_eq!(error.kind(), ErrorKind::Retriable);
     /// ```
     #[must_use]
+    #[expect(clippy::too_many_lines, reason = "one line per variant")]
     pub fn kind(&self) -> ErrorKind {
         match self {
             Self::Io { source, .. } => classify_io_error(source),

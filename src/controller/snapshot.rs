@@ -126,8 +126,8 @@ fn unframe(bytes: &Bytes) -> DecodeResult<(u16, Bytes)> {
     };
     framed::unframe(bytes, VERSION).map(|content| (VERSION, content)).or_else(try_other_versions).map_err(|error| {
         match error {
-            ParseError::UnsupportedVersion { found, known: supported } => {
-                format!("unsupported snapshot version {found}: expected {supported}")
+            ParseError::UnsupportedVersion { found, .. } => {
+                format!("unsupported snapshot version {found}: expected at most {CLUSTER_VERSION}")
             }
             ParseError::Malformed(reason) => reason,
         }

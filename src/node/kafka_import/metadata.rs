@@ -184,7 +184,7 @@ impl Replay {
                 metadata.topics.insert(TopicId(reader.uuid("the topic id")?), topic);
             }
             (record_type @ (PARTITION | PARTITION_CHANGE), 0..=2) => {
-                metadata.apply_partition(record_type, &mut reader)?
+                metadata.apply_partition(record_type, &mut reader)?;
             }
             (CONFIG, 0) => metadata.apply_config(&mut reader)?,
             (REMOVE_TOPIC, 0) => {

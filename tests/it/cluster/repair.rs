@@ -149,13 +149,19 @@ fn missing_first_segment_is_found_after_a_power_loss() {
 fn loss_on_the_only_eligible_leader_does_not_spread() {
     for lost in [segment_path(0), segment_path(4), segment_path(8), "/log/t-0".to_owned()] {
         let (cluster, [leader, second, third]) = start(topic().min_insync_replicas(1));
-        [second, third, leader].into_iter().for_each(|node| cluster.stop(node));
+        for node in [second, third, leader] {
+            cluster.stop(node);
+        }
         let storage = cluster.storage(leader);
-        files_in(&storage, &lost).iter().for_each(|path| storage.remove(path).unwrap());
+        for path in &files_in(&storage, &lost) {
+            storage.remove(path).unwrap();
+        }
         drop(storage.remove_directory(lost.as_ref()));
         cluster.restart(leader);
         cluster.run_for(3 * SECOND);
-        [second, third].into_iter().for_each(|node| cluster.restart(node));
+        for node in [second, third] {
+            cluster.restart(node);
+        }
         assert_repaired(&cluster);
     }
 }
@@ -169,10 +175,14 @@ fn replicas_that_are_all_corrupt_repair_each_other() {
             if is_killed {
                 cluster.kill(node);
             }
-            offsets.into_iter().for_each(|offset| corrupt(&cluster, node, offset));
+            for offset in offsets {
+                corrupt(&cluster, node, offset);
+            }
         }
         if is_killed {
-            nodes.into_iter().for_each(|node| cluster.restart(node));
+            for node in nodes {
+                cluster.restart(node);
+            }
         } else {
             assert_eq!(consume(&cluster, 0).unwrap(), values());
         }
@@ -186,12 +196,16 @@ fn corrupt_last_batch_after_a_kill_is_not_mistaken_for_a_torn_write() {
     // These byte positions are in a batch's base offset, length and value.
     for position in [7, 10, 69] {
         let (cluster, [leader, second, third]) = start(topic());
-        [second, third].into_iter().for_each(|node| cluster.stop(node));
+        for node in [second, third] {
+            cluster.stop(node);
+        }
         cluster.kill(leader);
         Damage::Flip(3 * BATCH_BYTES + position).apply(&cluster.storage(leader), segment_path(8));
         cluster.restart(leader);
         cluster.run_for(12 * SECOND);
-        [second, third].into_iter().for_each(|node| cluster.restart(node));
+        for node in [second, third] {
+            cluster.restart(node);
+        }
         assert_repaired(&cluster);
     }
 }
@@ -199,7 +213,9 @@ fn corrupt_last_batch_after_a_kill_is_not_mistaken_for_a_torn_write() {
 #[test]
 fn only_in_sync_replica_waits_for_a_source_and_keeps_its_newer_records() {
     let (cluster, [leader, second, third]) = start(topic().min_insync_replicas(1));
-    [second, third].into_iter().for_each(|node| cluster.stop(node));
+    for node in [second, third] {
+        cluster.stop(node);
+    }
     corrupt(&cluster, leader, 9);
     assert_eq!(consume(&cluster, leader).unwrap(), values()[..9]);
     cluster.log(0).producer().open().unwrap().send("t", Record::new("new")).unwrap().wait().unwrap();
@@ -210,14 +226,20 @@ fn only_in_sync_replica_waits_for_a_source_and_keeps_its_newer_records() {
 #[test]
 fn repair_survives_the_loss_of_its_source() {
     let (cluster, [leader, second, third]) = start(topic());
-    [5, 7].into_iter().for_each(|offset| corrupt(&cluster, third, offset));
+    for offset in [5, 7] {
+        corrupt(&cluster, third, offset);
+    }
     assert_eq!(replica(&cluster, third).verify().unwrap().len(), 2);
     let copy = || cluster.storage(third).contents(segment_path(4) + ".cleaned").unwrap_or_default();
     cluster.run_until("one batch is restored", || copy().len() > BATCH_BYTES);
-    [leader, second].into_iter().for_each(|node| cluster.kill(node));
+    for node in [leader, second] {
+        cluster.kill(node);
+    }
     cluster.wipe(leader);
     cluster.run_for(20 * SECOND);
-    [leader, second].into_iter().for_each(|node| cluster.restart(node));
+    for node in [leader, second] {
+        cluster.restart(node);
+    }
     assert_repaired(&cluster);
 }
 
@@ -239,7 +261,9 @@ fn power_loss_during_a_repair_loses_nothing() {
 #[test]
 fn batch_that_no_replica_has_is_reported_until_its_loss_is_acknowledged() {
     let (cluster, nodes) = start(topic());
-    nodes.into_iter().for_each(|node| corrupt(&cluster, node, 5));
+    for node in nodes {
+        corrupt(&cluster, node, 5);
+    }
     assert!(matches!(consume(&cluster, 0), Err(Error::Corrupt { offsets, .. }) if offsets == (Offset(5)..Offset(6))));
     cluster.run_for(2 * SECOND);
     let state = cluster.state("t", 0);
@@ -333,7 +357,9 @@ fn aborted_records_stay_hidden_after_their_marker_is_restored() {
 #[test]
 fn flipped_bit_in_any_other_file_loses_nothing_even_without_another_replica() {
     let (cluster, [leader, second, third]) = start(topic().min_insync_replicas(1).index_interval_bytes(1));
-    [second, third, leader].into_iter().for_each(|node| cluster.stop(node));
+    for node in [second, third, leader] {
+        cluster.stop(node);
+    }
     for path in files_in(&cluster.storage(leader), "/log") {
         let size = cluster.storage(leader).contents(&path).map_or(0, |bytes| bytes.len());
         let step = match path.extension().and_then(|extension| extension.to_str()) {

@@ -317,7 +317,7 @@ fn interrupted_repair_can_be_repeated() {
         assert_eq!(repair(&storage).remaining, [], "operation {operation}");
         let log = builder(&storage).open().unwrap();
         assert_eq!(
-            Vec::from_iter(records(&log, "orders").0.into_keys()),
+            records(&log, "orders").0.into_keys().collect::<Vec<_>>(),
             [0, 2, 3, 5, 6, 7, 8],
             "operation {operation}"
         );
