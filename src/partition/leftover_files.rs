@@ -17,7 +17,9 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::Path;
 
-use super::partition_dir::{FLAGS_FILE, PartitionDir, file_base_offset, is_leftover, parse_base_offset};
+use super::partition_dir::{
+    FLAGS_FILE, PartitionDir, SYNC_FAILED_FILE, file_base_offset, is_leftover, parse_base_offset,
+};
 use super::snapshot_files::SnapshotFiles;
 use crate::error::{Error, Result};
 use crate::record::header::{BatchHeader, HEADER_BYTES};
@@ -31,6 +33,7 @@ pub(super) struct DirectoryContents {
     pub(super) segment_files: Vec<(Offset, u64)>,
     pub(super) snapshots: SnapshotFiles,
     pub(super) has_flags: bool,
+    pub(super) has_failed_sync: bool,
 }
 
 /// Removes leftover files, completes any interrupted swap, and returns the remaining files.
@@ -69,7 +72,13 @@ pub(super) fn clean_up_directory(dir: &PartitionDir, replaced: &mut BTreeSet<Off
         dir.sync_directory()?;
     }
     let has_flags = entries.iter().any(|entry| entry.name == FLAGS_FILE);
-    Ok(DirectoryContents { segment_files, has_flags, snapshots: SnapshotFiles::from_entries(&entries) })
+    let has_failed_sync = entries.iter().any(|entry| entry.name == SYNC_FAILED_FILE);
+    Ok(DirectoryContents {
+        segment_files,
+        has_flags,
+        has_failed_sync,
+        snapshots: SnapshotFiles::from_entries(&entries),
+    })
 }
 
 /// Removes temporary files and uncommitted `.swap` files. Returns whether anything was removed.

@@ -49,8 +49,9 @@
 //!
 //! After a failed fsync, later fsyncs do not cover earlier writes (assumption 4 in [`crate::storage`]), even in another
 //! process. This empty file is created when a partition is poisoned or fails to recover. It is removed once recovery
-//! has rewritten everything above the recovery point. It needs no fsync, because a power loss also discards the suspect
-//! page cache.
+//! has rewritten everything above the recovery point. Creating it needs no fsync, because a power loss also discards
+//! the suspect page cache. It must not outlast a successful recovery: a replica that starts with this file reports that
+//! it may have lost records.
 
 use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};

@@ -91,7 +91,7 @@ impl LogLoader<'_> {
     }
 
     fn recover(mut self) -> Result<LoadedLog> {
-        let DirectoryContents { mut segment_files, snapshots, .. } = self.prepare_directory()?;
+        let DirectoryContents { mut segment_files, snapshots, has_failed_sync, .. } = self.prepare_directory()?;
         let checkpoints = self.dir.read_checkpoints()?;
         let integrity =
             IntegrityCheck::start(self.dir, &mut segment_files, &checkpoints, !self.open_segments.is_empty())?;
@@ -143,6 +143,11 @@ impl LogLoader<'_> {
         }
         state.snapshots.remove_above(self.dir, end)?;
         let synced = self.sync_recovered(&mut state, verified_from, end)?;
+        if has_failed_sync && state.report.clean_shutdown {
+            // An earlier open or close failed, but left no unsynced records to rewrite.
+            self.dir.clear_failed_sync()?;
+            self.dir.sync_directory()?;
+        }
         let cleaned = self.repair_cleaner_checkpoint(&checkpoints, log_start, end)?;
         self.repair_high_watermark_checkpoint(&checkpoints, end)?;
         self.recover_leader_epoch(&mut state, end)?;
@@ -500,6 +505,10 @@ impl LogLoader<'_> {
                 segment.sync()?;
             }
         }
+        // Remove the marker before the directory is synced, so that a power loss cannot restore it.
+        if had_failed_sync {
+            self.dir.clear_failed_sync()?;
+        }
         if requires_sync {
             self.dir.sync_directory()?;
             let result = self.dir.stage_checkpoint(CheckpointKind::RecoveryPoint, end);
@@ -509,9 +518,6 @@ impl LogLoader<'_> {
             } else {
                 skip_if_disk_full(result)?;
             }
-        }
-        if had_failed_sync {
-            self.dir.clear_failed_sync()?;
         }
         Ok(if requires_sync { end } else { state.recovery_point.min(end) })
     }

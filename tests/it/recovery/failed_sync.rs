@@ -7,7 +7,7 @@
 //! `storage.kill()` simulates a process crash, and `storage.crash(seed)` a power loss. Both return the storage as the
 //! next process finds it.
 
-use taffrail::config::Durability;
+use taffrail::config::{Durability, HighWatermarkMode};
 use taffrail::partition::AppendInfo;
 use taffrail::storage::{Fault, MemoryStorage, Operation, OperationKind};
 use taffrail::types::{ProducerEpoch, ProducerId, Sequence};
@@ -94,6 +94,38 @@ fn failed_recovery_keeps_sync_failed_file() {
     assert!(wal::try_open(&storage, DIRECTORY, os_config()).is_err());
     storage.clear_faults();
     assert!(storage.contents(SYNC_FAILED_FILE).is_some());
+}
+
+/// In a cluster, a leftover `sync-failed.taffrail` makes an intact replica report a loss at its next start.
+#[test]
+fn retried_open_of_new_or_cleanly_closed_partition_removes_sync_failed_file() {
+    for is_new in [true, false] {
+        for failing_operation in 0.. {
+            let storage = MemoryStorage::new(1);
+            if !is_new {
+                open(&storage, os_config()).close().unwrap();
+            }
+            let failing_operation = storage.operation_count() + failing_operation;
+            storage.fail_at(failing_operation, Fault::Io);
+            drop(wal::try_open(&storage, DIRECTORY, os_config()));
+            if storage.operation_count() <= failing_operation {
+                break;
+            }
+            let _partition = open(&storage, os_config());
+            assert!(storage.contents(SYNC_FAILED_FILE).is_none(), "operation {failing_operation} failed");
+        }
+    }
+}
+
+#[test]
+fn power_loss_does_not_restore_sync_failed_file() {
+    // As in a cluster, recovery starts no leader epoch in this mode. Saving one would also sync the directory.
+    let config = config().durability(Durability::Sync).high_watermark_mode(HighWatermarkMode::Manual);
+    for seed in 0..32 {
+        let storage = storage_after_failed_sync(seed, fail_sync_then_crash);
+        std::mem::forget(open(&storage, config.clone()));
+        assert!(storage.crash(seed).contents(SYNC_FAILED_FILE).is_none());
+    }
 }
 
 /// If switching to `Durability::Sync` fails on a full disk, the retry must still sync the records that are already
