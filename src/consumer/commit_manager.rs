@@ -245,6 +245,8 @@ impl CommitManager {
         TransactionOffsets {
             group: session.group().to_owned(),
             member,
+            // `member` is the current member id and epoch. If a rebalance makes that epoch stale, the transaction gets
+            // the new epoch through the `owner` handle.
             owner: session.membership().map(MembershipManager::offsets_owner),
             membership_error: session.member_identity().err(),
             status: self.txn_offsets.track(offsets.clone()),
@@ -268,12 +270,12 @@ impl CommitManager {
 
     /// Invokes the callbacks of completed commits without blocking.
     pub(super) fn poll_pending(&mut self, fetcher: &mut Fetcher, session: &GroupSession) {
-        self.complete_pending(fetcher, session, false);
+        self.complete_pending(fetcher, session, /* blocking */ false);
     }
 
     /// Waits for all asynchronous commits and invokes their callbacks.
     pub(super) fn wait_for_pending(&mut self, fetcher: &mut Fetcher, session: &GroupSession) {
-        self.complete_pending(fetcher, session, true);
+        self.complete_pending(fetcher, session, /* blocking */ true);
     }
 
     fn complete_pending(&mut self, fetcher: &mut Fetcher, session: &GroupSession, blocking: bool) {
@@ -299,7 +301,7 @@ impl CommitManager {
         offsets: OffsetsWithTopicIds,
     ) -> Result<()> {
         let mut commit = self.send_commit(fetcher, session, offsets);
-        self.poll_commit(fetcher, session, &mut commit, true).unwrap_or(Ok(()))
+        self.poll_commit(fetcher, session, &mut commit, /* blocking */ true).unwrap_or(Ok(()))
     }
 
     fn send_commit(
@@ -310,7 +312,8 @@ impl CommitManager {
     ) -> InFlightCommit {
         let mut commit = InFlightCommit { requests: VecDeque::new(), result: Ok(()) };
         for mut request in split_into_requests(session.group(), offsets, fetcher.node().env().api_deadline()) {
-            fetcher.assignment_mut().update_committed(&request.offsets, true);
+            // Cache the offsets as committed now, so that later commits omit them while they are in flight.
+            fetcher.assignment_mut().update_committed(&request.offsets, /* is_committed */ true);
             let result = if self.can_send(fetcher, &commit) { request.send(fetcher, session) } else { Ok(()) };
             match result {
                 Ok(()) => commit.requests.push_back(request),
@@ -385,7 +388,8 @@ impl InFlightCommit {
     }
 
     fn fail_request(&mut self, assignment: &mut SubscriptionState, request: &CommitRequest, error: Error) {
-        assignment.update_committed(&request.offsets, false);
+        // Clear the cached committed offsets, so that the next commit includes these partitions again.
+        assignment.update_committed(&request.offsets, /* is_committed */ false);
         if self.result.is_ok() {
             self.result = Err(error);
         }

@@ -10,8 +10,8 @@
 //!   Errors leave it unchanged. Only a seek or the offset reset policy moves it elsewhere.
 //! - A group member returns records and advances positions only during its lease: the period in which the coordinator
 //!   cannot have reassigned its partitions to another member.
-//! - An idle poll registers its listeners, fetches once more and only then blocks, so it cannot miss a wake-up.
-//!   Listeners exist only during an idle poll (see `poll_waiter`).
+//! - A poll that finds no records is *idle*. It registers wake-up listeners, fetches once more and only then blocks, so
+//!   it cannot miss a wake-up. Listeners exist only during an idle poll (see `poll_waiter`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! The poll loop shared by consumers and readers.
 //!
-//! An idle poll registers listeners and fetches once more before it blocks, so that it cannot miss a wake-up. It
-//! repeats both steps whenever the assignment changes.
+//! A poll that finds no records is *idle*. It registers wake-up listeners and fetches once more before it blocks, so
+//! that it cannot miss a wake-up. It repeats both steps whenever the assignment changes.
 //!
 //! A poll whose timeout has expired still skips aborted records and transaction markers to reach the records after
 //! them. It skips only up to the first high watermark that it sees, so it returns even if aborted records keep

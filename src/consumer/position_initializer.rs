@@ -128,8 +128,8 @@ impl PositionInitializer {
     }
 
     /// Fetches the committed offsets of the sorted `partitions`. Removes from `partitions` those that must be looked up
-    /// later, for example because a transactional commit is pending. Returns `None` if the coordinator has not answered
-    /// yet.
+    /// later, for example because a transactional commit is pending. Returns `None` if the coordinator has not
+    /// responded yet.
     fn fetch_stable_offsets(
         &mut self,
         fetcher: &Fetcher,

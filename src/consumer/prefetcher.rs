@@ -14,6 +14,9 @@
 //!   [`MAX_FETCH_BYTES`] or more.
 //! - A long poll covers every partition that can be fetched from its leader. It starts only once the leader's buffered
 //!   results are consumed, and is replaced as soon as another partition becomes fetchable.
+//!
+//! A stale leader may wrongly report that a position is beyond the log end or was truncated. Such an error is buffered
+//! as *unconfirmed*, and is returned only after a lookup has confirmed that the node is still the leader.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -36,7 +39,7 @@ use crate::types::{IsolationLevel, NodeId, Offset, TopicId};
 pub(super) struct Prefetcher {
     client: Arc<PartitionClient>,
     executor: Arc<Executor>,
-    /// Wakes an idle poll when a request completes.
+    /// Wakes an idle poll (one that is waiting for records) when a request completes.
     waker: Waker,
     limits: FetchLimits,
     max_partition_bytes: usize,
@@ -46,7 +49,7 @@ pub(super) struct Prefetcher {
     /// Counts the calls to `receive` that found a completed request. Each partition remembers the round in which it
     /// last received records, so that the least recently served partitions are fetched first.
     receive_round: u64,
-    /// The revision of the assignment for which all requests have been sent.
+    /// The revision (change counter) of the assignment for which all requests have been sent.
     sent_revision: Option<u64>,
 }
 
@@ -163,6 +166,8 @@ impl Prefetcher {
         let requests_by_node = self.requests_by_node(assignment);
         self.fetches.retain(|node, _| requests_by_node.contains_key(node));
         self.lookups.retain(|node, _| requests_by_node.contains_key(node));
+        // Each request is spawned as a task. Polling the new tasks on this thread starts the requests without the cost
+        // of waking a background thread.
         Arc::clone(&self.executor).call_then_poll_tasks(|| {
             for (node, requests) in requests_by_node {
                 self.send_lookup(node, &requests);
@@ -257,7 +262,8 @@ fn fetch_query(state: &TopicPartitionState, max_bytes: usize) -> Option<Partitio
 /// Returns the lookup that a partition needs, if any.
 fn lookup_query(state: &TopicPartitionState) -> Option<PartitionQuery<Lookup>> {
     let spec = match (&state.prefetch.buffered, state.fetch_position) {
-        // A leader returns the latest offset only after confirming its epoch, so this lookup detects a stale leader.
+        // The error may come from a stale leader, whose log is out of date. This lookup detects that case, because a
+        // node returns the latest offset only after confirming that it is still the leader.
         (Some(Buffered::UnconfirmedError(_)), _) => OffsetSpec::Latest,
         (None, FetchPosition::AwaitingLookup(spec)) => spec,
         _ => return None,

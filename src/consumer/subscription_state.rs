@@ -304,7 +304,8 @@ impl SubscriptionState {
         self.metadata_version
     }
 
-    /// Returns the revision. A waiting poll must register its listeners again when this changes.
+    /// Returns the change counter of the assignment. When it advances, a waiting poll must register its wake-up
+    /// listeners again.
     pub(super) fn revision(&self) -> u64 {
         self.revision
     }

@@ -56,7 +56,7 @@ impl PollWaker {
         self.signal.raise();
     }
 
-    /// Returns the signal that an idle poll waits on.
+    /// Returns the signal that a blocked poll waits on.
     pub(super) fn signal(&self) -> &sync::Arc<Signal> {
         &self.signal
     }

@@ -57,7 +57,8 @@ pub(crate) enum Command {
     ///
     /// `shutting_down` moves the node's leaderships and fences it until it registers again.
     Heartbeat { node: NodeId, node_epoch: u64, metadata_version: u64, shutting_down: bool },
-    /// Fences the nodes whose sessions have expired. Submit it at the state machine's deadline.
+    /// Fences the nodes whose sessions have expired. The active controller submits this command itself when the
+    /// earliest session expires.
     FenceExpiredNodes,
     /// Moves each partition to its target replicas, or cancels its reassignment if the target is `None`. `throttle` is
     /// in bytes per second.

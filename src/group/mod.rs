@@ -27,7 +27,7 @@
 //!
 //! # Leases
 //!
-//! A member may read for one session timeout from when its last answered heartbeat was *sent*. This period is its
+//! A member may read for one session timeout from when its last successful heartbeat was *sent*. This period is its
 //! lease. The coordinator measures the session from when that heartbeat *arrived*, so a member has always stopped
 //! reading by the time it is removed. A disconnected member resumes reading after a successful heartbeat, which shows
 //! that its partitions were not reassigned.

@@ -1,11 +1,13 @@
 //! Raises each alert once per state change rather than on every check. Performs no I/O.
 //!
-//! `NearRetentionLimit` is raised only when a healthy partition enters the margin. `UnreadRecordsDeleted` and
-//! `InvalidOffset` are raised on entry from any other state. Recovery is silent.
+//! A group's *headroom* is the retention left before its next unread record can be deleted. The *margin* is the
+//! configured warning threshold (`RetentionMargin`): a group with less headroom than that is inside the margin.
 //!
-//! A group's *headroom* is the retention left before its next unread record can be deleted. Retention deletes whole
-//! segments, so the headroom changes in steps and a group that is catching up may cross the margin repeatedly. To avoid
-//! flapping, the alert clears only when the headroom exceeds the margin by 25%.
+//! `NearRetentionLimit` is raised only when a group enters the margin in a partition that has no active alert.
+//! `UnreadRecordsDeleted` and `InvalidOffset` are raised on entry from any other state. Recovery raises no alert.
+//!
+//! Retention deletes whole segments, so the headroom changes in steps and a group that is catching up may cross the
+//! margin repeatedly. To avoid flapping, the alert clears only when the headroom exceeds the margin by 25%.
 
 use std::collections::{BTreeMap, BTreeSet};
 

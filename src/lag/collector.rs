@@ -1,4 +1,11 @@
 //! Collects the inputs for lag computation from the group coordinators and the partition leaders.
+//!
+//! A coordinator supplies a group's committed offset. The leader then *locates* that offset: it reports the bounds of
+//! the log and the number of bytes after the offset. The group's *resume offset* is its committed offset, adjusted for
+//! truncated and deleted records.
+//!
+//! A retention *hold* (`Retention::hold_for_groups`) keeps records past the topic's retention limits until the listed
+//! groups have consumed them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,6 +42,7 @@ impl<'a> LagTarget<'a> {
         Some(Self { group, topic, partition, committed })
     }
 
+    /// Builds the query that asks the leader to locate the committed offset. The result is `LeaderStats::location`.
     pub(super) fn query(&self, cache: &TimestampCache) -> PartitionQuery<Option<LocateSpec>> {
         let spec = LocateSpec {
             offset: self.committed.map_or(Offset::ZERO, |commit| commit.offset),
@@ -45,6 +53,7 @@ impl<'a> LagTarget<'a> {
     }
 
     /// Builds the lag inputs from the leader's response to [`Self::query`].
+    /// `holds` has the committed offsets of the groups with a retention hold.
     pub(super) fn inputs(&self, response: &LeaderStats, holds: &HeldGroupOffsets, cache: &TimestampCache) -> LagInputs {
         let (committed, location) = (self.committed.map(|commit| commit.offset), response.location);
         let position = resume_offset(committed, &location);
@@ -68,6 +77,8 @@ impl<'a> LagTarget<'a> {
     /// Returns the retention limits that apply at `position`.
     fn retention_limits(&self, holds: &HeldGroupOffsets, position: Offset) -> RetentionLimits {
         let hold = holds.min_committed(self.topic, self.partition);
+        // The hold protects the record at `position` if a group with a hold has not consumed it yet. `min_offset` is
+        // `None` if the offset of such a group is unknown, in which case all records are protected.
         let is_held = hold.is_some_and(|hold| hold.min_offset.is_none_or(|offset| offset <= position));
         RetentionLimits::new(&self.topic.config, self.group, is_held)
     }

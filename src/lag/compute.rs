@@ -1,4 +1,6 @@
 //! Pure functions that compute lag and retention headroom. The time and rates are passed in.
+//!
+//! A group's *headroom* is the retention left before its next unread record can be deleted.
 
 use std::time::Duration;
 

@@ -1,4 +1,7 @@
 //! Computes lag from the files of a log. Each query is also a sample for the rates.
+//!
+//! A retention *hold* (`Retention::hold_for_groups`) keeps records past the topic's retention limits until the listed
+//! groups have consumed them.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;

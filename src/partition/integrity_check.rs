@@ -16,7 +16,7 @@ use crate::types::Offset;
 
 const READ_BYTES: usize = 1 << 20;
 
-/// What one run of recovery knows about the data that should exist.
+/// The information that one recovery run has about the data that should exist.
 pub(super) struct IntegrityCheck<'a> {
     dir: &'a PartitionDir,
     manifest: Manifest,

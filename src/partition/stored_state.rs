@@ -49,7 +49,7 @@ impl StoredCheckpoints {
     }
 }
 
-/// What the auxiliary files of a partition say about its segments.
+/// The information about a partition's segments that is stored in its auxiliary files.
 pub(super) struct StoredState {
     /// The base offset of each segment that should exist, and whether the segment is known to lack data.
     pub(super) segments: BTreeMap<Offset, bool>,

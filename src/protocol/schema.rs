@@ -158,12 +158,15 @@ impl Schema {
         Ok(())
     }
 
+    /// Fills `values` with random data. `sampler` records each value under its field name, so that tests can compare it
+    /// with the output of an independent Kafka codec.
     #[cfg(feature = "testkit")]
     pub(crate) fn randomize(&self, values: &mut [&mut dyn Field], sampler: &mut Sampler) {
         for (field, value) in self.0.iter().zip(values) {
             if field.tag < Some(FIRST_EXTENSION.into()) {
                 sampler.nested(&field.name, &mut |sampler| value.randomize(sampler));
             } else {
+                // The other codec does not know this crate's extension tags, so do not record the value for comparison.
                 sampler.unrecorded(|sampler| value.randomize(sampler));
             }
         }

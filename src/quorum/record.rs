@@ -1,7 +1,8 @@
 //! The record format of the metadata partition, which is independent of the quorum implementation.
 //!
-//! Each record is stored as the value of a Kafka record without a key. The records of one [`Persist`] form one batch.
-//! Integers are big-endian.
+//! Each record is stored as the value of a Kafka record without a key. A [`Persist`] is one atomic write that the
+//! quorum requests: new log entries and, if it changed, the Raft hard state (epoch and vote). Its records form one
+//! batch. Integers are big-endian.
 //!
 //! ```text
 //!  byte  0  4  CRC-32 (IEEE) of the remaining bytes

@@ -10,10 +10,11 @@
 //! 2. *The bytes are within the file.* Accessing a page entirely past the end of the file raises `SIGBUS`. A map may
 //!    extend past the end, but slices are created only from an [`MmapLease`], and `Mapping::lease` grants only ranges
 //!    within the file.
-//! 3. *The bytes are not truncated.* Truncation goes through the file's single handle, which truncates in place only if
-//!    no affected byte is leased, and otherwise switches to a copy (see [`lease`](super::lease), checked with loom). A
-//!    lease can outlive its handle while the file is reopened, so maps are also counted process-wide, and the writer
-//!    switches to a copy if another handle's map is alive.
+//! 3. *The bytes are not truncated.* The writer truncates a file in place only if no affected byte is leased. Otherwise
+//!    it replaces the file with a truncated copy, and existing leases keep the original (see [`lease`](super::lease),
+//!    checked with loom). A file handle tracks only its own leases, so after a file is closed and reopened, the new
+//!    handle cannot see older leases. The maps of each file are therefore also counted process-wide, and the writer
+//!    uses a copy while a map from an earlier handle is alive.
 //! 4. *The bytes do not change.* The handle overwrites in place only if no affected byte is leased, or if the new bytes
 //!    equal the old ones (recovery rewrites bytes to make them durable). Appends land after all leased bytes. Maps are
 //!    read-only.

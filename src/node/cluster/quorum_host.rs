@@ -104,7 +104,7 @@ impl QuorumHost {
             .await
     }
 
-    /// Answers a node that is looking for the controller, or a leader that is confirming its epoch.
+    /// Responds to a node that is looking for the controller, or to a leader that is confirming its epoch.
     pub(in crate::node) fn describe(&self) -> FindControllerResponse {
         let quorum = self.connection.locator().quorum();
         let state = self.state.lock();

@@ -58,6 +58,7 @@ impl ProduceClient {
     }
 
     /// Appends a batch to a local leader, or queues a copy for a remote one. Never waits for another node.
+    /// The returned `Attempt` is a future for the leader's acknowledgement.
     pub(crate) fn send(&self, to: Destination<'_>, batch: &mut BatchBuilder) -> Attempt {
         let attempt = match &to.leader.replica {
             Some(replica) => {
@@ -76,8 +77,9 @@ impl ProduceClient {
     }
 
     fn send_remote(&self, to: Destination<'_>, batch: &mut BatchBuilder) -> Result<Attempt> {
-        // The leader times out a batch that delays the rest of its request. A batch may therefore share a request only
-        // if it does not wait for replication, or is idempotent and can be retried safely.
+        // Once one batch of a request has a result, the leader waits only briefly for the others and then fails them
+        // with a timeout. A batch that was waiting for replication is already in the log, so its retry could create
+        // duplicates. A batch may therefore share a request only if it does not wait for replication or is idempotent.
         let can_share = self.acks != Acks::All || batch.seal(None)?.producer_id().is_some();
         let data = PartitionProduceData {
             index: to.partition,

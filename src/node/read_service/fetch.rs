@@ -70,7 +70,7 @@ pub(crate) fn has_progress_or_error(queries: &[PartitionQuery<FetchSpec>], resul
 /// The fetches that wait for records, like Kafka's fetch purgatory.
 ///
 /// A consumer abandons its fetch without notice when it seeks or is dropped. To keep such fetches from piling up, the
-/// oldest one from a node is answered early when that node has too many.
+/// oldest one from a node is completed early when that node has too many.
 #[derive(Default)]
 pub(super) struct ParkedFetches(Mutex<ParkedState>);
 

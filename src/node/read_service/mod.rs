@@ -92,7 +92,7 @@ pub(crate) struct FetchSpec {
     pub(crate) from_follower: bool,
 }
 
-/// Answers queries from local and remote clients. Results are in the order of the queries.
+/// Serves queries from local and remote clients. Results are in the order of the queries.
 pub(crate) struct ReadService {
     env: Arc<Environment>,
     executor: Arc<Executor>,

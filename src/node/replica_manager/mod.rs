@@ -138,7 +138,8 @@ impl ReplicaManager {
         }
     }
 
-    /// Gives each replica its role in `image`. Blocks while new leaders sync their epochs.
+    /// Makes each replica a leader or a follower, as `image` specifies. Blocks until each new leader has synced its
+    /// leader epoch to disk.
     ///
     /// `node_epoch` is `None` if the image lacks this node's current registration. All replicas then resign.
     pub(super) fn apply_image(&self, image: &MetadataImage, node_epoch: Option<u64>) {

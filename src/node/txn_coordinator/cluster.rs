@@ -1,5 +1,7 @@
 //! The transaction coordinator of a node in a cluster. It serves the shards whose partitions this node leads.
 //!
+//! A *shard* is the coordinator state for one partition of `__transaction_state`.
+//!
 //! Each prepared transaction has a task that sends its markers and then completes it. The tasks are cancelled when the
 //! shard is unloaded, and the next coordinator starts them again.
 

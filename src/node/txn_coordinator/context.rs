@@ -1,4 +1,6 @@
 //! One shard of a standalone log's transaction coordinator, and the markers that it is writing.
+//!
+//! A *shard* is the coordinator state for one partition of `__transaction_state`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

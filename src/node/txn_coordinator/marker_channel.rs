@@ -179,7 +179,7 @@ impl MarkerChannel {
 struct MarkerWrite {
     replica: Arc<Replica>,
     epoch: LeaderEpoch,
-    /// The result of the append, if a group shard performs it.
+    /// The result of the append, if the group coordinator performs it.
     delegated: Option<MarkerResponder>,
 }
 

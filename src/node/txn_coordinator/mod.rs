@@ -1,11 +1,15 @@
 //! Runs the transaction coordinator's shards, and routes producers' requests to them.
 //!
-//! Both kinds of log use the state machine in [`crate::txn`]. They differ in how a transaction's markers are written:
+//! A *shard* is the coordinator state for one partition of `__transaction_state`.
 //!
-//! - `standalone` writes and syncs them on the producer's thread, with `context` and `pending_markers`. It sees every
-//!   partition and shard, so it can also end hanging transactions.
-//! - `cluster` sends them to the partitions' leaders in the background, through `marker_channel`. After an unclean
-//!   election, `hanging` replaces the markers that were lost.
+//! A standalone log and a cluster node both use the state machine in [`crate::txn`]. They differ in how a transaction's
+//! markers are written:
+//!
+//! - The `standalone` module writes and syncs the markers on the producer's thread. It sees every partition and shard,
+//!   so it can also end hanging transactions. The `context` module pairs each shard with its unfinished marker writes,
+//!   which `pending_markers` performs.
+//! - The `cluster` module sends the markers to the partitions' leaders in the background, through `marker_channel`.
+//!   After an unclean election, the `hanging` module replaces the markers that were lost.
 
 mod client;
 mod cluster;

@@ -1,5 +1,7 @@
 //! The transaction coordinator of a standalone log. It routes requests to the shards and performs their actions.
 //!
+//! A *shard* is the coordinator state for one partition of `__transaction_state`.
+//!
 //! The actions are writing markers, timing out transactions and expiring transactional ids. They run:
 //!
 //! - on the thread that ends a transaction, without waiting for syncs;

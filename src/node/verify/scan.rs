@@ -24,7 +24,7 @@ use crate::types::{TopicId, TopicPartition};
 const MAX_REPEATED_CHECKS: usize = 2;
 const PROGRESS_INTERVAL_BYTES: u64 = 1 << 20;
 
-/// What a directory contains.
+/// The contents of a directory.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Layout {
     Partition,

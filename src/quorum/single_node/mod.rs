@@ -5,8 +5,9 @@
 //!  propose ─► Persist(entries)   ─ synced ─► Committed(entries)
 //! ```
 //!
-//! With a single voter, every durable entry is committed. Each restart begins a new epoch. Proposals made between two
-//! polls share one [`Persist`], and several writes may be in flight.
+//! A [`Persist`] asks the node to write to the Raft log atomically. With a single voter, every durable entry is
+//! committed. Each restart begins a new epoch. Proposals made between two polls share one write, and several writes may
+//! be in flight.
 //!
 //! Invariant: `high_watermark <= synced_end <= next_index`.
 
