@@ -310,6 +310,10 @@ impl StorageFile for ReservingFile {
         }
     }
 
+    fn write_hint(&self, position: u64, bytes: &[u8]) -> io::Result<()> {
+        self.inner.write_hint(position, bytes)
+    }
+
     fn extend(&self, len: u64) -> io::Result<()> {
         self.reserve.prepare_growth(Priority::Low)?;
         self.inner.extend(len)

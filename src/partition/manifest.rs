@@ -125,11 +125,18 @@ pub(super) struct ManifestWriter {
     directory: PathBuf,
     /// The highest synced offset since the last retraction. The lock serializes changes to the file.
     synced_offset: Mutex<Offset>,
+    /// The handle that records syncs. Opening the file for each sync would cost half as much as a fast sync itself.
+    file: Mutex<Option<Arc<dyn StorageFile>>>,
 }
 
 impl ManifestWriter {
     pub(super) fn new(storage: &Arc<dyn Storage>, directory: &Path) -> Self {
-        Self { storage: Arc::clone(storage), directory: directory.to_owned(), synced_offset: Mutex::new(Offset::ZERO) }
+        Self {
+            storage: Arc::clone(storage),
+            directory: directory.to_owned(),
+            synced_offset: Mutex::new(Offset::ZERO),
+            file: Mutex::new(None),
+        }
     }
 
     /// Writes the list of segments and the synced offset. `stored` is the file's current content, if known. The write
@@ -179,9 +186,19 @@ impl ManifestWriter {
         let mut synced_offset = self.synced_offset.lock();
         if end > *synced_offset {
             *synced_offset = end;
-            // The file is not kept open, because the descriptor pool would have to sync it in order to close it.
-            drop(self.storage.open(&self.path(), 0).and_then(|file| file.write(0, &[IoSlice::new(&first_frame(end))])));
+            let open = || self.storage.open(&self.path(), 0).ok().filter(|file| file.unshare().is_ok());
+            let mut cached = self.file.lock();
+            if let Some(file) = cached.take().or_else(open)
+                && file.write_hint(0, &first_frame(end)).is_ok()
+            {
+                *cached = Some(file);
+            }
         }
+    }
+
+    /// Closes the file until the next sync.
+    pub(super) fn release_file(&self) {
+        *self.file.lock() = None;
     }
 
     /// Durably removes the file. This needs no free space.
@@ -194,6 +211,7 @@ impl ManifestWriter {
     }
 
     fn write(&self, manifest: &Manifest) -> io::Result<Arc<dyn StorageFile>> {
+        self.release_file();
         let file = match self.storage.open(&self.path(), 0) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => self.storage.create(&self.path(), 0),
             result => result,
@@ -206,6 +224,7 @@ impl ManifestWriter {
     }
 
     fn remove(&self) -> io::Result<()> {
+        self.release_file();
         match self.storage.remove(&self.path()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             result => result,

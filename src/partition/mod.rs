@@ -390,6 +390,9 @@ impl Components {
         writer.set_quota(None);
         // Handles to the partition may outlive its files, and must not keep their space in use.
         self.published.view().segments.iter().for_each(|segment| segment.release_file());
+        if let Some(manifest) = &self.dir.manifest {
+            manifest.release_file();
+        }
         if result.is_err() {
             self.dir.mark_failed_sync();
         }

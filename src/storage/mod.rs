@@ -220,6 +220,18 @@ pub trait StorageFile: Send + Sync + fmt::Debug {
     /// other error, any part of the data may have been written and the file may have grown.
     fn write(&self, position: u64, slices: &[IoSlice<'_>]) -> io::Result<()>;
 
+    /// Overwrites a few bytes at `position` with data that need not become durable, not even after a
+    /// [`sync`](Self::sync). The caller has already called [`unshare`](Self::unshare).
+    ///
+    /// A partition calls this after every sync, to record its progress. The default calls [`write`](Self::write).
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`write`](Self::write).
+    fn write_hint(&self, position: u64, bytes: &[u8]) -> io::Result<()> {
+        self.write(position, &[IoSlice::new(bytes)])
+    }
+
     /// Extends the file to `len` bytes by writing zeros, so that later writes below `len` need no free space. Has no
     /// effect on a longer file.
     ///

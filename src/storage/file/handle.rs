@@ -370,6 +370,18 @@ impl StorageFile for FileHandle {
         result.map(|_| ()).or_else(|error| self.check_writable().and(Err(error)))
     }
 
+    /// Unlike `write`, this leaves the file clean, so the pool can close it without a sync. It also avoids `fstat`,
+    /// after which Linux must update the file's timestamps on the next write.
+    fn write_hint(&self, position: u64, bytes: &[u8]) -> io::Result<()> {
+        let slices = [IoSlice::new(bytes)];
+        if self.use_mmap || position.saturating_add(bytes.len() as u64) > self.len()? {
+            return self.write(position, &slices);
+        }
+        let mut writer = self.writer.lock();
+        self.ensure_writer_open(&mut writer)?;
+        write_slices(writer.file(), position, &slices).map(drop)
+    }
+
     fn extend(&self, len: u64) -> io::Result<()> {
         let mut writer = self.writer.lock();
         self.ensure_writer_open(&mut writer)?;
@@ -590,5 +602,16 @@ mod tests {
         file.truncate(3).unwrap();
         assert!(file.is_dirty(), "truncation should make the file dirty");
         assert!(file.sync_for_eviction() && !file.is_dirty());
+    }
+
+    #[test]
+    fn hint_is_written_without_making_the_file_dirty() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("file");
+        fs::write(&path, "old data").unwrap();
+        let file = open(&path);
+        file.write_hint(0, b"new").unwrap();
+        assert!(!file.is_dirty());
+        assert_eq!(fs::read(&path).unwrap(), b"new data");
     }
 }
