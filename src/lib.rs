@@ -47,12 +47,15 @@
 //! | Embed a write-ahead log, without topics or threads | [`Partition`], [`BatchBuilder`] |
 //! | Work with Kafka's files directly | [`Segment`], [`OffsetIndex`], [`record`] |
 //! | Replace the file system or the clock | [`LogBuilder`], [`storage`], [`clock`] |
+//! | Back up a log, or read it from another process | [`Log::backup`], [`Log::open_read_only`] |
+//! | Import a Kafka broker's directory | [`LogBuilder::import_from_kafka`] |
 //! | Find and repair corruption | [`verify::Verifier`] |
 //! | Handle failures | [`Error`], [`ErrorKind`] |
 //!
 //! # Cargo features
 //!
 //! - `gzip`, `snappy`, `lz4`, `zstd` (default): compression codecs.
+//! - `raft`: several voters, so that a cluster survives the loss of its controller.
 //! - `tcp`: `transport::TcpTransport`, which connects nodes in different processes. `tls` adds mutual TLS to it.
 //! - `tracing`: events for recovery, truncation, corruption, failed syncs and lag alerts.
 //! - `metrics`: topic and consumer group statistics through the `metrics` crate.

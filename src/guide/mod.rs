@@ -30,6 +30,7 @@ pub mod durability {}
 /// [configuration]: configuration
 /// [deployment]: deployment
 /// [growing and shrinking]: scaling
+/// [runbook]: runbook
 #[doc = include_str!("clusters.md")]
 pub mod clusters {}
 
@@ -51,6 +52,8 @@ pub mod configuration {}
 
 /// [durability]: durability
 /// [clusters]: clusters
+/// [deployment]: deployment
+/// [runbook]: runbook
 #[doc = include_str!("operations.md")]
 pub mod operations {}
 

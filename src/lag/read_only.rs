@@ -1,7 +1,4 @@
-//! Computes lag from the files of a log. Each query is also a sample for the rates.
-//!
-//! A retention *hold* (`Retention::hold_for_groups`) keeps records past the topic's retention limits until the listed
-//! groups have consumed them.
+//! Computes lag from the files of a log. Each query also records a sample for the produce and consume rates.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -22,6 +19,7 @@ const RATE_WINDOW: Duration = Duration::from_secs(60);
 pub(crate) struct StoredProgress {
     pub(crate) partition: TopicPartition,
     pub(crate) committed: Option<Offset>,
+    /// The leader epoch that was stored with the committed offset.
     pub(crate) leader_epoch: Option<LeaderEpoch>,
     /// The lowest offset that a retention hold covers, if the topic has a hold.
     pub(crate) held_from: Option<Offset>,
@@ -39,7 +37,7 @@ impl StoredLag {
         Self { sampler: RateSampler::new(RATE_WINDOW), partitions: BTreeMap::new() }
     }
 
-    /// Returns the lag in those partitions of `progress` that the directory has.
+    /// Returns the group's lag in the partitions of `progress`. Skips partitions that are not in the log directory.
     pub(crate) fn group_lag(
         &mut self,
         log: &StoredLog,

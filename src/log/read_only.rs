@@ -141,6 +141,7 @@ impl ReadOnlyLog {
         let assigned = description.members.iter().flat_map(|member| member.assigned.iter().chain(&member.target));
         let partitions: BTreeSet<_> =
             description.offsets.iter().map(|offset| &offset.partition).chain(assigned).collect();
+        // The groups for which retention keeps a partition's unread records (`Retention::hold_for_groups`).
         let holders = |name: &TopicPartition| {
             topics.get(&name.topic).into_iter().flat_map(|topic| &topic.config.partition.retention.held_groups)
         };

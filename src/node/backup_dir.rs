@@ -7,9 +7,9 @@
 //!   backup-pending.taffrail     lists the files of the new backup while they are moved into place
 //! ```
 //!
-//! Creating `backup-pending.taffrail` is the commit point. Before it, the previous backup changes only in that segments
-//! are extended with zeros, so that the later steps need no free space. After it, any open for writing can complete the
-//! update.
+//! Creating `backup-pending.taffrail` is the commit point. Until then, the previous backup stays valid: its segments
+//! are only extended with zeros, which reserves the space for their new bytes. If an update is interrupted after the
+//! commit point, the next backup or restore completes it.
 
 use std::collections::BTreeSet;
 use std::io::{self, IoSlice};
@@ -28,6 +28,7 @@ const PENDING_FILE: &str = "backup-pending.taffrail";
 const UNFINISHED_FILE: &str = "backup-unfinished.taffrail";
 const VERSION: u16 = 0;
 const MAX_LIST_BYTES: u64 = 1 << 30;
+/// The size of the chunks in which files are copied and compared.
 pub(super) const COPY_BYTES: u64 = 1 << 20;
 
 /// Describes a backup. Returned by [`ReadOnlyLog::backup_info`](crate::admin::ReadOnlyLog::backup_info).
@@ -40,20 +41,23 @@ pub struct BackupInfo {
     pub was_interrupted: bool,
 }
 
-/// The origin of a file's bytes. For a segment, also the point from which the next backup continues.
+/// Describes how a file of the new backup is assembled from the previous backup and a staged file.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct FileCopy {
     /// The number of leading bytes that the previous backup already has.
     pub(super) reused: u64,
-    /// The number of the staged file that holds the remaining bytes.
+    /// The `<n>` of the file `backup-<n>.staged` that holds the remaining bytes.
     pub(super) staged: u64,
+    /// The size of the assembled file in bytes.
     pub(super) len: u64,
+    /// For a segment, the byte position of its last batch.
     pub(super) last_batch_position: u64,
+    /// For a segment, the offset after its last batch. The next backup continues from there.
     pub(super) end_offset: Offset,
 }
 
 impl FileCopy {
-    /// An empty file counts as staged, because it may not exist yet.
+    /// Returns whether the file needs a staged file. An empty file does, because it may still have to be created.
     pub(super) const fn is_staged(&self) -> bool {
         self.len > self.reused || self.len == 0
     }

@@ -97,6 +97,8 @@ impl StoredLog {
     /// Returns the topics by name. If `only` is given, omits all others.
     pub(crate) fn topics(&self, only: Option<&str>) -> Result<BTreeMap<String, StoredTopic>> {
         let (image, is_wanted) = (self.image()?, |name: &str| only.is_none_or(|only| only == name));
+        // A standalone log stores every partition in its metadata. For a cluster node or a broker, only the directory
+        // listing shows which partitions are present.
         let is_authoritative = !self.is_cluster_node && image.cluster_id().is_some();
         let mut topics = BTreeMap::new();
         for TopicImage { name, id, config, imported, .. } in image.topics().filter(|topic| is_wanted(&topic.name)) {
@@ -159,6 +161,7 @@ impl StoredLog {
             None => (self.partition(topic, index)?, LoadedShard::new(Offset::ZERO)),
         };
         let path = self.source.directory.join(partition.name().to_string());
+        // Stop at the high watermark of the first read, so that a busy writer cannot prolong the replay.
         let mut end = None;
         loop {
             let fetched = partition.read(ReadOptions::new().isolation_level(IsolationLevel::ReadUncommitted))?;

@@ -8,7 +8,7 @@ use crate::sync::Mutex;
 use crate::trace;
 use crate::types::{Offset, Timestamp};
 
-/// A timestamp counts as a stall if it is further ahead than this.
+/// A segment is reported as a stall if its largest timestamp is further in the future than this.
 const MAX_AHEAD_MS: i64 = 3_600_000;
 
 /// The reason that retention or compaction cannot make progress, returned by
@@ -45,10 +45,11 @@ impl fmt::Display for CleanupStall {
     }
 }
 
-/// Tracks whether a future timestamp stalls a task, and logs once for each segment that does.
+/// Tracks whether a segment with a future timestamp blocks retention or compaction. Logs one warning per segment.
 pub(super) struct StallTracker {
+    /// The name of the blocked task, for the warning.
     task: &'static str,
-    /// The base offset and largest timestamp of the segment.
+    /// The base offset and largest timestamp of the blocking segment, if any.
     segment: Mutex<Option<(Offset, Timestamp)>>,
 }
 
@@ -64,7 +65,7 @@ impl StallTracker {
     /// Checks `next`, the segment that must become old enough before the task can continue.
     pub(super) fn update(&self, directory: &Path, next: Option<&SegmentReader>, now: Timestamp) {
         let current = next.filter(|segment| segment.size() > 0).and_then(|segment| {
-            // The task itself reports read errors.
+            // Ignore read errors, because the task itself reports them.
             let timestamp = segment.largest_timestamp().ok()??;
             (timestamp.0 > now.0.saturating_add(MAX_AHEAD_MS)).then_some((segment.base_offset(), timestamp))
         });

@@ -24,7 +24,7 @@ impl ClockMonitor {
         Self { directory: directory.to_path_buf(), detector: Mutex::new(detector), latest }
     }
 
-    /// Records a reading, and returns the bounds of the true time.
+    /// Records a clock reading, and returns the earliest and the latest value that the correct time can have.
     pub(super) fn observe(&self, now: ClockReading) -> WallBounds {
         let mut detector = self.detector.lock();
         let previous_jump = detector.unconfirmed_jump_ms();
@@ -42,7 +42,8 @@ impl ClockMonitor {
         bounds
     }
 
-    /// Returns `wall`, or the time of the last reading if the clock has jumped backwards. Takes no lock.
+    /// Returns `wall` or the upper bound from the last `observe`, whichever is later, so that a backward jump has no
+    /// effect. Takes no lock.
     pub(super) fn latest(&self, wall: Timestamp) -> Timestamp {
         wall.max(Timestamp(self.latest.load(Ordering::Relaxed)))
     }

@@ -23,8 +23,10 @@ pub(super) struct IndexVerifier {
     offsets: VecDeque<IndexEntry>,
     times: VecDeque<TimeIndexEntry>,
     aborted: VecDeque<AbortedTransaction>,
-    /// Whether a checksum covers the transaction index, which may then have entries for markers that were lost.
+    /// Whether the transaction index matches its stored checksum. If so, an entry without an abort marker is not
+    /// reported, because the marker was lost and the index is correct.
     is_txn_index_confirmed: bool,
+    /// Whether an index file ends in zero-filled entries.
     is_preallocated: bool,
     last_offset_entry: Option<IndexEntry>,
     last_time_entry: Option<TimeIndexEntry>,
@@ -34,7 +36,8 @@ pub(super) struct IndexVerifier {
 }
 
 impl IndexVerifier {
-    /// Reads the indexes of the segment at `log`. `must_exist` does not apply to the transaction index.
+    /// Reads the indexes of the `.log` file at `log`. If `must_exist` is set, a missing offset index or time index is a
+    /// problem.
     pub(super) fn read(
         storage: &dyn Storage,
         log: &Path,
@@ -71,7 +74,7 @@ impl IndexVerifier {
         base: Offset,
         bytes: &[u8],
     ) -> std::result::Result<(), Corruption> {
-        // A broker fills the offset index and the time index of its active segment with zeros.
+        // Ignore the zeros with which a broker preallocates the offset index and time index of its active segment.
         let used = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| (last + 1).next_multiple_of(entry_bytes));
         self.is_preallocated |= used + entry_bytes <= bytes.len();
         let entries = bytes.get(..used).unwrap_or(bytes);
@@ -83,16 +86,17 @@ impl IndexVerifier {
         Ok(())
     }
 
-    /// Checks the entries up to a batch. `aborted_from` is the result of [`OpenTransactions::apply`].
+    /// Checks and removes the index entries up to and including the batch at byte `position`. If the batch is an abort
+    /// marker, `aborted_from` is the first known offset of its transaction.
     pub(super) fn check_batch(&mut self, position: u64, header: &BatchHeader, aborted_from: Option<Offset>) {
         let (base, last) = (header.base_offset(), header.last_offset());
-        // One entry can cover several batches that were appended together.
+        // One entry can cover several batches that were appended together, so its offset may lie after this batch.
         while let Some(entry) = self.offsets.pop_front_if(|entry| entry.position <= position) {
             if entry.position != position || entry.offset < base {
                 self.report_offset_entry(entry);
             }
         }
-        // A broker may name any offset in the batch that has the timestamp.
+        // A broker's time index entry may point to any offset within the batch, so only the timestamp is compared.
         self.max_timestamp = self.max_timestamp.max(header.max_timestamp());
         while let Some(entry) = self.times.pop_front_if(|entry| entry.offset <= last) {
             if Some(entry.timestamp) != self.max_timestamp {
@@ -162,7 +166,7 @@ pub(super) struct OpenTransactions {
 impl OpenTransactions {
     /// Applies the next batch. If it aborts a transaction, returns the first offset seen of that transaction.
     pub(super) fn apply(&mut self, header: &BatchHeader, bytes: &[u8]) -> Option<Offset> {
-        // A gap may have held markers.
+        // An offset gap may have contained markers, so the transactions are no longer known to be open.
         if header.base_offset() != self.next_offset || self.first_offsets.len() >= MAX_OPEN_TRANSACTIONS {
             self.first_offsets.clear();
         }

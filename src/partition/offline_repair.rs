@@ -1,4 +1,4 @@
-//! Repairs a closed partition: removes its invalid derived files, runs recovery, and acknowledges the loss.
+//! Repairs a closed partition: removes invalid indexes and checkpoints, runs recovery, and acknowledges the loss.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -39,7 +39,7 @@ pub(crate) fn repair_partition(
     prepare_recovery(&dir, verified)?;
     drop(dir);
 
-    // In this mode, recovery changes neither the high watermark nor the leader epoch, which the application may manage.
+    // The application may manage the high watermark and the leader epoch. In `Manual` mode, recovery changes neither.
     let config = PartitionConfig { high_watermark_mode: HighWatermarkMode::Manual, ..PartitionConfig::new() };
     let builder = PartitionBuilder::new(path).config(config).storage(Arc::clone(storage));
     let partition = log.into_iter().fold(builder, PartitionBuilder::in_log).open()?;
@@ -60,16 +60,17 @@ pub(crate) fn repair_partition(
         segment.indexed_position(Offset::MAX)?;
         segment.largest_timestamp()?;
     }
-    // Recovery rebuilds the leader epochs, but stores them only if it also starts or removes one.
+    // Write the rebuilt leader epochs here, because recovery writes them only if it starts or removes an epoch.
     partition.inner.dir.write_epochs(&partition.inner.published.view().epochs)?;
     partition.close_with_reason(CloseReason::LogClosed)?;
     if !verified.is_clean {
-        // The next open must still start a new leader epoch.
+        // Closing has marked the shutdown as clean. Undo that, so that the next open starts a new leader epoch.
         clean_shutdown_file::remove(&**storage, &path.join(clean_shutdown_file::NAME))?;
     }
     Ok(())
 }
 
+/// Deletes the invalid files that recovery can rebuild, and keeps recovery from truncating valid batches.
 fn prepare_recovery(dir: &PartitionDir, verified: &VerifiedPartition) -> Result<()> {
     let invalid = || verified.problems.iter().filter(|problem| problem.kind == ProblemKind::DerivedFile);
     let is_txn_index = |problem: &&Problem| problem.path.extension().is_some_and(|name| name == "txnindex");
@@ -77,7 +78,8 @@ fn prepare_recovery(dir: &PartitionDir, verified: &VerifiedPartition) -> Result<
     if has_invalid_findings {
         dir.remove(FINDINGS_FILE)?;
     }
-    // A missing transaction index would expose aborted records, so its replay must be requested first.
+    // A missing transaction index would expose aborted records. Before deleting one, record that recovery must replay
+    // the log to rebuild it.
     if let Some(base) = invalid().filter(is_txn_index).filter_map(|problem| base_offset(&problem.path)).min() {
         let mut findings = Findings::read(&*dir.storage, &dir.path)?;
         findings.require_replay(base);
@@ -86,7 +88,8 @@ fn prepare_recovery(dir: &PartitionDir, verified: &VerifiedPartition) -> Result<
     let names = invalid().filter_map(|problem| problem.path.file_name()?.to_str());
     names.filter(|name| *name != FINDINGS_FILE).try_for_each(|name| dir.remove(name))?;
     if !verified.is_clean {
-        // Recovery would truncate the valid batches after a corrupt one, unless it knows them to be durable.
+        // Sync the whole log and record that. Otherwise, recovery would treat a corrupt batch as the start of an
+        // unsynced tail, and truncate the valid batches after it.
         for path in &verified.segments {
             dir.storage.open(path, 0).and_then(|file| file.sync()).map_err(|error| Error::io("sync", path, error))?;
         }

@@ -62,11 +62,11 @@ impl Problem {
         Self { kind, path: path.to_owned(), position: None, offsets: None, description: description.into() }
     }
 
-    /// Returns the content of a derived file. If the file is invalid, adds a problem and returns `None`.
+    /// Passes on the result of reading a file. If the file is invalid, adds a `DerivedFile` problem and returns `None`.
     pub(crate) fn record_if_invalid<T>(problems: &mut Vec<Self>, content: Result<Option<T>>) -> Result<Option<T>> {
         let (path, description) = match content {
             Err(Error::CorruptFile { path, reason }) => (path, reason.to_string()),
-            // Kafka's text files have no checksum that could confirm the version.
+            // In Kafka's text files, an unknown version cannot be distinguished from corruption, so it counts as such.
             Err(Error::UnsupportedVersion { path, found, .. })
                 if path.extension().is_none_or(|name| name != "taffrail") =>
             {

@@ -27,7 +27,9 @@ use crate::types::{Offset, TopicId, TopicPartition};
 /// The offset checkpoints and the clean-shutdown file of a log or a standalone partition.
 #[derive(Default)]
 pub(crate) struct StoredCheckpoints {
+    /// The entries of each checkpoint file, indexed by `CheckpointKind`. `None` if the file is missing or invalid.
     by_kind: [Option<BTreeMap<TopicPartition, Offset>>; 4],
+    /// Whether the clean-shutdown file exists.
     pub(crate) is_clean: bool,
     pub(crate) problems: Vec<Problem>,
 }
@@ -49,19 +51,23 @@ impl StoredCheckpoints {
     }
 }
 
-/// The information about a partition's segments that is stored in its auxiliary files.
+/// The expected state of a partition's segments, according to its checkpoints and other metadata files.
 pub(super) struct StoredState {
     /// The base offset of each segment that should exist, and whether the segment is known to lack data.
     pub(super) segments: BTreeMap<Offset, bool>,
     pub(super) log_start: Offset,
     pub(super) recovery_point: Offset,
-    /// No crash explains the loss of a record below this offset.
+    /// Records below this offset cannot have been lost in a crash, so a missing one indicates corruption.
     pub(super) durable_end: Offset,
+    /// Whether the partition was shut down cleanly.
     pub(super) is_clean: bool,
+    /// Whether the directory lacks taffrail's flags file, as a broker's does.
     pub(super) is_imported: bool,
+    /// Whether the log is known to have no offset gaps between batches.
     pub(super) contiguous: bool,
     pub(super) topic_id: Option<TopicId>,
     pub(super) epochs: LeaderEpochCache,
+    /// The corruption and data loss that were recorded earlier and are still unresolved.
     pub(super) findings: Findings,
     pub(super) txn_checksums: TxnIndexChecksums,
     pub(super) problems: Vec<Problem>,
@@ -122,7 +128,7 @@ impl StoredState {
         self.segments.extend(logs.iter().map(|(base, _)| (*base, false)));
         let incomplete = manifest.incomplete_segments(&logs, self.log_start..self.durable_end);
         self.segments.extend(incomplete.iter().map(|offsets| (offsets.start, true)));
-        // A broker has no manifest, but an index reveals a missing segment too.
+        // A broker's directory has no manifest, but an index without a `.log` file also reveals a missing segment.
         let indexed = files(entries, ".index").map(|(base, _)| base).filter(|_| self.is_clean);
         for base in indexed.chain(manifest.active_base_offset()) {
             if (self.log_start..self.durable_end).contains(&base) {

@@ -21,7 +21,7 @@ use crate::storage::Storage;
 use crate::storage::checkpoint::partition_metadata;
 use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
 
-/// Beyond this many problems in one segment, a new one extends the last.
+/// Once a segment has this many problems, further ones are merged into the last.
 const MAX_PROBLEMS_PER_SEGMENT: usize = 64;
 const MAX_DECOMPRESSED_BYTES: usize = 64 << 20;
 
@@ -43,16 +43,19 @@ pub(crate) struct VerifiedPartition {
     /// The `.log` files that were scanned, in order.
     pub(crate) segments: Vec<PathBuf>,
     pub(crate) topic_id: Option<TopicId>,
+    /// Whether the partition was shut down cleanly.
     pub(crate) is_clean: bool,
 }
 
 impl PartitionVerifier<'_> {
-    /// Checks the partition, and passes the size of each scanned region to `on_bytes`.
+    /// Checks the partition, and passes the size of each scanned region to `on_bytes`. `parent` holds the checkpoints
+    /// of the parent directory.
     pub(crate) fn run(&self, parent: &StoredCheckpoints, on_bytes: &mut dyn FnMut(u64)) -> Result<VerifiedPartition> {
         let state = StoredState::read(self.storage, self.path, self.name, parent)?;
         let mut scan = Scan::run(self, &state, &state.epochs, on_bytes)?;
         if let Some(mismatch) = scan.epoch_mismatch.take() {
-            // If the batches agree with each other, rebuilding the checkpoint keeps all of them.
+            // Either a batch or the leader epoch checkpoint is corrupt. Scan again without the checkpoint, and report
+            // the checkpoint instead if the batches' epochs are in order.
             let without_checkpoint = Scan::run(self, &state, &LeaderEpochCache::new(), on_bytes)?;
             let keeps_more = without_checkpoint.result.summary.batches > scan.result.summary.batches;
             if keeps_more && without_checkpoint.epoch_mismatch.is_none() {
@@ -73,7 +76,9 @@ struct Scan<'a> {
     state: &'a StoredState,
     /// The offset after the last batch or reported range.
     next_offset: Offset,
+    /// The highest leader epoch of the batches scanned so far.
     epoch: Option<LeaderEpoch>,
+    /// Set if a batch's leader epoch contradicts the checkpoint or an earlier batch.
     epoch_mismatch: Option<Corruption>,
     transactions: OpenTransactions,
     result: VerifiedPartition,
@@ -147,7 +152,8 @@ impl<'a> Scan<'a> {
         };
         self.result.summary.segments += 1;
         self.result.segments.push(path.to_owned());
-        // Recovery rebuilds the indexes above the recovery point, and a running writer is still changing them.
+        // Check only indexes that no longer change. Those above the recovery point are still being written, or will be
+        // rebuilt by recovery.
         let is_final = state.is_clean || next_base.is_some_and(|next| next <= state.recovery_point);
         let needs_indexes = state.is_clean && !file.is_empty().map_err(read_error)?;
         // A backup has no indexes until it is opened.

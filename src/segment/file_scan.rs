@@ -25,6 +25,7 @@ pub(crate) struct FileScan<'a> {
     cursor: BatchCursor<'a>,
     validator: BatchValidator<'a>,
     expected: ExpectedOffset,
+    /// The byte positions that have not been scanned yet.
     remaining: Range<u64>,
     allows_overflow: bool,
 }
@@ -104,7 +105,8 @@ impl<'a> FileScan<'a> {
             }
         }
         let mut validator = self.validator;
-        // A corrupt base offset looks like an overflow, unless the next batch continues from it.
+        // Accept an overflowing offset by validating the batch against its own base offset. Do not do so if the next
+        // batch goes back to a lower offset, which indicates that this base offset is corrupt.
         if self.allows_overflow
             && !self
                 .cursor

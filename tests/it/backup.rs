@@ -33,6 +33,7 @@ fn source(builder: LogBuilder) -> Log {
     log
 }
 
+/// Opens a copy of the directory `backup` as a log.
 fn restore(storage: &MemoryStorage) -> taffrail::Result<Log> {
     builder(&storage.snapshot(), "backup").open()
 }
@@ -52,6 +53,7 @@ fn backups_under_transactional_load_restore_to_a_consistent_state() {
     // The pipeline runs at irregular intervals between the reads of the backup.
     let (hooked, load, mut random) = (HookedStorage::new(storage.shared()), Arc::clone(&pipeline), 1_u64);
     hooked.set_non_reentrant_hook(HookPoint::BeforeRead, move |path| {
+        // A linear congruential generator.
         random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         match (random >> 33) % 100 {
             _ if path.extension().is_none_or(|extension| extension != "log") => {}
@@ -115,6 +117,7 @@ fn interrupted_backup_is_recognizable_and_leaves_the_previous_one_usable() {
         log.close().unwrap();
 
         let backup = |storage: &MemoryStorage| builder(storage, "data").open_read_only()?.backup("backup");
+        // List the storage operations of a successful backup, and then inject each fault at each write.
         let trial = original.snapshot();
         trial.record_history();
         backup(&trial).unwrap();
@@ -155,6 +158,7 @@ fn corruption_fails_the_backup_and_keeps_the_previous_one() {
     let previous = contents(&log);
     log.partition("t", 0).unwrap().roll().unwrap();
     append_numbers(&log, "t", 20..21);
+    // Byte 65 is in the first record, after the 61-byte batch header.
     storage.flip_bit("data/t-0/00000000000000000020.log", 65, 0).unwrap();
     assert!(matches!(log.backup("backup"), Err(Error::Corrupt { .. })));
     assert!(builder(&storage, "backup").open_read_only().unwrap().backup_info().unwrap().unwrap().was_interrupted);

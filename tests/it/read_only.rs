@@ -39,6 +39,7 @@ fn open(writer: &ClientFixture) -> ReadOnlyLog {
         .unwrap()
 }
 
+/// Reads the remaining committed values, one batch at a time.
 #[track_caller]
 fn read(partition: &mut ReadOnlyPartition) -> Vec<String> {
     read_values(partition, 1).unwrap()
@@ -151,6 +152,7 @@ fn corrupt_and_missing_data_is_reported_with_its_offsets() {
     let segment = |base: u64| format!("data/t-0/{base:020}.log");
     writer.storage.shared().remove(segment(0).as_ref()).unwrap();
     for base in [20, 30] {
+        // Byte 65 is in the first record, after the 61-byte batch header.
         writer.storage.flip_bit(segment(base), 65, 0).unwrap();
     }
     let mut reader = open(&writer).partition("t", 0).unwrap();
@@ -206,6 +208,7 @@ fn cluster_node_shows_only_committed_records() {
     let cluster = TestCluster::new(3);
     cluster.create_topic("t", TopicConfig::new().retention(Retention::forever()));
     append_numbers(&cluster.log(0), "t", 0..5);
+    // Wait until the high watermark has been checkpointed.
     cluster.run_for(Duration::from_secs(12));
     let leader = cluster.leader("t", 0);
     let mut batch = BatchBuilder::new();
@@ -215,6 +218,7 @@ fn cluster_node_shows_only_committed_records() {
     let open = |id| Log::builder(DIRECTORY).storage(cluster.storage(id).shared()).open_read_only().unwrap();
     let mut reader = open(leader).partition("t", 0).unwrap();
     assert_eq!((read(&mut reader), reader.status().unwrap().log_end_offset), (numbers(0..5), Offset(6)));
+    // Node 0 is the voter. It has the topic configs but no replicas.
     assert!(open(leader).topic("t").unwrap().imported);
     assert_eq!(open(0).topic("t").unwrap().config.replication_factor, Some(3));
     assert!(matches!(open(0).partition("t", 0), Err(Error::PolicyViolation(_))));

@@ -14,16 +14,19 @@ use crate::support::cluster::TestCluster;
 use crate::support::compacted;
 
 const START: Timestamp = Timestamp(1_700_000_000_000);
+/// `START` in the wrong unit, which makes it a timestamp in the distant future.
 const START_IN_MICROS: Timestamp = Timestamp(START.0 * 1000);
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3600);
 const DAY: Duration = Duration::from_secs(86_400);
 
+/// Moves the wall clock, but not the monotonic clock.
 fn jump(clock: &ManualClock, days: i64) {
     clock.set_wall(Timestamp(clock.wall().0 + days * 86_400_000));
 }
 
+/// Commits an offset for the group `g`.
 fn commit(log: &Log) {
     log.reset_group_offsets("g", "t", OffsetResetTarget::Latest).unwrap();
 }
@@ -161,6 +164,7 @@ fn frequent_suspends_take_effect() {
 fn only_a_lasting_jump_expires_tombstones_and_producers() {
     let clock = Arc::new(ManualClock::at(START));
     let partition = compacted::builder(&MemoryStorage::new(1), &clock, compacted::config()).open().unwrap();
+    // Returns whether the tombstone still exists, and the number of producers that have expired.
     let clean_after = |duration| {
         compacted::put(&partition, &[(Some("other"), Some("v"), START.0)]);
         partition.roll().unwrap();

@@ -31,12 +31,13 @@ fn tailing_and_backups_work_beside_a_writer_process() {
         return write(&directory);
     }
     let source = tempfile::tempdir().unwrap();
-    // On Linux, this is another file system.
+    // Prefer `/dev/shm`, so that the backup is on a different file system than the log.
     let other_directory = || tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
     let backup = other_directory();
     let mut writer = child::spawn(child::command(&child::current_test(), source.path()).stdin(Stdio::piped()));
     wait_until("the topics exist", || Log::open_read_only(&source).and_then(|log| log.topic("last")).is_ok());
     let log = Log::open_read_only(&source).unwrap();
+    // The pipeline writes consecutive numbers to `input`, and to a single key of the compacted topic `last`.
     let [mut input, mut last] = ["input", "last"].map(|topic| log.partition(topic, 0).unwrap());
     let mut seen = Vec::new();
     for _ in 0..env_count("TAFFRAIL_BACKUPS", 4) {

@@ -66,6 +66,7 @@ fn logs_share_the_default_descriptor_budget() {
         limit(Resource::Nofile, 256);
         let directory = tempfile::tempdir().unwrap();
         let logs = ["a", "b", "c"].map(|name| used_log(&directory.path().join(name), 50));
+        // The logs share half of the 256 descriptors, so most of the other half must be free.
         let available = std::iter::from_fn(|| fs::File::open("/dev/null").ok()).take(110).collect::<Vec<_>>();
         assert_eq!(available.len(), 110);
         for log in logs {
@@ -85,6 +86,7 @@ fn reads_are_copied_beyond_the_address_space_budget() {
         for _ in 0..2 {
             let reads = [(); 8].map(|()| mapped_storage().open(&path, 0).unwrap().read(0..1).unwrap());
             assert!(reads.iter().all(|bytes| bytes[..] == [0]));
+            // The budget is a quarter of the address space, which has room for two maps.
             assert_eq!(mapping_sizes(directory.path()), [400 << 20; 2]);
         }
     });
@@ -113,7 +115,8 @@ fn tail_reads_remap_only_when_the_file_doubles() {
         };
         let reads: Vec<_> = (0..4 << 20).step_by(4096).map(append_and_read).collect();
         assert!(reads.iter().all(|bytes| bytes[..] == [7; 4096]));
-        // Consecutive reads are adjacent in memory unless the file was remapped or the bytes were copied.
+        // Consecutive reads are adjacent in memory unless the file was remapped or the bytes were copied. The map
+        // doubles six times, from 64 KiB to 4 MiB.
         assert_eq!(reads.windows(2).filter(|pair| pair[0].as_ptr_range().end != pair[1].as_ptr()).count(), 6);
         assert!(mapping_sizes(directory.path()).iter().all(|size| *size <= 8 << 20));
     });

@@ -12,6 +12,7 @@ use taffrail::{Consumer, Log, Offset, ReadOptions, Record, TopicConfig};
 
 pub(crate) struct Pipeline {
     log: Log,
+    /// Writes the consecutive numbers.
     counter: TransactionalProducer,
     copier: TransactionalProducer,
     input: Consumer,
@@ -31,6 +32,8 @@ impl Pipeline {
         Self { log: log.clone(), counter, copier, input, audit, count: 0 }
     }
 
+    /// Commits the next number, copies the new input, and commits the offset of `audit`. Every fourth step starts with
+    /// an aborted transaction.
     pub(crate) fn step(&mut self) {
         if self.count.is_multiple_of(4) {
             self.write("aborted", false);
@@ -67,7 +70,7 @@ impl Pipeline {
 pub(crate) fn check_restored(log: &Log) -> usize {
     assert!(log.recovery_problems().is_empty(), "{:?}", log.recovery_problems());
     let end = log.partition("input", 0).unwrap().log_end_offset();
-    // A new producer ends the transaction of its predecessor.
+    // Opening a producer ends any open transaction with the same transactional id.
     for id in ["counter", "copier"] {
         log.transactional_producer(id).open().unwrap();
     }

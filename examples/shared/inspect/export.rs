@@ -103,7 +103,8 @@ fn clear_target(target: &Path) -> Result<(), Box<dyn Error + Send + Sync>> {
     Ok(())
 }
 
-/// Copies a segment. The indexes of an unclosed segment may be stale, so they are left for the broker to rebuild.
+/// Copies the first `length` bytes of a segment, and its indexes. Without a clean shutdown, the active segment's
+/// indexes may be stale, so they are left for the broker to rebuild.
 fn copy_segment(files: &PartitionFiles, segment: &SegmentFile, length: u64, target: &Path) -> io::Result<()> {
     copy_file(&segment.path, target, length)?;
     let is_last = files.segments.last().is_some_and(|last| last.base == segment.base);

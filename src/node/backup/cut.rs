@@ -21,13 +21,17 @@ use crate::state_machine::CoordinatorShard;
 use crate::txn::{self, TransactionCoordinatorShard, TransactionMetadata, TransactionState};
 use crate::types::{IsolationLevel, Offset, ProducerId, TopicPartition};
 
-/// The writes with one producer epoch, in order. The epoch is bumped when a transaction is decided (KIP-890), so the
-/// first three phases end one transaction and the last belongs to the next.
+/// The order of the writes that share a producer epoch. The epoch is bumped when a transaction is decided (KIP-890), so
+/// the first three phases end one transaction, and the last phase belongs to the next transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Phase {
+    /// The coordinator records that the transaction will commit.
     Decision,
+    /// The transaction markers are appended to the partitions.
     Markers,
+    /// The coordinator records that the transaction has ended.
     Completion,
+    /// The producer adds partitions to a transaction and writes to them.
     Records,
 }
 
@@ -37,7 +41,9 @@ type Stage = (i16, Phase);
 /// The facts about a batch that order it relative to the batches of other partitions.
 #[derive(Debug, Default)]
 pub(super) struct Dependencies {
+    /// The transactional producers that the batch concerns, each with the stage that the batch belongs to.
     stages: Vec<(ProducerId, Stage)>,
+    /// The consumer offsets that the batch commits.
     commits: Vec<(TopicPartition, Offset)>,
 }
 
@@ -79,7 +85,8 @@ impl Dependencies {
         let stage = match metadata.state {
             TransactionState::Ongoing => (epoch, Phase::Records),
             TransactionState::Prepared(TransactionResult::Committed) => (epoch, Phase::Decision),
-            // An abort does not need the transaction's records, which may even be written after it.
+            // The decision to abort does not depend on the transaction's records, which may even be written later. It
+            // therefore shares their stage, which has the previous epoch.
             TransactionState::Prepared(TransactionResult::Aborted) => (epoch.saturating_sub(1), Phase::Records),
             TransactionState::Empty | TransactionState::Complete(_) => (epoch, Phase::Completion),
         };
@@ -99,7 +106,7 @@ pub(super) struct Boundary {
     pub(super) segment: (Offset, FileCopy),
 }
 
-/// The batches that were appended to a partition during the last three passes.
+/// The batches that a backup copied from one partition in its three final passes, which the parent module describes.
 #[derive(Debug, Default)]
 pub(super) struct Window {
     /// The batches with dependencies, each with the boundary before it.
@@ -108,17 +115,22 @@ pub(super) struct Window {
     pub(super) ends: [Boundary; 3],
 }
 
+/// The point at which each partition ends in the backup.
 pub(super) type Cut = BTreeMap<TopicPartition, Boundary>;
 
-/// Returns the latest consistent cut between the first and the second pass, if there is one.
+/// Returns the latest cut between the first and the second pass that includes every dependency of its batches.
 pub(super) fn find_cut(windows: &BTreeMap<TopicPartition, Window>) -> Option<Cut> {
-    // The log does not record the isolation level of consumers. Only `read_uncommitted` ones make the first search fail.
+    // The log does not record the isolation level of consumers, so try the stricter level first. That search fails only
+    // if a `read_uncommitted` consumer has committed an offset inside an open transaction.
     search(windows, IsolationLevel::ReadCommitted).or_else(|| search(windows, IsolationLevel::ReadUncommitted))
 }
 
+/// Starts at the ends of the second pass, and moves the cut back until no included batch depends on an excluded one.
+/// Returns `None` if that would exclude a batch of the first pass.
 fn search(windows: &BTreeMap<TopicPartition, Window>, isolation_level: IsolationLevel) -> Option<Cut> {
     let mut cut: Cut = windows.iter().map(|(name, window)| (name.clone(), window.ends[1])).collect();
     loop {
+        // For each producer, the earliest stage that has a batch after the cut.
         let mut first_excluded = BTreeMap::new();
         for (window, end) in windows.values().zip(cut.values()) {
             let excluded = window.batches.iter().filter(|(start, _)| start.offset >= end.offset);
@@ -127,7 +139,8 @@ fn search(windows: &BTreeMap<TopicPartition, Window>, isolation_level: Isolation
             }
         }
         let skips_stage = |(id, stage): &(ProducerId, Stage)| first_excluded.get(id).is_some_and(|first| first < stage);
-        // An offset that is ahead of the source as well is kept.
+        // Whether a committed offset depends on batches after the cut. An offset that is also beyond the end of the
+        // source partition does not count, because no cut could reach it.
         let is_ahead = |(partition, offset): &(TopicPartition, Offset)| {
             cut.get(partition).zip(windows.get(partition)).is_some_and(|(end, Window { ends: [.., source], .. })| {
                 let is_unstable = end.last_stable < *offset && *offset <= source.last_stable;

@@ -1,7 +1,9 @@
 //! Copies a log without pausing its writer, which may be another process.
 //!
-//! The partitions are copied one after another, so their ends belong to different times. A backup therefore
-//! synchronizes all partitions, and then makes three more passes that only append:
+//! The partitions are copied one after another, so their ends belong to different times. A backup therefore first
+//! *synchronizes* each copy with its source. It then makes three passes that copy only new batches, and chooses a
+//! *cut*: an end offset for each partition, such that no included batch depends on an excluded one. For example, an
+//! offset commit depends on the records that were consumed.
 //!
 //! ```text
 //!  ───────────────┼──────────────┼───────╥──────┼──────────────┤
@@ -12,8 +14,8 @@
 //! one. A cut between passes 1 and 2 can therefore be checked using only the batches of the three passes. A consistent
 //! cut exists, because the log itself was in such a state between those passes.
 //!
-//! The batches of the three passes are copied before compaction changes them. No record is therefore removed in favour
-//! of one after the cut. If compaction or a change of topics interferes, the backup synchronizes and tries again.
+//! If compaction changes a new batch before a pass has copied it, or if the topics change, the backup synchronizes and
+//! tries again. The copy therefore never lacks a record that compaction replaced with one after the cut.
 //!
 //! The replicas on a node of a cluster lag independently, so each one simply ends at its high watermark.
 
@@ -60,7 +62,7 @@ pub(crate) fn backup(
     let is_log = |path: &Path| {
         storage.list(&path.join(METADATA_DIR)).is_ok() || storage.modified(&path.join(NODE_STATE_FILE)).is_ok()
     };
-    // An ancestor before a `..` does not contain the target.
+    // Stop at a `..` component: in `data/../backup`, `data` does not contain the target.
     let mut ancestors = target.ancestors().take_while(|path| path.file_name().is_some()).filter_map(parent_of);
     if target == log.source.directory || ancestors.any(is_log) {
         return Err(Error::PolicyViolation("a backup cannot be stored inside a log directory; choose another path"));
@@ -113,8 +115,10 @@ struct Backup<'a> {
 }
 
 impl Backup<'_> {
+    /// Repeats the copy until an attempt is consistent. Returns the files to commit, and the report.
     fn run(&mut self) -> Result<(Vec<BackupFile>, BackupReport)> {
         let mut image = current_image(self.log, self.node)?;
+        // The offset from the latest `LogChanged` error, which is reported if every attempt fails.
         let mut last_offset = Offset::ZERO;
         for _ in 0..MAX_ATTEMPTS {
             let result = self.copy_partitions(&image);
@@ -122,6 +126,7 @@ impl Backup<'_> {
             let earlier = std::mem::replace(&mut image, current_image(self.log, self.node)?);
             let layout = |topic: &TopicImage| (topic.id, topic.config.partitions);
             match result {
+                // Topics or partitions were added or removed during the attempt, so try again.
                 _ if earlier.topics().map(layout).ne(image.topics().map(layout)) => {}
                 Ok(Some(cut)) => return self.list_files(&image, &cut),
                 Ok(None) => {}

@@ -22,8 +22,11 @@ pub(super) struct PartitionCopy {
     /// Whether to compare whole segments with the previous backup, instead of only their last batches. Compaction can
     /// change a segment without moving its last batch.
     needs_full_comparison: bool,
+    /// The offsets and open transactions of the source, as of the last scan.
     tail: Tail,
+    /// The source's latest leader epoch at the last `synchronize`. If it changes, the source may have been truncated.
     epoch: Option<LeaderEpoch>,
+    /// The names and contents of the files other than segments.
     metadata_files: Vec<(&'static str, Vec<u8>)>,
 }
 
@@ -50,7 +53,7 @@ impl PartitionCopy {
         }
     }
 
-    /// Makes the copy equal to the source, whatever has happened to the source.
+    /// Makes the copy equal to the source up to its high watermark, even after compaction, truncation or retention.
     pub(super) fn synchronize(&mut self, staging: &mut Staging<'_>) -> Result<()> {
         self.tail = self.source.clone().with_files(|files| {
             files.check_first_segment(files.log_start)?;
@@ -87,6 +90,7 @@ impl PartitionCopy {
                     (base, copy) if base == batch.segment => copy,
                     _ => empty_segment(batch.segment, staging),
                 };
+                // A batch that compaction has not changed has a record for every offset.
                 let is_complete = header.next_offset() == start.offset.plus(header.record_count().into());
                 if !is_complete || (header.base_offset(), batch.position) != (copy.end_offset, copy.len) {
                     return Err(changed.clone());
@@ -131,7 +135,7 @@ impl PartitionCopy {
     ) -> Result<()> {
         let (base, path, dir) = (files.segments[index].base_offset, &files.segments[index].path, staging.dir);
         staging.flush()?;
-        // If the comparison fails because of the source, the scan reports the error.
+        // After a read error, copy the segment again. If the source is unreadable, the scan below reports that.
         let existing =
             self.segments.remove(&base).filter(|copy| self.is_prefix(base, copy, path, dir).unwrap_or(false));
         let copy = self.segments.entry(base).or_insert(existing.unwrap_or_else(|| empty_segment(base, staging)));
@@ -181,6 +185,7 @@ fn empty_segment(base: Offset, staging: &mut Staging<'_>) -> FileCopy {
     staging.continue_file(FileCopy { end_offset: base, ..FileCopy::default() })
 }
 
+/// Returns `copy`, updated so that `batch` is its last batch.
 const fn ending_with(copy: FileCopy, batch: &BatchLocation) -> FileCopy {
     let (len, end_offset) = (batch.position + batch.header.size(), batch.header.next_offset());
     FileCopy { len, last_batch_position: batch.position, end_offset, ..copy }

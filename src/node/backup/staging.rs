@@ -1,4 +1,4 @@
-//! Writes the staged files of a backup, and reports progress.
+//! Writes the staged files of a backup, and reports progress. A staged file holds new data until the backup commits.
 
 use std::io::IoSlice;
 
@@ -16,7 +16,7 @@ pub(super) struct Staging<'a> {
     buffer: Vec<u8>,
     /// The number of the staged file that `buffer` belongs to, and its byte position there.
     destination: (u64, u64),
-    /// The first failed write. It has lost the buffer, so every later flush fails too.
+    /// The error of the first failed write. The buffered bytes were discarded, so every later flush fails too.
     failure: Option<Error>,
 }
 
@@ -71,6 +71,7 @@ impl<'a> Staging<'a> {
         self.failure.clone().map_or(Ok(()), Err)
     }
 
+    /// Calls the progress callback. Repeated passes over the partitions do not reset the reported `partitions_done`.
     pub(super) fn report(&mut self, partitions_done: usize, partitions: usize) {
         let partitions_done = partitions_done.max(self.progress.partitions_done).min(partitions);
         self.progress = BackupProgress { partitions_done, partitions, ..self.progress };

@@ -24,7 +24,7 @@ use crate::storage::checkpoint::framed::{read_correcting, read_framed};
 use crate::storage::checkpoint::read_all;
 use crate::types::{LeaderEpoch, Offset, ProducerId, TopicId};
 
-/// The search for a flipped bit takes quadratic time.
+/// The size of the largest batch to search for a flipped bit. The search takes quadratic time.
 const MAX_CORRECTABLE_BYTES: usize = 16 << 10;
 const MAX_SEGMENT_BYTES: u64 = 64 << 20;
 
@@ -35,7 +35,7 @@ pub(super) struct RecoveredMetadata {
     pub(super) complete_log: Option<RaftLog>,
     pub(super) snapshot: Option<Snapshot>,
     pub(super) image: MetadataImage,
-    /// Includes topics whose creation was lost.
+    /// The last readable config of each topic. Unlike `image`, this includes topics whose creation event was lost.
     configs: BTreeMap<TopicId, KnownConfig>,
     /// The number of records that the log has ever had.
     record_count: u64,
@@ -44,7 +44,7 @@ pub(super) struct RecoveredMetadata {
 struct KnownConfig {
     config: TopicConfig,
     imported: bool,
-    /// Whether a later entry was lost.
+    /// Whether a later Raft entry was lost, which may have changed the config.
     may_be_outdated: bool,
 }
 
@@ -60,6 +60,7 @@ impl RecoveredMetadata {
         let mut log =
             records.values.iter().try_for_each(|value| loader.replay_record(value)).and_then(|()| loader.finish());
         let mut recovered = Self { record_count: offsets.end.0, ..Self::default() };
+        // The id of the snapshot that the Raft log refers to.
         let marker = log.as_ref().ok().and_then(RaftLog::snapshot);
         recovered.read_snapshot(storage, verified, SNAPSHOT_FILE)?;
         if recovered.snapshot.as_ref().map(|(id, _)| *id) < marker {
@@ -69,7 +70,8 @@ impl RecoveredMetadata {
             log = Err("records are missing".to_owned());
         }
         let entries = records.entries();
-        // An entry that cannot be decoded despite its checksum is from a newer release, and must not be discarded.
+        // An undecodable entry with a valid checksum is from a newer release. `Unsupported` keeps a repair from
+        // discarding it.
         if let Err(reason) = entries.and_then(|entries| recovered.replay(entries.values())) {
             verified.problems.push(Problem::new(ProblemKind::Unsupported, &verified.path, reason));
         }
@@ -102,7 +104,7 @@ impl RecoveredMetadata {
         Ok(())
     }
 
-    /// Checks that the snapshot and `log` together have every entry.
+    /// Returns `log` with the snapshot recorded in it. Fails unless the two together contain every entry.
     fn join_snapshot(&self, mut log: RaftLog) -> std::result::Result<RaftLog, String> {
         match self.snapshot.as_ref().map(|(id, _)| *id) {
             id if id < log.snapshot() => Err(format!("{SNAPSHOT_FILE} is missing or outdated")),
@@ -139,14 +141,16 @@ impl RecoveredMetadata {
         self.configs.values_mut().for_each(|known| known.may_be_outdated = true);
     }
 
-    /// Returns a new Raft log for a standalone log that has `partitions`, which must be in name order. Sets their topic
-    /// ids. The next open takes the cluster id from `meta.properties` if it was lost.
+    /// Builds a new Raft log for a standalone log from its `partitions`, which must be in name order.
+    ///
+    /// Sets the topic id of each partition, and adds the topics whose settings were lost to `lost`. If the cluster id
+    /// was lost, the next open takes it from `meta.properties`.
     pub(super) fn reconstruct(
         &self,
         partitions: &mut [VerifiedPartition],
         lost: &mut Vec<LostSettings>,
     ) -> Result<RaftLog> {
-        // Each lost record may have allocated a block of producer ids.
+        // Any record may have allocated a block of producer ids. Skip one block per record, so that no id is reused.
         let skipped = i64::try_from(self.record_count).unwrap_or_default().saturating_mul(PRODUCER_ID_BLOCK_SIZE);
         let mut events = vec![Event::ProducerIdsAllocated {
             next: ProducerId(self.image.next_producer_id().0.saturating_add(skipped)),
@@ -206,8 +210,9 @@ pub(super) fn derive_topic_id(topic: &str) -> TopicId {
 #[derive(Default)]
 struct Records {
     values: Vec<Vec<u8>>,
-    /// The offset after the last record that holds an entry.
+    /// The offset after the last record that holds a Raft entry.
     last_entry_end: Offset,
+    /// Whether the scan is in unreadable bytes, searching for the next valid batch.
     is_skipping: bool,
     /// Whether a valid batch follows unreadable bytes.
     has_gap: bool,
@@ -250,8 +255,8 @@ fn parse_batch(bytes: &[u8]) -> Option<Batches> {
     Batches::parse(Bytes::copy_from_slice(batch), MAX_CORRECTABLE_BYTES.max(batch.len())).ok()
 }
 
-/// Corrects one flipped bit in the first batch. The batch's checksum identifies the bit, and the records' checksums
-/// confirm it.
+/// Corrects one flipped bit in the first batch of `bytes`. Flips each bit in turn, until the checksums of the batch and
+/// of all its records match.
 fn correct_batch(bytes: &[u8]) -> Option<Batches> {
     let mut candidate = bytes[..bytes.len().min(MAX_CORRECTABLE_BYTES)].to_vec();
     let size = BatchHeader::parse(bytes).ok().and_then(|header| usize::try_from(header.size()).ok());

@@ -74,9 +74,11 @@ pub(crate) fn repair(
 /// The changes of a repair.
 #[derive(Default)]
 struct Plan {
-    /// The invalid files in the log's own directory. The next open writes them again.
+    /// The invalid files at the top level of the log directory. The repair deletes them, and the log recreates them.
     invalid_files: Vec<Problem>,
+    /// The replacement for the metadata log, if it is damaged and can be repaired.
     new_metadata: Option<(RaftLog, Option<Snapshot>)>,
+    /// The partitions to repair.
     partitions: Vec<VerifiedPartition>,
     report: RepairReport,
 }
@@ -95,7 +97,8 @@ impl Plan {
             plan.new_metadata = match metadata.complete_log {
                 _ if !partition.problems.iter().all(is_repairable) => None,
                 Some(log) => Some((log, metadata.snapshot)),
-                // The other nodes of a cluster depend on every entry. A reconstruction also needs every partition.
+                // Entries were lost. Do not reconstruct them in a cluster, whose other nodes depend on the original
+                // entries, or if a partition is unreadable, because the new metadata would omit it.
                 None if layout == Layout::ClusterNode || !plan.report.remaining.is_empty() => None,
                 None => Some((metadata.reconstruct(&mut verified.partitions, &mut plan.report.lost_settings)?, None)),
             };
@@ -103,7 +106,8 @@ impl Plan {
             list.extend(partition.problems);
         }
         for partition in verified.partitions.into_iter().filter(|partition| !partition.problems.is_empty()) {
-            // A replica must not discard offsets that it can restore from the other replicas.
+            // Leave the partitions of a cluster unchanged: a repair would discard offsets that other replicas can
+            // restore.
             if layout != Layout::ClusterNode && partition.problems.iter().all(is_repairable) {
                 plan.report.repaired.extend_from_slice(&partition.problems);
                 plan.partitions.push(partition);

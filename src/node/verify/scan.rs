@@ -27,6 +27,7 @@ const PROGRESS_INTERVAL_BYTES: u64 = 1 << 20;
 /// The contents of a directory.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Layout {
+    /// The files of a single partition.
     Partition,
     StandaloneLog,
     ClusterNode,
@@ -75,7 +76,7 @@ impl<'a> Scanner<'a> {
         } else {
             return Err(Error::InvalidLogDir { path: path.to_owned(), reason: LogDirProblem::NoPartitions });
         };
-        // A path such as `.` does not contain the partition's name.
+        // A path such as `.` does not contain the partition's name, so make it absolute.
         let is_unnamed = layout == Layout::Partition && path.file_name().is_none();
         let path = is_unnamed.then(|| std::path::absolute(path).ok()).flatten().unwrap_or_else(|| path.to_owned());
         Ok(Self { storage, path, layout, decode_records, checkpoints })
@@ -113,7 +114,8 @@ impl<'a> Scanner<'a> {
                 }
             };
             let path = if self.layout == Layout::Partition { self.path.clone() } else { root.join(name.to_string()) };
-            // A running log may have recreated the topic since its metadata was read.
+            // A running log may have recreated the topic since the metadata was read. After a `Directory` problem, such
+            // as a wrong topic id, read the metadata again and repeat the check.
             let mut topic_id = expected_topic_id(metadata, &name);
             let mut checked = self.check_partition(&path, &name, topic_id, &mut on_bytes);
             if checked
@@ -136,7 +138,7 @@ impl<'a> Scanner<'a> {
         Ok(result)
     }
 
-    /// Returns the partitions that exist or should exist, with the sizes of their segments.
+    /// Returns the partitions that exist or should exist, each with the total size of its segments in bytes.
     fn list_partitions(&self, metadata: Option<&RecoveredMetadata>) -> Result<BTreeMap<TopicPartition, u64>> {
         let is_log = |entry: &&DirEntry| Path::new(&entry.name).extension().is_some_and(|name| name == "log");
         let size = |entries: &[DirEntry]| entries.iter().filter(is_log).map(|entry| entry.len).sum::<u64>();
@@ -232,6 +234,7 @@ impl<'a> Scanner<'a> {
                 break;
             }
             self.checkpoints = StoredCheckpoints::read(self.storage, parent_of(&result.path).unwrap_or(&result.path))?;
+            // If the log was closed both before and after the check, there is no need to repeat it.
             if result.is_clean
                 && (self.checkpoints.is_clean || StoredCheckpoints::read(self.storage, &result.path)?.is_clean)
             {

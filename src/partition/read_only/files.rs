@@ -54,6 +54,7 @@ pub(crate) struct PartitionFiles {
     pub(super) missing: Vec<Range<Offset>>,
     /// The offsets of the producer snapshots, in ascending order.
     pub(super) snapshots: Vec<Offset>,
+    /// Each leader epoch with its start offset, in ascending order.
     pub(super) epochs: Vec<(LeaderEpoch, Offset)>,
     pub(super) flags: PartitionFlags,
 }
@@ -90,7 +91,7 @@ impl PartitionFiles {
         Ok(BatchHeader::parse(&bytes.map_err(|error| Error::io("read", &segment.path, error))?) == Ok(batch.header))
     }
 
-    /// Fails if the log should have offsets from `from` on that precede its first segment.
+    /// Reports missing data if the first segment starts after `from`. Without segments, checks `durable_end` instead.
     pub(crate) fn check_first_segment(&self, from: Offset) -> Result<()> {
         let offsets = from..self.segments.first().map_or(self.durable_end, |first| first.base_offset);
         if offsets.is_empty() {
@@ -101,7 +102,7 @@ impl PartitionFiles {
 
     /// Visits the batches that end after `from`. Returns the log end offset, or `None` if `visit` ended the scan.
     ///
-    /// `last` is set to each batch that the scan passes. Its initial value may save an index lookup.
+    /// `last` receives the last batch scanned. Passing it to the next scan can save an index lookup.
     pub(crate) fn scan(
         &self,
         from: Offset,
@@ -122,8 +123,10 @@ impl PartitionFiles {
         Ok(Some(end.max(self.log_start)))
     }
 
-    /// Visits the batches of one segment, starting at or before `from`. `hint` is a byte position that may be close.
-    /// Returns the segment's end offset, or `None` if `visit` ended the scan.
+    /// Visits the batches of one segment, starting at or before `from`. Returns the segment's end offset, or `None` if
+    /// `visit` ended the scan.
+    ///
+    /// `hint` is a byte position at which to start. It is ignored unless a valid batch at or before `from` is there.
     pub(crate) fn scan_segment(
         &self,
         index: usize,
@@ -177,7 +180,7 @@ impl PartitionFiles {
     /// Returns the names and contents of the metadata files for a copy of the partition that ends at `end`.
     pub(crate) fn metadata_files(&self, topic_id: TopicId, end: Offset) -> [(&'static str, Vec<u8>); 3] {
         let epochs = &self.epochs[..self.epochs.partition_point(|(_, start)| *start <= end)];
-        // The writer stores `has_producers` only some time after the first batch with a producer id.
+        // Always set `has_producers`, because the writer stores it only some time after the first producer's batch.
         let highest_epoch = self.flags.highest_epoch.max(self.latest_epoch());
         let flags = PartitionFlags { has_producers: true, highest_epoch, ..self.flags };
         [

@@ -14,6 +14,7 @@ use crate::types::{LeaderEpoch, Offset, Timestamp};
 /// The transactions in a range of offsets. It is kept between reads, so that a long transaction is scanned once.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Lookahead {
+    /// The offsets that have been scanned.
     offsets: Range<Offset>,
     /// The latest leader epoch during the scan. A truncation changes it.
     epoch: Option<LeaderEpoch>,
@@ -23,8 +24,8 @@ pub(super) struct Lookahead {
 }
 
 impl Lookahead {
-    /// Returns a lookahead with the result of every transaction that has records from `first` up to `end`, which must
-    /// not exceed the last stable offset.
+    /// Returns a lookahead that knows the outcome of every transaction with records between the batch `first` and the
+    /// offset `end`. `end` must not exceed the last stable offset.
     pub(super) fn covering(&self, files: &PartitionFiles, first: BatchLocation, end: Offset) -> Result<Self> {
         let (start, epoch) = (first.header.base_offset(), files.latest_epoch());
         let mut next = if self.offsets.contains(&start) && self.epoch == epoch {
@@ -49,7 +50,8 @@ impl Lookahead {
             offsets.end = header.next_offset();
             Ok(producers.update_last_stable(offsets.end) < end)
         })?;
-        // If the scan reached the end of the log, a truncation has removed a marker.
+        // Every transaction below the last stable offset has a marker, so the scan reaches the log end only if a
+        // truncation has removed one.
         log_end.map_or(Ok(next), |offset| Err(Error::LogChanged { offset }))
     }
 }

@@ -33,7 +33,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Reads one partition of a [`ReadOnlyLog`](crate::admin::ReadOnlyLog) from a position that advances with each read.
 ///
-/// Keep the value between calls: the first call may scan the active segment, and later calls scan only new batches.
+/// Reuse the reader: the first call may scan the active segment, and later calls scan only new batches.
 #[derive(Debug)]
 pub struct ReadOnlyPartition {
     source: PartitionSource,
@@ -125,7 +125,8 @@ impl ReadOnlyPartition {
     ///
     /// # Errors
     ///
-    /// The position does not change after an error. Use [`seek`](Self::seek) to continue after the first three.
+    /// The position does not change after an error. After one of the first three errors below, call
+    /// [`seek`](Self::seek) to continue.
     ///
     /// - [`Error::OffsetOutOfRange`] if retention has deleted the position, or it is beyond the log end offset.
     /// - [`Error::LogTruncation`] if records that were already returned have been truncated.
@@ -176,13 +177,14 @@ impl ReadOnlyPartition {
         self.appended_bytes
     }
 
-    /// Like `Partition::locate`, but also returns the timestamp of the next record.
+    /// Returns the data for computing the lag at a committed `offset` with leader epoch `epoch`, and the timestamp of
+    /// the next unread record.
     pub(crate) fn locate(
         &mut self,
         offset: Offset,
         epoch: Option<LeaderEpoch>,
     ) -> Result<(OffsetLocation, Option<Timestamp>)> {
-        // A replica can lag behind the leader from which the group has read.
+        // Skip the truncation check in a cluster, because a replica that lags behind its leader would look truncated.
         let epoch = epoch.filter(|_| !matches!(self.source.visibility, Visibility::Replicated(_)));
         self.with_tail(|this, files, tail| {
             let truncated_at = epoch.and_then(|epoch| divergent_offset(&files.epochs, tail.log_end, offset, epoch));
@@ -212,6 +214,7 @@ impl ReadOnlyPartition {
         }
         let (result, growth, tail) = self.source.with_files(|files| {
             let tail = self.tail.advanced(files)?;
+            // The current size of the previously active segment and all later ones.
             let recent = self.tail.active.map_or(0, |base| bytes_from_segment(files, &tail, files.segment_index(base)));
             Ok((operation(self, files, &tail)?, recent.saturating_sub(self.tail.active_size()), tail))
         })?;
@@ -296,7 +299,8 @@ impl ReadOnlyPartition {
         Ok(found)
     }
 
-    /// Returns the offset and timestamp of the first record in `batch` that is at or after both arguments.
+    /// Returns the offset and timestamp of the first record in `batch` whose offset is at least `offset` and whose
+    /// timestamp is at least `timestamp`.
     fn find_record(
         &self,
         batch: &[u8],

@@ -57,10 +57,11 @@ impl LogSource {
 /// Selects the records that count as committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Visibility {
+    /// All records in the files, whether or not they are synced.
     Written,
     /// The records below the synced offset in the manifest. After a reboot, everything in the files is synced.
     Synced,
-    /// The records below the checkpointed high watermark, or below this offset if it is higher.
+    /// The records below the high watermark, which is the checkpointed one or the given offset, whichever is higher.
     Replicated(Offset),
 }
 
@@ -94,8 +95,11 @@ impl PartitionSource {
         Err(Error::LogChanged { offset: files.durable_end })
     }
 
-    /// The end offsets are read before the directory, so that the segments reach them. The log start offset and the
-    /// flags are read after it, because the writer stores them before it changes the segments.
+    /// Lists the segments and reads the metadata files.
+    ///
+    /// The synced offset and the high watermark are read before the listing, so that the listed segments contain all
+    /// records below them. The log start offset and the flags are read after the listing, because the writer stores
+    /// them before it changes the segments.
     fn list(&self) -> Result<PartitionFiles> {
         let (storage, directory) = (&*self.log.storage, self.directory());
         let checkpoint = |kind| self.log.checkpoint(kind, &self.name);
@@ -144,7 +148,8 @@ impl PartitionSource {
     }
 }
 
-/// Returns the segments that remain once any committed swap is complete.
+/// Returns the segments, with each committed `.log.swap` file in place of the segments that it replaces. A swap file is
+/// committed if no `.cleaned` file has the same or a lower base offset.
 fn current_segments(storage: &dyn Storage, directory: &Path, entries: &[DirEntry]) -> Vec<SegmentFile> {
     let with_suffix = |suffix| {
         entries.iter().filter_map(move |entry| {
@@ -155,7 +160,8 @@ fn current_segments(storage: &dyn Storage, directory: &Path, entries: &[DirEntry
     let mut segments: Vec<_> = with_suffix(".log").collect();
     let min_cleaned = entries.iter().filter_map(|entry| file_base_offset(entry.name.strip_suffix(".cleaned")?)).min();
     for swap in with_suffix(".log.swap").filter(|swap| min_cleaned.is_none_or(|min| swap.base_offset < min)) {
-        // If the file was renamed, the next listing differs. Any other error recurs when the file is scanned.
+        // Errors can be ignored here. If the file was renamed, the next listing differs and the operation is repeated.
+        // Any other error recurs when the file is scanned.
         let end = read_next_offset(storage, &swap.path, swap.base_offset).unwrap_or_default();
         segments.retain(|old| !(swap.base_offset..end.max(swap.base_offset.plus(1))).contains(&old.base_offset));
         segments.push(swap);

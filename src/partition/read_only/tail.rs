@@ -9,7 +9,7 @@ use crate::record::header::BatchHeader;
 use crate::storage::checkpoint::read_all;
 use crate::types::{Offset, Timestamp};
 
-/// The state at the end of the last scan.
+/// The end offsets and open transactions of a partition, as of the last scan.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Tail {
     /// The base offset of the active segment, or `None` before the first scan.
@@ -18,7 +18,8 @@ pub(crate) struct Tail {
     pub(crate) log_end: Offset,
     pub(crate) high_watermark: Offset,
     pub(crate) last_stable: Offset,
-    /// The highest high watermark that the files have specified. It still applies while the manifest is rewritten.
+    /// The highest high watermark read from the files so far, or `None` if all records are visible. It is remembered
+    /// because the manifest can be unreadable while the writer rewrites it.
     limit: Option<Offset>,
     producers: ProducerState,
 }
@@ -28,7 +29,7 @@ impl Tail {
     pub(crate) fn advanced(&self, files: &PartitionFiles) -> Result<Self> {
         let is_in_place = self.last_batch.map_or(Ok(true), |batch| files.contains(&batch))?;
         let limit = files.high_watermark.max(self.limit.filter(|_| is_in_place));
-        // Starting again after each roll discards the state of expired producers.
+        // Rebuild the state after each segment roll, so that expired producers do not accumulate.
         let can_continue = is_in_place && self.active == Some(files.active_base_offset());
         let mut tail = if can_continue { self.clone() } else { Self::starting_point(files, limit)? };
         tail.limit = limit;

@@ -156,6 +156,8 @@ fn batches(bytes: &[u8]) -> Vec<(u64, std::ops::Range<usize>)> {
     batches
 }
 
+/// Damages `path` in a copy of `intact`, and checks that exactly the changed batches are lost, both before and after a
+/// repair. `expected` has the original records of each topic in `TOPICS`.
 fn check_damage(intact: &MemoryStorage, expected: &[BTreeMap<u64, String>], path: &Path, damage: Damage) {
     let storage = intact.snapshot();
     damage.apply(&storage, path);
@@ -258,7 +260,8 @@ fn one_flipped_bit_in_the_metadata_loses_no_settings() {
     }
 }
 
-/// Returns a log that has lost a change to `orders`. A later change to `state` is intact.
+/// Returns a log in which the metadata batch that reconfigures `orders` is destroyed. The next batch, which
+/// reconfigures `state`, is intact.
 fn log_with_lost_change() -> MemoryStorage {
     let (storage, log) = small_log();
     for topic in TOPICS {
@@ -286,6 +289,7 @@ fn settings_that_may_be_outdated_are_listed_and_not_applied() {
 #[test]
 fn metadata_snapshot_is_recovered() {
     let (intact, log) = small_log();
+    // A snapshot is taken after 1,000 metadata entries.
     for bytes in 5000..=6010 {
         log.set_topic_config("state", config("state").max_message_bytes(bytes)).unwrap();
     }
@@ -346,6 +350,7 @@ fn standalone_partition_keeps_its_intact_batches() {
 
 #[test]
 fn concurrent_changes_are_not_problems() {
+    // Change the log before the verifier's first read, then before its second read, and so on.
     for moment in 0.. {
         let (storage, log) = small_log();
         let (hooked, writer, mut reads) = (HookedStorage::new(storage.shared()), log.clone(), 0..);
@@ -402,6 +407,7 @@ fn time_index_entry_may_name_any_offset_of_its_batch() {
         partition.append(&mut batch).unwrap().wait().unwrap();
     }
     partition.close().unwrap();
+    // The batch with timestamp 200 has the offsets 40 to 42.
     for offset in 39_u32..=43 {
         let entry = [&200_i64.to_be_bytes()[..], &offset.to_be_bytes()].concat();
         storage.set_contents("wal-0/00000000000000000000.timeindex", &entry).unwrap();
@@ -446,6 +452,7 @@ fn cluster_node_repairs_only_what_loses_nothing() {
         let remaining = verifier(storage, root).repair(RepairMode::Write).unwrap().remaining;
         remaining.first().map(|problem| problem.kind)
     };
+    // Node 1 has the replica, and node 0 has the metadata log.
     cluster.stop(1);
     cluster.stop(0);
     assert_eq!(damage_and_repair(&cluster.storage(1).snapshot(), ORDERS, Damage::Halve), Some(ProblemKind::Records));
