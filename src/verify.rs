@@ -69,8 +69,8 @@ impl<'a> Verifier<'a> {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::InvalidLogDir`] if the directory has no partitions or an unfinished import, or [`Error::Io`] if
-    /// it cannot be read. Corruption and unreadable partitions are part of the report.
+    /// Returns [`Error::InvalidLogDir`] if the directory has no partitions or an unfinished import or backup, or
+    /// [`Error::Io`] if it cannot be read. Corruption and unreadable partitions are part of the report.
     pub fn verify(mut self) -> Result<VerifyReport> {
         Scanner::new(&*self.storage, &self.directory, self.decode_records)?.verify(&mut *self.on_progress)
     }
@@ -86,8 +86,8 @@ impl<'a> Verifier<'a> {
     /// # Errors
     ///
     /// Fails like [`Self::verify`]. Also returns [`Error::PolicyViolation`] for a broker's directory or a single
-    /// partition of a log, and with [`RepairMode::Write`], [`Error::Locked`] if the log is open. After an error or a
-    /// crash, run the repair again.
+    /// partition of a log. With [`RepairMode::Write`], returns that error for a backup too, and [`Error::Locked`] if
+    /// the log is open. After an error or a crash, run the repair again.
     pub fn repair(mut self, mode: RepairMode) -> Result<RepairReport> {
         repair(&self.storage, &self.directory, mode, &mut *self.on_progress)
     }

@@ -28,6 +28,7 @@ pub(super) struct IndexVerifier {
     is_txn_index_confirmed: bool,
     /// Whether an index file ends in zero-filled entries.
     is_preallocated: bool,
+    has_time_index: bool,
     last_offset_entry: Option<IndexEntry>,
     last_time_entry: Option<TimeIndexEntry>,
     max_timestamp: Option<Timestamp>,
@@ -36,22 +37,12 @@ pub(super) struct IndexVerifier {
 }
 
 impl IndexVerifier {
-    /// Reads the indexes of the `.log` file at `log`. If `must_exist` is set, a missing offset index or time index is a
-    /// problem.
-    pub(super) fn read(
-        storage: &dyn Storage,
-        log: &Path,
-        base: Offset,
-        checksums: &TxnIndexChecksums,
-        must_exist: bool,
-    ) -> Result<Self> {
+    /// Reads the indexes of the segment at `log`. A missing offset or time index is valid: it is built on first use.
+    pub(super) fn read(storage: &dyn Storage, log: &Path, base: Offset, checksums: &TxnIndexChecksums) -> Result<Self> {
         let mut verifier = Self::default();
         for (extension, entry_bytes) in [("index", 8), ("timeindex", 12), ("txnindex", 34)] {
             let parsed = match read_all(storage, &log.with_extension(extension), MAX_INDEX_BYTES) {
                 Ok(Some(bytes)) => verifier.parse(extension, entry_bytes, base, &bytes),
-                Ok(None) if must_exist && extension != "txnindex" => {
-                    Err(Corruption::Malformed("the file is missing".into()))
-                }
                 Ok(None) => Ok(()),
                 Err(Error::CorruptFile { reason, .. }) => Err(reason),
                 Err(error) => return Err(error),
@@ -77,6 +68,7 @@ impl IndexVerifier {
         // Ignore the zeros with which a broker preallocates the offset index and time index of its active segment.
         let used = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| (last + 1).next_multiple_of(entry_bytes));
         self.is_preallocated |= used + entry_bytes <= bytes.len();
+        self.has_time_index |= extension == "timeindex";
         let entries = bytes.get(..used).unwrap_or(bytes);
         match extension {
             "index" => self.offsets = OffsetIndex::from_bytes(base, entries)?.entries().into(),
@@ -124,7 +116,10 @@ impl IndexVerifier {
         if let Some(entry) = self.times.pop_front() {
             self.report_time_entry(entry);
         }
-        if is_sealed && !self.is_preallocated && self.last_time_entry.map(|entry| entry.timestamp) < self.max_timestamp
+        if is_sealed
+            && self.has_time_index
+            && !self.is_preallocated
+            && self.last_time_entry.map(|entry| entry.timestamp) < self.max_timestamp
         {
             self.report("timeindex", "the segment's largest timestamp has no entry".to_owned());
         }

@@ -146,7 +146,7 @@ impl<'a> Scan<'a> {
         let (storage, state, base, next_base) =
             (self.verifier.storage, self.state, self.next_offset, bounds.next_base_offset);
         let read_error = |error| Error::io("read", path, error);
-        let file = match storage.open(path, 0) {
+        let file = match storage.open_read_only(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
             result => result.map_err(read_error)?,
         };
@@ -155,12 +155,10 @@ impl<'a> Scan<'a> {
         // Check only indexes that no longer change. Those above the recovery point are still being written, or will be
         // rebuilt by recovery.
         let is_final = state.is_clean || next_base.is_some_and(|next| next <= state.recovery_point);
-        let needs_indexes = state.is_clean && !file.is_empty().map_err(read_error)?;
-        // A backup has no indexes until it is opened.
+        // A backup has no transaction indexes until it is opened.
         let has_indexes = state.is_clean || is_final && storage.modified(&path.with_extension("index")).is_ok();
-        let mut indexes = has_indexes
-            .then(|| IndexVerifier::read(storage, path, base, &state.txn_checksums, needs_indexes))
-            .transpose()?;
+        let mut indexes =
+            has_indexes.then(|| IndexVerifier::read(storage, path, base, &state.txn_checksums)).transpose()?;
         let (end, mut valid_bytes) = (next_base.unwrap_or(state.durable_end), 0);
         let mut regions = FileScan::new(&*file, base, bounds, state.is_imported).map_err(read_error)?;
         while let Some((bytes, region)) = regions.next_region().map_err(read_error)? {

@@ -260,7 +260,7 @@ fn corrupt_topic_id_and_flags_are_reported() {
 }
 
 #[test]
-fn torn_tail_and_missing_index_are_reported() {
+fn torn_tail_is_reported_and_missing_index_is_valid() {
     let (_temp_dir, partition) = fixture_copy();
     let log = partition.join("00000000000000000346.log");
     let bytes = fs::read(&log).unwrap();
@@ -273,7 +273,7 @@ fn torn_tail_and_missing_index_are_reported() {
         problems.contains("00000000000000000346.log at byte 5534: 70 bytes are corrupt: truncated batch: needs 75"),
         "{problems}"
     );
-    assert!(problems.contains("00000000000000000282.index: the file is missing"), "{problems}");
+    assert!(!problems.contains("00000000000000000282.index"), "{problems}");
 }
 
 /// Opens a partition with two segments, the second ending in zero-filled preallocation.

@@ -10,13 +10,14 @@ use taffrail::config::{CleanupPolicy, Retention};
 use taffrail::error::LogDirProblem;
 use taffrail::partition::TruncateMode;
 use taffrail::storage::{Fault, MemoryStorage};
+use taffrail::verify::{RepairMode, Verifier};
 use taffrail::{Error, Log, LogBuilder, Offset, Timestamp, TopicConfig};
 
 use crate::support::cluster::{DIRECTORY, TestCluster};
 use crate::support::env_count;
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
 use crate::support::pipeline::{Pipeline, append_numbers, check_restored, numbers, read_values, values_below};
-use crate::support::trees::snapshot_directory;
+use crate::support::trees::{snapshot_directory, snapshot_storage};
 
 fn builder(storage: &MemoryStorage, directory: &str) -> LogBuilder {
     let clock = Arc::new(ManualClock::at(Timestamp(1_000_000)));
@@ -163,6 +164,25 @@ fn corruption_fails_the_backup_and_keeps_the_previous_one() {
     assert!(matches!(log.backup("backup"), Err(Error::Corrupt { .. })));
     assert!(builder(&storage, "backup").open_read_only().unwrap().backup_info().unwrap().unwrap().was_interrupted);
     assert_eq!(contents(&restore(&storage).unwrap()), previous);
+}
+
+#[test]
+fn verifier_accepts_only_complete_backups_and_never_modifies_them() {
+    let storage = MemoryStorage::new(1);
+    source(builder(&storage, "data")).backup("backup").unwrap();
+    let verifier = |storage: &MemoryStorage| Verifier::new("backup").storage(storage.shared());
+    let before = snapshot_storage(&storage);
+    assert_eq!(verifier(&storage).verify().unwrap().problems, []);
+    assert!(matches!(verifier(&storage).repair(RepairMode::Write), Err(Error::PolicyViolation(_))));
+    assert!(snapshot_storage(&storage) == before, "a file was modified");
+
+    let pending = storage.snapshot();
+    pending.shared().rename("backup/backup.taffrail".as_ref(), "backup/backup-pending.taffrail".as_ref()).unwrap();
+    let error = verifier(&pending).verify().unwrap_err();
+    assert!(matches!(error, Error::InvalidLogDir { reason: LogDirProblem::PendingBackup, .. }), "{error}");
+
+    builder(&storage, "backup").open().unwrap().close().unwrap();
+    assert_eq!(verifier(&storage).verify().unwrap().problems, []);
 }
 
 #[test]

@@ -9,6 +9,7 @@ use super::report::{Progress, RepairMode, RepairReport};
 use super::scan::{Layout, Scanner, VerifiedDirectory};
 use crate::clock::{Clock, SystemClock};
 use crate::error::{CloseReason, Error, Result};
+use crate::node::backup_dir;
 use crate::node::log_dir::{
     LogDir, META_PROPERTIES_FILE, METADATA_DIR, NODE_STATE_FILE, REPAIR_MARKER_FILE, VOTER_FILE,
 };
@@ -33,6 +34,11 @@ pub(crate) fn repair(
     let mut scanner = Scanner::new(&**storage, path, false)?;
     let (path, is_partition) = (&scanner.path.clone(), scanner.layout == Layout::Partition);
     let root = parent_of(path).filter(|_| is_partition).unwrap_or(path);
+    if mode == RepairMode::Write && backup_dir::is_backup(&list(&**storage, path)?) {
+        return Err(Error::PolicyViolation(
+            "cannot repair a backup; back up to a new directory, or open a copy as a log and then repair the copy",
+        ));
+    }
     if scanner.layout == Layout::Partitions {
         return Err(Error::PolicyViolation(
             "cannot repair a directory without a metadata log; import it first, or repair each standalone partition",

@@ -10,6 +10,7 @@ use super::metadata::RecoveredMetadata;
 use super::originals::Originals;
 use super::report::{Progress, VerifyReport};
 use crate::error::{Error, LogDirProblem, Result};
+use crate::node::backup_dir;
 use crate::node::log_dir::{
     IMPORT_MARKER_FILE, META_PROPERTIES_FILE, METADATA_DIR, NODE_STATE_FILE, REPAIR_MARKER_FILE, is_partition_listing,
     parse_partition_dir,
@@ -60,6 +61,7 @@ impl<'a> Scanner<'a> {
         if exists(IMPORT_MARKER_FILE) {
             return Err(Error::InvalidLogDir { path: path.to_owned(), reason: LogDirProblem::UnfinishedImport });
         }
+        backup_dir::check_readable(path, &entries)?;
         let is_partition = |entry: &DirEntry| {
             matches!(parse_partition_dir(entry), Ok(Some(_)))
                 && storage.list(&path.join(&entry.name)).is_ok_and(|entries| is_partition_listing(&entries))

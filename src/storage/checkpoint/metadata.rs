@@ -74,7 +74,7 @@ pub(crate) mod clean_shutdown_file {
     }
 
     pub(crate) fn is_present(storage: &dyn Storage, path: &Path) -> Result<bool> {
-        match storage.open(path, 0) {
+        match storage.open_read_only(path) {
             Ok(_) => Ok(true),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
             Err(error) => Err(Error::io("open", path, error)),
