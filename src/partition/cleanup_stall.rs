@@ -24,7 +24,7 @@ pub enum CleanupStall {
         /// The segment's largest timestamp.
         timestamp: Timestamp,
     },
-    /// Compaction failed with [`Partition::compaction_error`](crate::Partition::compaction_error).
+    /// Compaction failed. [`Partition::compaction_error`](crate::Partition::compaction_error) returns the error.
     CompactionFailed,
     /// The disk has no space for the output of compaction.
     DiskFull,

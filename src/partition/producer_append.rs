@@ -1,4 +1,4 @@
-//! Appends transaction markers and coordinator batches, and manages transaction verification (KIP-890).
+//! Appends transaction markers and transactional batches, and manages transaction verification (KIP-890).
 
 use super::Partition;
 use super::append::{AppendInfo, AppendPreconditions};
@@ -20,7 +20,8 @@ impl Partition {
     /// A [`Log`](crate::Log) writes the markers for its own transactions, so this method is for applications that
     /// coordinate transactions themselves. Inside a log, such applications must use producer ids that the log never
     /// allocates. Otherwise the log can end their open transactions the next time it is opened, because its own
-    /// coordinators do not know them. It skips that cleanup for an imported topic until the topic's config is set.
+    /// coordinators do not know them. A topic that was imported from existing partition directories, such as a
+    /// broker's, is exempt: its transactions are left open until the topic's config is set.
     ///
     /// # Errors
     ///

@@ -25,14 +25,16 @@ pub(super) struct RecoveryState {
     /// The offset after the last batch seen so far.
     pub(super) end: Offset,
     pub(super) recovery_point: Offset,
-    /// Records below this offset should have survived the crash, so a missing one indicates corruption.
+    /// Records below this offset should have survived the crash, so a missing one indicates corruption. It can be
+    /// above `recovery_point`, which is only checkpointed periodically.
     pub(super) durable_end: Offset,
     /// From this offset on, unsynced writes may have reached the disk out of order. A crash can then leave a *hole*: an
     /// invalid batch followed by valid ones.
     pub(super) holes_possible_from: Offset,
-    /// Verification starts no later than this offset, because the data there was restored.
+    /// If set, verification starts no later than this offset, because the producer state and transaction indexes from
+    /// there on may have been derived from corrupt data.
     pub(super) replay_from: Option<Offset>,
-    /// The byte position and cause of corruption at the end of the log that was left in place.
+    /// The byte position and cause of an invalid tail that recovery did not truncate.
     pub(super) corrupt_tail: Option<(u64, Corruption)>,
     /// Records below this offset are committed. It can be beyond the end of the log.
     pub(super) high_watermark: Offset,
@@ -51,7 +53,7 @@ pub(super) struct RecoveryState {
 }
 
 impl RecoveryState {
-    /// Reports missing synced records, if any, which also marks the shutdown as unclean.
+    /// If `lost` is set, marks the shutdown as unclean and reports those offsets as lost. Only the first range is kept.
     pub(super) fn record_lost(&mut self, lost: Option<Range<Offset>>) {
         self.report.clean_shutdown &= lost.is_none();
         self.report.lost_offsets = self.report.lost_offsets.take().or(lost);

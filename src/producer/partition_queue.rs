@@ -49,7 +49,8 @@ enum Sender {
     Standalone(StandaloneSender),
     Cluster {
         sender: Arc<ClusterSender>,
-        /// Holds the task that flushes the open batch once no earlier batch is waiting to be sent.
+        /// The send lock. Its value is the task that flushes the open batch once no earlier batch is waiting to be
+        /// sent.
         send_lock: Mutex<Option<Task<()>>>,
     },
 }

@@ -23,7 +23,8 @@ pub(super) struct StandaloneSender {
     topic_id: TopicId,
     partition_index: u32,
     leader: StandaloneLeader,
-    /// The partition queue's send lock.
+    /// The *send lock*. `PartitionQueue` holds it from taking a batch until the batch is appended, which keeps the
+    /// batches in order.
     pub(super) send_state: Mutex<SendState>,
 }
 
@@ -36,7 +37,7 @@ pub(super) struct SendState {
     last_ticket: Option<AppendTicket>,
     /// Appends that preceded a reopen or truncation and are not yet known to be durable or lost.
     stale_tickets: Vec<AppendTicket>,
-    /// The identity of the transaction that this partition was added to, and its next sequence number.
+    /// The producer id and epoch under which this partition last joined a transaction, and the next sequence number.
     txn_sequence: Option<(ProducerIdentity, Sequence)>,
     /// Created for the first batch of an idempotent producer.
     sequencer: Option<Sequencer>,

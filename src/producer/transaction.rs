@@ -314,7 +314,7 @@ impl TransactionalProducer {
         let identity = self.txn_manager.producer();
         let partitions: Vec<_> =
             self.producer.metadata.queues().iter().filter_map(|queue| queue.pending_txn_partition(identity)).collect();
-        // A single partition is added when its batch is appended, so there is no request to save.
+        // A single partition is added when its batch is appended, so adding it here would save no request.
         if partitions.len() < 2 {
             return Ok(());
         }

@@ -5,7 +5,7 @@
 //!
 //! When a standalone log opens, all previous members leave: holding the directory lock proves that they are gone.
 //! Static members leave temporarily, as if they had been closed. In a cluster, a new coordinator instead gives every
-//! member a full session in which to find it.
+//! member a full session timeout to reconnect.
 
 mod context;
 mod local_members;
@@ -81,7 +81,8 @@ impl GroupCoordinator {
         &self.members
     }
 
-    /// In a standalone log, loads all non-empty shards and makes the members from the previous run leave.
+    /// In a cluster, starts one task per shard once the offsets topic exists. In a standalone log, loads all non-empty
+    /// shards and makes the members from the previous run leave.
     pub(super) fn start(self: &Arc<Self>) {
         if self.env.cluster().is_some() {
             let this = Arc::clone(self);
@@ -204,15 +205,15 @@ impl GroupCoordinator {
         contexts.flat_map(|context| context.lock().inner.driver.load_errors().to_vec()).collect()
     }
 
-    /// Returns the end of the partition that stores `group`, if this node coordinates it.
+    /// Returns the log end offset of the partition that stores `group`, if this node coordinates it.
     pub(super) fn log_end_offset(&self, group: &str) -> Option<Offset> {
         self.runtime.context_for(group)?.lock().inner.driver.partition().map(Partition::log_end_offset)
     }
 
     /// Submits a request, and returns its responder and the context's next deadline.
     ///
-    /// The topic ids are checked under the context lock, against the metadata that the shard has. A commit for a topic
-    /// that is being recreated is therefore either rejected or deleted.
+    /// The topic ids are checked under the context lock, against the metadata that the shard has. If a topic is being
+    /// recreated, a commit for the old topic is therefore either rejected, or removed with that topic's other offsets.
     fn submit_to_shard(
         &self,
         context: &Mutex<GroupContext>,

@@ -24,7 +24,9 @@ pub(super) struct Member {
     local: ReplicaKey,
     engine: Engine,
     pub(super) outbox: Outbox,
+    /// Collects the directory ids of the initial voters. Set only on such a voter, until its log belongs to a quorum.
     discovery: Option<Discovery>,
+    /// Set while this node is the leader.
     leader: Option<LeaderState>,
     outgoing: OutgoingTransfers,
     incoming: IncomingTransfer,
@@ -95,6 +97,7 @@ impl Member {
         for (to, chunk) in self.outgoing.on_heartbeat() {
             self.send(to, &Body::Chunk(chunk));
         }
+        // Raft pauses appends to a member that it has sent a snapshot. Resume them once no transfer is in progress.
         for member in self.engine.voter_set().clone().members().filter(|member| !self.outgoing.is_sending_to(*member)) {
             self.engine.finish_snapshot(member);
         }
@@ -177,20 +180,20 @@ impl Member {
     }
 
     pub(super) fn propose(&mut self, epoch: LeaderEpoch, batch: Bytes) -> Result<Offset, NotLeader> {
-        self.leader_of(epoch)?;
+        self.leader_state(epoch)?;
         let index = self.engine.log().end_index();
         self.engine.propose(batch).map(|()| index).map_err(|_| self.not_leader())
     }
 
     pub(super) fn resign(&mut self, epoch: LeaderEpoch, preferred: Option<NodeId>) {
-        if let Ok(leader) = self.leader_of(epoch) {
+        if let Ok(leader) = self.leader_state(epoch) {
             let successor = leader.successor(&self.engine, preferred);
             self.engine.resign(successor);
         }
     }
 
     pub(super) fn change_voters(&mut self, epoch: LeaderEpoch, change: VoterChange) -> Result<(), VoterChangeError> {
-        let next = self.leader_of(epoch)?.plan(self.engine.voter_set(), change)?;
+        let next = self.leader_state(epoch)?.plan(self.engine.voter_set(), change)?;
         if next == *self.engine.voter_set() {
             Ok(())
         } else if !self.engine.can_change_voters() {
@@ -207,8 +210,9 @@ impl Member {
         self.engine.compact(last_included, snapshot, &mut self.outbox)
     }
 
-    /// Returns the leader's state if this node has announced its leadership of `epoch`, and still has it.
-    fn leader_of(&self, epoch: LeaderEpoch) -> Result<&LeaderState, NotLeader> {
+    /// Returns the leader's state if this member still leads in `epoch`, and the outbox has already reported that
+    /// leadership to the node.
+    fn leader_state(&self, epoch: LeaderEpoch) -> Result<&LeaderState, NotLeader> {
         let announced = self.outbox.announced();
         let is_announced = (announced.epoch, announced.leader) == (epoch, Some(self.local.node_id));
         let is_current = self.engine.log().hard_state().epoch == epoch && self.engine.accepts_proposals();

@@ -4,7 +4,7 @@
 //! By default a crash is injected at every third storage operation. Set `TAFFRAIL_CRASH_STRIDE=1` to test all of them.
 //!
 //! `storage.kill()` simulates a process crash, and `storage.crash(seed)` a power loss. Both return the storage as the
-//! next process finds it.
+//! next process finds it. `storage.snapshot()` copies the in-memory storage, and is unrelated to metadata snapshots.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -314,11 +314,11 @@ fn recreated_topic_does_not_inherit_checkpoints() {
     assert_matches_any(&log, &after_crash, &[Model::from([("audit".to_owned(), topic)])], &|| "afterwards".to_owned());
 }
 
-fn snapshot_size(storage: &MemoryStorage) -> Option<usize> {
+fn metadata_snapshot_size(storage: &MemoryStorage) -> Option<usize> {
     storage.contents("data/__taffrail_metadata-0/catalogue.taffrail").map(|bytes| bytes.len())
 }
 
-/// Runs enough commands to trigger several snapshots, and injects power losses around each one.
+/// Runs enough commands to trigger several metadata snapshots, and injects power losses around each one.
 #[test]
 fn metadata_snapshots_survive_power_loss() {
     let mut generator = CommandGenerator::seeded(99);
@@ -343,7 +343,8 @@ fn metadata_snapshots_survive_power_loss() {
             }
         }
         snapshots += 1;
-        // The snapshot was taken within the last eight commands. Restart from before them, with crashes.
+        // `storage_before` is at most eight commands older than the metadata snapshot. Run new commands from that
+        // state, with power losses.
         let (_, _) = crash_at_each_operation(&storage_before, &model_before, &mut generator, 9, snapshots);
         let is_segment = |path: &&std::path::PathBuf| {
             path.starts_with("data/__taffrail_metadata-0") && path.extension().is_some_and(|e| e == "log")
@@ -356,7 +357,7 @@ fn metadata_snapshots_survive_power_loss() {
         model = assert_matches_any(&log, &storage, &[model], &|| format!("after snapshot {snapshots}"));
         log.close().unwrap();
     }
-    assert!(snapshot_size(&storage).is_some());
+    assert!(metadata_snapshot_size(&storage).is_some());
     println!("{commands} commands, {snapshots} snapshots");
 }
 

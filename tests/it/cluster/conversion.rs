@@ -160,7 +160,7 @@ fn only_a_closed_log_with_supported_settings_is_converted() {
 }
 
 #[test]
-fn two_logs_with_topics_cannot_found_one_cluster() {
+fn two_logs_with_topics_cannot_form_one_cluster() {
     let second = standalone();
     assert_eq!(expect_log_dir_problem(open_node(&second, 1)), LogDirProblem::Standalone);
     let result = builder(&second).convert_to_cluster(NodeId(1), &ClusterConfig::new("test", [NodeId(0), NodeId(1)]));

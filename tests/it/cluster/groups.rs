@@ -189,7 +189,7 @@ fn commit_is_retried_when_the_coordinators_disk_fails() {
 }
 
 #[test]
-fn isolated_coordinator_does_not_extend_a_lease() {
+fn isolated_coordinator_does_not_extend_a_members_session() {
     let (cluster, [coordinator, ..]) = start();
     let local = (0..3).find(|index| cluster.leader(TOPIC, *index) == coordinator).unwrap();
     let mut zombie = join(subscriber(&cluster, coordinator));

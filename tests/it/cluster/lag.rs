@@ -1,4 +1,7 @@
-//! Lag, partition statistics and retention holds from any node. Node 0 holds no replicas.
+//! Consumer lag and partition statistics as seen from any node, and retention that waits for consumer groups.
+//!
+//! A *hold* (`Retention::hold_for_groups`) keeps the segments that a group has not consumed, up to a size limit.
+//! Node 0 has no replicas.
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
@@ -114,7 +117,7 @@ fn monitor_measures_rates_and_raises_alerts_across_a_failover() {
 }
 
 #[test]
-fn every_leader_enforces_a_hold_also_after_a_failover() {
+fn unconsumed_records_are_retained_before_and_after_a_failover() {
     let cluster = TestCluster::builder(3).faults(Faults::LOSSY).start();
     cluster.create_topic("t", held_topic(1 << 20).partitions(3).replication_factor(3));
     (0..3).for_each(|partition| append_values(&cluster, partition, 8, &"x".repeat(900)));
@@ -132,7 +135,7 @@ fn every_leader_enforces_a_hold_also_after_a_failover() {
 }
 
 #[test]
-fn leader_that_cannot_reach_the_coordinator_holds_everything() {
+fn leader_that_cannot_reach_the_coordinator_retains_all_records() {
     let cluster = TestCluster::new(3);
     cluster.create_topic("first", TopicConfig::new());
     let mut consumer = cluster.log(0).consumer("g").assign([("first", 0)]).open().unwrap();

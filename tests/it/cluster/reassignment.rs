@@ -119,7 +119,7 @@ fn replica_that_moves_away_and_back_unnoticed_starts_empty() {
 }
 
 #[test]
-fn only_replica_survives_a_power_loss_right_after_its_move() {
+fn sole_replica_survives_a_power_loss_right_after_its_move() {
     let cluster = cluster_with_records(2, 1);
     cluster.log(0).reassign(&plan(&[2])).unwrap();
     cluster.run_until("the move is complete", || replicas(&cluster) == [2]);

@@ -211,7 +211,7 @@ fn corrupt_last_batch_after_a_kill_is_not_mistaken_for_a_torn_write() {
 }
 
 #[test]
-fn only_in_sync_replica_waits_for_a_source_and_keeps_its_newer_records() {
+fn sole_in_sync_replica_waits_for_a_repair_source_and_keeps_its_newer_records() {
     let (cluster, [leader, second, third]) = start(topic().min_insync_replicas(1));
     for node in [second, third] {
         cluster.stop(node);

@@ -111,7 +111,7 @@ fn each_commit_takes_one_round_trip() {
 }
 
 #[test]
-fn sync_followers_flush_and_report_at_once() {
+fn sync_durability_commits_without_waiting_for_the_flush_interval() {
     let (cluster, nodes @ [leader, ..]) = start(topic().durability(Durability::Sync).flush_interval(60 * SECOND));
     wal::append(&replica(&cluster, leader), 1, "a");
     assert!(commit(&cluster, leader, &[]) < MOMENT);
@@ -291,7 +291,7 @@ fn log_start_offset_reaches_idle_followers_and_respects_their_pins() {
 }
 
 #[test]
-fn follower_behind_the_log_start_restarts_inside_a_batch() {
+fn lagging_follower_adopts_a_log_start_offset_inside_a_batch() {
     let (cluster, [leader, follower, _]) = start(topic());
     commit(&cluster, leader, &["a"]);
     cluster.stop(follower);

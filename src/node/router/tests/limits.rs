@@ -1,4 +1,6 @@
 //! Bounds on the memory that a slow, dead or misbehaving peer can use.
+//!
+//! `Bytes::is_unique` on a request's data shows that neither router still holds the request or its echoed response.
 
 use super::*;
 use crate::node::router::envelope::{NO_SESSION, Window};
@@ -50,7 +52,7 @@ fn cached_bytes_are_bounded() {
     let calls = [first, CallId { correlation_id: 1, ..first }];
     let response = Encoded { body: vec![vec![0; 1 << 20].into(); 100], ..Encoded::default() };
     for call in calls {
-        assert!(runs(&mut inbound, call, &[0, 1]));
+        assert!(try_start_call(&mut inbound, call, &[0, 1]));
         inbound.complete(CALLER, call, Permit::default(), Ok(response.clone()), NOW);
     }
     assert!(matches!(calls.map(|call| probe(&mut inbound, call)), [Reply::Completed { .. }, Reply::Expired]));
@@ -61,10 +63,10 @@ fn handlers_of_abandoned_calls_are_bounded() {
     let (mut inbound, limit) = (Inbound::new(0), MAX_HANDLERS_PER_API as u64);
     let first = open_session(&mut inbound, 0);
     for id in 0..=limit {
-        assert_eq!(runs(&mut inbound, CallId { correlation_id: id, ..first }, &[id]), id < limit);
+        assert_eq!(try_start_call(&mut inbound, CallId { correlation_id: id, ..first }, &[id]), id < limit);
     }
     inbound.complete(CALLER, first, Permit::default(), Ok(Encoded::default()), NOW);
-    assert!(runs(&mut inbound, CallId { correlation_id: limit, ..first }, &[limit]));
+    assert!(try_start_call(&mut inbound, CallId { correlation_id: limit, ..first }, &[limit]));
 }
 
 #[test]
@@ -89,12 +91,12 @@ fn bytes_of_running_handlers_are_bounded() {
 fn evicted_session_does_not_run_its_calls_again() {
     let mut inbound = Inbound::new(0);
     let call = open_session(&mut inbound, 0);
-    assert!(runs(&mut inbound, call, &[0]));
+    assert!(try_start_call(&mut inbound, call, &[0]));
     for incarnation in 1..=MAX_SESSIONS as u64 {
         open_session(&mut inbound, incarnation);
     }
     assert!(matches!(probe(&mut inbound, call), Reply::NewSession(_)));
-    assert!(!runs(&mut inbound, call, &[0]));
+    assert!(!try_start_call(&mut inbound, call, &[0]));
 }
 
 fn probe(inbound: &mut Inbound, call: CallId) -> Reply {
@@ -111,8 +113,9 @@ fn open_session(inbound: &mut Inbound, incarnation: u64) -> CallId {
     CallId { session, ..call }
 }
 
-/// Sends a request, and returns `true` if it is accepted.
-fn runs(inbound: &mut Inbound, call: CallId, outstanding: &[u64]) -> bool {
+/// Sends a request, and returns `true` if the callee decides to run its handler. `outstanding` holds the correlation
+/// ids of the calls that the caller is still waiting for.
+fn try_start_call(inbound: &mut Inbound, call: CallId, outstanding: &[u64]) -> bool {
     let window = Window { next_id: outstanding.last().unwrap() + 1, outstanding: outstanding.to_vec() };
     let request = RawRequest { api_key: 0, api_version: 0, payload: Encoded::default() };
     let action = inbound.on_query(CALLER, call, Query::Request { window, timeout: TIMEOUT, request }, NOW);
