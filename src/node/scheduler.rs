@@ -11,7 +11,10 @@
 //! | standby (in a cluster) | a fixed interval | runs control tasks if the timer or network thread waits for the disk |
 //! | blocking (5, in a cluster) | [`Executor::run_blocking`] | slow disk operations |
 //!
-//! Without background threads, [`Scheduler::tick`] does all of this.
+//! *Control tasks* handle heartbeats and the metadata quorum, so they must keep running while the disk stalls.
+//! *Reconciliation* updates the local partitions to match the metadata. A *frame* is a message from another node.
+//!
+//! Without background threads, [`Scheduler::tick`] does all of this work.
 //!
 //! In a cluster, a panic in a task or a background thread fails the node, so that other nodes take over its partitions.
 //!

@@ -148,7 +148,7 @@ impl StandaloneController {
         .map(drop)
     }
 
-    /// Gives internal topics that this or an earlier run imported the configuration of native ones.
+    /// Applies the standard configuration to internal topics that were imported, in this run or an earlier one.
     fn configure_internal_topics(&self) -> Result<()> {
         let image = self.metadata.image();
         for topic in image.topics().filter(|topic| topic.imported && is_internal(&topic.name)) {

@@ -174,7 +174,8 @@ impl AtomicSettings {
             return Ok(Some(clock.wall()));
         }
         if let Some((min, max)) = batch.timestamp_range() {
-            // A timestamp that the builder chose stands for the current time, even if `clock` is not the system's.
+            // The builder gives records without a timestamp the system time, which can be ahead of a custom `clock`.
+            // Substitute 0 for it, so that it is not rejected as being in the future.
             let max = if batch.system_timestamp() == Some(max) { Timestamp(0) } else { max };
             self.check_timestamps(min, max, clock)?;
         }

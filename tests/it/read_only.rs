@@ -1,4 +1,5 @@
-//! `Log::open_read_only` beside a writer. `tests/process/beside_writer.rs` has the writer in another process.
+//! Tests `Log::open_read_only` on a directory that a writer has open. `tests/process/beside_writer.rs` covers a writer
+//! in another process.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -218,7 +219,8 @@ fn cluster_node_shows_only_committed_records() {
     let open = |id| Log::builder(DIRECTORY).storage(cluster.storage(id).shared()).open_read_only().unwrap();
     let mut reader = open(leader).partition("t", 0).unwrap();
     assert_eq!((read(&mut reader), reader.status().unwrap().log_end_offset), (numbers(0..5), Offset(6)));
-    // Node 0 is the voter. It has the topic configs but no replicas.
+    // Only node 0, the voter, stores the topic configs, and it has no replicas. The leader's directory has no metadata,
+    // so the topic is known only from its partition directory and counts as `imported`.
     assert!(open(leader).topic("t").unwrap().imported);
     assert_eq!(open(0).topic("t").unwrap().config.replication_factor, Some(3));
     assert!(matches!(open(0).partition("t", 0), Err(Error::PolicyViolation(_))));

@@ -27,7 +27,8 @@ pub(super) struct MetadataFetcher {
     pub(super) env: Arc<Environment>,
     pub(super) connection: Arc<ControllerConnection>,
     pub(super) feed: Arc<MetadataFeed>,
-    /// The position of the last image that this node applied in its previous run.
+    /// Identifies the last metadata image that this node applied before it restarted. The controller uses it to detect
+    /// that its own log was rolled back.
     pub(super) applied: MetadataPosition,
 }
 
@@ -62,6 +63,7 @@ impl MetadataFetcher {
         };
         let response = connection.call_controller(controller, &request, connection.request_deadline()).await?;
         if let Some(quorum) = response.quorum {
+            // Ignore a voter that was formatted as a new cluster by mistake. The others may still have the right log.
             if connection.locator().is_unrelated(&quorum) {
                 connection.locator().mark_unavailable(controller);
                 return Err(Error::NotController { node: controller });

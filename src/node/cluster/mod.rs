@@ -331,7 +331,8 @@ impl ClusterMember {
         self.block_on(|deadline| self.execute(command, deadline))
     }
 
-    /// Elects a leader for an offline partition. Returns `false` if it has a leader without an unclean election.
+    /// Elects a leader for an offline partition. Returns `false` if no unclean election was needed, because the
+    /// partition already had a leader or got one in a clean election.
     pub(crate) fn elect_unclean_leader(&self, partition: (TopicId, u32)) -> Result<bool> {
         self.block_on(|deadline| self.unclean.elect(partition, deadline))
     }

@@ -1,4 +1,4 @@
-//! Runs unclean elections, and reports the offsets that they lose to the controller.
+//! Runs unclean leader elections, and tells the controller which offsets were lost in them.
 //!
 //! The controller's state machine cannot see the replicas' logs. The node that requests an election therefore compares
 //! them and proposes the best replica. Logs do not grow while a partition has no leader, so the comparison stays valid
@@ -45,7 +45,8 @@ impl UncleanElections {
         elections
     }
 
-    /// Elects a leader for an offline partition. Returns `false` if it has a leader without an unclean election.
+    /// Elects a leader for an offline partition. Returns `false` if no unclean election was needed, because the
+    /// partition already had a leader or got one in a clean election.
     pub(super) async fn elect(&self, (id, index): PartitionId, deadline: MonotonicTime) -> Result<bool> {
         let mut initial_epoch = None;
         loop {

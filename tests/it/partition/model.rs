@@ -26,10 +26,10 @@ enum Step {
     Unpin,
     Maintain { millis: u16 },
     Sync,
-    Reopen,
+    ReopenInPlace,
     CloseAndOpen,
-    Kill,
-    Crash { seed: u8 },
+    ProcessCrash,
+    PowerLoss { seed: u8 },
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -49,10 +49,10 @@ fn step() -> impl Strategy<Value = Step> {
         1 => Just(Step::Unpin),
         2 => any::<u16>().prop_map(|millis| Step::Maintain { millis }),
         1 => Just(Step::Sync),
-        1 => Just(Step::Reopen),
+        1 => Just(Step::ReopenInPlace),
         1 => Just(Step::CloseAndOpen),
-        1 => Just(Step::Kill),
-        1 => any::<u8>().prop_map(|seed| Step::Crash { seed }),
+        1 => Just(Step::ProcessCrash),
+        1 => any::<u8>().prop_map(|seed| Step::PowerLoss { seed }),
     ]
 }
 
@@ -169,7 +169,7 @@ impl Model {
                 self.partition.sync().unwrap();
                 self.high_watermark = self.end();
             }
-            Step::Reopen => {
+            Step::ReopenInPlace => {
                 self.partition.reopen().unwrap();
                 self.high_watermark = self.end();
             }
@@ -180,8 +180,8 @@ impl Model {
                 assert!(self.partition.recovery().clean_shutdown);
                 self.high_watermark = self.end();
             }
-            Step::Kill => self.recover(self.storage.kill()),
-            Step::Crash { seed } => {
+            Step::ProcessCrash => self.recover(self.storage.kill()),
+            Step::PowerLoss { seed } => {
                 if self.durability == Durability::Os {
                     self.partition.sync().unwrap();
                 }

@@ -113,10 +113,10 @@ fn transaction_v1_state_transitions() {
     assert_eq!(lso_and_high_watermark(&partition), (103, 103));
     assert_eq!(append_marker(&partition, Committed, 0, 3, V1).unwrap(), (103, 104));
     assert_eq!(txn_index_entries(&storage).len(), 1, "an empty transaction must not be indexed");
-    let older = append_marker(&partition, Committed, 0, 2, V1);
+    let stale_coordinator = append_marker(&partition, Committed, 0, 2, V1);
     assert!(
-        matches!(older, Err(Error::CoordinatorFenced { producer_id: PRODUCER_ID, epoch: 2, current: 3 })),
-        "{older:?}"
+        matches!(stale_coordinator, Err(Error::CoordinatorFenced { producer_id: PRODUCER_ID, epoch: 2, current: 3 })),
+        "{stale_coordinator:?}"
     );
     assert_eq!(append_marker(&partition, Aborted, 1, 4, V1).unwrap(), (104, 105));
     assert_eq!(txn_index_entries(&storage).len(), 1, "an empty transaction must not be indexed");
@@ -127,13 +127,13 @@ fn transaction_v1_state_transitions() {
             if (e, c) == (epoch, current)),
         "{fenced:?}"
     );
-    let restart = append_data(&partition, 1, 2, 2, true);
+    let out_of_order = append_data(&partition, 1, 2, 2, true);
     assert!(
         matches!(
-            restart,
+            out_of_order,
             Err(Error::OutOfOrderSequence { producer_id: PRODUCER_ID, expected: Sequence(0), found: Sequence(2) })
         ),
-        "{restart:?}"
+        "{out_of_order:?}"
     );
     assert_eq!(partition.log_end_offset(), Offset(105), "rejected batches must not be appended");
     assert_eq!(append_data(&partition, 1, 0, 0, true).unwrap(), (105, 106));
@@ -151,13 +151,13 @@ fn transaction_v2_state_transitions() {
     let storage = MemoryStorage::new(1);
     let partition = open_at_offset_100(&storage);
     assert_eq!(append_data(&partition, 0, 0, 1, true).unwrap(), (100, 102));
-    let same = append_marker(&partition, Aborted, 0, 3, V2);
+    let same_epoch = append_marker(&partition, Aborted, 0, 3, V2);
     assert!(
         matches!(
-            same,
+            same_epoch,
             Err(Error::ProducerFenced { producer_id: PRODUCER_ID, epoch: ProducerEpoch(0), current: ProducerEpoch(0) })
         ),
-        "this could be a delayed marker of the previous transaction: {same:?}"
+        "this could be a delayed marker of the previous transaction: {same_epoch:?}"
     );
     assert_eq!(append_marker(&partition, Aborted, 1, 3, V2).unwrap(), (102, 103));
     assert_eq!(txn_index_entries(&storage), [[7, 100, 102, 103]]);
@@ -165,14 +165,14 @@ fn transaction_v2_state_transitions() {
     assert_eq!(lso_and_high_watermark(&partition), (103, 103));
     assert_eq!(append_marker(&partition, Aborted, 1, 3, V2).unwrap(), (103, 103));
     assert_eq!(append_marker(&partition, Aborted, 1, 4, V2).unwrap(), (103, 103));
-    let older = append_marker(&partition, Aborted, 1, 2, V2);
-    assert!(matches!(older, Err(Error::CoordinatorFenced { epoch: 2, current: 3, .. })), "{older:?}");
-    let earlier = append_marker(&partition, Aborted, 0, 3, V2);
-    assert!(matches!(earlier, Err(Error::ProducerFenced { current: ProducerEpoch(1), .. })), "{earlier:?}");
+    let stale_coordinator = append_marker(&partition, Aborted, 1, 2, V2);
+    assert!(matches!(stale_coordinator, Err(Error::CoordinatorFenced { epoch: 2, current: 3, .. })), "{stale_coordinator:?}");
+    let stale_producer = append_marker(&partition, Aborted, 0, 3, V2);
+    assert!(matches!(stale_producer, Err(Error::ProducerFenced { current: ProducerEpoch(1), .. })), "{stale_producer:?}");
     let fenced = append_data(&partition, 0, 2, 2, true);
     assert!(matches!(fenced, Err(Error::ProducerFenced { current: ProducerEpoch(1), .. })), "{fenced:?}");
-    let restart = append_data(&partition, 1, 2, 2, true);
-    assert!(matches!(restart, Err(Error::OutOfOrderSequence { expected: Sequence(0), .. })), "{restart:?}");
+    let out_of_order = append_data(&partition, 1, 2, 2, true);
+    assert!(matches!(out_of_order, Err(Error::OutOfOrderSequence { expected: Sequence(0), .. })), "{out_of_order:?}");
     assert_eq!(partition.log_end_offset(), Offset(103), "no batch should have been appended");
     assert_eq!(append_data(&partition, 1, 0, 0, true).unwrap(), (103, 104));
     let late = append_marker(&partition, Aborted, 1, 3, V2);
@@ -205,8 +205,8 @@ fn transaction_state_survives_restart() {
             "{context}"
         );
         assert_eq!(append_data(&partition, 1, 0, 2, true).unwrap(), (103, 106), "{context}");
-        let older = append_marker(&partition, TransactionResult::Committed, 1, 2, V1);
-        assert!(matches!(older, Err(Error::CoordinatorFenced { current: 3, .. })), "{context}: {older:?}");
+        let stale_coordinator = append_marker(&partition, TransactionResult::Committed, 1, 2, V1);
+        assert!(matches!(stale_coordinator, Err(Error::CoordinatorFenced { current: 3, .. })), "{context}: {stale_coordinator:?}");
         assert_eq!(append_data(&partition, 1, 3, 3, true).unwrap(), (106, 107), "{context}");
         assert_eq!(append_marker(&partition, TransactionResult::Aborted, 2, 3, V2).unwrap(), (107, 108), "{context}");
         assert_eq!(txn_index_entries(&storage), [[7, 103, 107, 108]], "{context}");
