@@ -1,4 +1,4 @@
-//! Decides changes to the leaders and ISRs of existing partitions.
+//! Handles changes to the leaders and ISRs of existing partitions.
 
 use std::collections::BTreeMap;
 

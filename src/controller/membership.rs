@@ -1,4 +1,4 @@
-//! Decides node registrations, heartbeats and fencing.
+//! Handles node registrations, heartbeats and fencing.
 //!
 //! ```text
 //!           RegisterNode            Heartbeat, caught up            Heartbeat, shutting down

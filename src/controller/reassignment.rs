@@ -1,4 +1,5 @@
-//! Decides reassignments (KIP-455), and the cordoning and removal of nodes.
+//! Handles the commands that reassign partitions (KIP-455), cordon nodes and unregister them. A *cordoned* node
+//! receives no new replicas.
 //!
 //! A reassignment first adds the new replicas. As soon as all of them are in the ISR, it removes the old replicas. Its
 //! whole state is part of the partition's metadata, so it continues after a controller failover.
@@ -15,7 +16,7 @@ use super::{
 use crate::error::{Error, Result};
 use crate::types::{NodeId, TopicPartition};
 
-/// Starts or replaces the reassignments that have a target, and cancels the others.
+/// For each partition in `targets`, starts or replaces its reassignment, or cancels it if the target is `None`.
 pub(super) fn alter(
     image: &MetadataImage,
     targets: &BTreeMap<TopicPartition, Option<Vec<NodeId>>>,

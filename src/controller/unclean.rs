@@ -1,4 +1,4 @@
-//! Decides unclean elections, and keeps the reports of the offsets that they lose.
+//! Handles the commands that elect an unclean leader, and that report or acknowledge the offsets lost as a result.
 
 use super::partition::PartitionChange;
 use super::{Event, LossReport, MetadataImage, UncleanElection};

@@ -11,9 +11,9 @@
 //!   <log>/<topic>-<n>/             the partitions
 //! ```
 //!
-//! An existing log ignores subdirectories that are not partitions. A new log is not created beside them, because they
-//! suggest a wrong path. The exceptions are hidden directories, and those that a Kafka broker has renamed to `*-delete`,
-//! `*-future` or `*-stray`.
+//! An existing log ignores subdirectories that are not partitions. Creating a new log fails if there are any, because
+//! they suggest a wrong path. The exceptions are hidden directories, and those that a Kafka broker has renamed to
+//! `*-delete`, `*-future` or `*-stray`.
 
 use std::io;
 use std::ops::Range;
@@ -79,7 +79,7 @@ impl LogDir {
         let [has_metadata_log, is_in_cluster] =
             [METADATA_DIR, NODE_STATE_FILE].map(|name| entries.iter().any(|entry| entry.name == name));
         if !is_in_cluster && !entries.iter().any(|entry| entry.name.starts_with(RESERVED_PREFIX)) {
-            check_directories(directory, &entries)?;
+            check_subdirectory_names(directory, &entries)?;
             check_importable(&*storage, directory, &entries)?;
         }
         // Check before locking, to avoid creating a lock file in another cluster's directory. The caller checks again,
@@ -242,7 +242,8 @@ impl LogDir {
         Ok(())
     }
 
-    /// Durably deletes a partition's files except for its topic id, so that records never outlive the id.
+    /// Durably deletes a partition's files except for `partition.metadata`, which holds its topic id. That file must be
+    /// deleted last, so that a crash cannot leave records whose topic is unknown.
     pub(super) fn empty_partition(&self, name: &TopicPartition) -> Result<()> {
         let directory = self.path(&name.to_string());
         for entry in list(&*self.storage, &directory)?.iter().filter(|entry| entry.name != partition_metadata::NAME) {
@@ -398,7 +399,7 @@ fn is_partition_file(name: &str) -> bool {
     name.strip_suffix(".log").is_some_and(is_base_offset) || name == partition_metadata::NAME || name == LOCK_FILE_NAME
 }
 
-fn check_directories(directory: &Path, entries: &[DirEntry]) -> Result<()> {
+fn check_subdirectory_names(directory: &Path, entries: &[DirEntry]) -> Result<()> {
     for entry in entries.iter().filter(|entry| !entry.name.starts_with('.')) {
         parse_partition_dir(entry).map_err(|rule| Error::InvalidLogDir {
             path: directory.join(&entry.name),

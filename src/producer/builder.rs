@@ -111,8 +111,9 @@ impl ProducerBuilder {
     /// `linger.ms`). Default: 0, whereas Kafka's is 5 ms since 4.0.
     ///
     /// With 0, a batch collects records until the log's background thread is free to append it. If
-    /// [`LogBuilder::background_threads`](crate::LogBuilder::background_threads) is disabled, the next tick appends it.
-    /// In a cluster, a batch also stays open while an earlier one for its partition is waiting to be sent.
+    /// [`LogBuilder::background_threads`](crate::LogBuilder::background_threads) is disabled, the next
+    /// [`Log::tick`](crate::Log::tick) appends it. In a cluster, a batch also stays open while an earlier one for its
+    /// partition is waiting to be sent.
     #[doc(alias = "linger.ms")]
     pub fn linger(mut self, linger: Duration) -> Self {
         self.config.linger = linger;

@@ -1,4 +1,4 @@
-//! The local replicas, and the node epoch under which they hold their roles.
+//! Stores the local replicas, and the epoch of this node's current registration (Kafka's broker epoch).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,7 +7,8 @@ use crate::node::executor::Task;
 use crate::node::replica::{ClusterReplica, PartitionId};
 use crate::sync::Mutex;
 
-/// Looks up replicas by id. Sessions and queues store only ids, so they do not keep deleted partitions alive.
+/// Looks up replicas by id. Fetch sessions and work queues store only ids, so they do not keep deleted partitions
+/// alive.
 #[derive(Default)]
 pub(super) struct Registry {
     entries: Mutex<BTreeMap<PartitionId, Entry>>,

@@ -1,5 +1,8 @@
 //! The messages that members exchange. Integers are big-endian, and byte strings have a 4-byte length.
 //!
+//! *Discovery* is the exchange in which the initial voters' directory ids are collected, before the quorum exists. The
+//! columns below are the byte position, the size and the field.
+//!
 //! ```text
 //!  byte  0   1  version: 0
 //!        1  20  sender: node id, directory id
@@ -28,7 +31,8 @@ pub(super) const HEADER_BYTES: usize = 57;
 pub(super) const MESSAGE_OVERHEAD_BYTES: usize = 128;
 /// The maximum size of the entries in an append that has more than one.
 pub(super) const MAX_APPEND_BYTES: usize = 1 << 20;
-/// The number of empty entries that fit in an append, plus one unstored entry that the `raft` crate may add.
+/// The number of empty entries that fit in an append, plus one. The `raft` crate may add an entry that it has not
+/// passed to storage yet.
 const MAX_ENTRIES_PER_MESSAGE: usize = MAX_APPEND_BYTES / ENTRY_OVERHEAD_BYTES + 1;
 /// The limits on received indexes and terms are low enough that incrementing them cannot overflow.
 const MAX_INDEX: u64 = 1 << 62;

@@ -37,7 +37,7 @@ use crate::types::{LeaderEpoch, NodeId, Offset};
 /// The quorum is available while a majority of its voters can reach each other. Equal seeds and inputs produce equal
 /// outputs.
 ///
-/// - **Creation.** All initial voters must be running at the same time once, so that their directory ids can be
+/// - **Creation.** The quorum forms only when all initial voters are running, so that their directory ids can be
 ///   recorded. At most one may have a log from a [`SingleNodeQuorum`](super::SingleNodeQuorum), which the others
 ///   then copy.
 /// - **Elections.** A leader sends five heartbeats per election timeout. A voter that misses them for 1 to 1.5 timeouts
@@ -70,7 +70,7 @@ impl RaftQuorum {
     /// # Errors
     ///
     /// Returns an error message if the election timeout is below 1 ms, the maximum message size is below 256 bytes, or
-    /// the log cannot be continued.
+    /// the `raft` crate rejects the stored log or its voter set.
     pub fn restore(context: &QuorumContext<'_>) -> Result<Self, String> {
         catch_panic(|| {
             let mut member = Member::new(context)?;

@@ -1,5 +1,7 @@
 //! Converting a standalone log to a cluster, and partition directories that a cluster does not know.
 //!
+//! A *foreign* partition is a directory that was copied in from another log.
+//!
 //! `storage.kill()` simulates a process crash, and `storage.crash(seed)` a power loss. Both return the storage as the
 //! next process finds it.
 
@@ -177,7 +179,7 @@ fn two_logs_with_topics_cannot_form_one_cluster() {
 }
 
 #[test]
-fn node_of_another_cluster_with_the_same_id_replaces_no_node() {
+fn directory_from_another_cluster_with_the_same_cluster_id_is_rejected() {
     let [ours, theirs] = [1, 2].map(|seed| {
         let cluster = TestCluster::builder(1).seed(seed).start();
         cluster.create_topic("t", TopicConfig::new());
@@ -216,7 +218,7 @@ fn stray_copies(storage: &MemoryStorage, original: &MemoryStorage) -> usize {
 }
 
 #[test]
-fn foreign_partition_is_kept_aside_despite_a_power_loss() {
+fn foreign_partition_is_moved_to_a_stray_directory_despite_a_power_loss() {
     let foreign = standalone();
     for step in 0.. {
         let cluster = TestCluster::new(1);
@@ -239,7 +241,7 @@ fn foreign_partition_is_kept_aside_despite_a_power_loss() {
 }
 
 #[test]
-fn replica_that_a_foreign_partition_replaced_is_restored() {
+fn replica_overwritten_by_a_foreign_partition_is_restored() {
     let (foreign, cluster) = (standalone(), TestCluster::new(2));
     cluster.create_topic("t", TopicConfig::new().min_insync_replicas(2));
     send(&cluster.log(0), "kept");
