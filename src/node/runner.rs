@@ -9,6 +9,9 @@
 //! because they may reflect uncommitted state. After a failed append or a loss of leadership, the owner must fail the
 //! callers returned by [`StateMachineRunner::drain_responders`] and rebuild the runner from the log.
 //!
+//! A *responder* identifies the caller that waits for a reply. An *action* is a side effect that the state machine asks
+//! the owner to perform, such as writing transaction markers.
+//!
 //! Invariants:
 //!
 //! - At most one batch is in flight.

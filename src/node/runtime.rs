@@ -5,7 +5,8 @@
 //!
 //! In a standalone log, a caller that needs a reply syncs the shard's pending writes itself, while other callers sleep.
 //! Once it has its reply, it wakes another caller to take over, so no thread works longer than its own request takes.
-//! The flush threads sync the writes that no caller waits for, and the timer thread polls them.
+//! This is called *driving* the shard. The flush threads sync the writes that no caller waits for, and the timer thread
+//! polls them.
 //!
 //! In a cluster, each context has a [`ShardTask`]. It keeps the shard loaded while this node leads the partition with
 //! enough in-sync replicas, and completes the writes as the high watermark advances.
@@ -62,8 +63,9 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
         Arc::new(Self { env, scheduler, topics, controller, contexts, next_deadline })
     }
 
-    /// Starts to follow the leadership of the state topic in a cluster. Calls `on_change` on the executor, without any
-    /// locks, after a shard was loaded or unloaded or its writes may have been committed.
+    /// In a cluster, spawns a [`ShardTask`] for each partition of the state topic, once that topic exists. Calls
+    /// `on_change` on the executor, without any locks, after a shard was loaded or unloaded or its writes may have been
+    /// committed.
     pub(super) fn start_shards(self: &Arc<Self>, on_change: impl Fn(&Mutex<K>) + Send + Sync + 'static) {
         let (runtime, on_change): (_, ChangeListener<K>) = (Arc::clone(self), Arc::new(on_change));
         let start = async move {
@@ -76,6 +78,8 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
         self.scheduler.executor().spawn(start).detach();
     }
 
+    /// Returns the contexts, or none if they have not been created. Unlike [`Self::existing_contexts`], never creates
+    /// them.
     pub(super) fn contexts(&self) -> &[Mutex<K>] {
         self.contexts.get().map_or(&[], Vec::as_slice)
     }
@@ -166,7 +170,8 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
         }
     }
 
-    /// Returns the coordinator's contexts, or none if the state topic does not exist. Also works during shutdown.
+    /// Returns the contexts, creating them on first use, or none if the state topic does not exist. Also works during
+    /// shutdown.
     pub(super) fn existing_contexts(&self) -> &[Mutex<K>] {
         match (self.contexts(), self.topics.snapshot().get(K::TOPIC)) {
             ([], Some(topic)) => self.get_or_init(topic),
@@ -202,6 +207,7 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
             let is_still_loaded = load_count.is_some() && driver.load_count() == load_count;
             if is_still_loaded { Ok(confirmed_at) } else { Err(driver.unavailable_error()) }
         };
+        // Stop waiting once the leadership is confirmed as of `time`, or the shard has been unloaded.
         let is_decided = || !confirmed_at().is_ok_and(|confirmed_at| confirmed_at < Some(time));
         // The caller's own deadline limits the wait.
         self.controller.wait_for_confirmation(executor, MonotonicTime(u64::MAX), is_decided).await;

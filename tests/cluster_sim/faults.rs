@@ -2,6 +2,9 @@
 //!
 //! The injector waits until a dead node restarts to decide whether the node also lost power or its disk. The other
 //! nodes cannot observe this delay, and by then the injector knows which replicas the controller still relies on.
+//!
+//! The `protection` module limits the faults that can destroy data. `protection::try_damage` injects nothing: it
+//! returns whether such a fault is allowed and, if so, counts the node as damaged until it has recovered.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -175,7 +178,8 @@ impl FaultInjector {
             }
             Kind::ClockJump => {
                 world.count("clock jumps");
-                // Leases assume that monotonic clocks run at similar rates. Wall clocks may be far apart.
+                // Keep the monotonic jump small, because session timeouts assume that these clocks run at similar
+                // rates. Wall clocks may be far apart.
                 cluster.clock_skew(node).advance(millis(rng.below(20)));
                 cluster.clock_skew(node).set_wall(Timestamp(rng.below(4_000) as i64 - 2_000));
             }
@@ -268,7 +272,8 @@ fn restart(world: &World, rng: &mut Rng, node: u32, loss: Loss) {
         storage.kill_at(rng.below(400));
     }
     let mut config = cluster.config().clone();
-    // A node with an empty disk can find the cluster only through other nodes.
+    // If the node is configured as the only voter, give it the current voters instead. With an empty disk, it could
+    // not find the cluster otherwise.
     if config.voters == [NodeId(node)] {
         config.voters = world.model.lock().metadata.voters().into_iter().map(NodeId).collect();
     }

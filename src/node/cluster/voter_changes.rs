@@ -26,7 +26,8 @@ pub(super) async fn request(
         if is_complete {
             return Ok(());
         }
-        // Stop before an attempt is cut short, which would look like a failure of the controller.
+        // Stop if the next attempt might not finish before the deadline. Its timeout would be reported as an
+        // unavailable controller, although the change is only slow.
         if connection.executor().now().after(connection.config().election_timeout) >= deadline {
             let (node, action) = (request.node_id, if request.is_removal { "leave" } else { "catch up and join" });
             let condition = format!("node {node} to {action} the quorum; check the lag with `Log::describe_cluster`");

@@ -12,12 +12,13 @@ use crate::types::{LeaderEpoch, Offset, Timestamp};
 /// If the limit is reached, the record's timestamp is estimated.
 const MAX_SKIPPED_BYTES: usize = 16 << 20;
 
-/// A group's committed offset, to be located in the log.
+/// Asks how far a group's committed offset is from the end of the log, in bytes and time, to compute its lag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LocateSpec {
     pub(crate) offset: Offset,
+    /// The leader epoch of the record before `offset`, if known. It is used to detect truncation.
     pub(crate) last_epoch: Option<LeaderEpoch>,
-    /// An offset for which the client already knows [`LeaderStats::next_timestamp`].
+    /// An offset for which the client already knows [`LeaderStats::next_timestamp`], so that it is not read again.
     pub(crate) cached_offset: Option<Offset>,
 }
 
@@ -33,6 +34,7 @@ pub(crate) struct LeaderStats {
     /// The leader epoch in which the statistics were read, or `None` in a standalone log.
     pub(crate) leader_epoch: Option<LeaderEpoch>,
     pub(crate) compaction_error: Option<Error>,
+    /// The records that retention recently deleted although a group in `hold_for_groups` had not consumed them.
     pub(crate) losses: Vec<RecentLoss>,
     /// During a reassignment, the offset up to which all target replicas have copied the log.
     pub(crate) copied_offset: Option<Offset>,

@@ -76,10 +76,11 @@ impl HangingTransactions {
     }
 
     /// Lists the open transactions of each affected partition once per leader epoch, and drops those that have ended.
+    /// A partition is affected if this node leads it, and it or the state topic has had an unclean election.
     fn find_suspects(
         &self,
         image: &MetadataImage,
-        has_coordinator_loss: bool,
+        state_topic_had_unclean_election: bool,
         mut previous: BTreeMap<PartitionId, Suspects>,
     ) -> BTreeMap<PartitionId, Suspects> {
         let mut suspects = BTreeMap::new();
@@ -88,7 +89,7 @@ impl HangingTransactions {
         for topic in image.topics().filter(|topic| !topic.imported) {
             for (index, metadata) in (0..).zip(&topic.partitions) {
                 let (id, leader_epoch) = ((topic.id, index), metadata.state.leader_epoch);
-                if (has_coordinator_loss || metadata.unclean_leader_epoch.is_some())
+                if (state_topic_had_unclean_election || metadata.unclean_leader_epoch.is_some())
                     && let Ok(partition) = self.local_leader(id)
                 {
                     let listed = previous.remove(&id).filter(|listed| listed.leader_epoch == leader_epoch);
@@ -135,8 +136,8 @@ impl HangingTransactions {
         Ok(())
     }
 
-    /// Returns the result for a hanging transaction, or `None` if a coordinator will end it. A partition does not know
-    /// the transactional id, so all coordinators are asked.
+    /// Returns whether to commit or abort the transaction, or `None` if a coordinator will end it. A partition does not
+    /// know the transactional id, so all coordinators are asked.
     async fn ask_coordinators(
         &self,
         partition: &Partition,

@@ -175,7 +175,8 @@ impl StandaloneCoordinator {
     /// Returns the transactions that are open in any partition.
     ///
     /// Imported topics are skipped until they are configured, because they may be returned to a broker. Producer ids
-    /// that this log did not allocate are also skipped in the application's topics, because it manages them.
+    /// that this log did not allocate are also skipped in the application's topics. The application ends those
+    /// transactions itself.
     fn open_transactions(&self) -> Vec<(TopicPartition, OpenTransaction)> {
         let (topics, image) = (self.topics.snapshot(), self.metadata.image());
         let is_managed = |topic: &&Arc<Topic>| image.topic(&topic.name).is_some_and(|metadata| !metadata.imported);

@@ -166,9 +166,15 @@ fn transaction_v2_state_transitions() {
     assert_eq!(append_marker(&partition, Aborted, 1, 3, V2).unwrap(), (103, 103));
     assert_eq!(append_marker(&partition, Aborted, 1, 4, V2).unwrap(), (103, 103));
     let stale_coordinator = append_marker(&partition, Aborted, 1, 2, V2);
-    assert!(matches!(stale_coordinator, Err(Error::CoordinatorFenced { epoch: 2, current: 3, .. })), "{stale_coordinator:?}");
+    assert!(
+        matches!(stale_coordinator, Err(Error::CoordinatorFenced { epoch: 2, current: 3, .. })),
+        "{stale_coordinator:?}"
+    );
     let stale_producer = append_marker(&partition, Aborted, 0, 3, V2);
-    assert!(matches!(stale_producer, Err(Error::ProducerFenced { current: ProducerEpoch(1), .. })), "{stale_producer:?}");
+    assert!(
+        matches!(stale_producer, Err(Error::ProducerFenced { current: ProducerEpoch(1), .. })),
+        "{stale_producer:?}"
+    );
     let fenced = append_data(&partition, 0, 2, 2, true);
     assert!(matches!(fenced, Err(Error::ProducerFenced { current: ProducerEpoch(1), .. })), "{fenced:?}");
     let out_of_order = append_data(&partition, 1, 2, 2, true);
@@ -206,7 +212,10 @@ fn transaction_state_survives_restart() {
         );
         assert_eq!(append_data(&partition, 1, 0, 2, true).unwrap(), (103, 106), "{context}");
         let stale_coordinator = append_marker(&partition, TransactionResult::Committed, 1, 2, V1);
-        assert!(matches!(stale_coordinator, Err(Error::CoordinatorFenced { current: 3, .. })), "{context}: {stale_coordinator:?}");
+        assert!(
+            matches!(stale_coordinator, Err(Error::CoordinatorFenced { current: 3, .. })),
+            "{context}: {stale_coordinator:?}"
+        );
         assert_eq!(append_data(&partition, 1, 3, 3, true).unwrap(), (106, 107), "{context}");
         assert_eq!(append_marker(&partition, TransactionResult::Aborted, 2, 3, V2).unwrap(), (107, 108), "{context}");
         assert_eq!(txn_index_entries(&storage), [[7, 103, 107, 108]], "{context}");
