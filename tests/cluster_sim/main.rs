@@ -18,7 +18,7 @@
 //! - Faults: `faults` and `corruption`, limited by `protection`.
 //! - Checks: `observer` and `replicas` build one `committed_log` per partition and compare all replicas with it.
 //!   `history` compares the committed logs with the clients' results, like Jepsen's Kafka workload. `quorum_observer`
-//!   and `metadata`   check the metadata quorum. `model` holds all this state.
+//!   and `metadata` check the metadata quorum. `model` holds all this state.
 //!
 //! `scale` is a separate test of a large cluster.
 
