@@ -4,7 +4,8 @@
 
 use std::sync::Arc;
 
-use crate::partition::{FetchData, FetchedRecords};
+use super::consumer_record::ConsumerRecord;
+use crate::partition::{FetchData, FetchedRecords, IntoFetchedRecords};
 use crate::record::decode::RecordView;
 use crate::types::Offset;
 
@@ -12,6 +13,9 @@ use crate::types::Offset;
 ///
 /// This value keeps the underlying bytes and segment files alive, so later changes to the log do not affect it. The
 /// records are already validated, so iteration cannot fail.
+///
+/// Iterating by reference borrows the records. Iterating by value returns [`ConsumerRecord`]s, which can be sent to other
+/// threads. Neither copies any data.
 ///
 /// The value is [empty](Self::is_empty) if the poll found no records.
 #[derive(Clone, Debug, Default)]
@@ -76,5 +80,31 @@ impl<'a> IntoIterator for &'a ConsumerRecords {
 
     fn into_iter(self) -> FetchedRecords<'a> {
         self.records()
+    }
+}
+
+impl IntoIterator for ConsumerRecords {
+    type Item = ConsumerRecord;
+    type IntoIter = IntoConsumerRecords;
+
+    fn into_iter(self) -> IntoConsumerRecords {
+        IntoConsumerRecords { topic: self.topic, partition: self.partition, records: self.fetched.into_iter() }
+    }
+}
+
+/// An owning iterator over [`ConsumerRecords`].
+#[derive(Clone, Debug)]
+pub struct IntoConsumerRecords {
+    topic: Arc<str>,
+    partition: u32,
+    records: IntoFetchedRecords,
+}
+
+impl Iterator for IntoConsumerRecords {
+    type Item = ConsumerRecord;
+
+    fn next(&mut self) -> Option<ConsumerRecord> {
+        let record = self.records.next()?;
+        Some(ConsumerRecord { topic: Arc::clone(&self.topic), partition: self.partition, record })
     }
 }

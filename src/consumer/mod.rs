@@ -26,6 +26,7 @@
 mod builder;
 mod commit_manager;
 mod committed_offset;
+mod consumer_record;
 mod consumer_records;
 mod core;
 mod fetcher;
@@ -48,7 +49,8 @@ mod tests;
 pub use crate::group::{Assignor, TransactionOffsets};
 pub use builder::ConsumerBuilder;
 pub use committed_offset::CommittedOffset;
-pub use consumer_records::ConsumerRecords;
+pub use consumer_record::ConsumerRecord;
+pub use consumer_records::{ConsumerRecords, IntoConsumerRecords};
 pub use handle::Consumer;
 #[cfg(all(test, not(loom)))]
 pub(crate) use membership::MembershipManager;

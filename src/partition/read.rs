@@ -16,6 +16,7 @@ use crate::error::{Error, Result};
 use crate::record::batches::{Batch, BatchIter, Batches};
 use crate::record::control::ControlRecord;
 use crate::record::decode::{RecordView, Records};
+use crate::record::owned::{OwnedRecord, OwnedRecords};
 use crate::segment::{AbortedTransaction, Decoding, ReadBounds, SegmentReader};
 use crate::sync;
 use crate::types::{IsolationLevel, LeaderEpoch, Offset, ProducerId, Timestamp, TopicPartition};
@@ -225,6 +226,41 @@ impl<'a> IntoIterator for &'a FetchData {
 
     fn into_iter(self) -> FetchedRecords<'a> {
         self.records()
+    }
+}
+
+impl IntoIterator for FetchData {
+    type Item = OwnedRecord;
+    type IntoIter = IntoFetchedRecords;
+
+    /// Iterates over [`Self::records`] in owned handles, without copying them.
+    fn into_iter(self) -> IntoFetchedRecords {
+        IntoFetchedRecords { fetched: self, next_batch: 0, current: None }
+    }
+}
+
+/// An owning iterator over the records of a [`FetchData`].
+#[derive(Clone, Debug)]
+pub struct IntoFetchedRecords {
+    fetched: FetchData,
+    next_batch: usize,
+    current: Option<OwnedRecords>,
+}
+
+impl Iterator for IntoFetchedRecords {
+    type Item = OwnedRecord;
+
+    fn next(&mut self) -> Option<OwnedRecord> {
+        let FetchData { batches, aborted, fetch_offset, .. } = &self.fetched;
+        loop {
+            if let Some(record) = self.current.as_mut().and_then(|records| records.next_from(*fetch_offset)) {
+                return Some(record);
+            }
+            let batch = batches.get(self.next_batch)?;
+            let is_visible = aborted.get(self.next_batch) != Some(&true) && !batch.header().is_control();
+            self.current = is_visible.then(|| batch.owned_records());
+            self.next_batch += 1;
+        }
     }
 }
 

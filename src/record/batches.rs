@@ -15,6 +15,7 @@ use crate::record::compression;
 use crate::record::control::ControlRecord;
 use crate::record::decode::{self, Records};
 use crate::record::header::{BatchHeader, HEADER_BYTES, verify_checksum};
+use crate::record::owned::OwnedRecords;
 use crate::types::Compression;
 
 /// Validated record batches in log order.
@@ -137,6 +138,12 @@ impl Batches {
         self.decompressed_bytes
     }
 
+    /// Returns the batch at `index`, or `None` if there are not that many.
+    #[must_use]
+    pub fn get(&self, index: usize) -> Option<Batch<'_>> {
+        Some(Batch { bytes: &self.bytes, entry: self.entries.get(index)? })
+    }
+
     /// Returns an iterator over the batches in log order.
     #[must_use]
     pub fn iter(&self) -> BatchIter<'_> {
@@ -235,6 +242,13 @@ impl<'a> Batch<'a> {
             None => self.bytes().get(HEADER_BYTES..).unwrap_or_default(),
         };
         Records::new(&self.entry.header, records)
+    }
+
+    /// Returns the same records as [`records`](Self::records) in owned handles, without copying them.
+    #[must_use]
+    pub fn owned_records(&self) -> OwnedRecords {
+        let stored = || self.bytes.slice_ref(self.bytes().get(HEADER_BYTES..).unwrap_or_default());
+        OwnedRecords::new(&self.entry.header, self.entry.decompressed.clone().unwrap_or_else(stored))
     }
 
     /// Returns the first record of a control batch, or `None` for a data batch or a batch emptied by compaction.

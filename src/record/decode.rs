@@ -67,6 +67,11 @@ impl Records<'_> {
         let (base_offset, base_timestamp) = (0, 0);
         Self { rest: &[], remaining: 0, base_sequence: -1, base_offset, base_timestamp, timestamp_delta_mask: 0 }
     }
+
+    /// Returns the encoded size of the records that have not been returned yet.
+    pub(super) const fn remaining_bytes(&self) -> usize {
+        self.rest.len()
+    }
 }
 
 impl<'a> Iterator for Records<'a> {
@@ -114,7 +119,27 @@ pub struct RecordView<'a> {
     base_sequence: i32,
 }
 
+/// The fields of a record that depend on its batch's header.
+#[derive(Clone, Copy)]
+pub(super) struct ResolvedFields {
+    pub(super) offset: Offset,
+    pub(super) timestamp: i64,
+    base_sequence: i32,
+}
+
 impl<'a> RecordView<'a> {
+    /// Parses a single validated record. Its key and value are null if another process has since corrupted the file.
+    #[inline]
+    pub(super) fn parse(mut encoded: &'a [u8], resolved: ResolvedFields) -> Self {
+        let ResolvedFields { offset, timestamp, base_sequence } = resolved;
+        Self { raw: RawRecord::read(&mut encoded).unwrap_or_default(), offset, timestamp, base_sequence }
+    }
+
+    #[inline]
+    pub(super) const fn resolved(&self) -> ResolvedFields {
+        ResolvedFields { offset: self.offset, timestamp: self.timestamp, base_sequence: self.base_sequence }
+    }
+
     /// Returns the record's offset in the partition.
     #[inline]
     #[must_use]
@@ -269,7 +294,7 @@ impl fmt::Debug for Header<'_> {
 }
 
 /// The encoded fields of one record, with the headers left unparsed.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 struct RawRecord<'a> {
     key: Option<&'a [u8]>,
     value: Option<&'a [u8]>,

@@ -5,7 +5,7 @@
 //!
 //! Reads return views that borrow the fetched bytes. [`Batches`] is a sequence of [`Batch`]es, each with a
 //! [`BatchHeader`] and its [`Records`]. A [`RecordView`] gives a record's offset, timestamp, key, value and
-//! [`Headers`].
+//! [`Headers`]. An [`OwnedRecord`] gives the same without a lifetime.
 //!
 //! A batch is validated and decompressed once, before it is returned, so iterating over its records cannot fail.
 //! Corrupt or untrusted input causes an error, never a panic or an unbounded allocation.
@@ -21,6 +21,7 @@ pub(crate) mod decode;
 pub(crate) mod encode;
 pub(crate) mod header;
 pub(crate) mod legacy;
+pub(crate) mod owned;
 pub(crate) mod rewrite;
 pub(crate) mod varint;
 
@@ -29,6 +30,7 @@ pub use builder::{BatchBuilder, Record};
 pub use control::{ControlRecord, EndTxnMarker, TransactionResult, TransactionVersion, marker_batch};
 pub use decode::{Header, Headers, RecordView, Records};
 pub use header::{BatchHeader, HEADER_BYTES, set_base_offset, set_leader_epoch, verify_checksum};
+pub use owned::{OwnedRecord, OwnedRecords};
 
 use crate::error::{Corruption, Error};
 

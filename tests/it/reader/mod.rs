@@ -7,6 +7,7 @@ mod topics;
 use std::time::Duration;
 
 use taffrail::config::{Durability, Retention};
+use taffrail::consumer::ConsumerRecords;
 use taffrail::producer::{Transaction, TransactionalProducer};
 use taffrail::{Reader, Record, Result, Timestamp, TopicConfig};
 
@@ -42,7 +43,19 @@ fn poll_once(fixture: &ClientFixture, reader: &mut Reader) -> Result<Option<(Str
     let records = fixture.poll_in_order(reader)?;
     let offsets: Vec<_> = records.records().map(|record| record.offset().0).collect();
     assert_eq!(records.is_empty(), offsets.is_empty());
+    assert_owned_records_match(&records);
     Ok((!records.is_empty()).then(|| (records.topic().to_owned(), records.partition(), offsets)))
+}
+
+/// Checks that iterating by value returns the same records as iterating by reference, without copying them.
+fn assert_owned_records_match(records: &ConsumerRecords) {
+    let owned: Vec<_> = records.clone().into_iter().collect();
+    assert_eq!(owned.len(), records.iter().count());
+    for (owned, view) in owned.iter().zip(records) {
+        assert_eq!((owned.topic(), owned.partition()), (records.topic(), records.partition()));
+        assert_eq!((owned.offset(), owned.key(), owned.value()), (view.offset(), view.key(), view.value()));
+        assert_eq!(owned.value_bytes().map(|value| value.as_ptr()), view.value().map(<[u8]>::as_ptr));
+    }
 }
 
 /// Returns the offsets in `drained` that belong to one partition.

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use proptest::collection::vec;
 use proptest::prelude::*;
-use taffrail::record::Batches;
+use taffrail::record::{Batches, OwnedRecord, RecordView};
 use taffrail::types::{Compression, LeaderEpoch, ProducerEpoch, ProducerId, Sequence};
 use taffrail::{BatchBuilder, Offset, Record, Timestamp};
 
@@ -23,14 +23,14 @@ fn enabled_codecs() -> Vec<Compression> {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct OwnedRecord {
+struct TestRecord {
     key: Option<Vec<u8>>,
     value: Option<Vec<u8>>,
     headers: Vec<(String, Option<Vec<u8>>)>,
     timestamp: i64,
 }
 
-impl OwnedRecord {
+impl TestRecord {
     fn as_record(&self) -> Record<'_> {
         let mut record = match (&self.key, &self.value) {
             (None, None) => Record::null(),
@@ -54,19 +54,18 @@ fn arb_nullable_bytes() -> impl Strategy<Value = Option<Vec<u8>>> {
     prop_oneof![1 => Just(None), 4 => vec(any::<u8>(), 0..200).prop_map(Some), 2 => compressible.prop_map(Some)]
 }
 
-fn arb_record() -> impl Strategy<Value = OwnedRecord> {
+fn arb_record() -> impl Strategy<Value = TestRecord> {
     // Fixed names make duplicates likely.
     let name = prop_oneof![Just(String::new()), Just("a".to_owned()), Just("é".to_owned()), "[a-z]{1,90}"];
     let headers = prop_oneof![3 => Just(Vec::new()), 1 => vec((name, arb_nullable_bytes()), 0..70)];
     let timestamp = prop_oneof![4 => 1_700_000_000_000..1_700_000_000_200_i64, 1 => 0..=i64::MAX];
     (arb_nullable_bytes(), arb_nullable_bytes(), headers, timestamp)
-        .prop_map(|(key, value, headers, timestamp)| OwnedRecord { key, value, headers, timestamp })
+        .prop_map(|(key, value, headers, timestamp)| TestRecord { key, value, headers, timestamp })
 }
 
-fn read_records(batches: &Batches) -> Vec<OwnedRecord> {
-    let records = batches.iter().flat_map(|batch| batch.records());
+fn read_records<'a>(records: impl Iterator<Item = RecordView<'a>>) -> Vec<TestRecord> {
     records
-        .map(|record| OwnedRecord {
+        .map(|record| TestRecord {
             key: record.key().map(<[u8]>::to_vec),
             value: record.value().map(<[u8]>::to_vec),
             headers: record
@@ -103,7 +102,10 @@ proptest! {
         let len = bytes.len();
         let batches = Batches::parse(Bytes::from(bytes), 64 << 20).unwrap();
         prop_assert_eq!((batches.len(), batches.size_bytes()), (inputs.len(), len));
-        prop_assert_eq!(read_records(&batches), inputs.concat());
+        prop_assert_eq!(read_records(batches.iter().flat_map(|batch| batch.records())), inputs.concat());
+        let owned: Vec<_> = batches.iter().flat_map(|batch| batch.owned_records()).collect();
+        prop_assert_eq!(read_records(owned.iter().map(OwnedRecord::view)), inputs.concat());
+        prop_assert!(owned.iter().map(|record| record.offset().0).eq(base..next));
         let offsets: Vec<u64> = batches.iter().flat_map(|batch| batch.records()).map(|r| r.offset().0).collect();
         prop_assert_eq!(offsets, (base..next).collect::<Vec<u64>>());
         for (batch, records) in batches.iter().zip(&inputs) {

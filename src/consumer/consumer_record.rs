@@ -1,0 +1,59 @@
+//! An owned record together with its topic and partition.
+
+use std::ops::Deref;
+use std::sync::Arc;
+
+use crate::record::OwnedRecord;
+
+/// An [`OwnedRecord`] with the topic and partition that it was read from (Kafka: `ConsumerRecord`).
+///
+/// It dereferences to the record. To get one, iterate over [`ConsumerRecords`](super::ConsumerRecords) by value:
+///
+/// ```
+/// # use std::time::Duration;
+/// # use taffrail::{Log, Record, TopicConfig};
+/// # let directory = tempfile::tempdir()?;
+/// # let log = Log::open(directory.path())?;
+/// # log.ensure_topic("orders", TopicConfig::new())?;
+/// # log.producer().open()?.send("orders", Record::new("placed"))?.wait()?;
+/// let mut consumer = log.consumer("billing").subscribe(["orders"]).open()?;
+/// for record in consumer.poll(Duration::from_secs(1))? {
+///     let worker = std::thread::spawn(move || println!("{} {:?}", record.topic(), record.value_str()));
+/// #   worker.join().unwrap();
+/// }
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ConsumerRecord {
+    pub(super) topic: Arc<str>,
+    pub(super) partition: u32,
+    pub(super) record: OwnedRecord,
+}
+
+impl ConsumerRecord {
+    /// Returns the topic name.
+    #[must_use]
+    pub fn topic(&self) -> &str {
+        &self.topic
+    }
+
+    /// Returns the partition index.
+    #[must_use]
+    pub fn partition(&self) -> u32 {
+        self.partition
+    }
+
+    /// Returns the record without its topic and partition.
+    #[must_use]
+    pub fn into_record(self) -> OwnedRecord {
+        self.record
+    }
+}
+
+impl Deref for ConsumerRecord {
+    type Target = OwnedRecord;
+
+    fn deref(&self) -> &OwnedRecord {
+        &self.record
+    }
+}
