@@ -19,7 +19,7 @@ use crate::types::{
 /// ```
 /// use taffrail::TopicConfig;
 /// fn compacted() -> taffrail::Result<TopicConfig> {
-///     TopicConfig::new().setting("cleanup.policy", "compact")
+///     TopicConfig::new().set("cleanup.policy", "compact")
 /// }
 /// assert!(compacted().is_ok());
 /// ```
@@ -29,7 +29,7 @@ pub type Result<T> = std::result::Result<T, Error>;
 ///
 /// ```
 /// use taffrail::{ErrorKind, TopicConfig};
-/// let error = TopicConfig::new().setting("retention.ms", "7d").unwrap_err();
+/// let error = TopicConfig::new().set("retention.ms", "7d").unwrap_err();
 /// assert_eq!(error.kind(), ErrorKind::NonRetriable);
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -501,7 +501,7 @@ pub enum Error {
     /// batch.
     #[error("write rejected: {0}")]
     InvalidRecord(&'static str),
-    /// A setting is out of range or conflicts with another setting.
+    /// A setting is malformed, out of range or not supported, or conflicts with another setting.
     #[error("invalid setting {setting}: {reason}")]
     InvalidConfig {
         /// The name of the setting.
@@ -509,11 +509,15 @@ pub enum Error {
         /// A description of the problem.
         reason: String,
     },
-    /// The key passed to [`TopicConfig::setting`](crate::TopicConfig::setting) is not a supported topic setting.
-    #[error("unknown topic setting {}", Abbreviated(name))]
+    /// The key passed to a method such as [`TopicConfig::set`](crate::TopicConfig::set) is unknown.
+    #[error("unknown {kind} setting {}; the closest valid key is {closest}", Abbreviated(name))]
     UnknownSetting {
+        /// What was being configured: `topic`, `producer`, `consumer` or `reader`.
+        kind: &'static str,
         /// The key.
         name: String,
+        /// The valid key that is most similar to `name`.
+        closest: &'static str,
     },
     /// A name violates Kafka's naming rules.
     #[error("invalid name {}: {reason}", Abbreviated(name))]

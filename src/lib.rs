@@ -57,6 +57,8 @@
 //! - `gzip`, `snappy`, `lz4`, `zstd` (default): compression codecs.
 //! - `raft`: several voters, so that a cluster survives the loss of its controller.
 //! - `tcp`: `transport::TcpTransport`, which connects nodes in different processes. `tls` adds mutual TLS to it.
+//! - `serde`: reads [`TopicConfig`] and `config::Settings` from configuration files, and serializes ids, offsets,
+//!   positions and enums.
 //! - `tracing`: events for recovery, truncation, corruption, failed syncs and lag alerts.
 //! - `metrics`: topic and consumer group statistics through the `metrics` crate.
 //! - `testkit`: in-memory storage with fault injection, and conformance suites for [`storage::Storage`], [`Transport`],

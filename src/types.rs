@@ -6,6 +6,64 @@
 use std::fmt::{self, Write as _};
 use std::str::FromStr;
 
+/// An enum whose variants have names in text.
+pub(crate) trait Named: Sized + 'static {
+    /// Each variant's name, followed by any alternative spellings.
+    const NAMES: &'static [(&'static str, Self)];
+}
+
+/// Implements `Named`, `Display`, `FromStr` and serde's traits for an enum. `Display` uses each variant's first name.
+macro_rules! named_variants {
+    ($type:ty { $($variant:ident = $name:literal $(| $alias:literal)*),+ }) => {
+        impl $crate::types::Named for $type {
+            const NAMES: &'static [(&'static str, Self)] = &[$(($name, Self::$variant), $(($alias, Self::$variant),)*)+];
+        }
+
+        #[doc = concat!("Formats the value as one of:", $(" `", $name, "`",)+ ".")]
+        impl std::fmt::Display for $type {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.pad(match self {
+                    $(Self::$variant => $name,)+
+                })
+            }
+        }
+
+        #[doc = concat!("Parses one of:", $(" `", $name, "`", $(" `", $alias, "`",)*)+ ".")]
+        impl std::str::FromStr for $type {
+            type Err = $crate::types::ParseError;
+
+            fn from_str(text: &str) -> std::result::Result<Self, Self::Err> {
+                let found = <Self as $crate::types::Named>::NAMES.iter().find(|(name, _)| *name == text);
+                let reason = concat!("expected one of", $(" \"", $name, "\""),+);
+                found.map(|(_, value)| *value).ok_or_else(|| $crate::types::ParseError { input: text.to_owned(), reason })
+            }
+        }
+
+        $crate::types::serde_as_text!($type);
+    };
+}
+pub(crate) use named_variants;
+
+/// Implements serde's traits with `Display` and `FromStr`.
+macro_rules! serde_as_text {
+    ($type:ty) => {
+        #[cfg(feature = "serde")]
+        impl serde::Serialize for $type {
+            fn serialize<S: serde::Serializer>(&self, serializer: S) -> std::result::Result<S::Ok, S::Error> {
+                serializer.collect_str(self)
+            }
+        }
+
+        #[cfg(feature = "serde")]
+        impl<'de> serde::Deserialize<'de> for $type {
+            fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> std::result::Result<Self, D::Error> {
+                <String as serde::Deserialize>::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
+            }
+        }
+    };
+}
+pub(crate) use serde_as_text;
+
 /// The logical position of a record in its partition. Offsets start at 0 and increase by one per record.
 ///
 /// Kafka stores offsets as non-negative `i64` values, so the largest valid offset is [`Offset::MAX`].
@@ -17,6 +75,7 @@ use std::str::FromStr;
 /// assert_eq!(Offset::from_i64(-1), None);
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(transparent))]
 pub struct Offset(pub u64);
 
 impl Offset {
@@ -58,6 +117,7 @@ impl fmt::Display for Offset {
 /// let record = Record::new("departed").timestamp(departure);
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(transparent))]
 pub struct Timestamp(pub i64);
 
 impl Timestamp {
@@ -83,6 +143,7 @@ impl fmt::Display for Timestamp {
 /// A counter that increases when a partition's leadership changes. Each batch records the epoch in which it was
 /// appended.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(transparent))]
 pub struct LeaderEpoch(pub i32);
 
 impl LeaderEpoch {
@@ -101,14 +162,17 @@ impl fmt::Display for LeaderEpoch {
 
 /// The id of an idempotent or transactional producer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(transparent))]
 pub struct ProducerId(pub i64);
 
 /// The epoch of a producer id. A higher epoch fences all lower ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(transparent))]
 pub struct ProducerEpoch(pub i16);
 
 /// The sequence number of a record, counted per producer and partition, modulo 2^31.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(transparent))]
 pub struct Sequence(pub i32);
 
 impl Sequence {
@@ -137,6 +201,7 @@ impl Sequence {
 /// assert_eq!(partition.to_string(), "orders-3");
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct TopicPartition {
     /// The topic name: 1 to 249 characters from `[a-zA-Z0-9._-]`.
     pub topic: String,
@@ -189,7 +254,7 @@ impl fmt::Display for TopicPartition {
     }
 }
 
-/// The error returned when text is not a valid [`TopicId`] or partition directory name.
+/// The error returned when text is not a valid [`TopicId`], partition directory name or enum variant.
 ///
 /// The `?` operator converts it to [`Error::InvalidName`](crate::Error::InvalidName).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -239,6 +304,8 @@ pub enum Acks {
     #[default]
     All,
 }
+
+named_variants!(Acks { None = "0", Leader = "1", All = "all" | "-1" });
 
 /// The unique id of a topic. A topic that is deleted and recreated gets a new id.
 ///
@@ -296,10 +363,13 @@ impl FromStr for TopicId {
     }
 }
 
+serde_as_text!(TopicId);
+
 const BASE64_URL: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
 
 /// The id of a node in a cluster. A standalone log is node 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(transparent))]
 pub struct NodeId(pub u32);
 
 impl fmt::Display for NodeId {
@@ -346,6 +416,8 @@ pub enum IsolationLevel {
     ReadUncommitted,
 }
 
+named_variants!(IsolationLevel { ReadCommitted = "read_committed", ReadUncommitted = "read_uncommitted" });
+
 /// The compression codec of a record batch (Kafka: `compression.type`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
@@ -362,6 +434,8 @@ pub enum Compression {
     /// Zstandard. Requires the `zstd` feature.
     Zstd,
 }
+
+named_variants!(Compression { None = "none" | "uncompressed", Gzip = "gzip", Snappy = "snappy", Lz4 = "lz4", Zstd = "zstd" });
 
 impl Compression {
     /// Returns Kafka's name for the codec. Except for `"none"`, this is also the name of its Cargo feature.

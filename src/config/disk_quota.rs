@@ -2,6 +2,7 @@
 
 use super::{DEFAULT_SEGMENT_BYTES, PartitionConfig};
 use crate::error::{Error, Result};
+use crate::types::named_variants;
 
 /// A limit on the total size of the records in a log's directory, set with
 /// [`LogBuilder::disk_quota`](crate::LogBuilder::disk_quota). Kafka has no equivalent.
@@ -42,6 +43,8 @@ pub enum QuotaPolicy {
     /// deleted. While these alone exceed the quota, appends are rejected.
     DeleteOldest,
 }
+
+named_variants!(QuotaPolicy { RejectWrites = "reject-writes", DeleteOldest = "delete-oldest" });
 
 impl DiskQuota {
     /// Creates a quota. `max_bytes` must be greater than zero.

@@ -11,7 +11,8 @@
 //! | [`ClusterConfig`] | the id, voters and timeouts of a cluster |
 //!
 //! Start from the defaults and chain setters. Each setter documents its default and the equivalent Kafka property.
-//! [`TopicConfig::setting`] accepts Kafka's property names and values as text.
+//! [`TopicConfig::set`] accepts Kafka's property names and values as text, and so do the builders of producers,
+//! consumers and readers. With the `serde` feature, they can come from a file; see `Settings`.
 //!
 //! A configuration is validated as a whole by the call that uses it, such as
 //! [`Log::create_topic`](crate::Log::create_topic). That call returns [`Error::InvalidConfig`] if a value is out of
@@ -28,6 +29,7 @@ mod topic;
 use std::time::Duration;
 
 use crate::error::{Error, Result};
+use crate::types::named_variants;
 
 pub(crate) use cleaner::SLOT_BYTES;
 pub use cleaner::{CleanerConfig, Ratio};
@@ -36,6 +38,8 @@ pub use disk_quota::{DiskQuota, QuotaPolicy};
 pub use groups::GroupConfig;
 pub use retention::Retention;
 pub use settings::ConfigDifference;
+#[cfg(feature = "serde")]
+pub use settings::Settings;
 pub(crate) use topic::MAX_PARTITIONS;
 pub use topic::TopicConfig;
 
@@ -53,6 +57,8 @@ pub enum Durability {
     Os,
 }
 
+named_variants!(Durability { Auto = "auto", Sync = "sync", Os = "os" });
+
 /// The policy for removing old records (Kafka: `cleanup.policy`).
 #[doc(alias = "cleanup.policy")]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -69,6 +75,8 @@ pub enum CleanupPolicy {
     /// Applies both compaction and retention.
     CompactAndDelete,
 }
+
+named_variants!(CleanupPolicy { Delete = "delete", Compact = "compact", CompactAndDelete = "compact,delete" | "delete,compact" });
 
 impl CleanupPolicy {
     /// Returns `true` if old segments are deleted by age and size.
@@ -100,6 +108,8 @@ pub enum CorruptionPolicy {
     Tolerate,
 }
 
+named_variants!(CorruptionPolicy { Offline = "offline", Tolerate = "tolerate" });
+
 /// Controls how the high watermark advances, and so when records become visible to readers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
@@ -114,6 +124,8 @@ pub enum HighWatermarkMode {
     Manual,
 }
 
+named_variants!(HighWatermarkMode { Automatic = "when-stored" | "automatic", Manual = "by-host" | "manual" });
+
 /// The source of record timestamps (Kafka: `message.timestamp.type`).
 #[doc(alias = "message.timestamp.type")]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -125,6 +137,8 @@ pub enum TimestampType {
     /// The log sets the timestamp when it appends the batch.
     LogAppendTime,
 }
+
+named_variants!(TimestampType { CreateTime = "CreateTime", LogAppendTime = "LogAppendTime" });
 
 /// Configuration for a partition. By default, all records are kept and segments are not rolled by age.
 ///
@@ -295,7 +309,8 @@ impl PartitionConfig {
         self
     }
 
-    /// Sets the maximum decompressed size of a batch's records, in bytes. Default: 64 MiB. Kafka has no such limit.
+    /// Sets the maximum decompressed size of a batch's records, in bytes. Default: 64 MiB. Kafka has no
+    /// limit per batch.
     ///
     /// Appending a larger batch fails with [`Error::DecompressedSizeExceeded`]. So does reading one that was
     /// replicated, written by a broker, or appended before the limit was lowered.

@@ -44,6 +44,10 @@ pub struct TopicConfig {
     pub compression: Option<Compression>,
     /// The per-partition settings. [`partition_config`](Self::partition_config) returns their effective values.
     pub partition: PartitionConfig,
+    /// Kafka's `flush.ms`, or `None` if unlimited.
+    pub(super) max_unsynced_age: Option<Duration>,
+    /// Kafka's `flush.messages`, or `None` if unlimited.
+    pub(super) max_unsynced_records: Option<u64>,
 }
 
 impl Default for TopicConfig {
@@ -65,6 +69,8 @@ impl TopicConfig {
             unclean_leader_election: false,
             compression: None,
             partition,
+            max_unsynced_age: None,
+            max_unsynced_records: None,
         }
     }
 
@@ -116,8 +122,8 @@ impl TopicConfig {
         self
     }
 
-    /// Sets the codec for producers that do not set their own (Kafka: `compression.type`). Default:
-    /// [`Compression::None`].
+    /// Sets the codec for producers that do not set their own (Kafka: `compression.type`). Default: unset
+    /// (Kafka's `producer`), so such producers do not compress.
     ///
     /// Unlike a Kafka broker, the log does not recompress appended batches.
     #[doc(alias = "compression.type")]
@@ -137,8 +143,10 @@ impl TopicConfig {
 
     /// Returns the effective configuration of each partition. As in Kafka, the default 7-day retention does not apply
     /// under [`CleanupPolicy::Compact`], nor the default limit on timestamps under [`TimestampType::LogAppendTime`].
+    /// The result also reflects `flush.ms` and `flush.messages`; see [`set`](Self::set).
     pub fn partition_config(&self) -> PartitionConfig {
-        let mut config = self.partition.clone();
+        let mut config = self.partition.clone().durability(self.effective_durability());
+        config.flush_interval = config.flush_interval.min(self.max_unsynced_age.unwrap_or(Duration::MAX));
         if !config.cleanup_policy.deletes() && config.retention == DEFAULT_RETENTION {
             config.retention = Retention::forever();
         }
@@ -150,11 +158,26 @@ impl TopicConfig {
         config
     }
 
+    /// Returns the durability of each partition. Syncing before every acknowledgement meets any flush limit.
+    pub(crate) fn effective_durability(&self) -> Durability {
+        if self.flush_limit_key().is_some() { Durability::Sync } else { self.partition.durability }
+    }
+
+    /// Returns the key of a setting that limits the unsynced records, if there is one.
+    fn flush_limit_key(&self) -> Option<&'static str> {
+        self.max_unsynced_age.map(|_| "flush.ms").or(self.max_unsynced_records.map(|_| "flush.messages"))
+    }
+
     /// Rejects settings that are out of range or conflict with each other. Durations must be whole milliseconds, so
     /// that they can be persisted exactly.
     pub(crate) fn validate(&self) -> Result<()> {
         self.validate_counts().map_err(|(setting, reason)| Error::InvalidConfig { setting, reason })?;
         self.validate_representable().map_err(|(setting, reason)| Error::InvalidConfig { setting, reason })?;
+        if let Some(setting) = self.flush_limit_key().filter(|_| self.partition.durability == Durability::Os) {
+            let reason = "conflicts with Durability::Os (taffrail.durability=os), which does not limit the unsynced \
+                          records; remove one of the two";
+            return Err(Error::InvalidConfig { setting, reason: reason.to_owned() });
+        }
         self.partition_config().validate()
     }
 
@@ -235,6 +258,8 @@ macro_rules! partition_setters {
 
 partition_setters! {
     /// Sets the durability guarantee for acknowledged records. Default: [`Durability::Auto`].
+    #[doc(alias = "flush.ms")]
+    #[doc(alias = "flush.messages")]
     durability: Durability;
     /// Sets how the high watermark advances. Default: [`HighWatermarkMode::Automatic`].
     high_watermark_mode: HighWatermarkMode;
@@ -265,7 +290,8 @@ partition_setters! {
     /// The limit applies after compression and includes the batch header.
     #[doc(alias = "max.message.bytes")]
     max_message_bytes: u32;
-    /// Sets the maximum decompressed size of a batch's records, in bytes. Default: 64 MiB. Kafka has no such limit.
+    /// Sets the maximum decompressed size of a batch's records, in bytes. Default: 64 MiB. Kafka has no
+    /// limit per batch.
     ///
     /// Appending a larger batch fails with [`Error::DecompressedSizeExceeded`]. So does reading one that was
     /// replicated, written by a broker, or appended before the limit was lowered.

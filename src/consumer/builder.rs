@@ -42,13 +42,14 @@ use crate::types::IsolationLevel;
 #[must_use]
 pub struct ConsumerBuilder {
     node: Arc<Node>,
-    group: String,
-    details: MemberDetails,
-    max_poll_interval: Duration,
+    pub(super) group: String,
+    pub(super) details: MemberDetails,
+    pub(super) max_poll_interval: Duration,
     partitions: BTreeSet<(String, u32)>,
-    auto_commit: Option<Duration>,
-    start_offset: StartOffset,
-    options: FetchOptions,
+    pub(super) auto_commit: bool,
+    pub(super) auto_commit_interval: Duration,
+    pub(super) start_offset: StartOffset,
+    pub(super) options: FetchOptions,
     listener: Option<Box<dyn RebalanceListener>>,
 }
 
@@ -60,7 +61,8 @@ impl ConsumerBuilder {
             details: MemberDetails::default(),
             max_poll_interval: DEFAULT_MAX_POLL_INTERVAL,
             partitions: BTreeSet::new(),
-            auto_commit: None,
+            auto_commit: false,
+            auto_commit_interval: Duration::from_secs(5),
             start_offset: StartOffset::Earliest,
             options: FetchOptions::default(),
             listener: None,
@@ -181,7 +183,7 @@ impl ConsumerBuilder {
     #[doc(alias = "enable.auto.commit")]
     #[doc(alias = "auto.commit.interval.ms")]
     pub fn auto_commit(mut self, interval: Duration) -> Self {
-        self.auto_commit = Some(interval);
+        (self.auto_commit, self.auto_commit_interval) = (true, interval);
         self
     }
 
@@ -274,7 +276,7 @@ impl ConsumerBuilder {
         if settings.is_none() {
             initializer.schedule_now();
         }
-        let commits = CommitManager::new(self.auto_commit, fetcher.now());
+        let commits = CommitManager::new(self.auto_commit.then_some(self.auto_commit_interval), fetcher.now());
         let core = ConsumerCore { fetcher, session: GroupSession::new(self.group, settings), commits, initializer };
         Ok(Consumer::new(core, self.listener))
     }
@@ -302,7 +304,7 @@ impl fmt::Debug for ConsumerBuilder {
             .field("group", &self.group)
             .field("details", &self.details)
             .field("partitions", &self.partitions)
-            .field("auto_commit", &self.auto_commit)
+            .field("auto_commit", &self.auto_commit.then_some(self.auto_commit_interval))
             .field("start_offset", &self.start_offset)
             .field("options", &self.options)
             .finish_non_exhaustive()

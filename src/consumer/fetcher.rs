@@ -35,6 +35,8 @@ pub(super) struct FetchOptions {
     pub(super) isolation: IsolationLevel,
     pub(super) offset_reset_policy: OffsetResetPolicy,
     pub(super) max_bytes: usize,
+    /// A poll reads one partition, so the lower of the two limits applies.
+    pub(super) max_partition_bytes: usize,
 }
 
 impl Default for FetchOptions {
@@ -43,6 +45,7 @@ impl Default for FetchOptions {
             isolation: IsolationLevel::ReadCommitted,
             offset_reset_policy: OffsetResetPolicy::Error,
             max_bytes: 256 << 10,
+            max_partition_bytes: usize::MAX,
         }
     }
 }
@@ -73,7 +76,8 @@ pub(super) enum FetchOutcome {
 }
 
 impl Fetcher {
-    pub(super) fn new(node: Arc<Node>, options: FetchOptions) -> Self {
+    pub(super) fn new(node: Arc<Node>, mut options: FetchOptions) -> Self {
+        options.max_bytes = options.max_bytes.min(options.max_partition_bytes);
         let assignment = SubscriptionState::new(node.local_topics().version());
         let waker = PollWaker::new();
         let prefetcher = Prefetcher::new(&node, waker.signal(), options.isolation, options.max_bytes);

@@ -39,6 +39,7 @@ mod position_initializer;
 mod prefetcher;
 mod reader;
 mod rebalance;
+mod settings;
 mod subscription_state;
 mod txn_offset_tracker;
 mod waker;

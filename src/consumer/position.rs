@@ -3,8 +3,11 @@
 //! A position carries the leader epoch of the last record read. After a seek to a plain offset nothing has been read
 //! yet, so there is no epoch to validate.
 
+use std::fmt;
+use std::str::FromStr;
+
 use crate::node::OffsetSpec;
-use crate::types::{LeaderEpoch, Offset, Timestamp};
+use crate::types::{LeaderEpoch, Offset, ParseError, Timestamp, named_variants, serde_as_text};
 
 /// A fetch position: the next offset to read from a partition.
 ///
@@ -21,6 +24,7 @@ use crate::types::{LeaderEpoch, Offset, Timestamp};
 /// assert_eq!(without_epoch.offset, with_epoch.offset);
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Position {
     /// The next offset to read. If it falls in a gap, reading continues at the following record.
     pub offset: Offset,
@@ -63,6 +67,34 @@ pub enum StartOffset {
     Time(Timestamp),
 }
 
+/// Formats the value as `earliest`, `latest`, or a timestamp in milliseconds.
+impl fmt::Display for StartOffset {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Earliest => f.pad("earliest"),
+            Self::Latest => f.pad("latest"),
+            Self::Time(timestamp) => timestamp.fmt(f),
+        }
+    }
+}
+
+impl FromStr for StartOffset {
+    type Err = ParseError;
+
+    fn from_str(text: &str) -> Result<Self, ParseError> {
+        match text {
+            "earliest" => Ok(Self::Earliest),
+            "latest" => Ok(Self::Latest),
+            _ => text.parse().map(|millis| Self::Time(Timestamp(millis))).map_err(|_| ParseError {
+                input: text.to_owned(),
+                reason: "expected earliest, latest, or milliseconds since the Unix epoch",
+            }),
+        }
+    }
+}
+
+serde_as_text!(StartOffset);
+
 /// The action a poll takes when the fetch position is out of range. Kafka: `auto.offset.reset`.
 ///
 /// ```
@@ -81,6 +113,8 @@ pub enum OffsetResetPolicy {
     /// Continues after the last visible record, skipping everything before it.
     Latest,
 }
+
+named_variants!(OffsetResetPolicy { Error = "none" | "error", Earliest = "earliest", Latest = "latest" });
 
 /// A fetch position that may not be resolved to an offset yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -39,8 +39,8 @@ pub struct ReaderBuilder {
     node: Arc<Node>,
     topics: Vec<String>,
     partitions: Vec<(String, u32)>,
-    start_offset: StartOffset,
-    options: FetchOptions,
+    pub(super) start_offset: StartOffset,
+    pub(super) options: FetchOptions,
 }
 
 impl ReaderBuilder {

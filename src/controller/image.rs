@@ -96,7 +96,7 @@ impl TopicImage {
     }
 
     fn syncs_before_commit(&self) -> bool {
-        let durability = self.config.partition.durability;
+        let durability = self.config.effective_durability();
         durability == Durability::Sync || (durability == Durability::Auto && self.replication_factor() == 1)
     }
 
@@ -105,7 +105,7 @@ impl TopicImage {
         // `Durability::Auto` syncs only while a partition has a single target replica. Check the target instead of the
         // replication factor, which changes only after a reassignment is complete.
         self.always_synced &=
-            partition.target_replicas().len() == 1 || self.config.partition.durability == Durability::Sync;
+            partition.target_replicas().len() == 1 || self.config.effective_durability() == Durability::Sync;
         if let Some(existing) = self.partitions.get_mut(index as usize) {
             *existing = partition;
         } else if index as usize == self.partitions.len() && index < self.config.partitions {

@@ -259,7 +259,7 @@ fn decode_member(value: &[u8]) -> DecodeResult<MemberDetails> {
     let pattern = reader.nullable_string("the pattern")?.map(ToOwned::to_owned);
     let millis = reader.i32("the rebalance timeout")?;
     let rebalance_timeout = Duration::from_millis(u64::try_from(millis).unwrap_or(0));
-    let assignor = reader.nullable_string("the assignor")?.and_then(Assignor::from_name);
+    let assignor = reader.nullable_string("the assignor")?.and_then(|name| name.parse::<Assignor>().ok());
     finish_value(reader)?;
     let subscription = Subscription { topics, pattern };
     let session_timeout = None;

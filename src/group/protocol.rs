@@ -10,7 +10,7 @@ use super::offsets::OffsetAndMetadata;
 use super::partition_set::PartitionSet;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::Error;
-use crate::types::{TopicId, TopicPartition};
+use crate::types::{TopicId, TopicPartition, named_variants};
 
 /// A group, target assignment or member epoch. The initial value is 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -105,11 +105,9 @@ pub enum Assignor {
     Range,
 }
 
-impl Assignor {
-    pub(crate) fn from_name(name: &str) -> Option<Self> {
-        [Self::Uniform, Self::Range].into_iter().find(|assignor| assignor.name() == name)
-    }
+named_variants!(Assignor { Uniform = "uniform", Range = "range" });
 
+impl Assignor {
     /// Returns the assignor's name in Kafka.
     pub(crate) const fn name(self) -> &'static str {
         match self {
@@ -239,6 +237,8 @@ pub enum GroupState {
     /// Every member has reached its target assignment.
     Stable,
 }
+
+named_variants!(GroupState { Empty = "Empty", Assigning = "Assigning", Reconciling = "Reconciling", Stable = "Stable" });
 
 /// A member's progress towards its target assignment (Kafka's `MemberState`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

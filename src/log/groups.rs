@@ -7,7 +7,7 @@ use crate::group::{
     Subscription,
 };
 use crate::node::{Node, OffsetSpec, PartitionQuery, TopicNames};
-use crate::types::{IsolationLevel, Offset, Timestamp, TopicId, TopicPartition};
+use crate::types::{IsolationLevel, Offset, Timestamp, TopicId, TopicPartition, named_variants};
 
 /// A summary of a consumer group, returned by [`Log::list_groups`](crate::Log::list_groups).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -85,6 +85,14 @@ pub enum MemberState {
     /// The static member has left. It is removed unless it rejoins within the session timeout.
     TemporarilyLeft,
 }
+
+named_variants!(MemberState {
+   Stable = "stable",
+   UnrevokedPartitions = "unrevoked-partitions",
+   UnreleasedPartitions = "unreleased-partitions",
+   Fenced = "fenced",
+   TemporarilyLeft = "temporarily-left"
+});
 
 /// A group's committed offset for one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -311,7 +311,7 @@ fn decode_epoch(epoch: i32) -> Option<Epoch> {
 }
 
 fn decode_assignor(name: &str) -> Result<Assignor> {
-    Assignor::from_name(name).ok_or_else(|| Error::invalid_request("unknown assignor"))
+    name.parse().map_err(|_| Error::invalid_request("unknown assignor"))
 }
 
 const fn state_name(state: GroupState) -> &'static str {

@@ -136,7 +136,7 @@ impl StoredLog {
         } else if topic.partitions.binary_search(&partition).is_err() {
             return Err(Error::PolicyViolation("this node has no replica of the partition; read it on another node"));
         }
-        let visibility = match topic.config.partition.durability {
+        let visibility = match topic.config.effective_durability() {
             _ if self.is_cluster_node => Visibility::Replicated(Offset::ZERO),
             Durability::Os => Visibility::Written,
             _ => Visibility::Synced,

@@ -43,7 +43,7 @@ pub enum BufferFullPolicy {
 #[must_use]
 pub struct ProducerBuilder {
     node: Arc<Node>,
-    config: ProducerConfig,
+    pub(super) config: ProducerConfig,
 }
 
 /// Producer settings, validated when the producer is opened.

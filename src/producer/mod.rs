@@ -39,6 +39,7 @@ mod partition_queue;
 mod partitioner;
 mod send_window;
 mod sequencer;
+mod settings;
 mod standalone_sender;
 mod sticky;
 #[cfg(test)]

@@ -39,9 +39,9 @@ use crate::types::{Compression, ProducerEpoch, ProducerId};
 #[must_use]
 pub struct TransactionalProducerBuilder {
     node: Arc<Node>,
-    id: String,
-    timeout: Duration,
-    producer: ProducerBuilder,
+    pub(super) id: String,
+    pub(super) timeout: Duration,
+    pub(super) producer: ProducerBuilder,
 }
 
 impl TransactionalProducerBuilder {

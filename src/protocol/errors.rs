@@ -188,7 +188,7 @@ error_codes! {
     INVALID_PARTITIONS = 37: InvalidPartitions { topic, partitions, requested };
     INVALID_REPLICATION_FACTOR = 38: InvalidReplicationFactor { requested, nodes };
     INVALID_REPLICA_ASSIGNMENT = 39: InvalidReassignment { reason };
-    INVALID_CONFIG = 40: InvalidConfig { setting, reason }, UnknownSetting { name };
+    INVALID_CONFIG = 40: InvalidConfig { setting, reason }, UnknownSetting { kind, name, closest };
     NOT_CONTROLLER = 41: NotController { node }, QuorumUnavailable, QuorumStopped { reason };
     INVALID_REQUEST = 42: InvalidRequest { reason }, InvalidVoterChange { node, reason };
     UNSUPPORTED_FOR_MESSAGE_FORMAT = 43: LegacyFormat { path, position, magic };

@@ -10,7 +10,7 @@
 
 use crate::record::encode::{BatchEncoder, RecordParts};
 use crate::record::header::{Attributes, BatchHeader};
-use crate::types::{ProducerEpoch, ProducerId, Timestamp};
+use crate::types::{ProducerEpoch, ProducerId, Timestamp, named_variants};
 
 const ABORT: i16 = 0;
 const COMMIT: i16 = 1;
@@ -90,6 +90,8 @@ pub enum TransactionResult {
     /// The transaction aborted. `read_committed` consumers skip its records.
     Aborted,
 }
+
+named_variants!(TransactionResult { Committed = "committed", Aborted = "aborted" });
 
 /// The protocol version by which a partition validates a transaction marker (Kafka: `transaction.version`).
 ///

@@ -4,6 +4,8 @@
 mod cluster_metrics;
 mod examples;
 mod operations;
+#[cfg(feature = "serde")]
+mod serialization;
 #[path = "../support/mod.rs"]
 mod support;
 mod tcp;

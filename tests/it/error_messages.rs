@@ -33,7 +33,7 @@ fn open_partition(config: PartitionConfig) -> Partition {
 
 #[test]
 fn invalid_setting_is_named_once_with_its_unit() {
-    let set = |name, value| TopicConfig::new().setting(name, value);
+    let set = |name, value| TopicConfig::new().set(name, value);
     assert_message(
         set("retention.ms", "7d"),
         r#"invalid setting retention.ms: expected a number of milliseconds, or -1 for unlimited, got "7d""#,
@@ -43,7 +43,10 @@ fn invalid_setting_is_named_once_with_its_unit() {
         r#"invalid setting segment.bytes: expected a number of bytes, got "1G""#,
     );
     assert_message(set("segment.bytes", "5000000000"), "invalid setting segment.bytes: 5000000000 bytes is too large");
-    assert_message(set("retention.days", "7"), r#"unknown topic setting "retention.days""#);
+    assert_message(
+        set("retention.days", "7"),
+        r#"unknown topic setting "retention.days"; the closest valid key is retention.ms"#,
+    );
 }
 
 #[test]

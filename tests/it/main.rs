@@ -19,6 +19,7 @@ mod reader;
 mod record;
 mod recovery;
 mod segment;
+mod settings;
 mod storage;
 mod time;
 mod transactions;

@@ -4,8 +4,10 @@ use proptest::collection::vec;
 use proptest::option::of;
 use proptest::prelude::*;
 
+use super::topic::SETTINGS;
 use super::*;
-use crate::config::{Ratio, Retention};
+use crate::config::{CleanupPolicy, Durability, HighWatermarkMode, Ratio, Retention, TimestampType, TopicConfig};
+use crate::types::{Compression, Named};
 
 fn any_millis() -> impl Strategy<Value = Duration> {
     let edge_cases = proptest::sample::select(vec![0, 1, 5, 604_800_000, i64::MAX.cast_unsigned() - 1]);
@@ -52,8 +54,8 @@ fn any_change() -> impl Strategy<Value = Change> {
         change(replicas, |config, (in_sync, replicas)| {
             config.replication_factor(replicas).min_insync_replicas(in_sync)
         }),
-        change(any_variant(COMPRESSION), TopicConfig::compression),
-        change(any_variant(CLEANUP_POLICY), TopicConfig::cleanup_policy),
+        change(any_variant(Compression::NAMES), TopicConfig::compression),
+        change(any_variant(CleanupPolicy::NAMES), TopicConfig::cleanup_policy),
         change(retention, |config, (age, bytes, hold)| {
             let (held_groups, max_held_bytes) = hold.unwrap_or_default();
             config.retention(Retention { age, bytes, held_groups, max_held_bytes })
@@ -64,12 +66,16 @@ fn any_change() -> impl Strategy<Value = Change> {
         change(any::<u32>(), TopicConfig::index_interval_bytes),
         change(any_bytes(), TopicConfig::max_message_bytes),
         change(any::<usize>(), TopicConfig::max_decompressed_bytes),
-        change(any_variant(TIMESTAMP_TYPE), TopicConfig::timestamp_type),
+        change(any_variant(TimestampType::NAMES), TopicConfig::timestamp_type),
         change(of(any_millis()), TopicConfig::max_timestamp_before),
         change(of(any_millis()), TopicConfig::max_timestamp_after),
-        change(any_variant(DURABILITY), TopicConfig::durability),
-        change(any_variant(HIGH_WATERMARK_MODE), TopicConfig::high_watermark_mode),
+        change(any_variant(Durability::NAMES), TopicConfig::durability),
+        change(any_variant(HighWatermarkMode::NAMES), TopicConfig::high_watermark_mode),
         change(any_millis(), TopicConfig::flush_interval),
+        change((any_millis(), 1..1000_u64), |mut config, (age, records)| {
+            (config.max_unsynced_age, config.max_unsynced_records) = (Some(age), Some(records));
+            config
+        }),
         change(any_millis(), TopicConfig::checkpoint_interval),
         change(any_millis(), TopicConfig::index_idle_timeout),
         change(any_millis(), TopicConfig::producer_id_expiration),
@@ -185,7 +191,7 @@ fn settings_use_expected_keys() {
 #[test]
 fn rejects_invalid_settings() {
     let cases = [
-        ("segment.byts", "1", "unknown topic setting \"segment.byts\""),
+        ("segment.byts", "1", "unknown topic setting \"segment.byts\"; the closest valid key is segment.bytes"),
         ("segment.bytes", "-1", "invalid setting segment.bytes: expected a number of bytes, got \"-1\""),
         ("taffrail.hold.groups", "a,,b", "invalid setting taffrail.hold.groups: \"a,,b\" contains an empty group name"),
         (

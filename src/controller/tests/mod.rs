@@ -415,7 +415,7 @@ fn decode_errors_name_the_invalid_field() {
         (with_id(2, &[0, 0, 0, 0]), "setting partitions: must be between 1 and 100000, got 0"),
         (with_id(3, &[0; 10]), "setting partitions: must be between 1 and 100000, got 0"),
         (with_id(3, &[0xff; 10]), "cannot read the setting name: expected 2 bytes, found 0"),
-        (with_id(3, &setting), "unknown topic setting \"abc\""),
+        (with_id(3, &setting), "unknown topic setting \"abc\"; the closest valid key is cleanup.policy"),
         (b"\0\0\0\x01 ".to_vec(), "invalid cluster id \" \": cluster id must be printable ASCII without spaces"),
         (
             [&b"\0\x01\0\x0b__taffrail_"[..], &[1; 16], &[0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0]].concat(),

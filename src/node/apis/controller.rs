@@ -371,9 +371,7 @@ fn create_command(topic: &CreatableTopic) -> Result<Command> {
 fn decode_config(partitions: u32, replication_factor: Option<u32>, entries: &[ConfigEntry]) -> Result<TopicConfig> {
     let mut config = TopicConfig::new().partitions(partitions);
     config.replication_factor = replication_factor;
-    entries
-        .iter()
-        .try_fold(config, |config, entry| config.setting(&entry.name, entry.value.as_deref().unwrap_or_default()))
+    entries.iter().try_fold(config, |config, entry| config.set(&entry.name, entry.value.as_deref().unwrap_or_default()))
 }
 
 fn reject_if(is_requested: bool, feature: &str) -> Result<()> {

@@ -17,6 +17,8 @@ const BROKER_DEFAULTS: &[(&str, &str)] = &[
     ("log.cleaner.min.cleanable.ratio", "min.cleanable.dirty.ratio"),
     ("log.cleaner.min.compaction.lag.ms", "min.compaction.lag.ms"),
     ("log.cleanup.policy", "cleanup.policy"),
+    ("log.flush.interval.messages", "flush.messages"),
+    ("log.flush.interval.ms", "flush.ms"),
     ("log.index.interval.bytes", "index.interval.bytes"),
     ("log.index.size.max.bytes", "segment.index.bytes"),
     ("log.message.timestamp.after.max.ms", "message.timestamp.after.max.ms"),
@@ -82,7 +84,7 @@ fn effective_settings(metadata: &BrokerMetadata, broker: NodeId, topic: &str) ->
 fn apply(config: TopicConfig, name: &str, value: &str) -> Result<TopicConfig, String> {
     let is_unlimited = value.parse() == Ok(i64::MAX);
     let value = match (name, value) {
-        ("compression.type", "producer") | ("min.insync.replicas", "1") | ("cleanup.policy", "") => return Ok(config),
+        ("min.insync.replicas", "1") | ("cleanup.policy", "") => return Ok(config),
         ("retention.ms" | "retention.bytes", _)
             if is_unlimited || value.starts_with('-') || !config.partition.cleanup_policy.deletes() =>
         {
@@ -92,15 +94,9 @@ fn apply(config: TopicConfig, name: &str, value: &str) -> Result<TopicConfig, St
         ("remote.storage.enable", "true") => return Err("records in tiered storage are not imported".to_owned()),
         // Falling back to the default would remove records that the broker keeps.
         ("min.compaction.lag.ms" | "delete.retention.ms", _) if is_unlimited => (i64::MAX - 1).to_string(),
-        ("cleanup.policy", _) => {
-            let mut policies: Vec<_> = value.split(',').map(str::trim).collect();
-            policies.sort_unstable();
-            policies.dedup();
-            policies.join(",")
-        }
         _ => value.to_owned(),
     };
-    config.setting(name, &value).and_then(|config| config.validate().map(|()| config)).map_err(|error| match error {
+    config.set(name, &value).and_then(|config| config.validate().map(|()| config)).map_err(|error| match error {
         Error::UnknownSetting { .. } => "there is no equivalent setting".to_owned(),
         other => other.to_string(),
     })

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use crate::config::TopicConfig;
 use crate::partition::{PartitionSummary, Problem};
+use crate::types::named_variants;
 
 /// The result of [`Verifier::verify`](crate::verify::Verifier::verify).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -35,6 +36,8 @@ pub enum RepairMode {
     /// Saves the original files, and then repairs them.
     Write,
 }
+
+named_variants!(RepairMode { DryRun = "dry-run", Write = "write" });
 
 /// The result of [`Verifier::repair`](crate::verify::Verifier::repair).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

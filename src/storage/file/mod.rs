@@ -23,7 +23,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use super::mmap::ForkDetector;
 use super::{BootId, DirEntry, LockMode, Storage, StorageFile, StorageLock};
 use crate::sync::Mutex;
-use crate::types::Timestamp;
+use crate::types::{Timestamp, named_variants};
 use base_dir::BaseDir;
 use handle::FileHandle;
 use pool::DescriptorPool;
@@ -52,6 +52,8 @@ pub enum ReadMode {
     /// Copies every read into a new buffer.
     Buffered,
 }
+
+named_variants!(ReadMode { Auto = "auto", Mapped = "mapped", Buffered = "buffered" });
 
 /// A [`Storage`] backed by the operating system's file system.
 ///

@@ -82,7 +82,7 @@ fn topic_setting_elects_automatically_and_consumers_notice_the_truncation() {
     assert_eq!(reader.poll(SECOND).unwrap().iter().count(), 3);
     cluster.stop(3);
     (1..=2).for_each(|id| restart_and_join(&cluster, id));
-    let config = TopicConfig::new().setting("unclean.leader.election.enable", "true").unwrap();
+    let config = TopicConfig::new().set("unclean.leader.election.enable", "true").unwrap();
     cluster.log(1).set_topic_config("t", config).unwrap();
     assert_eq!(cluster.wait_for_new_leader("t", 0, 3), 2);
     assert_eq!(lost_offsets(&cluster, 0), [(Some(2), None)]);

@@ -196,6 +196,18 @@ fn settings_are_carried_over_or_reported() {
 }
 
 #[test]
+fn flush_limits_are_imported_and_defaults_are_not_reported() {
+    let storage = load("broker", &[]);
+    append_setting(&storage, "payments", "flush.messages", "1");
+    append_setting(&storage, "payments", "preallocate", "false");
+    let skipped = import(&storage).unwrap().skipped_settings;
+    assert!(skipped.iter().all(|each| each.topic != "payments" || each.name == "retention.ms"), "{skipped:?}");
+    assert!(skipped[0].reason.contains("segment.ms"), "{skipped:?}");
+    let log = builder(&storage, "data").open().unwrap();
+    assert_eq!(config(&log, "payments").partition_config().durability, taffrail::config::Durability::Sync);
+}
+
+#[test]
 fn unusual_settings_do_not_delete_records() {
     let storage = load("broker", &[]);
     append_setting(&storage, "orders", "cleanup.policy", "");

@@ -60,7 +60,7 @@ fn repair(storage: &MemoryStorage) -> RepairReport {
 }
 
 fn config(topic: &str) -> TopicConfig {
-    let config = TopicConfig::new().setting("index.interval.bytes", "1").unwrap();
+    let config = TopicConfig::new().set("index.interval.bytes", "1").unwrap();
     if topic == "state" {
         config.cleanup_policy(CleanupPolicy::Compact)
     } else {

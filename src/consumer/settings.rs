@@ -1,0 +1,168 @@
+//! Configures consumers and readers with Kafka's property names.
+
+use super::builder::ConsumerBuilder;
+use super::fetcher::FetchOptions;
+use super::position::{OffsetResetPolicy, StartOffset};
+use super::reader::ReaderBuilder;
+use crate::config::settings::{
+    COMMON_CLIENT_PROPERTIES, Lookup, NO_CONNECTIONS, ParseResult, Setter, Unsupported, parse_bool, parse_duration,
+    parse_enum, parse_number, set,
+};
+use crate::error::Result;
+use crate::group::Assignor;
+use crate::types::{IsolationLevel, Named};
+
+const FETCH_SETTERS: &[Setter<FetchOptions>] = &[
+    ("isolation.level", |options, text| set(&mut options.isolation, parse_enum(IsolationLevel::NAMES, text))),
+    ("fetch.max.bytes", |options, text| set(&mut options.max_bytes, parse_number(text, "bytes"))),
+    ("max.partition.fetch.bytes", |options, text| set(&mut options.max_partition_bytes, parse_number(text, "bytes"))),
+];
+
+const CONSUMER_SETTERS: &[Setter<ConsumerBuilder>] = &[
+    ("auto.offset.reset", |builder, text| set_offset_reset(&mut builder.start_offset, &mut builder.options, text)),
+    ("group.id", |builder, text| set(&mut builder.group, Ok(text.to_owned()))),
+    ("group.instance.id", |builder, text| set(&mut builder.details.instance_id, Ok(Some(text.to_owned())))),
+    ("group.remote.assignor", |builder, text| {
+        set(&mut builder.details.assignor, parse_enum(Assignor::NAMES, text).map(Some))
+    }),
+    ("client.id", |builder, text| set(&mut builder.details.client_id, Ok(text.to_owned()))),
+    ("client.rack", |builder, text| set(&mut builder.details.rack, Ok((!text.is_empty()).then(|| text.to_owned())))),
+    ("session.timeout.ms", |builder, text| set(&mut builder.details.session_timeout, parse_duration(text).map(Some))),
+    ("max.poll.interval.ms", |builder, text| set(&mut builder.max_poll_interval, parse_duration(text))),
+    ("enable.auto.commit", |builder, text| set(&mut builder.auto_commit, parse_bool(text))),
+    ("auto.commit.interval.ms", |builder, text| set(&mut builder.auto_commit_interval, parse_duration(text))),
+];
+
+const READER_SETTERS: &[Setter<ReaderBuilder>] =
+    &[("auto.offset.reset", |builder, text| set_offset_reset(&mut builder.start_offset, &mut builder.options, text))];
+
+const UNSUPPORTED: &[Unsupported] = &[
+    Unsupported {
+        keys: &[("fetch.min.bytes", Some("1")), ("fetch.max.wait.ms", Some("500"))],
+        reason: "a poll returns as soon as there are records; use the timeout of poll, \
+                 and the producer's linger.ms for larger batches",
+    },
+    Unsupported { keys: &[("check.crcs", Some("true"))], reason: "checksums are always verified; remove the setting" },
+    Unsupported {
+        keys: &[("allow.auto.create.topics", Some("false"))],
+        reason: "topics are never created automatically; use Log::ensure_topic",
+    },
+    Unsupported {
+        keys: &[("exclude.internal.topics", Some("true"))],
+        reason: "a pattern never matches internal topics; read them by name instead",
+    },
+    Unsupported {
+        keys: &[("group.protocol", Some("consumer")), ("partition.assignment.strategy", None)],
+        reason: "groups use the protocol of KIP-848, in which the coordinator assigns partitions; \
+                 use group.remote.assignor",
+    },
+    Unsupported {
+        keys: &[("heartbeat.interval.ms", Some("3000"))],
+        reason: "the coordinator chooses the interval; use GroupConfig::heartbeat_interval",
+    },
+    Unsupported { keys: &[("share.", None)], reason: "there are no share groups; use a consumer group" },
+    Unsupported { keys: &[("receive.buffer.bytes", Some("65536"))], reason: NO_CONNECTIONS },
+];
+
+const UNSUPPORTED_IN_READERS: &[Unsupported] = &[Unsupported {
+    keys: &[
+        ("group.", None),
+        ("client.id", Some("")),
+        ("client.rack", Some("")),
+        ("session.timeout.ms", Some("45000")),
+        ("max.poll.interval.ms", Some("300000")),
+        ("enable.auto.commit", Some("false")),
+        ("auto.commit.interval.ms", Some("5000")),
+    ],
+    reason: "a reader does not belong to a group; use Log::consumer",
+}];
+
+/// Applies `auto.offset.reset`, which covers both a missing position and one that is out of range.
+fn set_offset_reset(start: &mut StartOffset, options: &mut FetchOptions, text: &str) -> ParseResult<()> {
+    (*start, options.offset_reset_policy) = match text {
+        "earliest" => (StartOffset::Earliest, OffsetResetPolicy::Earliest),
+        "latest" => (StartOffset::Latest, OffsetResetPolicy::Latest),
+        "none" => {
+            return Err(
+                "\"none\" is not supported: a missing committed offset is not an error; remove the setting to \
+                        start at the earliest record and get an error for a position that is out of range"
+                    .to_owned(),
+            );
+        }
+        _ if text.starts_with("by_duration:") => {
+            return Err("by_duration is not supported; pass StartOffset::Time to start_offset instead".to_owned());
+        }
+        _ => return Err(format!("expected \"earliest\" or \"latest\", got {text:?}")),
+    };
+    Ok(())
+}
+
+/// Completes `lookup` with the tables that consumers and readers share.
+fn finish(lookup: Lookup<'_>, options: &mut FetchOptions) -> Result<()> {
+    let lookup = lookup.setters(FETCH_SETTERS.iter().copied(), options);
+    lookup.unsupported(UNSUPPORTED).unsupported(COMMON_CLIENT_PROPERTIES).finish()
+}
+
+impl ConsumerBuilder {
+    /// Sets a value by its Kafka property name. The [guide](crate::guide::configuration) lists the keys.
+    ///
+    /// - `auto.offset.reset` sets both [`start_offset`](Self::start_offset) and
+    ///   [`offset_reset_policy`](Self::offset_reset_policy). As in Kafka, records that were deleted before they were
+    ///   read are then skipped without an error.
+    /// - `auto.commit.interval.ms` (default: 5 seconds) applies only if `enable.auto.commit` is set to `true`.
+    /// - `fetch.max.bytes` sets [`max_bytes`](Self::max_bytes). `max.partition.fetch.bytes` can lower it further.
+    /// - `group.id` replaces the group that the builder was created with.
+    ///
+    /// ```
+    /// # let directory = tempfile::tempdir()?;
+    /// # let log = taffrail::Log::open(directory.path().join("data"))?;
+    /// let settings = [("auto.offset.reset", "latest"), ("enable.auto.commit", "true")];
+    /// let consumer = log.consumer("billing").subscribe(["orders"]).set_all(settings)?.open()?;
+    /// # drop(consumer);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::UnknownSetting`](crate::Error::UnknownSetting) if the key is unknown. It names the closest valid key.
+    /// - [`Error::InvalidConfig`](crate::Error::InvalidConfig) if the value is malformed or not supported. Ranges are
+    ///   checked by [`open`](Self::open).
+    pub fn set(mut self, key: &str, value: &str) -> Result<Self> {
+        let lookup = Lookup::new("consumer", key, value).setters(CONSUMER_SETTERS.iter().copied(), &mut self);
+        finish(lookup, &mut self.options)?;
+        Ok(self)
+    }
+
+    /// Calls [`set`](Self::set) for each key and value, in order.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first error from `set`.
+    pub fn set_all(self, settings: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>)>) -> Result<Self> {
+        settings.into_iter().try_fold(self, |builder, (key, value)| builder.set(key.as_ref(), value.as_ref()))
+    }
+}
+
+impl ReaderBuilder {
+    /// Sets a value by its Kafka property name. Accepts the keys of [`ConsumerBuilder::set`] that need no group.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::UnknownSetting`](crate::Error::UnknownSetting) if the key is unknown. It names the closest valid key.
+    /// - [`Error::InvalidConfig`](crate::Error::InvalidConfig) if the value is malformed or not supported. Ranges are
+    ///   checked by [`open`](Self::open).
+    pub fn set(mut self, key: &str, value: &str) -> Result<Self> {
+        let lookup = Lookup::new("reader", key, value).setters(READER_SETTERS.iter().copied(), &mut self);
+        finish(lookup.unsupported(UNSUPPORTED_IN_READERS), &mut self.options)?;
+        Ok(self)
+    }
+
+    /// Calls [`set`](Self::set) for each key and value, in order.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first error from `set`.
+    pub fn set_all(self, settings: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>)>) -> Result<Self> {
+        settings.into_iter().try_fold(self, |builder, (key, value)| builder.set(key.as_ref(), value.as_ref()))
+    }
+}
