@@ -48,7 +48,8 @@ pub(crate) enum Command {
     AllocateProducerIds { min_id: ProducerId },
     /// Reads a topic's partition count. The reply reflects all earlier commands.
     CountPartitions { name: String },
-    /// Registers a node, which stays fenced until it has caught up. A retry returns the same node epoch.
+    /// Registers a node, which stays fenced until it has applied its own registration. A retry returns the same node
+    /// epoch.
     ///
     /// `may_have_lost_data` means that the node may have lost unsynced writes. A new directory id means that it has
     /// lost all of its records. The affected replicas cannot be elected cleanly until they have rejoined the ISR.

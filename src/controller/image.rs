@@ -36,12 +36,13 @@ pub(crate) struct MetadataImage {
     /// The first unallocated producer id.
     next_producer_id: i64,
     version: u64,
+    /// The most recent registrations, which [`Self::includes`] uses to detect a rollback.
     pub(super) history: History,
-    /// The only state that is not persisted.
+    /// The heartbeat sessions of the nodes. This is the only field that is not persisted.
     pub(super) sessions: Sessions,
 }
 
-/// The metadata of an active topic.
+/// The metadata of a topic that has not been deleted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TopicImage {
     pub(crate) name: String,
@@ -252,7 +253,7 @@ impl MetadataImage {
         self.topic_by_id(id)?.partitions.get(index as usize)
     }
 
-    /// Returns the active topics in name order.
+    /// Returns the topics in name order, without those pending deletion.
     pub(crate) fn topics(&self) -> impl Iterator<Item = &TopicImage> {
         self.topic_ids.values().filter_map(|id| self.topic_by_id(*id))
     }
@@ -276,7 +277,7 @@ impl MetadataImage {
         ProducerId(self.next_producer_id)
     }
 
-    /// Returns the name of a topic that is active or pending deletion.
+    /// Returns the name of a topic, even if it is pending deletion.
     pub(crate) fn topic_name(&self, id: TopicId) -> Option<&str> {
         let deleted_name = || self.pending_deletions.get(&id).map(|deletion| deletion.name.as_str());
         self.topics.get(&id).map(|topic| topic.name.as_str()).or_else(deleted_name)

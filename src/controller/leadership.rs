@@ -97,6 +97,7 @@ fn check_isr_change(
     }
 }
 
+/// Handles a node's reports of replicas that may have lost data. [`ReplicaCondition`] describes the effect of each.
 pub(super) fn report_replicas(
     image: &MetadataImage,
     node: NodeId,
@@ -137,9 +138,9 @@ pub(super) fn elect_preferred_leaders(image: &MetadataImage) -> (Vec<Event>, Rep
 
 /// Adapts a topic's partitions to a new minimum ISR size.
 ///
-/// Lowering the minimum clears the eligible leader replicas (ELR) of each partition whose high watermark can now
-/// advance. Every partition also gets a new partition epoch. Otherwise, a leader that has not yet seen a raised minimum
-/// could move a replica to the ELR and then commit records without it.
+/// Lowering the minimum clears the eligible leader replicas (ELR, KIP-966) of each partition whose high watermark can
+/// now advance. Every partition also gets a new partition epoch. Otherwise, a leader that has not yet seen a raised
+/// minimum could move a replica to the ELR and then commit records without it.
 pub(super) fn change_min_isr(image: &MetadataImage, topic: &TopicImage, min_isr: u32) -> Option<Event> {
     change_topic(topic, min_isr, &image.active_nodes(), &|_, change| change.bump_partition_epoch())
 }

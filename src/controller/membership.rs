@@ -7,7 +7,8 @@
 //!                            └─────── FenceExpiredNodes ──────┘
 //! ```
 //!
-//! Only active nodes lead partitions or are members of ISRs.
+//! A node has caught up once it has applied the metadata that contains its own registration. Only active nodes lead
+//! partitions or are members of ISRs.
 
 use std::time::Duration;
 
@@ -42,7 +43,8 @@ pub(super) fn register(
     let is_new_directory = previous.is_some_and(|node| node.registration.directory_id != registration.directory_id);
     if is_new_directory && image.sessions.is_live(node, now) {
         // A node that keeps receiving `DuplicateNodeId` stops. Return that error only if the previous incarnation has
-        // contacted this controller. Otherwise it is only presumed to be running, so the new node should retry.
+        // contacted this controller. Otherwise the previous incarnation is only presumed to be running, so the new node
+        // should retry.
         let is_presumed = image.sessions.is_presumed(node);
         return Err(if is_presumed { Error::NodeUnavailable { node } } else { Error::DuplicateNodeId { node } });
     }

@@ -62,7 +62,7 @@ pub(crate) use planner::{Targets, plan_drain, plan_rebalance, plan_replication_f
 /// The events and the reply of an accepted command.
 type ControllerResult = Result<(Vec<Event>, Reply)>;
 
-/// A change to the cluster metadata. Events refer to topics by id, because ids are never reused.
+/// A change to the cluster metadata. Events refer to topics by id, because ids, unlike names, are never reused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Event {
     Formatted {

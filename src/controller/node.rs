@@ -25,7 +25,7 @@ impl NodeImage {
 /// The status of a registration. The discriminants are persisted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NodeStatus {
-    /// The node has not caught up with its registration, or its session expired.
+    /// The node has not yet applied the metadata that contains its registration, or its session expired.
     Fenced = 0,
     Active = 1,
     /// The node announced its shutdown. This is final, so that a delayed heartbeat cannot unfence it.

@@ -71,6 +71,7 @@ impl PartitionImage {
         self.reassignment.as_ref().is_some_and(|reassignment| reassignment.added.get(&node) > Some(&version))
     }
 
+    /// Returns `true` if `node` is in the ISR or the ELR, or is the last known leader.
     fn is_electable(&self, node: NodeId) -> bool {
         self.state.isr.contains(&node) || self.state.eligible_leaders.contains(&node) || self.last_known_leader == node
     }
@@ -140,7 +141,7 @@ impl<'a> PartitionChange<'a> {
         let (Reassignment { target, added, .. }, isr) = (&*reassignment, &self.next.state.isr);
         let count_in_sync = |nodes: &[NodeId]| nodes.iter().filter(|node| isr.contains(node)).count();
         let is_ready = target.iter().all(|node| isr.contains(node) || !added.contains_key(node))
-            // As in Kafka, a lower replication factor must not give up an in-sync replica for one that lags.
+            // As in Kafka, a lower replication factor must not remove an in-sync replica and keep one that lags.
             && count_in_sync(target) >= count_in_sync(self.next.assigned_replicas()).min(target.len())
             && self.can_keep_only(target);
         if is_ready || mutants::is_enabled(mutants::CLUSTER_REPLICA_DROPPED_EARLY) {

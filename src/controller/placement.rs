@@ -2,7 +2,8 @@
 //!
 //! Placement depends only on the image. Preferred leaders are spread evenly within the topic, and then across topics.
 //! Each follower goes to the rack with the fewest replicas of its partition, and there to the node with the fewest
-//! replicas overall. As in Kafka, a fenced node is used only to reach the replication factor or to cover its rack.
+//! replicas overall. As in Kafka, a fenced node is used only if it is needed to reach the replication factor or to
+//! spread the replicas over the racks.
 
 use std::collections::BTreeMap;
 

@@ -15,7 +15,8 @@ use crate::types::{NodeId, TopicId, TopicPartition};
 /// The new replicas of the partitions that change.
 pub(crate) type Targets = BTreeMap<TopicPartition, Vec<NodeId>>;
 
-/// Spreads the replicas and preferred leaders over the nodes that are active and not cordoned.
+/// Spreads the replicas and preferred leaders over the nodes that are active and not cordoned (excluded from receiving
+/// new replicas). Also grows the internal topics to the default replication factor.
 pub(crate) fn plan_rebalance(image: &MetadataImage) -> Targets {
     let mut planner = Planner::new(image);
     planner.grow_internal_topics();
@@ -27,7 +28,7 @@ pub(crate) fn plan_rebalance(image: &MetadataImage) -> Targets {
     planner.finish()
 }
 
-/// Replaces every replica on `node`, and changes no other partition.
+/// Moves every replica off `node`. Partitions without a replica on `node` do not change.
 pub(crate) fn plan_drain(image: &MetadataImage, node: NodeId) -> Result<Targets> {
     let error = |reason| Error::InvalidReassignment { reason: format!("cannot drain node {node}: {reason}") };
     image.node(node).ok_or_else(|| error("it is not registered".to_owned()))?;
@@ -230,7 +231,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Returns a partition in which `role` can move, from the topic that is spread least evenly over the two nodes.
+    /// Returns a partition in which `role` can move from `from` to `to`. Prefers the topic that is spread least evenly
+    /// over the two nodes.
     fn find_movable(&self, role: Role, from: NodeId, to: NodeId, filter: Filter) -> Option<usize> {
         let can_move = |&partition: &usize| {
             let planned = &self.partitions[partition];

@@ -112,6 +112,7 @@ pub(super) fn default_replication_factor(image: &MetadataImage) -> u32 {
     assignable_node_count(image).min(DEFAULT_REPLICATION_FACTOR)
 }
 
+/// Returns 2 if that still tolerates the failure of one replica, and otherwise 1.
 pub(super) const fn default_min_isr(replication_factor: u32) -> u32 {
     if replication_factor >= 3 { 2 } else { 1 }
 }

@@ -1,6 +1,7 @@
 //! Binary encoding of a [`MetadataImage`] snapshot.
 //!
-//! The content is wrapped in the checksummed frame of `.taffrail` files, with version 1. Sizes are in bytes.
+//! The content is wrapped in the checksummed frame of `.taffrail` files (see [`framed`]). A standalone log writes
+//! version 1. The number before a field is its size in bytes.
 //!
 //! ```text
 //!  8  image version

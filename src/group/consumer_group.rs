@@ -113,7 +113,7 @@ impl ConsumerGroup {
         instance_id.and_then(|instance_id| self.instance_owner(instance_id)).is_some_and(|owner| owner != member_id)
     }
 
-    /// Returns the members that have metadata and have not been replaced.
+    /// Returns the members that have metadata and whose instance id has not been taken over by another member.
     pub(super) fn assignable_members(
         &self,
     ) -> impl Iterator<Item = (&String, &ConsumerGroupMember, &Arc<MemberDetails>)> {

@@ -1,4 +1,5 @@
-//! Turns a command into events and a response, or an error. Only transient state is modified here.
+//! Turns a command to the group coordinator into events and a response, or an error. Only state that is not persisted,
+//! such as timers, is modified here.
 
 use super::protocol::{GroupSnapshot, GroupSummary, MemberDescription};
 use super::state::GroupCoordinatorShard;
@@ -37,6 +38,7 @@ fn configure(state: &mut GroupCoordinatorShard, config: GroupConfig) {
     state.transient.config = config;
     let member_timers = state.transient.timers.values_mut().flat_map(|member_timers| member_timers.values_mut());
     let elapsed = state.transient.clock.elapsed();
+    // A sequence number of 0 means that no heartbeat has arrived yet.
     for timers in member_timers.filter(|timers| timers.last_sequence == 0) {
         timers.session_timeout = config.session_timeout;
         timers.session_deadline = elapsed + config.session_timeout;

@@ -9,8 +9,9 @@
 //! In all three cases an explicit expire timestamp, set by an old client, overrides the retention period. Nothing
 //! expires while the group is rebalancing or has pending transactional offsets.
 //!
-//! The coordinator must also have been running for the whole period. The log does not record when a coordinator was
-//! available, so any time before it was loaded may have been downtime, during which no consumer could join.
+//! An offset expires only if the coordinator has been running for the whole retention period. The log does not record
+//! when a coordinator was available, so any time before it was loaded may have been downtime, during which no consumer
+//! could join.
 
 use super::commits::offset_tombstone;
 use super::offsets::OffsetCommit;
@@ -24,6 +25,7 @@ use crate::types::Timestamp;
 pub(super) fn expire(state: &mut GroupCoordinatorShard, now: ClockReading) -> Vec<Event> {
     let mut resolver = state.transient.resolver.take();
     let retention_ms = i64::try_from(state.transient.config.offsets_retention.as_millis()).unwrap_or(i64::MAX);
+    // The incarnation holds the time at which this coordinator was loaded.
     let uptime = now.monotonic.since(state.transient.incarnation.0.monotonic);
     let uptime_ms = i64::try_from(uptime.as_millis()).unwrap_or(i64::MAX);
     let mut events = Vec::new();

@@ -113,8 +113,8 @@ fn handle_duplicate_join(
     Ok((Vec::new(), build_response(&state.transient, group, member_id, member.current.as_ref(), report)))
 }
 
-/// Transfers the target assignment of the static member `previous_id` to `member_id`. The current assignment is
-/// transferred too if the previous member has left.
+/// Transfers the target assignment of the static member `previous_id` to `member_id`. If the previous member has left
+/// or holds no partitions, it is removed and its current assignment is transferred too.
 ///
 /// Returns whether the target assignment must be recomputed, and the previous member's id if it was removed.
 fn replace_static_member(
@@ -174,8 +174,8 @@ fn keep_alive(
         return Ok((Vec::new(), build_response(&state.transient, &group, &member_id, Some(current), &report)));
     }
     let missed_epoch_bump = check_epoch(&group, &member_id, current, epoch, &report)?;
-    // If a member reports partitions that are not assigned to it, then it joined before the group was deleted and
-    // recreated.
+    // A member can report partitions that are not assigned to it only if it received them before the group was deleted
+    // and recreated. Epochs restart in a recreated group, so the epoch check alone does not detect this.
     let owns_unassigned = !report.owned.is_subset(&current.assigned.union(&current.revoking));
     if old_details.instance_id != details.instance_id || owns_unassigned {
         return Err(fenced_epoch_error(&group, &member_id, epoch));
@@ -372,7 +372,7 @@ pub(super) fn fenced_epoch_error(group: &str, member_id: &str, epoch: Epoch) -> 
     Error::FencedMemberEpoch { group: group.to_owned(), member: member_id.to_owned(), epoch: epoch.0 }
 }
 
-/// Returns whether the change can affect the target assignment.
+/// Returns whether changing a member's details from `old` to `new` can affect the target assignment.
 fn affects_target(old: &MemberDetails, new: &MemberDetails) -> bool {
     old.subscription != new.subscription || old.assignor != new.assignor
 }
@@ -396,7 +396,7 @@ impl TransientState {
         self.timers.get(group)?.get(member_id)
     }
 
-    /// Renews the member's session. Must not be called for a stale heartbeat.
+    /// Renews the member's session. Must not be called for a heartbeat whose sequence number is not the highest so far.
     fn renew_session(&mut self, group: &str, member_id: &str, report: &MemberReport, session_timeout: Duration) {
         let group_timers = self.timers.entry(group.to_owned()).or_default();
         let previous = group_timers.get(member_id);

@@ -11,17 +11,19 @@
 //!
 //! A member that leaves `Joined` loses its partitions, and rejoins with a new member id.
 //!
-//! The node's thread calls [`MemberStateMachine::poll_heartbeat`] at [`MemberStateMachine::deadline`], sends the
-//! request, and passes the result to [`MemberStateMachine::handle_response`]. An unanswered heartbeat is retried with a
-//! new sequence number, and responses to earlier ones are ignored. Retries back off, because otherwise every response
-//! slower than the heartbeat interval would be ignored.
+//! Independently of the consumer's polls, the node calls [`MemberStateMachine::poll_heartbeat`] at
+//! [`MemberStateMachine::deadline`], sends the request, and passes the result to
+//! [`MemberStateMachine::handle_response`]. An unanswered heartbeat is retried with a new sequence number, and
+//! responses to earlier ones are ignored. Retries back off, because otherwise every response slower than the heartbeat
+//! interval would be ignored.
 //!
 //! The consumer calls [`MemberStateMachine::on_poll`] at the start of each poll, applies the returned changes, and
 //! reads only from [`MemberStateMachine::readable`]. [`MemberStateMachine::pending_changes`] announces revocations, so
 //! that the consumer can commit offsets first.
 //!
 //! Only a poll revokes a partition. A heartbeat reports the partitions owned at the last poll plus those that the next
-//! poll may acquire. A partition that is offered and withdrawn between two polls is never owned.
+//! poll may acquire. If the coordinator assigns a partition and revokes it again between two polls, the consumer never
+//! owns it.
 //!
 //! The readable partitions are always among those that the last accepted response assigned or asked to revoke. Each
 //! response grants a *lease*: a period during which the coordinator cannot reassign those partitions. Reading stops
@@ -231,7 +233,7 @@ impl MemberStateMachine {
         }
     }
 
-    /// Like [`Self::on_poll`], with every owned partition prepared for revocation.
+    /// Like [`Self::on_poll`], with every owned partition in `ready_to_revoke`.
     #[cfg(test)]
     pub(crate) fn on_poll_all_prepared(&mut self, now: MonotonicTime) -> Result<AssignmentChanges> {
         let owned = self.owned.clone();

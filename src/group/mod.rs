@@ -17,11 +17,11 @@
 //!
 //! # Exclusive ownership
 //!
-//! A partition is assigned only if no member has it assigned or pending revocation. It is released when a heartbeat
-//! stops reporting it, or when its member leaves or exceeds the session or rebalance timeout.
+//! A partition is assigned only if no member has it assigned or pending revocation. A partition is released when its
+//! member's heartbeats stop reporting it, or when that member leaves or exceeds the session or rebalance timeout.
 //!
 //! The network can delay, duplicate and reorder heartbeats, and the coordinator can be reloaded. Each reload starts a
-//! new `Incarnation`. To rule out stale heartbeats, a heartbeat releases partitions only under two conditions: its
+//! new `Incarnation`. To rule out stale heartbeats, a heartbeat releases partitions only if two conditions hold: its
 //! sequence number is the member's highest so far, and the member has already received a response from the current
 //! incarnation.
 //!
@@ -52,8 +52,9 @@
 //! rebalance, or while the group has pending transactional offsets.
 //!
 //! In a cluster, a coordinator can miss the deletion of a topic. Each offset therefore stores its topic id, and is
-//! ignored and deleted if the topic now has another id. A coordinator's metadata is never older than that of its
-//! predecessors, so an id that it does not know belongs to a deleted topic.
+//! ignored and deleted if the topic now has another id. A coordinator's metadata is never older than that of the
+//! coordinators before it, so an unknown topic id cannot belong to a topic that is too new for the coordinator to know.
+//! It belongs to a deleted topic.
 //!
 //! Classic group records (key type 2) and unknown records are skipped and stay in the log. A classic group therefore
 //! has offsets but no members.
@@ -170,7 +171,8 @@ pub(crate) enum Command {
     /// Sets the configuration of all groups. It is not persisted, so it must be sent after every load. The session
     /// timeout must be the same on every node that can lead the partition.
     Configure(GroupConfig),
-    /// Removes members that exceeded their session or rebalance timeout.
+    /// Removes members that exceeded their session or rebalance timeout, and continues the unfinished work of
+    /// [`Command::UpdateTopics`] and [`Command::DeleteTopicOffsets`].
     Tick,
     /// Deletes expired offsets, and groups that have neither members nor offsets.
     Expire,
@@ -179,7 +181,7 @@ pub(crate) enum Command {
 /// The response to a successful [`Command`].
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Reply {
-    /// The member's epoch, assignment and lease.
+    /// The member's epoch, assignment and timeouts.
     Heartbeat(HeartbeatResponse),
     /// The member has left the group.
     Left,
@@ -259,6 +261,8 @@ impl StateMachine for GroupCoordinatorShard {
 
     fn decide(&mut self, now: ClockReading, command: Command) -> Decision<Event, Result<Reply>> {
         self.transient.clock.step(now.monotonic);
+        // If the wall clock has jumped, the true time is uncertain. Expire by the earliest possible time and stamp
+        // commits with the latest, so that no offset expires early.
         let bounds = self.transient.jump_detector.observe(now);
         let wall = if matches!(command, Command::Expire) { bounds.earliest } else { bounds.latest };
         let now = ClockReading { wall, ..now };
@@ -294,7 +298,7 @@ impl StateMachine for GroupCoordinatorShard {
 }
 
 impl CoordinatorShard for GroupCoordinatorShard {
-    /// Losing an offset commit only makes the group resume from an earlier one.
+    /// Corrupt records can be skipped, because losing an offset commit only makes the group resume from an earlier one.
     const SKIPS_CORRUPT_RECORDS: bool = true;
 
     fn encode(event: &Event) -> CoordinatorRecord {

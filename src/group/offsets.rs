@@ -135,7 +135,8 @@ impl OffsetStore {
         }
     }
 
-    /// Prevents an earlier transactional commit from restoring a deleted offset.
+    /// Discards the pending offsets for `partition`, so that an earlier transactional commit cannot restore a deleted
+    /// offset.
     fn drop_pending(&mut self, partition: &TopicPartition) {
         self.pending.retain(|_, offsets| {
             offsets.remove(partition);

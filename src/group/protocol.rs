@@ -29,7 +29,8 @@ impl Epoch {
     }
 }
 
-/// Identifies a coordinator instance by its load time. A new incarnation knows nothing about earlier heartbeats.
+/// Identifies a coordinator instance by the time at which it was loaded. A new incarnation knows nothing about earlier
+/// heartbeats.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Incarnation(pub(crate) ClockReading);
 
@@ -182,12 +183,13 @@ pub struct TransactionOffsets {
 /// Every rebalance advances the epochs of all members. If a member keeps its partitions, its transaction need not
 /// abort: the offset commit is retried with the new member epoch.
 pub(crate) trait OffsetsOwner: Send + Sync + fmt::Debug {
-    /// Waits for the identity that replaces `stale`. Returns `None` if there is none by `deadline`, or if the member has
-    /// released a partition since the offsets were taken.
+    /// Waits until the member has a newer identity than `stale`, and returns it. Returns `None` if there is none by
+    /// `deadline`, or if the member has released a partition since the offsets were taken.
     fn next_identity(&self, stale: &MemberIdentity, deadline: MonotonicTime) -> Option<MemberIdentity>;
 }
 
-/// Shared state through which a consumer learns the outcome of its [`TransactionOffsets`].
+/// Shared state through which a consumer learns the outcome of its [`TransactionOffsets`]. The initial value, 0, means
+/// that there is no outcome yet.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TxnOffsetsStatus(Arc<AtomicU8>);
 

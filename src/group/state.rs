@@ -1,5 +1,6 @@
-//! The coordinator's state: groups replayed from the log, which change only here, and transient state such as timers,
-//! topic metadata and configuration.
+//! The group coordinator's state. The groups are replayed from the log, and change only when this module applies an
+//! event or a transaction marker. Timers, topic metadata and configuration are transient, which means that they are not
+//! persisted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -38,12 +39,14 @@ pub(super) struct TransientState {
     pub(super) config: GroupConfig,
     /// Measures timeouts. It skips time during which the process was suspended or stalled.
     pub(super) clock: SteppedClock,
+    /// Detects jumps of the wall clock, so that they do not make offsets expire early.
     pub(super) jump_detector: JumpDetector,
     /// Identifies this coordinator instance. Each load of the partition starts a new incarnation.
     pub(super) incarnation: Incarnation,
     /// Keyed by group id, then member id.
     pub(super) timers: BTreeMap<String, BTreeMap<String, MemberTimers>>,
-    /// Recently departed members, with the time on `clock` until which their heartbeats may still arrive.
+    /// Members that recently left or were removed, with the time on `clock` until which their delayed joins are
+    /// rejected. The key combines the group id and the member id.
     pub(super) departed: BTreeMap<String, Duration>,
     /// The topic metadata, or `None` until the first `Command::UpdateTopics`.
     pub(super) resolver: Option<TopicResolver>,
@@ -93,7 +96,8 @@ impl GroupCoordinatorShard {
         self.group(group).is_some_and(|entry| entry.consumer_group.state() == GroupState::Stable)
     }
 
-    /// Stores topic ids with new offsets, and checks them. Must be called before the first command.
+    /// Makes the coordinator store the topic id with each new offset, and ignore offsets whose topic id is outdated.
+    /// Must be called before the first command.
     pub(crate) const fn use_topic_ids(&mut self) {
         self.transient.uses_topic_ids = true;
     }

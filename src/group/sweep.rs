@@ -34,8 +34,8 @@ pub(super) fn update_topics(
             removed.map(|(name, _)| name.clone()).collect()
         }
     };
-    // A topic is recreated only after its old offsets are gone. An unfinished sweep must not delete offsets committed
-    // for the new topic.
+    // An unfinished sweep may still list a topic that has since been recreated. Drop such a topic from the list if its
+    // old offsets are gone, so that the sweep does not delete offsets committed for the new topic.
     let mut unfinished = std::mem::take(&mut state.transient.deleted_topics);
     unfinished.retain(|name| !topics.0.contains_key(name) || state.has_offsets_for_topic(name));
     state.transient.deleted_topics.extend(unfinished.into_iter().chain(deleted));
@@ -55,7 +55,7 @@ pub(super) fn delete_topic_offsets(state: &mut GroupCoordinatorShard, now: Clock
     sweep(state, now.wall, MAX_RECORDS_PER_COMMAND)
 }
 
-/// Removes expired members, or continues an unfinished sweep.
+/// Removes expired members. If there are none, continues an unfinished sweep.
 pub(super) fn tick(state: &mut GroupCoordinatorShard, now: ClockReading) -> Vec<Event> {
     let mut events = remove_expired_members(state, now.wall);
     let budget = MAX_RECORDS_PER_COMMAND.saturating_sub(events.len());
@@ -112,7 +112,7 @@ fn remove_expired_members(state: &mut GroupCoordinatorShard, timestamp: Timestam
 }
 
 /// Bumps the epoch of groups with an outdated target assignment and removes the offsets of deleted topics. Offsets are
-/// removed even if no topic metadata has arrived yet.
+/// removed even if no topic metadata has arrived yet. Returns at most `limit` events.
 fn sweep(state: &mut GroupCoordinatorShard, timestamp: Timestamp, limit: usize) -> Vec<Event> {
     let mut resolver = state.transient.resolver.take();
     let mut events = Vec::new();

@@ -1,4 +1,5 @@
-//! The key, the response and the versions of every request.
+//! The API key, the response type and the supported versions of every request. `flexible` gives the first version that
+//! uses compact lengths and tagged fields (KIP-482). Keys from 10000 up do not exist in Kafka.
 
 #[cfg(feature = "testkit")]
 use super::message::MessageType;

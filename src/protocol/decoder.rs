@@ -123,7 +123,7 @@ impl<'a> Decoder<'a> {
         String::from_utf8(self.copy(length)?).map_err(|_| DecodeError::new("invalid UTF-8"))
     }
 
-    /// Reads a byte string, and copies it only if it spans chunks.
+    /// Reads a byte string. The input is a list of buffers, and the string is copied only if it spans several of them.
     pub(super) fn bytes(&mut self) -> Result<Bytes, DecodeError> {
         let length = self.length(LengthType::Int32)?;
         if length == 0 {

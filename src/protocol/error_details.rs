@@ -1,8 +1,9 @@
-//! Encodes the fields of errors.
+//! Encodes the variant and fields of an error. These *details* are sent alongside Kafka's error code, so that the
+//! receiver can rebuild the same error.
 //!
-//! Message fields are clamped to the range of their Kafka type. Error fields are not, because an error often reports an
-//! out-of-range value. Numbers are varints, strings have a length prefix, and an enum is the name of its variant
-//! followed by the fields.
+//! Unlike the fields of a message, the fields of an error are not clamped to the range of a Kafka type, because an
+//! error often reports an out-of-range value. Numbers are varints, strings have a length prefix, and an enum is the
+//! name of its variant followed by the fields.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -18,7 +19,7 @@ use crate::types::{
     LeaderEpoch, NodeId, Offset, ProducerEpoch, ProducerId, Sequence, Timestamp, TopicId, TopicPartition,
 };
 
-/// An error, or a part of one.
+/// An error, or a field of one, that can be encoded and decoded.
 pub(super) trait Detail {
     fn put(&self, out: &mut Vec<u8>);
 

@@ -1,8 +1,8 @@
 //! Converts between [`Error`] and Kafka's error codes.
 //!
-//! A code does not identify the variant or its fields, so each non-zero code in a message has an entry in a side table:
-//! the code again, and the length-prefixed details. An error whose details are missing or not understood becomes
-//! [`Error::Remote`].
+//! A code does not identify the variant or its fields. These *details* are sent in a side table that accompanies the
+//! message. The table has one entry for each non-zero code in the message: the code again, and the length-prefixed
+//! details. An error whose details are missing or not understood becomes [`Error::Remote`].
 //!
 //! Entries are matched to codes by their order. Adding an error field to a released message therefore needs a new
 //! message version. This applies even to a tagged field, because an older node would skip the code but not its entry.

@@ -1,4 +1,4 @@
-//! The types that a field can have, and their encodings.
+//! The types that a field of a request or response can have, and their encodings.
 
 use std::fmt::Debug;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The traits of whole requests and responses.
+//! The traits that requests and responses implement, and the macro that pairs a request with its response.
 
 use std::ops::RangeInclusive;
 
@@ -21,7 +21,8 @@ pub(crate) trait Message: Field + Default + Clone + Send + Sync + 'static {
         Self::FORMAT.encode(self, Self::VERSION)
     }
 
-    /// Decodes a message of [`Self::VERSION`]. `body` may be split anywhere, and `error_details` may be empty.
+    /// Decodes a message of [`Self::VERSION`]. `body` may be split into chunks anywhere. `error_details` is the
+    /// sender's [`Encoded::error_details`]; if it is empty, errors keep only their code.
     fn decode(from: NodeId, body: &[Bytes], error_details: &[u8]) -> Result<Self, DecodeError> {
         let mut message = Self::default();
         Self::FORMAT.decode(&mut message, Self::VERSION, from, body, error_details)?;

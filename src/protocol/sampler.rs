@@ -1,4 +1,5 @@
-//! Generates random messages for tests, and records the value of each field for comparison with another codec.
+//! Generates random messages for tests, and records the value of each field for comparison with an independent Kafka
+//! codec.
 
 use std::fmt::Display;
 
@@ -45,6 +46,7 @@ impl Sampler {
     }
 
     pub(super) fn text(&mut self) -> String {
+        // Occasionally generate a string whose length prefix needs more than one byte.
         let repeats = if self.random.below(16) == 0 { 200 } else { 1 };
         let text = format!("s{}", self.random.below(1000)).repeat(repeats);
         self.record(&text);

@@ -1,4 +1,5 @@
-//! The macro that declares message structs. It generates only a table of fields, which [`Schema`] interprets.
+//! The macro that declares message structs. Instead of encoding and decoding code for each struct, it generates a table
+//! of the fields, which [`Schema`] interprets.
 
 use std::ops::RangeInclusive;
 

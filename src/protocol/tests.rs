@@ -96,7 +96,7 @@ fn decoded_memory_is_proportional_to_input() {
 }
 
 #[test]
-fn oversized_values_never_wrap() {
+fn oversized_values_are_clamped_or_rejected() {
     let request = round_trip(&TestRequest { count: u32::MAX, offset: Some(Offset(u64::MAX)), ..Default::default() });
     assert_eq!((request.count, request.offset), (0x7fff_ffff, Some(Offset::MAX)));
     for (max_wait, millis) in [(Duration::MAX, 0x7fff_ffff), (Duration::from_nanos(1), 1)] {
@@ -158,7 +158,7 @@ fn io_errors_keep_their_message_and_category() {
 }
 
 #[test]
-fn errors_about_the_peers_process_become_node_unavailable() {
+fn closed_forked_and_locked_errors_arrive_as_node_unavailable() {
     let locked = Error::Locked { path: "a".into(), owner: None };
     for error in [Error::closed("a", CloseReason::LogClosed), Error::Forked, locked] {
         assert!(matches!(round_trip_error(&error), Error::NodeUnavailable { node: PEER }));

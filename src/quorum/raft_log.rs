@@ -7,16 +7,18 @@
 //! ```
 //!
 //! Once a snapshot is durable, the whole Raft log is appended again ([`RaftLog::records`]) and the log start offset
-//! advances to that copy. A crash can move the start back to a segment boundary, so a replay may begin at any earlier
-//! record. [`RaftLogLoader::finish`] checks that a snapshot marker covers the entries missing at the start.
+//! advances to that copy. After a crash, the log start offset can revert to the start of its segment, so a replay may
+//! begin at any record before the copy. [`RaftLogLoader::finish`] checks that a snapshot marker covers the entries
+//! missing at the start.
 //!
 //! Invariants:
 //!
 //! - Entries are contiguous and follow the snapshot.
 //! - Entry epochs never decrease, and never exceed the epoch of the hard state.
 //! - The epoch of the hard state never decreases, and each epoch has at most one vote.
-//! - A duplicate entry is ignored. A conflicting entry must have another epoch, and replaces all entries from its index
-//!   onwards. That epoch may be lower, because a new leader also replicates the entries of earlier leaders.
+//! - A duplicate entry is ignored. A conflicting entry must have a different epoch than the existing one, and replaces
+//!   all entries from its index onwards. The new entry's epoch may be the lower one, because a new leader also
+//!   replicates the entries of earlier leaders.
 
 use super::record::RaftRecord;
 use super::{Entry, EntryId, HardState, Persist, VoterSet};
@@ -90,7 +92,7 @@ impl RaftLog {
         entries.iter().rev().find_map(|entry| entry.voter_set.as_ref()).or(self.snapshot_voter_set.as_ref())
     }
 
-    /// Returns the marker for a snapshot of this log's entries up to `last_included`.
+    /// Returns the snapshot marker: the record which states that a snapshot covers the entries up to `last_included`.
     pub(crate) fn snapshot_marker(&self, last_included: EntryId) -> RaftRecord {
         RaftRecord::Snapshot(last_included, self.voter_set_before(last_included.index.plus(1)).cloned())
     }

@@ -7,7 +7,7 @@ use crate::types::{LeaderEpoch, NodeId, Offset};
 pub struct Fetch {
     /// The node that sent the fetch.
     pub follower: NodeId,
-    /// The follower's node epoch when it sent the fetch.
+    /// The follower's node epoch (Kafka's broker epoch) when it sent the fetch.
     pub node_epoch: u64,
     /// The state of the follower's log.
     pub position: FetchPosition,

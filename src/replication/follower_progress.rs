@@ -10,7 +10,7 @@ use crate::types::Offset;
 /// The leader's knowledge of one follower's log within one leader epoch.
 #[derive(Debug)]
 pub(super) struct FollowerProgress {
-    /// The node epoch of the latest fetch.
+    /// The node epoch (Kafka's broker epoch) of the latest fetch.
     node_epoch: u64,
     /// The follower's durable offset, or `None` unless its latest fetch matched the leader's log.
     durable_offset: Option<Offset>,
@@ -18,7 +18,8 @@ pub(super) struct FollowerProgress {
     lag: Option<Lag>,
 }
 
-/// Bounds the age of the oldest record that a follower lacks, without storing the time of each append.
+/// The deadline by which a follower must replicate the records that it lacks. Two deadlines are enough to bound the age
+/// of the oldest such record, so the time of each append need not be stored.
 #[derive(Clone, Copy, Debug)]
 struct Lag {
     /// The offset that the follower must reach by `deadline` to stay in sync.

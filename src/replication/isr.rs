@@ -234,6 +234,8 @@ impl Leader {
         Some(isr)
     }
 
+    /// Handles the outcome of the pending proposal. After `Accepted` or `Stale`, it stays pending until the new
+    /// metadata arrives. Otherwise the leader backs off before it proposes again.
     fn finish_proposal(&mut self, outcome: IsrOutcome, now: MonotonicTime) {
         let membership = match outcome {
             IsrOutcome::Accepted | IsrOutcome::Stale => return,
@@ -256,13 +258,14 @@ impl Leader {
 #[derive(Debug)]
 struct Follower {
     id: NodeId,
-    /// The node epoch in the metadata, or `None` if the node is not active.
+    /// The node epoch (Kafka's broker epoch) in the metadata, or `None` if the node is not active.
     node_epoch: Option<u64>,
     membership: Membership,
     progress: FollowerProgress,
 }
 
-/// A follower's relation to the ISR in the current partition epoch. All but `Outside` form Kafka's maximal ISR.
+/// A follower's relation to the ISR in the current partition epoch. The followers that are not `Outside` may be in the
+/// controller's ISR, so the high watermark waits for them (Kafka's maximal ISR).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Membership {
     Outside,

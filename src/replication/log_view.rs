@@ -68,8 +68,8 @@ impl LogView<'_> {
     }
 
     /// Returns `true` if the follower's records cannot be compared with this log: they end at its log start offset, and
-    /// their last leader epoch has been deleted here. The follower must discard such records, because they may have
-    /// diverged and would become visible if it were elected.
+    /// this log no longer has their last leader epoch. The follower must discard such records, because they may have
+    /// diverged and would become visible if the follower were elected.
     fn is_unverifiable(&self, position: &FetchPosition) -> bool {
         position.offset == self.log_start_offset
             && position.log_start_offset < position.offset

@@ -50,9 +50,9 @@ pub use log_view::LogView;
 /// # Rules for implementations
 ///
 /// 1. **Commit safely.** Advance the high watermark only over records that are durable on the leader and on every
-///    replica that the controller may elect: the ISR, the eligible leaders, and the members of any proposed ISR that
-///    may have been or may yet be accepted. A fetch that fails [`LogView::check_fetch`] proves nothing about the
-///    follower's log, and neither does one from an earlier leader epoch.
+///    replica that the controller may elect: the ISR, the eligible leader replicas (KIP-966), and the members of any
+///    proposed ISR that may have been or may yet be accepted. A fetch that fails [`LogView::check_fetch`] proves
+///    nothing about the follower's log, and neither does one from an earlier leader epoch.
 /// 2. **Propose safely.** A proposed ISR contains the leader and only assigned replicas. A new member must have shown,
 ///    under the node epoch in the proposal, that every committed record is durable on it. Any record from an earlier
 ///    leader epoch may be committed, even if it is above the local high watermark.

@@ -175,7 +175,8 @@ fn leader_with_recently_caught_up_follower() -> Leader {
     leader
 }
 
-/// The log ends at 20, node 2 is at 15, and node 3 is at 12. Node 3 was fenced after its addition was proposed.
+/// The log ends at 20, node 2 is at 15, and node 3 is at 12. Node 3 was fenced after the leader proposed adding it to
+/// the ISR.
 fn leader_with_pending_expansion() -> (Leader, IsrChange) {
     let mut leader = Leader::new(&[1, 2]);
     leader.append_up_to(20);
@@ -187,7 +188,7 @@ fn leader_with_pending_expansion() -> (Leader, IsrChange) {
 }
 
 #[test]
-fn high_watermark_waits_for_eligible_follower_outside_isr() {
+fn high_watermark_waits_for_recently_caught_up_follower_outside_isr() {
     let mut leader = leader_with_recently_caught_up_follower();
     leader.fetch(2, 15);
     assert_eq!(leader.high_watermark(), 12);
@@ -196,7 +197,7 @@ fn high_watermark_waits_for_eligible_follower_outside_isr() {
 }
 
 #[test]
-fn pending_expansion_counts_until_rejected() {
+fn high_watermark_waits_for_proposed_member_until_proposal_is_rejected() {
     let (mut leader, change) = leader_with_pending_expansion();
     assert_eq!(leader.high_watermark(), 12);
     leader.finish(&change, IsrOutcome::Rejected);
@@ -205,7 +206,7 @@ fn pending_expansion_counts_until_rejected() {
 }
 
 #[test]
-fn pending_shrink_counts_until_confirmed() {
+fn high_watermark_waits_for_lagging_member_until_its_removal_is_confirmed() {
     let mut leader = Leader::new(&[1, 2]);
     leader.append_up_to(20);
     leader.fetch(2, 15);
@@ -240,7 +241,7 @@ fn single_replica_commits_its_durable_records() {
 }
 
 #[test]
-fn diverging_follower_truncates_by_epoch_and_is_not_counted() {
+fn diverging_follower_truncates_by_epoch_and_does_not_advance_high_watermark() {
     let mut leader = Leader::with_log(&[1, 2], log(0, 12, &[(1, 0), (3, 10)]));
     let mut follower = protocol(2);
 
@@ -275,7 +276,7 @@ fn epoch_without_records_is_truncated() {
 }
 
 #[test]
-fn follower_outside_leader_log_restarts_or_truncates() {
+fn out_of_range_follower_resets_or_truncates_its_log() {
     let leader = log(10, 20, &[(3, 10)]);
     assert_eq!(reconcile(leader, log(0, 9, &[(3, 0)])), FollowerAction::Restart(Offset(10)));
     assert_eq!(reconcile(leader, log(0, 25, &[])), FollowerAction::Truncate(Offset(20)));
@@ -448,7 +449,7 @@ fn follower_that_restarts_with_less_data_must_catch_up_again() {
 }
 
 #[test]
-fn progress_before_a_restart_does_not_qualify_for_the_isr() {
+fn fetch_from_before_a_restart_does_not_add_follower_to_isr() {
     let mut leader = Leader::new(&[1, 2]);
     leader.fetch(2, 0);
     leader.register(2, 2);
@@ -467,7 +468,7 @@ fn lower_durable_offset_alone_is_not_data_loss() {
 }
 
 #[test]
-fn new_leader_epoch_forgets_progress() {
+fn new_leader_epoch_resets_follower_progress() {
     let mut leader = Leader::new(&[1, 2, 3]);
     leader.append_up_to(10);
     leader.fetch(2, 10);

@@ -7,9 +7,9 @@
 //!              reply                        decode ──► apply ──► state ──► actions, deadline, snapshot
 //! ```
 //!
-//! The runtime applies the events of a decision immediately and appends them as one batch. It defers the reply and any
-//! resulting actions until the batch is committed. If the append fails or leadership is lost, the runtime discards the
-//! state machine and rebuilds it from the log.
+//! The *runtime* is the code in the node that runs a state machine. It applies the events of a decision immediately and
+//! appends them as one batch. It defers the reply and any resulting actions until the batch is committed. If the append
+//! fails or leadership is lost, the runtime discards the state machine and rebuilds it from the log.
 //!
 //! Events are persisted in one of two ways:
 //!

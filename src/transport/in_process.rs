@@ -74,7 +74,8 @@ impl InProcessNetwork {
 pub struct InProcessTransport {
     network: InProcessNetwork,
     node: NodeId,
-    /// Keeps the channel open until `close`, so that `recv` still waits after this transport was replaced.
+    /// Keeps the channel open until `close`. Without it, `recv` would return immediately once the node has joined again
+    /// with a new transport.
     sender: Mutex<Option<Sender<(NodeId, Frame)>>>,
     receiver: Receiver<(NodeId, Frame)>,
     queued_bytes: Arc<AtomicUsize>,

@@ -1,4 +1,5 @@
-//! Encodes and decodes `__transaction_state` records (Kafka: `TransactionLogKey`, `TransactionLogValue`).
+//! Encodes and decodes `__transaction_state` records (Kafka: `TransactionLogKey`, `TransactionLogValue`). The number
+//! before a field is its size in bytes.
 //!
 //! ```text
 //!  key       2  version: 0

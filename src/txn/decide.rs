@@ -68,6 +68,8 @@ fn init_producer_id(
             let bump_reason = match expected {
                 None => BumpReason::Takeover,
                 Some(expected) if expected == identity(metadata) => BumpReason::OwnerRequest(expected.epoch),
+                // The producer missed the last bump, so return the current identity. If that has the maximum epoch,
+                // which is never given to a producer, the next arm issues a new identity instead.
                 Some(expected) if caused_last_bump(transaction, expected) && !metadata.is_epoch_reserved() => {
                     return Ok((Vec::new(), Reply::Identity(identity(metadata))));
                 }
@@ -292,7 +294,8 @@ impl TransactionCoordinatorShard {
         });
         let has_ids = self.transactions().next().is_some();
         let expiry = (has_ids && self.next_expiry <= now.monotonic).then(|| {
-            // The resulting command records the reading, so a copy of the detector is enough here.
+            // Use the earliest possible time, so that a jump of the wall clock expires no id early. This method cannot
+            // modify the detector, so it updates a copy. The resulting `Expire` command updates the original.
             let mut jump_detector = self.jump_detector;
             let wall = jump_detector.observe(now).earliest;
             let expired = self.transactions().filter(|(_, entry)| is_expired(&entry.metadata, wall));
@@ -307,7 +310,8 @@ impl TransactionCoordinatorShard {
         let ongoing = self.transactions().filter(|(_, entry)| entry.metadata.state == TransactionState::Ongoing);
         let deadlines = ongoing.map(|(id, entry)| (id.clone(), timeout_deadline(&entry.metadata, now))).collect();
         self.deadlines = deadlines;
-        // The delay lets producers return after downtime, and outlasts a clock jump that began before the load.
+        // Delay the first scan for expired ids. In the meantime, producers can return after downtime, and a wall clock
+        // that was wrong during the load can be corrected.
         self.next_expiry = now.monotonic.after(EXPIRY_INTERVAL);
     }
 }
@@ -399,11 +403,13 @@ fn check_owner(id: &str, transaction: &TransactionEntry, producer: ProducerIdent
     if is_timed_out(transaction, producer) {
         return Err(timed_out_error(id, metadata));
     }
-    // No takeover is known, so assume that the coordinator aborted the transaction.
+    // The reason for the bump was lost in a reload, and no other producer has acquired the id since. Assume that the
+    // coordinator aborted the transaction.
     if transaction.bump_reason == BumpReason::Unknown && owns_last_ended_txn(metadata, producer) {
         return Err(Error::TransactionAborted);
     }
     let next_identity = ProducerIdentity { epoch: ProducerEpoch(0), ..producer };
+    // The producer already uses its new producer id, which takes effect only when the transaction completes.
     if metadata.next_producer_id == Some(producer.id) && next_identity == producer {
         return Err(Error::ConcurrentTransactions);
     }

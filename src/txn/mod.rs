@@ -151,6 +151,8 @@ impl StateMachine for TransactionCoordinatorShard {
     type Action = Action;
 
     fn decide(&mut self, now: ClockReading, command: Command) -> Decision<Event, Result<Reply>> {
+        // If the wall clock has jumped, the true time is uncertain. Expire by the earliest possible time and stamp
+        // updates with the latest, so that no id expires early.
         let bounds = self.jump_detector.observe(now);
         let wall = if matches!(command, Command::Expire { .. }) { bounds.earliest } else { bounds.latest };
         match decide::decide(self, ClockReading { wall, ..now }, command) {

@@ -79,7 +79,7 @@ pub(crate) struct TransactionEntry {
 /// The reason why a producer epoch was bumped.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum BumpReason {
-    /// The bump happened before the coordinator was loaded.
+    /// The bump happened before the coordinator was loaded, or there has been none yet.
     #[default]
     Unknown,
     /// The producer with this epoch ended its transaction or reinitialized.
@@ -100,6 +100,7 @@ pub(crate) struct TransactionCoordinatorShard {
     pub(super) deadlines: BTreeMap<String, MonotonicTime>,
     /// The time of the next scan for expired ids.
     pub(super) next_expiry: MonotonicTime,
+    /// Detects jumps of the wall clock, so that they do not make ids expire early.
     pub(super) jump_detector: JumpDetector,
 }
 

@@ -154,6 +154,7 @@ impl Cluster {
         &self.topic().partitions[0]
     }
 
+    /// Asserts the leader, the ISR and the eligible leader replicas (ELR).
     #[track_caller]
     pub(super) fn assert_leader_isr_elr(&self, leader: Option<u32>, isr: &[u32], eligible_leaders: &[u32]) {
         let state = &self.partition().state;
@@ -161,13 +162,14 @@ impl Cluster {
         assert_eq!(actual, (leader.map(NodeId), isr.to_vec(), eligible_leaders.to_vec()));
     }
 
-    /// Returns an ISR change with the current epochs.
+    /// Returns a request to change the ISR to `isr`, with the current epochs.
     pub(super) fn proposal(&self, isr: &[u32]) -> IsrChange {
         let PartitionState { leader_epoch, partition_epoch, .. } = self.partition().state;
         let isr = isr.iter().map(|node| (NodeId(*node), Some(self.node(*node).epoch))).collect();
         IsrChange { topic_id: id(1), partition: 0, leader_epoch, partition_epoch, isr }
     }
 
+    /// Sends `change` from `node`, and checks that the image changes only if the controller accepts it.
     pub(super) fn alter(&mut self, node: u32, change: IsrChange) -> std::result::Result<PartitionState, IsrRejection> {
         let (node_epoch, version) = (self.node(node).epoch, self.image.version());
         let reply = self.run(Command::AlterPartition { node: NodeId(node), node_epoch, changes: vec![change] });

@@ -70,7 +70,7 @@ fn batched_changes_are_decided_in_order() {
 }
 
 #[test]
-fn delayed_expansion_cannot_add_a_replica_that_lost_data() {
+fn delayed_isr_change_cannot_add_a_replica_that_lost_data() {
     let mut cluster = Cluster::with_topic(TopicConfig::new());
     cluster.set_isr(&[1, 2]);
     let mut delayed = cluster.proposal(&[1, 2, 3]);
@@ -84,7 +84,7 @@ fn delayed_expansion_cannot_add_a_replica_that_lost_data() {
     assert_eq!(cluster.alter(1, delayed), Err(IsrRejection::FencedLeaderEpoch { current: LeaderEpoch(1) }));
 }
 
-/// Stops nodes 3, 2 and 1, in that order.
+/// Returns a cluster whose partition has no leader, because nodes 3, 2 and 1 were fenced in that order.
 fn offline_partition() -> Cluster {
     let mut cluster = Cluster::with_topic(TopicConfig::new());
     cluster.fence(&[3]);
@@ -120,7 +120,7 @@ fn replicas_stay_eligible_until_the_isr_reaches_its_minimum() {
 }
 
 #[test]
-fn last_known_leader_is_the_last_resort() {
+fn last_known_leader_is_elected_once_no_replica_is_eligible() {
     let mut cluster = offline_partition();
     cluster.restart_after_power_loss(2);
     cluster.restart(3);

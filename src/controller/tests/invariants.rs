@@ -27,6 +27,7 @@ impl Model {
         Self { cluster, random: Random::seeded(seed), views: BTreeMap::new(), complete_replicas: (1..=NODES).collect() }
     }
 
+    /// Performs one random action. The width of each range is the action's weight.
     fn step(&mut self) {
         let node = u32::try_from(self.random.below(NODES.into())).unwrap() + 1;
         let leader = self.cluster.partition().last_known_leader.0;
@@ -74,7 +75,8 @@ impl Model {
         }
     }
 
-    /// Adds or removes a follower. The leader learns the new state from the reply, but not the configuration.
+    /// Adds `follower` to the ISR, or removes it. The reply updates the leader's view of the partition state, but not
+    /// of the minimum ISR size.
     fn change_isr(&mut self, leader: u32, follower: u32) {
         let Some((view, _)) = self.views.get_mut(&leader) else { return };
         let isr: Vec<_> = (1..=NODES).filter(|node| view.isr.contains(&NodeId(*node)) != (*node == follower)).collect();
@@ -88,7 +90,8 @@ impl Model {
         }
     }
 
-    /// Lets every node that considers itself the leader commit a record on exactly the ISR that it knows.
+    /// Lets every node that considers itself the leader commit a record. Only the members of the ISR in that node's
+    /// view receive the record.
     fn commit(&mut self) {
         for (node, (view, min_isr)) in &self.views {
             if view.leader == Some(NodeId(*node)) && view.isr.len() >= *min_isr as usize {

@@ -31,7 +31,7 @@ fn duplicate_node_id_is_rejected_while_the_session_is_live() {
 }
 
 #[test]
-fn restart_ends_leaderships_without_waiting_for_the_session() {
+fn restart_triggers_an_election_before_the_session_expires() {
     let mut cluster = Cluster::with_topic(TopicConfig::new());
     cluster.restart(1);
     cluster.assert_leader_isr_elr(Some(2), &[2, 3], &[]);
@@ -76,7 +76,7 @@ fn sessions_restart_on_load_and_expire_at_the_deadline() {
 }
 
 #[test]
-fn shutdown_moves_leaderships_and_outlasts_delayed_heartbeats() {
+fn shutdown_moves_leaderships_and_is_not_undone_by_a_delayed_heartbeat() {
     let mut cluster = Cluster::with_topic(TopicConfig::new());
     cluster.shut_down(1);
     cluster.assert_leader_isr_elr(Some(2), &[2, 3], &[]);

@@ -25,6 +25,7 @@ fn id(id_byte: u8) -> TopicId {
     TopicId([id_byte; 16])
 }
 
+/// Returns the command that creates a topic whose id is `id_byte`, repeated 16 times.
 fn create(name: &str, id_byte: u8, config: TopicConfig) -> Command {
     Command::CreateTopic { name: name.to_owned(), id: id(id_byte), config }
 }
@@ -277,7 +278,7 @@ fn has_no_deadlines_or_transactional_state() {
     assert_eq!((&image, image.deadline()), (&before, None));
 }
 
-/// Returns events of every kind, and the image that results from them.
+/// Returns events of every kind that a standalone log uses, and the image that results from them.
 fn samples() -> (Vec<Event>, MetadataImage) {
     let config = TopicConfig::new().partitions(7).replication_factor(3).segment_bytes(100);
     let created = |name: &str, id_byte, imported| Event::TopicCreated {

@@ -79,7 +79,7 @@ fn evaluate(cluster: &Cluster, plan: &Targets) -> (usize, Vec<usize>, Vec<usize>
 }
 
 #[test]
-fn rebalance_copies_only_the_share_of_the_new_nodes() {
+fn rebalance_moves_only_the_replicas_that_new_nodes_need() {
     for (old, new) in [(3, 4), (3, 6), (5, 10), (15, 20)] {
         let mut cluster = Cluster::new(old);
         cluster.run(create("t", 1, TopicConfig::new().partitions(60))).unwrap();
@@ -169,7 +169,7 @@ fn unsupported_settings_are_rejected() {
 }
 
 #[test]
-fn min_insync_replicas_above_the_node_count_is_reported_by_name() {
+fn error_names_min_insync_replicas_if_it_exceeds_the_node_count() {
     let result = Cluster::new(3).run(create("t", 1, TopicConfig::new().min_insync_replicas(4)));
     assert!(matches!(result, Err(Error::InvalidConfig { setting: "min_insync_replicas", .. })), "{result:?}");
 }
@@ -190,7 +190,7 @@ fn creation_and_deletion_can_be_retried() {
 }
 
 #[test]
-fn standalone_topics_join_the_cluster_in_a_higher_epoch() {
+fn standalone_topics_get_a_higher_leader_epoch_in_the_cluster() {
     let mut cluster = Cluster::default();
     cluster.run(create("t", 1, TopicConfig::new())).unwrap();
     cluster.run(enable_cluster(7)).unwrap();
@@ -210,7 +210,7 @@ fn images_share_unchanged_topics() {
 }
 
 #[test]
-fn events_of_one_command_fit_in_an_entry() {
+fn events_of_one_command_fit_in_one_metadata_log_entry() {
     let Cluster { mut image, now, .. } = Cluster::new(30);
     let largest = TopicConfig::new().partitions(100_000);
     let error = expect_rejected(&image, create("t", 1, largest.clone().replication_factor(30)));

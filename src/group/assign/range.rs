@@ -2,9 +2,10 @@
 //! from scratch, which moves more partitions than necessary.)
 //!
 //! Each topic is assigned separately. With `n` partitions and `m` subscribers, the quota is `n / m`, and `n mod m`
-//! members get one extra partition. Each member retains its lowest partitions up to the quota. Members above the quota
-//! get the extra slots first, in member order. The remaining partitions go to the other members in ascending ranges.
-//! Topics with the same history of subscribers and partition counts are therefore co-partitioned.
+//! members get one extra partition. Each member retains its lowest partitions up to the quota. Members that had more
+//! than the quota are the first to get an extra partition, in member order. The remaining partitions go to the other
+//! members in ascending ranges. Topics with the same history of subscribers and partition counts are therefore
+//! co-partitioned.
 //!
 //! Static members are ordered first, by instance id, followed by dynamic members by member id.
 

@@ -34,7 +34,8 @@ impl TestClient {
         }
     }
 
-    /// Drives the member for `duration` and returns the intents of its heartbeats.
+    /// Advances the clock by `duration` without responding, and returns the intents of the heartbeats that the member
+    /// sends.
     fn run_for(&mut self, duration: Duration) -> Vec<HeartbeatIntent> {
         let (end, mut intents) = (self.now.after(duration), Vec::new());
         while self.now < end {
@@ -187,7 +188,7 @@ fn ownership_changes_only_on_poll() {
 }
 
 #[test]
-fn unacquired_partitions_are_released_without_poll() {
+fn partitions_that_no_poll_returned_are_released_without_a_poll() {
     let mut client = TestClient::owning(&partition_set("orders", [0]));
     client.advance_clock(5 * SECOND);
     client.heartbeat();
@@ -231,7 +232,7 @@ fn removed_member_loses_partitions_and_rejoins_with_new_id() {
 
 /// A consumer that rejoined between polls must not read lost partitions or commit them under its new member id.
 #[test]
-fn unreported_loss_blocks_reads_and_commits() {
+fn member_cannot_read_or_commit_until_a_poll_returns_its_lost_partitions() {
     let mut client = TestClient::owning(&partition_set("orders", 0..2));
     client.advance_clock(5 * SECOND);
     client.heartbeat().unwrap();
@@ -246,7 +247,7 @@ fn unreported_loss_blocks_reads_and_commits() {
 /// If a revocation arrives after `pending_changes`, the consumer has not committed the affected offsets yet. The
 /// revocation therefore waits for the next poll.
 #[test]
-fn poll_revokes_only_prepared_partitions() {
+fn poll_revokes_only_partitions_that_are_ready_to_revoke() {
     let mut client = TestClient::owning(&partition_set("orders", 0..4));
     client.advance_clock(5 * SECOND);
     client.heartbeat().unwrap();
@@ -279,6 +280,7 @@ fn leaves_after_max_poll_interval() {
             client.advance_clock(SECOND / 2);
             if let Some(request) = client.heartbeat() {
                 if request.intent == intent {
+                    // The member leaves at the first half-second step after the 60 s poll timeout.
                     assert_eq!(step, 120);
                     assert!(request.report.owned.is_empty());
                 } else {
@@ -295,7 +297,7 @@ fn leaves_after_max_poll_interval() {
 }
 
 #[test]
-fn suspension_does_not_expire_poll_timer() {
+fn process_suspension_does_not_expire_poll_timer() {
     let mut client = TestClient::owning(&partition_set("orders", 0..2));
     client.now = client.now.after(3600 * SECOND);
     assert_eq!(client.readable(), None, "the lease should have expired");

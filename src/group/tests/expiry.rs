@@ -11,7 +11,7 @@ fn expire(harness: &mut Harness) -> usize {
 }
 
 #[test]
-fn non_member_offsets_expire_from_commit_time() {
+fn retention_starts_at_commit_time_if_group_never_had_members() {
     let mut harness = Harness::new(&[("orders", 4), ("bills", 1)]);
     harness.commit(None, "orders", 1).unwrap();
     harness.advance_clock(MINUTE);

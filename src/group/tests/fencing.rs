@@ -220,7 +220,7 @@ fn pattern_cache_is_bounded() {
 }
 
 #[test]
-fn pattern_matches_entire_non_internal_names() {
+fn pattern_must_match_the_whole_name_and_skips_internal_topics() {
     let topics = [("order", 1), ("orders", 1), ("reorder", 1), ("__order", 1)];
     let mut harness = Harness::new(&topics);
     let pattern = |text: &str| MemberDetails {
@@ -241,8 +241,8 @@ fn pattern_matches_entire_non_internal_names() {
     assert_eq!(a.owned, partition_set("orders", [0]));
 }
 
-/// Epochs restart when a group is deleted, and a delayed join can revive a removed member id. The original member may
-/// then have a matching epoch while it owns reassigned partitions.
+/// Epochs restart when a group is deleted, and a delayed join can revive a removed member id. The original member's
+/// epoch may then match the revived one's, although some of its partitions now belong to another member.
 #[test]
 fn fences_member_reporting_unassigned_partitions() {
     let mut harness = Harness::new(ORDERS);

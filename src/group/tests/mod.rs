@@ -21,6 +21,7 @@ mod timing;
 
 const SECOND: Duration = Duration::from_secs(1);
 const SESSION_TIMEOUT: Duration = Duration::from_secs(45);
+/// Kafka's `max.poll.interval.ms`, which is also the rebalance timeout.
 const POLL_TIMEOUT: Duration = Duration::from_secs(60);
 const GROUP: &str = "billing";
 

@@ -247,7 +247,7 @@ fn deletes_topic_offsets_without_topic_metadata() {
 }
 
 #[test]
-fn unfinished_sweep_keeps_offsets_of_recreated_topic() {
+fn unfinished_offset_deletion_keeps_offsets_of_recreated_topic() {
     // Deleting the offsets of `orders` takes three commands.
     let partitions = u32::try_from(2 * MAX_RECORDS_PER_COMMAND).unwrap();
     let mut harness = Harness::new(&[("bills", 1), ("orders", partitions)]);
@@ -278,10 +278,10 @@ fn topic_id_is_tagged_field_zero_of_version_four() {
 }
 
 #[test]
-fn unfinished_sweep_distinguishes_offsets_by_topic_id() {
+fn unfinished_offset_deletion_distinguishes_offsets_by_topic_id() {
     let mut harness = Harness::new(&[("bills", 1000), ("orders", 1)]);
     harness.coordinator.use_topic_ids();
-    // These offsets fill the first step of the sweep, so that it does not reach "orders" yet.
+    // Deleting these offsets uses up the record limit of one command, so the deletion does not reach "orders" yet.
     let offsets = (0..1000).map(|index| (("bills", index).into(), offset_and_metadata(1))).collect();
     harness.run(Command::ResetOffsets { group: GROUP.to_owned(), offsets }).unwrap();
     harness.commit(None, "orders", 7).unwrap();

@@ -90,7 +90,7 @@ fn each_revocation_restarts_rebalance_timeout() {
 }
 
 #[test]
-fn suspension_counts_as_one_second() {
+fn process_suspension_counts_as_one_second() {
     let mut harness = Harness::new(ORDERS);
     let mut a = TestMember::join(&mut harness, "a", details(&["orders"]));
     a.reconcile(&mut harness);
@@ -213,10 +213,10 @@ fn group_survives_process_suspension() {
     assert_eq!((harness.log.len(), owned(&harness, &members)), (records, before));
 }
 
-/// The member may still rely on its lease: the longer session that an earlier response granted. Removing the member
-/// early would give its partitions two readers.
+/// The member may still rely on the longer session that an earlier response granted. Removing the member early would
+/// give its partitions two readers.
 #[test]
-fn shorter_session_timeout_honors_earlier_lease() {
+fn shorter_session_timeout_does_not_shorten_a_session_already_granted() {
     let mut harness = Harness::new(ORDERS);
     let mut a = TestMember::join(&mut harness, "a", details(&["orders"]));
     a.reconcile(&mut harness);

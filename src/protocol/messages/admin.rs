@@ -1,4 +1,4 @@
-//! Messages that administer topics.
+//! Messages that administer topics. Tags from 10000 up are additions to Kafka's protocol.
 
 use std::time::Duration;
 

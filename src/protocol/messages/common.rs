@@ -1,4 +1,4 @@
-//! Structs that several messages share.
+//! Structs that several messages share. Tags from 10000 up are additions to Kafka's protocol.
 
 use crate::error::Error;
 use crate::protocol::structs;

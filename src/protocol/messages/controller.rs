@@ -1,4 +1,4 @@
-//! Messages that nodes send to the controller.
+//! Messages that nodes send to the controller. Tags from 10000 up are additions to Kafka's protocol.
 
 use std::time::Duration;
 
@@ -139,13 +139,15 @@ structs! {
         metadata_version: u64,
     }
 
+    /// Fetches committed entries of the metadata log. Kafka uses its `Fetch` request for this.
     struct FetchMetadataRequest {
         /// The index of the first entry to return, or `None` to return no entries.
         start: Option<Offset>,
         max_wait: Duration,
         /// The version of the newest metadata image that the sender has seen.
         known_version: u64 [tag 0],
-        /// The incarnation id of the latest node registration in that image. It reveals a rolled-back metadata log.
+        /// The incarnation id of the latest node registration in that image. If the controller has a different
+        /// registration at that version, its metadata log was rolled back.
         known_incarnation_id: [u8; 16] [tag 1],
     }
 

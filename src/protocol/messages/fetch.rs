@@ -1,4 +1,4 @@
-//! Messages that read records and look up offsets.
+//! Messages that read records and look up offsets. Tags from 10000 up are additions to Kafka's protocol.
 
 use std::time::Duration;
 
@@ -47,7 +47,7 @@ structs! {
 
     struct InterruptFetchResponse {}
 
-    /// Asks any replica for batches that the sender's replica cannot read.
+    /// Asks another replica, which need not be the leader, for batches that are corrupt in the sender's replica.
     struct RepairFetchRequest {
         topic_id: TopicId,
         partition: u32,

@@ -1,4 +1,4 @@
-//! Messages for the group coordinator.
+//! Messages for the group coordinator. Tags from 10000 up are additions to Kafka's protocol.
 
 use std::time::Duration;
 

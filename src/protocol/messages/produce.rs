@@ -1,4 +1,4 @@
-//! Messages that append records.
+//! Messages that append records. Tags from 10000 up are additions to Kafka's protocol.
 
 use std::time::Duration;
 

@@ -7,6 +7,7 @@ use crate::protocol::structs;
 use crate::types::{LeaderEpoch, NodeId, Offset};
 
 structs! {
+    /// Carries an opaque message from one member of the quorum to another.
     struct QuorumMessageRequest {
         message: Bytes,
     }
@@ -43,7 +44,7 @@ structs! {
         quorum: QuorumState,
         /// The directory id of the responding node's metadata log, if it has one.
         directory_id: Option<[u8; 16]>,
-        /// The latest quorum epoch in that log.
+        /// The latest quorum epoch in the responding node's metadata log.
         member_epoch: Option<LeaderEpoch>,
     }
 

@@ -54,6 +54,7 @@ structs! {
         error_message: Option<String>,
     }
 
+    /// Sets whether a node is cordoned, that is, excluded from receiving new replicas.
     struct CordonNodeRequest {
         node_id: NodeId,
         is_cordoned: bool,

@@ -31,7 +31,7 @@ structs! {
         /// The number of segments.
         segments: usize,
         bytes: u64,
-        /// The size of the deleted segments that readers still hold.
+        /// The size of the deleted segments whose files remain because readers still use them.
         pending_delete_bytes: u64,
         oldest_pending_delete_ms: Option<u64>,
         log_start_offset: Offset,

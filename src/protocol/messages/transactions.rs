@@ -1,4 +1,4 @@
-//! Messages for producer ids and transactions.
+//! Messages for producer ids and transactions. Tags from 10000 up are additions to Kafka's protocol.
 
 use std::time::Duration;
 

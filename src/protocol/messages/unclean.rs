@@ -43,7 +43,7 @@ structs! {
 
     struct ReportLossResponse {}
 
-    /// Clears a partition's loss report on behalf of an operator.
+    /// Clears the offsets that were reported as lost for a partition, once an operator has acknowledged the loss.
     struct AcknowledgeLossRequest {
         topic_id: TopicId,
         partition: u32,

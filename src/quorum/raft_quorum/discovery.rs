@@ -1,12 +1,13 @@
-//! Learns the directory ids of the initial voters, which are configured by node id only.
+//! Learns the directory ids of the initial voters. A voter is identified by its node id and the random id of its log
+//! directory, but the configuration lists only node ids.
 //!
 //! The *founder* is the initial voter that has entries from a single-node quorum, or else the one with the lowest node
 //! id. It asks all the others for their directory ids, and writes the first voter set. A node responds only while its
 //! log is empty, so existing metadata is never overwritten.
 //!
-//! The founder waits for all voters. A majority would not be enough: a reformatted voter and a voter that has not
-//! received any entries yet could together create a second quorum. The founder also asks in two rounds. Identical
-//! responses in both prove that all the logs were empty at the same time.
+//! The founder waits for all voters. A majority would not be enough: in an existing quorum, a reformatted voter and a
+//! voter that has not received any entries yet both have empty logs, so together they could create a second quorum. The
+//! founder also asks in two rounds. Identical responses in both prove that all the logs were empty at the same time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,7 +28,8 @@ pub(super) struct Discovery {
 }
 
 impl Discovery {
-    /// Returns `None` if the node already belongs to a quorum, or must wait for a leader to add it.
+    /// Returns `None` if the node already belongs to a quorum, or if it is not an initial voter, has an empty log, and
+    /// must therefore wait for a leader to add it.
     pub(super) fn new(context: &QuorumContext<'_>) -> Option<Self> {
         let has_entries = context.log.last_entry_id().is_some();
         let is_initial_voter = context.initial_voters.contains(&context.local.node_id);
@@ -66,7 +68,8 @@ impl Discovery {
         self.awaited_voters().map(|node| (node, self.request)).collect()
     }
 
-    /// Returns `true` if this node agrees that the sender of `request` is the founder.
+    /// Returns `true` if this node agrees that the sender of `request` is the founder. Fails if the two nodes list
+    /// different initial voters, or if both have entries.
     pub(super) fn accepts(&self, request: DiscoveryRequest) -> Result<bool, String> {
         require(
             request.voters_checksum == self.request.voters_checksum,

@@ -1,4 +1,4 @@
-//! Drives the `raft` crate: its timers, its log and its view of the members.
+//! Wraps the `raft` crate's `RawNode`: advances its timers, stores its log entries and keeps its members up to date.
 //!
 //! A voter set takes effect as soon as it is in the log, as in KIP-853 and in section 4.1 of the Raft dissertation. The
 //! voters therefore depend only on the log, and the commit index need not be stored. This is safe because consecutive
@@ -26,7 +26,8 @@ use crate::types::Offset;
 pub(super) const ELECTION_TICKS: u16 = 50;
 pub(super) const HEARTBEAT_TICKS: u16 = 10;
 const MAX_APPENDS_IN_FLIGHT: usize = 16;
-/// More elections than a member can plausibly miss. Without a limit, one bad message could use up all the epochs.
+/// The largest term increase that one message may cause. It exceeds the number of elections that a member can plausibly
+/// miss. Without a limit, one bad message could use up all the epochs.
 const MAX_TERM_INCREASE: u64 = 1 << 22;
 
 /// One instance of the Raft algorithm. Every change must be followed by [`Engine::flush`].
@@ -275,7 +276,7 @@ impl Engine {
         }
     }
 
-    /// Discards the entries in a snapshot that the node has created.
+    /// Discards the log entries that are covered by a snapshot that the node has created.
     pub(super) fn compact(
         &mut self,
         last_included: EntryId,
@@ -297,7 +298,7 @@ impl Engine {
 
     /// Passes the pending writes and the resulting state to `outbox`, and returns the messages to send.
     ///
-    /// A log that belongs to no quorum joins `quorum_id` with its first entry or snapshot.
+    /// If the log does not belong to a quorum yet, `quorum_id` is stored together with its first entry or snapshot.
     pub(super) fn flush(&mut self, quorum_id: [u8; 16], outbox: &mut Outbox) -> Result<Vec<Message>, String> {
         let mut messages = Vec::new();
         while self.node.has_ready() {

@@ -47,13 +47,14 @@ impl LeaderState {
         if member == self.local { Some(self.now) } else { self.last_contact.get(&member).copied() }
     }
 
-    /// Forgets and returns the former members.
+    /// Forgets and returns the former members, that is, those that have responded but are no longer in `voter_set`.
     pub(super) fn take_removed(&mut self, voter_set: &VoterSet) -> Vec<ReplicaKey> {
         let removed = self.last_contact.extract_if(.., |key, _| voter_set.members().all(|member| member != *key));
         removed.map(|(key, _)| key).collect()
     }
 
-    /// Returns the voter set that results from `change`.
+    /// Returns the voter set that results from `change`. Fails if that set is invalid, or if the voters change and no
+    /// majority of the new ones is reachable.
     pub(super) fn plan(&self, current: &VoterSet, change: VoterChange) -> Result<VoterSet, VoterChangeError> {
         let mut next = current.clone();
         match change {
@@ -77,6 +78,7 @@ impl LeaderState {
         if next.voters == current.voters || self.has_reachable_majority(&next) {
             return Ok(next);
         }
+        // A new leader may not have heard from all reachable voters yet.
         if self.now.since(self.elected_at) < self.election_timeout {
             return Err(VoterChangeError::InProgress);
         }

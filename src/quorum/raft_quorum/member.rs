@@ -23,6 +23,7 @@ use crate::types::{LeaderEpoch, NodeId, Offset};
 pub(super) struct Member {
     local: ReplicaKey,
     engine: Engine,
+    /// The outputs for the node, which wait there until the writes before them are synced.
     pub(super) outbox: Outbox,
     /// Collects the directory ids of the initial voters. Set only on such a voter, until its log belongs to a quorum.
     discovery: Option<Discovery>,
@@ -192,6 +193,8 @@ impl Member {
         }
     }
 
+    /// Proposes a voter change. If the change would remove this leader, it resigns instead, so that its successor can
+    /// make the change.
     pub(super) fn change_voters(&mut self, epoch: LeaderEpoch, change: VoterChange) -> Result<(), VoterChangeError> {
         let next = self.leader_state(epoch)?.plan(self.engine.voter_set(), change)?;
         if next == *self.engine.voter_set() {
@@ -252,7 +255,8 @@ impl Member {
         }
     }
 
-    /// Advances discovery and the promotion of learners, and queues all outputs. An error is fatal.
+    /// Continues collecting the initial voters' directory ids, promotes a learner that has caught up, and queues all
+    /// outputs. An error is fatal.
     pub(super) fn flush(&mut self) -> Result<(), String> {
         self.flush_engine()?;
         self.current_header = None;

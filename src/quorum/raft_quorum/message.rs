@@ -1,4 +1,5 @@
-//! The messages that members exchange. Integers are big-endian, and byte strings have a 4-byte length.
+//! The messages that the members of the Raft quorum exchange. Integers are big-endian, and byte strings have a 4-byte
+//! length.
 //!
 //! *Discovery* is the exchange in which the initial voters' directory ids are collected, before the quorum exists. The
 //! columns below are the byte position, the size and the field.
@@ -31,8 +32,8 @@ pub(super) const HEADER_BYTES: usize = 57;
 pub(super) const MESSAGE_OVERHEAD_BYTES: usize = 128;
 /// The maximum size of the entries in an append that has more than one.
 pub(super) const MAX_APPEND_BYTES: usize = 1 << 20;
-/// The number of empty entries that fit in an append, plus one. The `raft` crate may add an entry that it has not
-/// passed to storage yet.
+/// The number of empty entries that fit in an append, plus one, because the `raft` crate may add an entry that it has
+/// not passed to storage yet.
 const MAX_ENTRIES_PER_MESSAGE: usize = MAX_APPEND_BYTES / ENTRY_OVERHEAD_BYTES + 1;
 /// The limits on received indexes and terms are low enough that incrementing them cannot overflow.
 const MAX_INDEX: u64 = 1 << 62;

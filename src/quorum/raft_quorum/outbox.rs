@@ -1,4 +1,4 @@
-//! Holds outputs back until the writes that precede them are synced.
+//! Delays the quorum's outputs until the writes to the Raft log that precede them are synced.
 //!
 //! The `raft` crate is told that each write is durable as soon as it is requested. That is safe because no message,
 //! commit or leadership that follows from the write leaves the [`Outbox`] before the sync.

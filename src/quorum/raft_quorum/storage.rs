@@ -26,7 +26,8 @@ impl raft::Storage for LogStore {
         let mut state = RaftState::default();
         state.hard_state.term = to_term(stored.epoch);
         // The stored vote lacks the directory id, so the candidate's Raft id cannot be rebuilt. Use an even
-        // placeholder. Real members have odd ids, so this node grants no further vote in the stored term.
+        // placeholder. Real members have odd ids (see `to_raft_id`), so no candidate matches it, and this node grants
+        // no further vote in the stored term.
         state.hard_state.vote = stored.vote.map_or(raft::INVALID_ID, |node| (u64::from(node.0) << 32) | 2);
         state.hard_state.commit = self.log.start_index().0;
         Ok(state)

@@ -1,4 +1,4 @@
-//! Tests the behavior that the conformance suites leave to the implementation.
+//! Tests the behavior of [`RaftQuorum`] that the generic quorum test suites in `testkit` do not cover.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,6 +10,7 @@ use super::*;
 use crate::quorum::record::RaftRecord;
 use crate::quorum::{Entry, HardState, RaftLog, ReplicaKey, SingleNodeQuorum};
 
+/// One simulated node.
 struct Host {
     quorum: RaftQuorum,
     key: ReplicaKey,
@@ -28,6 +29,7 @@ struct Cluster {
     trace: Vec<(MonotonicTime, Output)>,
 }
 
+/// Returns a member's identity. A different `directory` for the same node simulates a reformatted disk.
 fn key(node: u32, directory: u8) -> ReplicaKey {
     ReplicaKey { node_id: NodeId(node), directory_id: [directory; 16] }
 }
@@ -149,7 +151,7 @@ fn isolated_leader_steps_down_and_is_replaced_deterministically() {
 }
 
 #[test]
-fn returning_follower_does_not_disturb_the_leader() {
+fn reconnecting_follower_does_not_start_a_new_epoch() {
     let mut cluster = Cluster::of_three(0);
     let epoch = cluster.status(1).epoch;
     cluster.isolated = [3].into();
@@ -187,7 +189,7 @@ fn reformatted_voter_cannot_vote_until_it_replaces_its_old_identity() {
 }
 
 #[test]
-fn reformatted_majority_does_not_start_a_second_history() {
+fn reformatted_majority_does_not_create_a_second_quorum() {
     let mut cluster = Cluster::of_three(0);
     (1..=2).for_each(|node| cluster.start(key(node, 2), &[1, 2, 3], RaftLog::default()));
     cluster.run_for_millis(1000);
@@ -211,7 +213,7 @@ fn single_node_log_grows_to_three_voters() {
 }
 
 #[test]
-fn two_initial_voters_with_metadata_both_keep_it() {
+fn quorum_does_not_form_while_two_initial_voters_have_metadata() {
     let mut cluster = Cluster::default();
     cluster.start(key(1, 1), &[1, 2, 3], RaftLog::default());
     (2..=3).for_each(|node| cluster.start(key(node, 1), &[1, 2, 3], single_node_log()));

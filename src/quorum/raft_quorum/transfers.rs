@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::message::{Chunk, require};
 use crate::quorum::ReplicaKey;
 
-/// Enough for the largest snapshot that a node stores, and its voter set.
+/// Enough for the largest snapshot that a node stores (256 MiB), and its voter set.
 const MAX_TRANSFER_BYTES: usize = 257 << 20;
 /// A transfer is abandoned after this many heartbeats without a response.
 const MAX_SILENT_HEARTBEATS: u32 = 10;

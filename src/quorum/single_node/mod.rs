@@ -130,7 +130,8 @@ impl SingleNodeQuorum {
         self.next_persist().map(Output::Persist)
     }
 
-    /// Returns `true` once the vote is durable. The sync of the vote also covers the restored entries.
+    /// Returns `true` once the vote is durable. Syncing the vote also makes the entries from before the restart
+    /// durable, because they are in the same log.
     const fn can_commit(&self) -> bool {
         matches!(self.state, ElectionState::Elected | ElectionState::Leader)
     }

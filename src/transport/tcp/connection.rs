@@ -3,7 +3,8 @@
 //! After the handshake, the connecting node sends frames, each preceded by its length as a big-endian `u32`. A length
 //! of zero is a keep-alive message. The accepting node sends only keep-alive messages, which are single zero bytes.
 //!
-//! A socket operation blocks for at most one keep-alive interval, so one thread can serve both directions.
+//! A socket operation blocks for at most one keep-alive interval, so one thread can both transfer frames and handle the
+//! keep-alive messages in the opposite direction.
 
 use std::io::{self, BufReader, ErrorKind, IoSlice, Read, Write};
 use std::net::TcpStream;
@@ -159,7 +160,7 @@ impl Connection {
     }
 }
 
-/// The end of the stream is an error.
+/// Reports the end of the stream as an error instead of returning 0.
 impl Read for Connection {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let len = self.retry(|stream| stream.read(buffer))?;

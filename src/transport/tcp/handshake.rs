@@ -1,4 +1,4 @@
-//! The first message in each direction of a connection. With TLS, both are encrypted.
+//! The handshake: the first message in each direction of a connection. With TLS, both are encrypted.
 //!
 //! ```text
 //! request                                  response
@@ -10,7 +10,8 @@
 //! u32  connection timeout in milliseconds
 //! ```
 //!
-//! Integers are big-endian. The nodes exchange their timeouts so that keep-alive messages satisfy the shorter one.
+//! Integers are big-endian. A bulk connection carries the frames that transfer records, and a control connection all
+//! others. The nodes exchange their timeouts so that keep-alive messages satisfy the shorter one.
 
 use std::io::{self, IoSlice, Read};
 use std::time::Duration;

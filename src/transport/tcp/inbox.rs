@@ -1,4 +1,5 @@
-//! The received frames that wait for `recv`.
+//! The received frames that wait for `recv`. *Bulk* frames transfer records. All others, such as heartbeats, are
+//! *control* frames.
 
 use std::collections::VecDeque;
 use std::time::Duration;

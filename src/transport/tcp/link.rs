@@ -19,7 +19,7 @@ use crate::types::NodeId;
 /// Queued frames are combined into one write until they reach this size.
 const WRITE_BYTES: usize = 256 << 10;
 
-/// Sends the frames of one priority to one peer. Dropping it closes the connection.
+/// Sends the frames of one [`Priority`] to one peer. Dropping it closes the connection.
 pub(super) struct Link(Arc<Shared>);
 
 struct Shared {
@@ -103,6 +103,7 @@ impl Shared {
             drop(self.update(|state| (state.socket.take(), std::mem::take(&mut state.queue))));
             self.report(Some(&error.to_string()));
 
+            // Add 0 to 20% at random.
             let jitter = backoff / 100 * u32::try_from(random.below(21)).unwrap_or(0);
             // The initial backoff is never skipped, so that a peer cannot cause a busy loop.
             drop(self.wait(initial_backoff, |_| false));

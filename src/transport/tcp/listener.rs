@@ -29,7 +29,7 @@ const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(10);
 pub(super) struct Listener {
     address: SocketAddr,
     shared: Arc<Shared>,
-    /// Disconnects when the port is free and the reading threads have finished.
+    /// A channel that carries no messages. It disconnects when the port is free and the reading threads have finished.
     stopped: Receiver<Infallible>,
 }
 

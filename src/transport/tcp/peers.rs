@@ -30,7 +30,7 @@ struct State {
     is_closed: bool,
 }
 
-/// Dropping a peer closes its connections. The arrays are indexed by priority.
+/// Dropping a peer closes its connections. The arrays are indexed by [`Priority`].
 struct Peer {
     address: String,
     outgoing: [Link; 2],

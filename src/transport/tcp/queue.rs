@@ -6,7 +6,8 @@ use crate::transport::Frame;
 
 const MAX_QUEUED_FRAMES: usize = 16_384;
 
-/// Selects one of the two connections to a peer. Also used as an array index.
+/// Selects one of the two connections to a peer: `Bulk` for frames that transfer records, and `Control` for all others,
+/// such as heartbeats. Also used as an array index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Priority {
     Control = 0,

@@ -108,7 +108,7 @@ impl fmt::Debug for TlsConfig {
     }
 }
 
-/// A TLS session on a socket. Reading drives the TLS handshake.
+/// A TLS session on a socket. Reading also advances the TLS handshake.
 ///
 /// Unlike `rustls::Stream`, a read succeeds while writes are blocked, and reads from the socket at most once. This lets
 /// the caller enforce a deadline against a peer that sends one byte at a time.

@@ -254,7 +254,7 @@ fn empty_transaction_can_abort_but_not_commit() {
 }
 
 #[test]
-fn epoch_exhaustion_rotates_producer_id() {
+fn producer_id_is_replaced_when_its_epochs_are_exhausted() {
     let mut fixture = Fixture::new();
     let last = fixture.init_at_epoch(i16::MAX - 1);
     fixture.add(last, "orders", 0).unwrap();

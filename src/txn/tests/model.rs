@@ -1,5 +1,5 @@
-//! A randomized model test. It checks that epochs increase, that each transaction has one result, and that replay
-//! restores the state.
+//! A randomized model test of the transaction coordinator. It checks that epochs increase, that each transaction has
+//! one result, and that replay restores the state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,7 @@ use crate::random::Random;
 
 const IDS: [&str; 3] = ["a", "b", "c"];
 
-/// The observed history of one transactional id.
+/// The observed history of one transactional id. An *identity* is a producer id and epoch.
 #[derive(Default)]
 struct IdHistory {
     issued: BTreeSet<ProducerIdentity>,
@@ -206,6 +206,7 @@ impl Model {
                 let history = self.histories.get_mut(id.as_str()).unwrap();
                 let previous = history.markers.insert(producer, outcome);
                 assert!(previous.is_none_or(|previous| previous == outcome), "conflicting markers for one transaction");
+                // A marker's epoch is one above that of the transaction's records.
                 let writer = ProducerIdentity { epoch: ProducerEpoch(producer.epoch.0 - 1), ..producer };
                 let acknowledged = history.acknowledged.get(&writer);
                 assert!(

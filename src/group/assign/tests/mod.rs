@@ -56,6 +56,7 @@ impl TestGroup {
         group
     }
 
+    /// Computes the target assignment, checks that it is valid and idempotent, and stores it as the previous target.
     fn assign(&mut self, assignor: Assignor) -> Vec<PartitionSet> {
         let named = self.topics.values().map(|topic| (topic.id.to_string(), topic.clone()));
         let resolver = TopicResolver::new(Arc::new(TopicsSnapshot(named.collect())));

@@ -32,6 +32,7 @@ fn minimizes_moves() {
             group.members.remove(usize::try_from(random.below(members as u64)).unwrap());
         }
         let targets = group.assign(Assignor::Uniform);
+        // This is the member id of `subscriber(99, ..)`.
         let newcomer = group.members.iter().position(|member| member.member_id == "m00099");
         let received = newcomer.map_or(0, |index| targets[index].count());
         let orphaned = before.len()

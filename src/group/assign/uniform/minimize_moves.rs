@@ -1,8 +1,9 @@
 //! Undoes unnecessary partition moves after balancing.
 //!
 //! With different subscriptions, balancing may move more partitions than the final loads require. A member's *load* is
-//! its partition count, and a *class* is a set of topics with the same subscribers. Each possible saving is a negative
-//! cycle in this graph:
+//! its partition count, and a *class* is a set of topics with the same subscribers. The graph below has a node for each
+//! member, each class and each load. The cost of an edge is the change in the number of moved partitions, so a cycle
+//! with a negative cost is a way to move fewer partitions:
 //!
 //! ```text
 //!  edge                  cost     meaning
@@ -77,6 +78,7 @@ impl Plan {
         }
     }
 
+    /// Builds the graph. Its nodes are numbered in this order: members, classes, loads.
     fn edges(&self) -> Vec<Edge> {
         let (member_count, first_load_node) = (self.load.len(), self.load.len() + self.classes.len());
         let edge = |from, to, cost, partition| Edge { from, to, cost, partition };

@@ -8,8 +8,8 @@
 //! 4. Unnecessary moves are undone ([`minimize_moves`]).
 //! 5. Pairs of moved partitions are swapped if that places more of them in a rack that has a replica.
 //!
-//! Topics with the same subscribers form a *class*. A path search visits each member once, so a group with identical
-//! subscriptions costs O(members) per moved partition.
+//! A member's *load* is its partition count. Topics with the same subscribers form a *class*. A path search visits each
+//! member once, so a group with identical subscriptions costs O(members) per moved partition.
 
 mod minimize_moves;
 
@@ -130,7 +130,8 @@ impl Plan {
     }
 
     pub(super) fn balance(&mut self) {
-        // A member is settled once a failed path search has visited it. Later searches skip settled members.
+        // A member is settled once a failed path search has visited it, because no transfer can improve its load. Later
+        // searches skip settled members.
         let mut is_settled = vec![false; self.load.len()];
         loop {
             let unsettled = || (0..self.load.len()).filter(|member| !is_settled[*member]);
@@ -202,6 +203,7 @@ impl Plan {
         partitions.max_by_key(rank)
     }
 
+    /// Swaps the owners of moved partitions if that puts more of them in a rack that has a replica.
     pub(super) fn align_racks(&mut self) {
         let has_moved = |partition: &PlannedPartition| partition.owner != partition.previous_owner;
         let moved: Vec<_> =

@@ -1,4 +1,5 @@
-//! Injects topic changes, coordinator restarts, transaction markers and clock jumps.
+//! Injects random changes into the group simulation: client faults, topic changes, coordinator restarts, transaction
+//! markers and process suspensions.
 
 use super::*;
 

@@ -1,8 +1,9 @@
-//! Safety checks for every step, and liveness checks for after the faults stop.
+//! The checks of the group simulation. Safety is checked at every step, and liveness after the faults stop.
 
 use super::*;
 
-/// Scenarios that at least one seed must reach for the simulation to be meaningful.
+/// Scenarios that at least one seed must reach for the simulation to be meaningful. A group is *homogeneous* if all
+/// members have the same subscription.
 pub(super) const REQUIRED_SCENARIOS: [&str; 26] = [
     "packet dropped",
     "duplicate heartbeat",

@@ -54,6 +54,8 @@ impl Simulation {
         self.send_commits(index);
     }
 
+    /// Occasionally commits an offset as the current member, or with an identity from an earlier membership. The
+    /// committed offsets are arbitrary.
     pub(super) fn send_commits(&mut self, index: usize) {
         let identity = self.clients[index].member.as_ref().and_then(MemberStateMachine::identity);
         if let Some(identity) = identity.filter(|_| self.one_in(4)) {

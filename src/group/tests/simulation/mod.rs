@@ -56,7 +56,7 @@ struct Simulation {
     packets_sent: u64,
     /// Log entries below this index are committed.
     high_watermark: usize,
-    /// The log index at which each decision's records end.
+    /// The log index at which the records of each command end.
     batch_boundaries: BTreeSet<usize>,
     /// Responses waiting for their records to commit, each with the log index at which those records end.
     deferred_responses: Vec<(usize, Packet)>,
@@ -157,6 +157,7 @@ impl Simulation {
         reply
     }
 
+    /// Advances the clock by up to `max_millis`, but not past the next deadline, and runs the work that is due.
     fn step(&mut self, max_millis: usize) {
         let mut next = self.now().after(Duration::from_millis(1) + self.random_delay(max_millis));
         let members = self

@@ -3,6 +3,7 @@
 use super::*;
 
 impl Simulation {
+    /// Holds back a response until the records written so far are committed.
     pub(super) fn defer_until_commit(&mut self, packet: Packet) {
         self.deferred_responses.push((self.harness.log.len(), packet));
     }
