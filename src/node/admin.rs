@@ -56,7 +56,8 @@ impl Admin<'_> {
         };
         // A directory may be left over from a failed deletion. If so, that failure is the more useful error.
         available.map_err(|conflict| failures.remove(topic).unwrap_or(conflict))?;
-        // The log cannot open while a topic with records lacks partitions, and adding them cannot be undone.
+        // Check the disk space before the new count is committed, which cannot be undone. If the new partitions of a
+        // topic with records cannot be created, the log fails to open.
         if matches!(command, Command::AddPartitions { .. })
             && (1..total).contains(&current_count)
             && total <= MAX_PARTITIONS

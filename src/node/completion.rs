@@ -67,7 +67,8 @@ impl<T> Completion<T> {
         self.awaited.store(true, Ordering::Release);
     }
 
-    /// Wakes the waiting thread without a value, so that it can do other work. Returns `false` if there is no waiter.
+    /// Wakes the waiting thread without a value, so that it can do other work. Returns `false`, and does nothing,
+    /// unless [`Self::mark_awaited`] has been called.
     pub(super) fn wake(&self) -> bool {
         let is_awaited = self.awaited.load(Ordering::Acquire);
         if is_awaited {

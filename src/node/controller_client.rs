@@ -37,7 +37,7 @@ impl ControllerClient {
         &self.mode
     }
 
-    /// Returns this node's membership, or `None` if the log is standalone.
+    /// Returns the component that runs this node as a member of a cluster, or `None` if the log is standalone.
     pub(crate) const fn cluster(&self) -> Option<&Arc<ClusterMember>> {
         match &self.mode {
             ControllerMode::Standalone(_) => None,
@@ -72,7 +72,8 @@ impl ControllerClient {
     /// its followers' fetches. Returns `true` if the metadata caught up first. Returns `false` if the wait ended
     /// because of `followers_decided` or `deadline`.
     ///
-    /// Both sources are used because the controller responds sooner than idle followers fetch, but may be down.
+    /// `followers_decided` must return `true` once the followers' fetches have settled the question. Both sources are
+    /// used because the controller responds sooner than idle followers fetch, but may be down.
     pub(super) async fn wait_for_confirmation(
         &self,
         executor: &Executor,
@@ -88,7 +89,8 @@ impl ControllerClient {
         race(by_followers, async { self.sync_metadata(deadline).await.is_ok() || pending().await }).await
     }
 
-    /// Retries the failed updates of a standalone log's partitions. A member of a cluster does that by itself.
+    /// Updates a standalone log's partitions to match the metadata, if an earlier update failed. Does nothing in a
+    /// cluster, where [`ClusterMember`] retries by itself.
     pub(super) fn reconcile(&self) {
         if let ControllerMode::Standalone(controller) = &self.mode
             && let Ok(mut admin) = controller.lock()
@@ -97,7 +99,7 @@ impl ControllerClient {
         }
     }
 
-    /// Runs `operation` under the admin lock, while nothing else creates or deletes partitions.
+    /// Runs `operation` under the admin lock, which keeps other threads from creating or deleting partitions.
     pub(super) fn exclusively<T>(&self, operation: impl FnOnce() -> T) -> T {
         match &self.mode {
             ControllerMode::Standalone(controller) => {

@@ -3,7 +3,8 @@
 //! 1. The log is opened and recovered as usual, and one entry in its metadata log enables the cluster. From then on,
 //!    the directory cannot be opened as a standalone log.
 //! 2. `meta.properties` gets the cluster id and the node id.
-//! 3. `node.taffrail` is created. From then on, the directory can be opened as a node.
+//! 3. `node.taffrail`, which holds the state of a cluster node, is created. From then on, the directory can be opened
+//!    as a node.
 //!
 //! Each step is atomic, and a repeated call continues with the first step that is missing.
 
@@ -90,7 +91,7 @@ fn enable_cluster(node: &Node, node_id: NodeId, cluster: &ClusterConfig, log_id:
     let topics = node.local_topics().snapshot();
     let partitions = topics.values().flat_map(|topic| topic.local_partitions());
     // Include the coordinator epochs of the existing transaction markers. A coordinator uses its leader epoch as its
-    // coordinator epoch, so a higher epoch in an imported partition would fence it.
+    // coordinator epoch, so it would be fenced by an imported partition whose markers have a higher epoch.
     let epochs = partitions.map(|partition| partition.leader_epoch().max(partition.max_coordinator_epoch()));
     let command = Command::ConvertToCluster {
         cluster_id: cluster.id.clone(),

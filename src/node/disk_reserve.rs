@@ -25,7 +25,7 @@ use crate::types::Timestamp;
 use crate::{metrics, mutants, trace};
 
 const FILE_NAME: &str = "reserve.taffrail";
-/// Creating an internal topic takes about 1 MiB, and there are two.
+/// Creating an internal topic takes about 1 MiB, and a log has two of them.
 pub(crate) const DEFAULT_RESERVE_BYTES: u64 = 4 << 20;
 /// The amount released for the first retry of an operation. It doubles with each further retry.
 const FIRST_RELEASE_BYTES: u64 = 16 << 10;
@@ -302,7 +302,8 @@ impl ReservingFile {
 
 impl StorageFile for ReservingFile {
     fn write(&self, position: u64, slices: &[IoSlice<'_>]) -> io::Result<()> {
-        // An ordinary append is a tail call, because the CPU mispredicts function returns that follow a system call.
+        // Keep the common case a tail call. The CPU mispredicts function returns that follow a system call, so an extra
+        // stack frame would slow down every append.
         if self.priority == Priority::Low && self.reserve.is_complete() {
             self.inner.write(position, slices)
         } else {

@@ -95,7 +95,8 @@ impl Environment {
         TopicId(self.random.lock().uuid())
     }
 
-    /// Returns [`Error::Closed`] once shutdown has begun, or [`Error::Forked`] in a forked child process.
+    /// Returns [`Error::Forked`] in a forked child process, [`Error::Closed`] once shutdown has begun, or else the
+    /// error passed to [`Self::fail`], if any.
     pub(super) fn check_open(&self) -> Result<()> {
         self.check_not_forked()?;
         match (self.closed.get(), self.failure.get()) {

@@ -60,7 +60,8 @@ struct Tasks {
 }
 
 impl Executor {
-    /// Creates an executor that calls `wake_driver` whenever [`Self::deadline`] becomes earlier.
+    /// Creates an executor. Whenever [`Self::deadline`] becomes earlier, it calls `wake_driver`, which must wake a
+    /// thread that calls [`Self::run`].
     pub(super) fn new(clock: Arc<dyn Clock>, wake_driver: impl Fn() + Send + Sync + 'static) -> Arc<Self> {
         Arc::new(Self {
             clock,
@@ -109,8 +110,9 @@ impl Executor {
         self.spawn_boxed(&self.queue, Box::pin(future))
     }
 
-    /// Like [`Self::spawn`], for a task that must continue while an ordinary task waits for the disk. It can run at the
-    /// same time as an ordinary task. It must not access the disk, or lock a replica, partition or coordinator.
+    /// Like [`Self::spawn`], for a control task, which must continue while an ordinary task waits for the disk. It can
+    /// run at the same time as an ordinary task. It must not access the disk, or lock a replica, partition or
+    /// coordinator.
     pub(crate) fn spawn_control<T: Send + 'static>(
         self: &Arc<Self>,
         future: impl Future<Output = T> + Send + 'static,
@@ -235,7 +237,7 @@ impl Executor {
         if has_ready_tasks { Some(MonotonicTime::default()) } else { self.next_timer.get() }
     }
 
-    /// Returns the queue from which the threads of the blocking pool must take their jobs. It ends at shutdown.
+    /// Returns the channel from which the threads of the blocking pool must take their jobs. It is closed at shutdown.
     pub(super) fn enable_blocking_pool(&self) -> Receiver<BlockingJob> {
         let (sender, receiver) = unbounded();
         *self.blocking_jobs.lock() = Some(sender);

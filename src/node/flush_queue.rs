@@ -94,7 +94,7 @@ enum FlushMessage {
 /// Queues a partition for the flush threads when it has unsynced data.
 ///
 /// A partition is queued at most once, from its first unsynced append until its flush deadline. If callers sync all
-/// appends themselves, the partition therefore costs only one wake-up per flush interval.
+/// appends themselves, the partition therefore wakes a flush thread only once per flush interval.
 #[derive(Debug)]
 pub(super) struct PartitionFlusher {
     weak_self: Weak<Self>,

@@ -1,7 +1,7 @@
 //! Converts between the group coordinator's types and the messages that carry them between nodes.
 //!
-//! A request names one group and succeeds or fails as a whole. A failure is the error of the call, so the error fields
-//! of Kafka's responses are not used.
+//! A request names one group and succeeds or fails as a whole. A failure is returned in place of the response, so the
+//! error fields of Kafka's responses are not used.
 
 use std::time::Duration;
 
@@ -89,7 +89,8 @@ pub(super) fn encode_heartbeat_reply(reply: Reply) -> ConsumerGroupHeartbeatResp
     let left =
         ConsumerGroupHeartbeatResponse { member_epoch: LEAVE_EPOCH, ..ConsumerGroupHeartbeatResponse::default() };
     let Reply::Heartbeat(response) = reply else { return left };
-    // The codec rounds up to whole milliseconds, which would let the member keep its partitions for too long.
+    // The codec rounds durations up to whole milliseconds. A longer timeout would let the member keep its partitions
+    // after the coordinator has reassigned them.
     let round_down = |lease: Duration| Duration::new(lease.as_secs(), lease.subsec_millis() * 1_000_000);
     ConsumerGroupHeartbeatResponse {
         member_epoch: response.epoch.to_i32(),

@@ -14,7 +14,8 @@ use crate::partition::Partition;
 use crate::sync::{self, ArcCell, Notify};
 use crate::types::{NodeId, PartitionState, TopicId, TopicPartition};
 
-/// Maps topic names to routes. The log manager updates it, and clients and other components read it.
+/// Maps topic names to the [`Route`]s of their partitions. The log manager updates it, and clients and other components
+/// read it.
 pub(crate) struct LocalTopics {
     env: Arc<Environment>,
     scheduler: Arc<Scheduler>,
@@ -124,7 +125,8 @@ pub(crate) struct Route {
     preferred_follower: Option<NodeId>,
 }
 
-/// The replica that serves a request, which is the leader except for [`Route::preferred_follower`].
+/// The replica to send a request to. [`Route::target`] returns the leader, and [`Route::preferred_follower`] a
+/// follower.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Target<'a> {
     Local(&'a Arc<Replica>),

@@ -1,8 +1,9 @@
 //! Selects partitions for compaction and throttles the work.
 //!
 //! The cleaner compacts the dirtiest partition in steps, and finishes it before selecting another. With an I/O limit,
-//! it pauses after each step. If no partition needs compaction, it waits for the configured backoff. A partition that
-//! fails records its error and is skipped for a while, or until it is reopened.
+//! it pauses after each step. If no partition needs compaction, it waits for the configured backoff. If compaction
+//! fails, the partition stores the error. Depending on the error, the partition is then skipped for a while or until it
+//! is reopened.
 
 use std::sync::Arc;
 

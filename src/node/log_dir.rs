@@ -47,7 +47,7 @@ pub(super) const IMPORT_MARKER_FILE: &str = "import.taffrail";
 const RESERVED_PREFIX: &str = "__taffrail_";
 pub(super) const METADATA_DIR: &str = "__taffrail_metadata-0";
 pub(super) const NODE_STATE_FILE: &str = "node.taffrail";
-/// A voter's identity, in the directory of the metadata log.
+/// The identity of a voter in the metadata quorum. The file is in the directory of the metadata log.
 pub(super) const VOTER_FILE: &str = "voter.taffrail";
 /// Exists while a repair replaces the metadata log.
 pub(super) const REPAIR_MARKER_FILE: &str = "repair.taffrail";
@@ -188,7 +188,8 @@ impl LogDir {
             .map_err(|error| Error::io("add partitions to", &self.directory, error))
     }
 
-    /// Returns `false` for a directory that is named like a partition but contains no partition files.
+    /// Returns `false` for a directory that is named like a partition but contains no partition files, or that is
+    /// hidden and unreadable.
     pub(super) fn is_partition(&self, name: &TopicPartition) -> Result<bool> {
         match check_is_partition(&*self.storage, &self.path(&name.to_string())) {
             Err(Error::InvalidLogDir { .. }) => Ok(false),
@@ -226,8 +227,8 @@ impl LogDir {
         }
     }
 
-    /// Rewrites a `partition.metadata` that differs from that of `expected` in exactly one byte. Topic ids are random,
-    /// so such a file is corrupt and does not belong to another topic.
+    /// Rewrites a `partition.metadata` that differs in exactly one byte from the file for topic id `expected`. Topic
+    /// ids are random, so such a file is corrupt and does not belong to another topic.
     pub(super) fn correct_topic_id(&self, name: &TopicPartition, expected: TopicId) -> Result<()> {
         let path = self.path(&name.to_string()).join(partition_metadata::NAME);
         let expected = partition_metadata::render(&expected.0).into_bytes();
@@ -280,8 +281,8 @@ impl LogDir {
 
     /// Moves a partition to a directory named `<topic>-<n>.<32 hex digits>-stray`, as Kafka does.
     ///
-    /// [`Storage`] cannot rename directories, so the files move one by one. The topic id moves last, which lets the
-    /// next call continue after a crash.
+    /// [`Storage`] cannot rename directories, so the files move one by one. `partition.metadata` moves last, which lets
+    /// the next call continue after a crash.
     pub(super) fn set_aside(&self, name: &TopicPartition, topic_id: TopicId) -> Result<()> {
         let (storage, source) = (&*self.storage, self.path(&name.to_string()));
         let is_topic_id = |entry: &DirEntry| entry.name == partition_metadata::NAME;
@@ -320,7 +321,8 @@ impl LogDir {
     }
 }
 
-/// If `can_rebuild` is set, a corrupt file counts as missing. It is written again from the configuration or metadata.
+/// Reads `meta.properties`. If `can_rebuild` is set, a corrupt file counts as missing, and startup writes it again from
+/// the configuration or metadata.
 fn read_meta_properties(storage: &dyn Storage, directory: &Path, can_rebuild: bool) -> Result<Option<MetaProperties>> {
     let read = if can_rebuild { properties::read_if_intact } else { properties::read };
     read(storage, &directory.join(META_PROPERTIES_FILE))

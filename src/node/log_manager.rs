@@ -1,7 +1,8 @@
 //! Creates, opens, reconfigures and deletes local partitions to match the cluster metadata.
 //!
-//! Every operation is idempotent, so the next call resumes after a crash or an error at any point. A standalone log
-//! publishes a topic only when all its partitions are open. In a cluster, the `ReplicaLoader` decides what to publish.
+//! Every operation is idempotent, so the next call resumes after a crash or an error at any point. *Publishing* a topic
+//! adds it to [`LocalTopics`], where clients find it. A standalone log does so only when all its partitions are open.
+//! In a cluster, the `ReplicaLoader` decides what to publish.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,18 +23,20 @@ use crate::partition::{LogContext, OffsetCheckpoints, Partition, QuotaShare, Quo
 use crate::storage::checkpoint::skip_if_disk_full;
 use crate::types::{Offset, TopicId, TopicPartition};
 
-/// Reconciliation errors by topic name.
+/// The error for each topic whose partitions could not be updated to match the metadata, by topic name.
 pub(super) type TopicErrors = BTreeMap<String, Error>;
 
 /// Owns the log directory and the partitions in it, like Kafka's `LogManager`.
 ///
-/// After startup, callers must hold the `ControllerClient`'s admin lock to call a method that changes the directory.
+/// After startup, callers must hold the admin lock (see `ControllerClient::exclusively`) to call a method that changes
+/// the directory.
 pub(crate) struct LogManager {
     env: Arc<Environment>,
     scheduler: Arc<Scheduler>,
     log_dir: LogDir,
     checkpoints: Arc<OffsetCheckpoints>,
-    /// The controller opens this partition, but it is checkpointed and closed with the others. An observer has none.
+    /// The controller opens this partition, but it is checkpointed and closed with the others. Unset on a node that is
+    /// not a member of the metadata quorum.
     metadata_partition: OnceLock<Partition>,
     /// Whether a partition that is not published may need recovery.
     needs_recovery: AtomicBool,
@@ -93,7 +96,7 @@ impl LogManager {
         self.metadata_partition.get()
     }
 
-    /// Adopts the metadata log of an observer that has joined the quorum.
+    /// Sets the metadata log when this node joins the metadata quorum after startup.
     pub(super) fn set_metadata_partition(&self, partition: Partition) {
         self.metadata_partition.get_or_init(|| partition);
     }
@@ -206,7 +209,8 @@ impl LogManager {
                 image.topic(&name.topic).map_or(Ok(()), |topic| self.log_dir.correct_topic_id(&name, topic.id));
             match corrected.and_then(|()| self.log_dir.read_topic_id(&name)) {
                 Ok(Some(id)) if self.is_foreign(image, &name, id) => {
-                    // If the directory has replaced a replica, the checkpoint must remain to reveal the loss.
+                    // If this log has a topic of the same name, the foreign directory may have overwritten its replica.
+                    // Keep the checkpoint then, so that `is_suspect` detects the loss.
                     if image.topic(&name.topic).is_none() {
                         self.checkpoints.remove(&name);
                     }
@@ -221,8 +225,9 @@ impl LogManager {
                 _ => {}
             }
         }
-        // Save the checkpoints first, because an entry without a directory would look like a lost replica after a
-        // crash. Ignore a failure, because on a full disk the save can succeed only after the deletion.
+        // Save the checkpoints before deleting, because after a crash, a checkpoint entry without a directory would
+        // look like a lost replica. Ignore a failure, because on a full disk the save can succeed only after the
+        // deletion.
         drop(self.checkpoints.save());
         let results = self.scheduler.parallel_map(&strays, |(name, id)| {
             self.log_dir.empty_partition(name)?;

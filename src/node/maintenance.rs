@@ -1,4 +1,5 @@
-//! Periodic work: updating the local partitions to match the metadata, retention, metrics reporting and checkpoints.
+//! Runs a node's periodic jobs. They update the local partitions to match the metadata, apply retention, refill the
+//! disk reserve, report metrics and save checkpoints.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -80,7 +81,7 @@ impl Worker for Maintenance {
             self.controller.reconcile();
             self.retention.maintain_partitions(now, self.log_manager.quota());
             let reserve = self.log_manager.reserve();
-            // The admin lock keeps the directory from being unlocked during the refill.
+            // Refill inside `exclusively`, so that a concurrent shutdown cannot unlock the directory meanwhile.
             let refill = || self.env.check_open().map_or(Ok(()), |()| reserve.refill());
             if !reserve.is_complete()
                 && let Err(error) = self.controller.exclusively(refill)

@@ -11,16 +11,17 @@ use crate::state_machine::{EventContext, RaftStateMachine, StateMachine};
 use crate::sync::{Arc, Mutex, Notify};
 use crate::types::Offset;
 
-/// Limits the entries kept for observers. An observer that is further behind receives a snapshot.
+/// Limits the entries kept for observers, the non-voting nodes that fetch the metadata log. An observer that needs
+/// older entries receives a snapshot.
 const MAX_RECENT_BYTES: usize = 4 << 20;
 
-/// The last included entry and the serialized image.
+/// The id of the last entry that a snapshot includes, and the serialized [`MetadataImage`].
 pub(super) type Snapshot = (EntryId, Bytes);
 
 /// The latest committed image and the most recent entries.
 ///
-/// The local quorum and the metadata fetcher both write to it, and may deliver the same entries. It never moves
-/// backwards.
+/// Entries come from this node's own voter, if it has one, and from fetches from other nodes. Both may deliver the same
+/// entries, so those that are already applied are ignored.
 #[derive(Debug)]
 pub(super) struct MetadataFeed {
     snapshot_interval: u64,

@@ -1,7 +1,7 @@
 //! On-disk storage for the metadata quorum's Raft log and snapshot.
 //!
 //! ```text
-//!   <log>/__taffrail_metadata-0/*.log                 Raft records, one batch per Persist
+//!   <log>/__taffrail_metadata-0/*.log                 Raft records, one batch per write
 //!   <log>/__taffrail_metadata-0/catalogue.taffrail    the latest snapshot, version 0:
 //!
 //!      byte  0  8  index of the last included entry
@@ -9,8 +9,9 @@
 //!           12  .. state machine snapshot
 //! ```
 //!
-//! A snapshot is made durable first. The Raft log is then appended again with a snapshot marker, and the older segments
-//! are deleted. Corruption in the middle of this partition fails the open, because truncating it would lose topics.
+//! A snapshot is made durable first. The remaining Raft log is then rewritten to a new segment with a *snapshot
+//! marker*, a record that names the last entry in the snapshot. Finally, the older segments are deleted. If there is
+//! corruption in the middle of this partition, opening it fails, because truncating it would lose topics.
 //!
 //! A snapshot from another voter is ahead of the local log, so it cannot replace the current snapshot until its marker
 //! has been appended to the log. Until then it is kept in `received.taffrail`, in the same format.

@@ -107,7 +107,8 @@ impl LogMetrics {
         totals
     }
 
-    /// Publishes `topics`, from which `topic` was removed, and keeps that topic's counters in the totals.
+    /// Replaces the node's topics with `topics`, from which `topic` was removed, and keeps that topic's counters in the
+    /// totals.
     pub(super) fn publish_topic_deletion(&self, topic: &Topic, topics: Topics) {
         let counters = Counters::for_topic(topic);
         let mut deleted = self.deleted.lock();
@@ -119,7 +120,8 @@ impl LogMetrics {
         self.topics.publish(topics);
     }
 
-    /// Publishes `topics`, which no longer have the replicas in `removed`, and keeps their counters in the totals.
+    /// Replaces the node's topics with `topics`, which no longer have the replicas in `removed`, and keeps their
+    /// counters in the totals.
     pub(super) fn publish_replica_removal(&self, removed: &[Partition], topics: Topics) {
         let mut reported = self.reported.lock();
         if metrics::ENABLED {
@@ -184,7 +186,7 @@ fn report_topic_gauges(topic: &Topic) -> Counters {
     let mut totals = LogTotals::default();
     let corrupt = topic.local_partitions().filter(|partition| partition.needs_repair()).count();
     metrics::CORRUPT_PARTITIONS.set(&[name], metrics::to_f64(corrupt as u64));
-    // An alert on an increase needs the counter to exist before the first event.
+    // Create the counters at zero, so that a monitoring system sees the first event as an increase.
     for counter in [metrics::CORRUPT_RANGES, metrics::REPAIRED_SEGMENTS, metrics::REPAIRED_BYTES] {
         counter.increment(&[name], 0);
     }

@@ -23,26 +23,28 @@
 //! | [`GroupClient`] | requests to group coordinators on any node, and the heartbeats of local members |
 //! | [`TransactionClient`] | requests to transaction coordinators, and this node's coordinator |
 //! | [`LeaderAppender`] | appends for producers in a cluster, and the verification of their transactions |
-//! | [`RetentionManager`] | retention, subject to the holds of consumer groups |
-//! | [`Maintenance`] | the intervals of reconciliation, retention, metrics and checkpoints |
+//! | [`RetentionManager`] | retention, which can keep records until certain consumer groups have read them |
+//! | [`Maintenance`] | periodic work: retries of failed partition updates, retention, metrics and checkpoints |
 //! | [`Admin`] | requests to create, change and delete topics |
 //!
-//! Calls in the other direction, and calls to clients, go through weak references to traits such as [`ScheduledTask`]
-//! and [`LocalMember`]. The executor's tasks and the router's handlers may hold any component. Closing the node drops
-//! them, which leaves no reference cycles.
+//! Calls to a component further down the table, and calls to clients, go through weak references to traits such as
+//! [`ScheduledTask`] and [`LocalMember`]. The executor's tasks and the router's handlers may hold any component.
+//! Closing the node drops them, which leaves no reference cycles.
 //!
 //! # Lock order
 //!
 //! 1. The node's close lock.
-//! 2. A producer's send lock, under which it may allocate a producer id or call the transaction coordinator. In a
-//!    cluster, it is followed by the lock of the partition's send window, and tasks make those calls instead.
-//!    A group member's send lock is at the same level.
+//! 2. The lock that serializes a producer's sends to one partition. In a standalone log, its holder may allocate a
+//!    producer id or call the transaction coordinator. In a cluster, executor tasks make those calls instead, and the
+//!    lock is followed by the one on the partition's in-flight batches. The lock that serializes a group member's
+//!    requests is at the same level.
 //! 3. The available ids of the [`ProducerIdManager`].
-//! 4. The admin lock of the [`ControllerClient`]. In a cluster, the lock of the `ReplicaLoader`, which is held while
-//!    metadata is applied.
-//! 5. The `QuorumController`, the log cleaner, the flush queue, the metrics, or one transaction context.
-//!    The list of unchecked transactions is locked before a transaction context.
-//! 6. One group context.
+//! 4. The admin lock of the [`ControllerClient`], which serializes changes to the log directory. In a cluster, the lock
+//!    of the `ReplicaLoader`, which is held while metadata is applied.
+//! 5. The `QuorumController`, the log cleaner, the flush queue, the metrics, or one transaction context (a shard of the
+//!    transaction coordinator). The list of open transactions that have not been checked since startup is locked before
+//!    a transaction context.
+//! 6. One group context (a shard of the group coordinator).
 //! 7. In a cluster, the role of one replica.
 //! 8. A partition's locks.
 //! 9. The resize lock of the [`DiskReserve`].

@@ -19,7 +19,7 @@ use crate::sync::{Mutex, Notify};
 use crate::types::ProducerId;
 
 /// `skip_known` ignores ids at or above this value, so that an application that appends with one huge producer id
-/// cannot exhaust the id space. `allocate_unused` skips such ids individually.
+/// cannot exhaust the id space. `allocate_unused` still avoids such ids, because it checks each id that it returns.
 const MAX_SKIPPED_ID: i64 = 1 << 62;
 
 /// Assigns producer ids, and requests a new block when the current one is used up.

@@ -1,6 +1,6 @@
 //! Applies retention to the open partitions, subject to the retention holds of consumer groups.
 //!
-//! A hold keeps records until certain groups have read them, up to a size limit. This module supplies each partition
+//! A *hold* keeps records until certain groups have read them, up to a size limit. This module supplies each partition
 //! with the groups' committed offsets, and reports unread records that were deleted because a hold exceeded its size
 //! limit.
 //!
@@ -63,7 +63,8 @@ impl RetentionManager {
         }
     }
 
-    /// Returns a queue that receives all future losses of a standalone log until it is dropped.
+    /// Returns a queue that receives a [`RetentionLoss`] whenever a standalone log deletes records despite a hold.
+    /// Dropping the queue ends the subscription.
     pub(crate) fn subscribe_to_losses(&self) -> Arc<RetentionLossQueue> {
         let queue = Arc::new(RetentionLossQueue::default());
         self.loss_subscribers.lock().push(Arc::downgrade(&queue));
@@ -88,7 +89,8 @@ impl RetentionManager {
                         trace::warn(self.env.directory(), || format!("partition maintenance failed: {error}"));
                     }
                 }
-                // Sample the appended bytes before compaction or retention removes them.
+                // The result is not needed: the call updates the partition's count of appended bytes, which must happen
+                // before compaction or retention removes those bytes.
                 partition.append_totals();
             }
         }
@@ -172,7 +174,8 @@ impl RetentionManager {
         }
     }
 
-    /// Notifies the subscribers of any unread records in the deleted segments.
+    /// Reports any unread records in the deleted segments: to the subscribers in a standalone log, and to the loss
+    /// history in a cluster.
     fn report_losses(
         &self,
         group_offsets: &HeldGroupOffsets,

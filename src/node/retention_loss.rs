@@ -1,4 +1,5 @@
-//! Tells lag monitors about unread records that retention deleted despite a hold.
+//! Notifies lag monitors of *losses*: records that were deleted before a consumer group read them, although the topic
+//! has a retention hold for that group (see `Retention::hold_for_groups`).
 //!
 //! A standalone log passes each loss to the monitors' queues. In a cluster, a monitor can be on any node, so the leader
 //! keeps a short history that it returns with the partition's statistics.

@@ -78,21 +78,20 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
         self.scheduler.executor().spawn(start).detach();
     }
 
-    /// Returns the contexts, or none if they have not been created. Unlike [`Self::existing_contexts`], never creates
-    /// them.
-    pub(super) fn contexts(&self) -> &[Mutex<K>] {
+    /// Returns the contexts, or none if they have not been initialized, even if the state topic exists.
+    pub(super) fn contexts_if_initialized(&self) -> &[Mutex<K>] {
         self.contexts.get().map_or(&[], Vec::as_slice)
     }
 
-    /// Returns the context that owns `key`, or `None` if the contexts have not been created.
+    /// Returns the context that owns `key`, or `None` if the contexts have not been initialized.
     pub(super) fn context_for(&self, key: &str) -> Option<&Mutex<K>> {
-        let contexts = self.contexts();
+        let contexts = self.contexts_if_initialized();
         contexts.get(shard_index(key, contexts.len()) as usize)
     }
 
     /// Returns the context that owns `key`, or a retriable error if this node does not know the state topic yet.
     pub(super) fn local_context(&self, key: &str) -> Result<&Mutex<K>> {
-        let count = match self.existing_contexts().len() {
+        let count = match self.contexts_if_topic_exists().len() {
             0 => K::partition_count(self.env.cluster()) as usize,
             count => count,
         };
@@ -101,7 +100,7 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
 
     /// Like [`Self::local_context`], for a partition of the state topic.
     pub(super) fn context_at(&self, index: u32) -> Result<&Mutex<K>> {
-        self.existing_contexts().get(index as usize).ok_or_else(|| not_coordinator::<K>(index))
+        self.contexts_if_topic_exists().get(index as usize).ok_or_else(|| not_coordinator::<K>(index))
     }
 
     /// Returns the coordinator's state topic, creating it if necessary.
@@ -164,16 +163,16 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
     /// Returns the coordinator's contexts, creating the state topic if necessary.
     pub(super) fn ensure_contexts(&self) -> Result<&[Mutex<K>]> {
         self.env.check_open()?;
-        match self.contexts() {
+        match self.contexts_if_initialized() {
             [] => Ok(self.get_or_init(&*self.ensure_state_topic()?)),
             contexts => Ok(contexts),
         }
     }
 
-    /// Returns the contexts, creating them on first use, or none if the state topic does not exist. Also works during
-    /// shutdown.
-    pub(super) fn existing_contexts(&self) -> &[Mutex<K>] {
-        match (self.contexts(), self.topics.snapshot().get(K::TOPIC)) {
+    /// Returns the contexts, initializing them on first use, or none if the state topic does not exist. Also works
+    /// during shutdown.
+    pub(super) fn contexts_if_topic_exists(&self) -> &[Mutex<K>] {
+        match (self.contexts_if_initialized(), self.topics.snapshot().get(K::TOPIC)) {
             ([], Some(topic)) => self.get_or_init(topic),
             (contexts, _) => contexts,
         }
@@ -282,7 +281,7 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
 
 type ChangeListener<K> = Arc<dyn Fn(&Mutex<K>) + Send + Sync>;
 
-/// Loads, drives and unloads one shard in a cluster.
+/// Loads one shard in a cluster, completes its writes and unloads it.
 struct ShardTask<K> {
     runtime: Arc<CoordinatorRuntime<K>>,
     index: u32,
@@ -303,7 +302,7 @@ impl<K: CoordinatorKind> ShardTask<K> {
     }
 
     fn context(&self) -> &Mutex<K> {
-        &self.runtime.contexts()[self.index as usize]
+        &self.runtime.contexts_if_initialized()[self.index as usize]
     }
 
     /// Returns the replica and its epoch if the metadata names this node as the leader.
@@ -403,8 +402,8 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> CoordinatorContext<M, 
         responder
     }
 
-    /// Loads the shard if it has records but is not loaded, for example after a write failure. The shard's actions and
-    /// timeouts must proceed even if no request arrives.
+    /// In a standalone log, loads the shard if it has records but is not loaded, for example after a write failure. The
+    /// shard's actions and timeouts must proceed even if no request arrives.
     pub(super) fn reload(&mut self, now: ClockReading) {
         if self.driver.needs_load() {
             self.step(now, Input::Load);

@@ -104,8 +104,8 @@ pub(super) trait NetworkPoller: Send + Sync {
     /// Like [`Self::poll`], but does not run the tasks that the frame wakes.
     fn receive(&self, timeout: Duration);
 
-    /// While [`Self::poll`] runs tasks, returns a number that identifies that call. Meaningful only if a single thread
-    /// calls `poll`.
+    /// While [`Self::poll`] runs tasks, returns a number that identifies that call, so that another thread can detect
+    /// that the call is stuck. Meaningful only if a single thread calls `poll`.
     fn current_dispatch(&self) -> Option<u64>;
 
     /// Interrupts [`Self::poll`] at shutdown.
@@ -252,7 +252,8 @@ impl Scheduler {
 
     /// Notifies the scheduler that a deadline has become earlier. This is cheap if the timer thread is awake.
     ///
-    /// Without background threads, it wakes the listeners, which run the tasks in [`Self::wait`].
+    /// Without background threads, it raises the signals passed to [`Self::listen`], so that a thread blocked in
+    /// [`Self::wait`] runs the tasks.
     pub(crate) fn wake(&self) {
         if self.background_threads {
             self.timer_waker.wake();
@@ -358,7 +359,7 @@ impl Scheduler {
     /// are enabled.
     pub(super) fn parallel_map<T: Sync, R: Send>(&self, items: &[T], operation: impl Fn(&T) -> R + Sync) -> Vec<R> {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        // The work mostly waits for syncs, so use more threads than cores.
+        // The work mostly waits for syncs, so use more threads than cores, but no more than one for every 8 items.
         let threads = (cores * 4).min(items.len().div_ceil(8));
         if threads <= 1 || !self.background_threads {
             return items.iter().map(operation).collect();

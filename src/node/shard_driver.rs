@@ -1,4 +1,5 @@
-//! Connects one coordinator shard to the partition that stores its records.
+//! Connects a coordinator shard to its partition. A *shard* is the state machine for the groups or transactions that
+//! one partition of the coordinator's internal topic stores.
 //!
 //! ```text
 //!  command ─► runner ─► batch ─► partition (page cache) ─► PendingWrite ─┐
@@ -84,7 +85,7 @@ pub(super) struct ShardDriver<M: CoordinatorShard<Reply = Result<R>>, R> {
 enum ShardSource {
     /// The driver loads it on demand.
     Standalone(Arc<Replica>),
-    /// The runtime passes it to [`ShardDriver::activate`].
+    /// The `CoordinatorRuntime` loads it and passes it to [`ShardDriver::activate`].
     Cluster {
         name: TopicPartition,
         /// The error for requests while the shard is not loaded.
@@ -214,7 +215,8 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         self.active.as_ref().map_or(LeaderEpoch(0), |active| active.epoch)
     }
 
-    /// Returns the shard's actions, or none while it has uncommitted changes.
+    /// Returns the side effects that the shard requests, such as writing transaction markers, or none while it has
+    /// uncommitted changes.
     pub(super) fn actions(&self, now: ClockReading) -> Vec<M::Action> {
         self.active.as_ref().map_or_else(Vec::new, |active| active.runner.actions(now))
     }
@@ -319,7 +321,8 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         self.track_write(end_offset, ticket)
     }
 
-    /// Unloads the shard if its replica can no longer commit records.
+    /// Unloads the shard if its replica can no longer commit records, or if more than [`MAX_WAITING_REQUESTS`] requests
+    /// are waiting.
     pub(super) fn unload_if_unavailable(&mut self) {
         let Some(active) = &self.active else { return };
         if let Err(error) = check_can_commit(&active.replica, active.epoch) {
@@ -335,7 +338,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         let replica = self.replica()?;
         match replica.poll_committed(ticket) {
             _ if mutants::is_enabled(mutants::CLUSTER_COORDINATOR_ACKS_EARLY) => self.on_committed(end_offset),
-            // `SKIPS_CORRUPT_RECORDS` only serves to identify the group coordinator for this test-only bug.
+            // Mutants are bugs that tests inject. Here, `SKIPS_CORRUPT_RECORDS` only identifies the group coordinator.
             _ if mutants::commits_before_sync(M::SKIPS_CORRUPT_RECORDS) => self.on_committed(end_offset),
             Some(Ok(())) => self.on_committed(end_offset),
             Some(Err(error)) => self.fail(&error),

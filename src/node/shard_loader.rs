@@ -1,11 +1,11 @@
-//! Loads a coordinator shard by replaying its partition.
+//! Loads a coordinator shard, the state machine for one partition of an internal topic, by replaying that partition.
 //!
 //! A shard that skips corrupt records can miss a transaction marker. The transaction is then treated as aborted, so it
 //! neither stays pending nor commits with the producer's next transaction.
 //!
 //! Detecting a missed marker relies on KIP-890: each transaction has its own producer epoch, and its marker has that
-//! epoch or the next. In imported topics written with the older protocol, transactions share an epoch, so a later
-//! marker can still commit the records.
+//! epoch or the next. In imported topics written with the older protocol, transactions share an epoch, so the marker of
+//! a later transaction can still commit the records whose own marker was missed.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,4 +1,5 @@
-//! Runs the controller of a standalone log, and reconciles the partitions with the committed metadata.
+//! Runs the controller of a standalone log, and *reconciles* the partitions with the committed metadata: it creates,
+//! reconfigures and deletes them to match.
 //!
 //! Any command can change any topic, even if it is rejected or only reads: it may reload the metadata log and so commit
 //! an earlier change whose fsync had failed. Every command must therefore be followed by reconciliation. Other modules
@@ -90,8 +91,9 @@ impl StandaloneController {
         AdminGuard { client: self, reconciled: self.admin_lock.lock() }
     }
 
-    /// Reconciles, and returns the first error for an active topic. Failed deletions do not prevent startup and are
-    /// retried later. The same applies to a topic whose creation a full disk has interrupted.
+    /// Reconciles, and returns the first error for a topic that still exists. Two kinds of failure do not prevent
+    /// startup and are retried later: a failed deletion, and a full disk while creating a topic that has no records
+    /// yet.
     fn reconcile_at_startup(&self) -> Result<()> {
         let image = self.metadata.image();
         let failures = self.lock()?.reconcile();

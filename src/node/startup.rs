@@ -164,7 +164,8 @@ fn lock_directory(
     }
     let exists =
         |name| options.storage.list(&options.directory).is_ok_and(|all| all.iter().any(|entry| entry.name == name));
-    // A directory that has never joined a cluster accepts a corrected id. That can only be checked under the lock.
+    // A directory that has never joined a cluster may be opened with a different cluster id, so that a mistyped id can
+    // be corrected. Whether it has joined can be checked only after it is locked.
     let may_be_unused = cluster.is_some() && exists(NODE_STATE_FILE) && !exists(METADATA_DIR);
     let required_id = cluster_id.filter(|_| !may_be_unused);
     let log_dir = LogDir::open(Arc::clone(&options.storage), &options.directory, required_id).map_err(|error| {

@@ -97,8 +97,8 @@ impl StoredLog {
     /// Returns the topics by name. If `only` is given, omits all others.
     pub(crate) fn topics(&self, only: Option<&str>) -> Result<BTreeMap<String, StoredTopic>> {
         let (image, is_wanted) = (self.image()?, |name: &str| only.is_none_or(|only| only == name));
-        // A standalone log stores every partition in its metadata. For a cluster node or a broker, only the directory
-        // listing shows which partitions are present.
+        // A standalone log has every partition that its metadata lists. For a cluster node or a broker, only the
+        // directory listing shows which partitions are present.
         let is_authoritative = !self.is_cluster_node && image.cluster_id().is_some();
         let mut topics = BTreeMap::new();
         for TopicImage { name, id, config, imported, .. } in image.topics().filter(|topic| is_wanted(&topic.name)) {
@@ -146,7 +146,8 @@ impl StoredLog {
         Ok(ReadOnlyPartition::new(source, topic.config.partition.max_decompressed_bytes))
     }
 
-    /// Replays the new records in one partition of the offsets topic, and then runs a command that changes nothing.
+    /// Replays the new records in one partition of the offsets topic, and then returns the group coordinator's reply to
+    /// `command`, which must be read-only.
     pub(crate) fn query_groups(
         &self,
         topic: &StoredTopic,

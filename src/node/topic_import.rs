@@ -75,8 +75,8 @@ fn plan_import(
     Ok(TopicImport { topic, id, partitions, absent })
 }
 
-/// Returns a partition count with which each group or transactional id in an internal topic maps to the partition that
-/// stores it. Prefers the default count, and then the lowest.
+/// Infers the original partition count of an internal topic: the count for which each group id or transactional id
+/// hashes to the partition that stores it. Prefers the default count, and then the lowest.
 ///
 /// The directory names give only `min_count`, because the last partitions may be on other brokers.
 fn infer_partition_count(log_dir: &LogDir, topic: &str, names: &[TopicPartition], min_count: u32) -> Result<u32> {

@@ -1,12 +1,13 @@
 //! Appends a commit or abort marker to one partition.
 //!
 //! In a cluster, a higher coordinator epoch in the partition fences the marker. A standalone log has only one
-//! coordinator per transactional id, so such a partition must have been copied from elsewhere. The marker is then
-//! written with that epoch, because read-committed consumers are blocked until the transaction ends.
+//! coordinator per transactional id, so a partition with a higher epoch must have been copied from elsewhere. The
+//! marker is then written with the higher epoch, because read-committed consumers are blocked until the transaction
+//! ends.
 //!
 //! A marker must end only its own transaction. After a power loss, an unsynced partition can keep the records of an
-//! aborted transaction but lose its marker and everything after it. That hanging transaction is aborted first, so the
-//! next marker does not commit it.
+//! aborted transaction but lose its marker and everything after it. Before the producer's next marker is appended, that
+//! hanging transaction is aborted, so that the marker does not commit it.
 
 use std::sync::Arc;
 

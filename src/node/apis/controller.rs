@@ -85,7 +85,7 @@ impl Handler {
             return Err(Error::invalid_request("expected exactly one log directory"));
         };
         // Reject a node that follows another metadata log, even though its cluster id matches. It must not receive
-        // replicas or replace a node that is down. Its next metadata fetch reveals the mismatch to it.
+        // replicas or replace a node that is down. The node detects the mismatch itself in its next metadata fetch.
         if request.log_id.is_some() && request.log_id != self.service.image().log_id() {
             return Err(Error::NodeUnavailable { node: id });
         }

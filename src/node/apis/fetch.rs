@@ -151,12 +151,12 @@ mod tests {
         node.scheduler().block_on(node.router().call(NodeId(0), request, MonotonicTime(u64::MAX))).unwrap()
     }
 
-    fn fetch_of(partitions: usize) -> FetchRequest {
+    fn fetch_request(partitions: usize) -> FetchRequest {
         let topic = FetchTopic { topic_id: UNKNOWN, partitions: vec![FetchPartition::default(); partitions] };
         FetchRequest { topics: vec![topic], ..FetchRequest::default() }
     }
 
-    fn lookup_of(topic_id: Option<TopicId>, timestamp: i64) -> ListOffsetsRequest {
+    fn list_offsets_request(topic_id: Option<TopicId>, timestamp: i64) -> ListOffsetsRequest {
         let partitions = vec![ListOffsetsPartition { timestamp, ..ListOffsetsPartition::default() }];
         let topic = ListOffsetsTopic { name: "t".to_owned(), partitions, topic_id };
         ListOffsetsRequest { topics: vec![topic], ..ListOffsetsRequest::default() }
@@ -165,11 +165,11 @@ mod tests {
     #[test]
     fn invalid_and_oversized_requests_are_rejected() {
         for error in [
-            call(&fetch_of(MAX_PARTITIONS_PER_REQUEST + 1)).err(),
-            call(&FetchRequest { session_id: 1, ..fetch_of(1) }).err(),
-            call(&FetchRequest { replica_state: Some(ReplicaState::default()), ..fetch_of(1) }).err(),
-            call(&lookup_of(None, LATEST_TIMESTAMP)).err(),
-            call(&lookup_of(Some(UNKNOWN), -7)).err(),
+            call(&fetch_request(MAX_PARTITIONS_PER_REQUEST + 1)).err(),
+            call(&FetchRequest { session_id: 1, ..fetch_request(1) }).err(),
+            call(&FetchRequest { replica_state: Some(ReplicaState::default()), ..fetch_request(1) }).err(),
+            call(&list_offsets_request(None, LATEST_TIMESTAMP)).err(),
+            call(&list_offsets_request(Some(UNKNOWN), -7)).err(),
         ] {
             assert!(matches!(error, Some(Error::InvalidRequest { .. })), "{error:?}");
         }
@@ -177,9 +177,9 @@ mod tests {
 
     #[test]
     fn unknown_topic_is_reported_for_its_partitions() {
-        let fetched = call(&fetch_of(1)).unwrap();
+        let fetched = call(&fetch_request(1)).unwrap();
         assert!(matches!(fetched.responses[0].partitions[0].error, Some(Error::UnknownTopicId { id: UNKNOWN })));
-        let listed = call(&lookup_of(Some(UNKNOWN), LATEST_TIMESTAMP)).unwrap();
+        let listed = call(&list_offsets_request(Some(UNKNOWN), LATEST_TIMESTAMP)).unwrap();
         assert!(matches!(listed.topics[0].partitions[0].error, Some(Error::UnknownTopicId { id: UNKNOWN })));
     }
 

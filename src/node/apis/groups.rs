@@ -108,8 +108,8 @@ fn member(epoch: Option<u32>, member_id: String, instance_id: Option<String>) ->
     Some(MemberIdentity { member_id, instance_id, epoch: Epoch(epoch?) })
 }
 
-/// Flattens the topics of a request into partitions. Drops duplicates and invalid topic names, because each partition
-/// copies its topic name, so a small request could otherwise use a lot of memory.
+/// Flattens the topics of a request into partitions. Drops duplicates and invalid topic names. Each partition gets a
+/// copy of its topic name, so a small request with an overlong name could otherwise use a lot of memory.
 fn partitions(topics: impl Iterator<Item = (String, Vec<u32>)>) -> Vec<TopicPartition> {
     let mut partitions = BTreeSet::new();
     for (name, indexes) in topics.filter(|(name, _)| check_topic_name(name).is_ok()) {

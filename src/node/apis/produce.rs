@@ -1,6 +1,7 @@
 //! Handles the batches that producers on other nodes send to this node.
 //!
-//! A request may have several batches for one partition. They are appended and answered in order.
+//! A request may have several batches for one partition. They are appended in order, and their results are returned in
+//! the same order.
 
 use std::future::{poll_fn, ready};
 use std::sync::Arc;
@@ -172,14 +173,14 @@ mod tests {
         let ((log, topic), valid) = (start(), batch(|_| {}));
         let mut corrupt = valid.records.to_vec();
         *corrupt.last_mut().unwrap() ^= 1;
-        let overtaking = batch(|builder| builder.producer(ProducerId(7), ProducerEpoch(0), Sequence(3)));
+        let out_of_order = batch(|builder| builder.producer(ProducerId(7), ProducerEpoch(0), Sequence(3)));
         let batches = vec![
             PartitionProduceData::default(),
             PartitionProduceData { records: corrupt.into(), ..valid.clone() },
             PartitionProduceData { records: valid.records.repeat(2).into(), ..valid.clone() },
             PartitionProduceData { index: 1, ..valid.clone() },
             PartitionProduceData { current_leader_epoch: Some(LeaderEpoch(9)), ..valid.clone() },
-            PartitionProduceData { is_pipelined: true, ..overtaking },
+            PartitionProduceData { is_pipelined: true, ..out_of_order },
             batch(|builder| builder.push(&Record::new(&"v".repeat(200))).unwrap()),
             valid,
         ];

@@ -1,4 +1,8 @@
-//! Chooses where each partition of a backup ends, so that no batch is included without those that it depends on.
+//! Chooses the *cut* of a backup: an end for each partition, such that no batch is included without those that it
+//! depends on.
+//!
+//! A backup ends with three passes over all partitions, each of which copies the batches that were appended since the
+//! previous one. The cut lies between the first and the second pass. There are two kinds of dependency:
 //!
 //! - The batches of a transactional producer form a sequence of [`Stage`]s across all partitions. Each one depends on
 //!   all batches of earlier stages.
@@ -102,11 +106,11 @@ impl Dependencies {
 pub(super) struct Boundary {
     pub(super) offset: Offset,
     pub(super) last_stable: Offset,
-    /// The base offset of the last segment, and its copy up to this point.
+    /// The base offset of the last segment, and the state of that segment's copy at this point.
     pub(super) segment: (Offset, FileCopy),
 }
 
-/// The batches that a backup copied from one partition in its three final passes, which the parent module describes.
+/// The batches that a backup copied from one partition in its three final passes.
 #[derive(Debug, Default)]
 pub(super) struct Window {
     /// The batches with dependencies, each with the boundary before it.

@@ -1,9 +1,9 @@
 //! Copies a log without pausing its writer, which may be another process.
 //!
 //! The partitions are copied one after another, so their ends belong to different times. A backup therefore first
-//! *synchronizes* each copy with its source. It then makes three passes that copy only new batches, and chooses a
-//! *cut*: an end offset for each partition, such that no included batch depends on an excluded one. For example, an
-//! offset commit depends on the records that were consumed.
+//! *synchronizes* each copy with its source, which makes the two equal up to the high watermark. It then makes three
+//! passes that copy only new batches, and chooses a *cut*: an end offset for each partition, such that no included
+//! batch depends on an excluded one. For example, an offset commit depends on the records that were consumed.
 //!
 //! ```text
 //!  ───────────────┼──────────────┼───────╥──────┼──────────────┤
@@ -17,7 +17,8 @@
 //! If compaction changes a new batch before a pass has copied it, or if the topics change, the backup synchronizes and
 //! tries again. The copy therefore never lacks a record that compaction replaced with one after the cut.
 //!
-//! The replicas on a node of a cluster lag independently, so each one simply ends at its high watermark.
+//! The replicas on a node of a cluster lag independently, so a consistent cut may not exist. The copy of each one
+//! simply ends at its high watermark.
 
 mod cut;
 mod options;
@@ -47,7 +48,7 @@ use staging::Staging;
 pub use options::{BackupOptions, BackupProgress, BackupReport};
 
 const MAX_ATTEMPTS: usize = 100;
-/// Limits the memory for choosing a cut to about 200 MiB.
+/// The maximum number of dependencies that the three passes may record. Limits their memory to about 200 MiB.
 const MAX_DEPENDENCIES: usize = 1 << 20;
 
 /// Backs up `log` to `target`. `node` is the writer, if it is in this process.

@@ -1,4 +1,4 @@
-//! Keeps the copy of one partition up to date with its source.
+//! Keeps a backup's copy of one partition up to date with the source partition in the log.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -73,8 +73,8 @@ impl PartitionCopy {
         Ok(())
     }
 
-    /// Copies the batches that were appended since the last call, and adds them to `window`. Each of their dependencies
-    /// uses one unit of `budget`.
+    /// Copies the batches that were appended since the last call, and adds them to `window`. `budget` is the number of
+    /// [`Dependencies`] entries that the backup may still record, and is reduced by those of the new batches.
     ///
     /// Returns [`Error::LogChanged`] if the budget runs out, or if the batches were compacted, deleted or truncated.
     pub(super) fn extend(&mut self, window: &mut Window, budget: &mut usize, staging: &mut Staging<'_>) -> Result<()> {

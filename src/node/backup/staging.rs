@@ -30,7 +30,7 @@ impl<'a> Staging<'a> {
         self.progress.copied_bytes
     }
 
-    /// Reserves a staged file for the bytes that follow those of `existing`.
+    /// Returns a copy that reuses the bytes of `existing`, and has a new staged file for the bytes that are appended.
     pub(super) const fn continue_file(&mut self, existing: FileCopy) -> FileCopy {
         self.file_count += 1;
         FileCopy { reused: existing.len, staged: self.file_count, ..existing }

@@ -66,7 +66,8 @@ impl ControllerConnection {
         self.call_controller(self.locator.controller(), request, deadline).await
     }
 
-    /// Sends the request to `node`, and abandons it as soon as another node is known to be the controller.
+    /// Sends the request to `node`, and fails with `Error::NotController` as soon as another node is known to be the
+    /// controller.
     pub(super) async fn call_controller<R: Request>(
         &self,
         node: NodeId,

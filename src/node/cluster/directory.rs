@@ -26,7 +26,8 @@ pub(in crate::node) struct ClusterDirectory {
 }
 
 impl ClusterDirectory {
-    /// Validates the directory and records the start. The clean-shutdown file must not have been removed yet.
+    /// Validates the directory, and records in its [`NodeState`] that the node has started. The clean-shutdown file
+    /// must not have been removed yet.
     pub(in crate::node) fn open(
         log_dir: &LogDir,
         node_id: NodeId,
@@ -47,7 +48,8 @@ impl ClusterDirectory {
         Ok(directory)
     }
 
-    /// Opens the node's metadata log, if it has one. A corrupt log is set aside if there are other voters.
+    /// Opens the node's metadata log, if it has one. If that log is corrupt and there are other voters, moves it to
+    /// another directory and returns no voter.
     pub(in crate::node) fn open_voter(
         &mut self,
         log_dir: &LogDir,
@@ -156,7 +158,8 @@ impl ClusterDirectory {
         mix_seed(self.random.below(u64::MAX), self.state.start_count)
     }
 
-    /// Checks that an up-to-date image continues the metadata that this node applied in its previous run.
+    /// Checks that `image`, which must be up to date, comes from the same metadata log as in this node's previous run,
+    /// and includes everything that the node applied then.
     pub(super) fn check_metadata(&self, directory: &Path, image: &MetadataImage) -> Result<()> {
         check_log_id(directory, self.state.log_id, image.log_id())?;
         if image.includes(self.state.applied) {

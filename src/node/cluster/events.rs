@@ -1,7 +1,8 @@
 //! Reports changes of the cluster metadata as metrics and tracing events.
 //!
-//! Every node reports the changes of all nodes, offline partitions and losses. Only a partition's leader reports its
-//! elections and ISR changes. Changes that cancel out between two applied images are not reported.
+//! Every node reports status changes of any node, partitions that go offline, and records that an unclean election may
+//! have lost. Only a partition's leader reports its elections, reassignments and ISR changes. Changes that cancel out
+//! between two applied images are not reported.
 
 use crate::controller::{MetadataImage, NodeStatus, PartitionImage, TopicImage};
 use crate::metrics::{self, Metric};
@@ -13,7 +14,7 @@ use crate::types::NodeId;
 pub(super) fn report_changes(env: &Environment, previous: &MetadataImage, image: &MetadataImage) {
     let reporter = Reporter { env, node_label: env.node_id().to_string() };
     reporter.report_nodes(previous, image);
-    reporter.report_node_removals(previous, image);
+    reporter.report_cordons_and_removals(previous, image);
     for topic in image.topics() {
         let old = previous.topic_by_id(topic.id);
         if old.is_some_and(|old| std::ptr::eq(old, topic)) {
@@ -59,7 +60,7 @@ impl Reporter<'_> {
         }
     }
 
-    fn report_node_removals(&self, previous: &MetadataImage, image: &MetadataImage) {
+    fn report_cordons_and_removals(&self, previous: &MetadataImage, image: &MetadataImage) {
         for id in previous.nodes().map(|node| node.registration.id) {
             let change = match (previous.is_cordoned(id), image.is_cordoned(id)) {
                 _ if image.node(id).is_none() => "unregistered",

@@ -60,7 +60,7 @@ impl Lifecycle {
         }
     }
 
-    /// Asks the controller to move this node's leaderships.
+    /// Announces a controlled shutdown, which makes the controller elect other leaders for this node's partitions.
     pub(super) async fn shut_down(&self, deadline: MonotonicTime) -> Result<()> {
         self.is_shutting_down.store(true, Ordering::Release);
         let Some(node_epoch) = self.node_epoch() else { return Ok(()) };
@@ -158,7 +158,8 @@ impl Lifecycle {
     }
 }
 
-/// Notices when the executor's ordinary tasks have stopped running, usually because one of them waits for the disk.
+/// Detects that the executor's ordinary tasks have stopped running, usually because one of them waits for the disk.
+/// Heartbeats use a separate queue (see [`Executor::spawn_control`]), so they would otherwise continue.
 struct StallDetector<'a> {
     executor: &'a Arc<Executor>,
     /// An ordinary task that finishes as soon as it runs.

@@ -105,7 +105,8 @@ impl ControllerLocator {
         self.log_id().is_some_and(|id| Some(id) != quorum.log_id) && !self.voters().iter().all(is_included)
     }
 
-    /// Adopts the description of the quorum that node `from` gave, unless it is outdated.
+    /// Adopts the description of the quorum that node `from` sent, unless it is outdated, invalid or
+    /// [unrelated](Self::is_unrelated).
     pub(super) fn observe(&self, from: NodeId, mut quorum: QuorumState) {
         let is_valid = (1..=MAX_VOTERS).contains(&quorum.voters.len()) && quorum.learners.len() <= MAX_VOTERS;
         if !is_valid || self.is_unrelated(&quorum) {
@@ -135,12 +136,13 @@ impl ControllerLocator {
         });
     }
 
-    /// Starts a search if `node` is the last known controller.
+    /// If `node` is the last known controller, marks it as inactive, which starts a search for the active one.
     pub(super) fn mark_unavailable(&self, node: NodeId) {
         self.update(|state| state.quorum.is_active &= state.quorum.controller != node);
     }
 
-    /// Applies `change`, and reports anything that changed other than the members' progress.
+    /// Applies `change`. If the controller, its epoch, its availability or the members changed, wakes the waiters and
+    /// reports the new state.
     fn update(&self, change: impl FnOnce(&mut LocatorState)) {
         let summarize = |quorum: &QuorumState| {
             let keys = |members: &[QuorumReplica]| -> (Vec<_>, Vec<_>) {

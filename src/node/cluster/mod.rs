@@ -8,8 +8,8 @@
 //!                                                     Lifecycle ─► registration and heartbeats
 //! ```
 //!
-//! Requests to the controller go through the router even on the controller's own node. They are rare, and it lets all
-//! nodes share one code path.
+//! Requests to the controller go through the router even on the controller's own node. They are rare, so the overhead
+//! does not matter, and all nodes share one code path.
 
 mod connection;
 mod directory;
@@ -245,7 +245,8 @@ impl ClusterMember {
         })
     }
 
-    /// Rejects an id that no node has had. An initial voter is known even if it has never started.
+    /// Fails if no node with this id has ever joined the cluster. An initial voter is known even if it has never
+    /// started.
     async fn check_known_node(&self, node: NodeId, deadline: MonotonicTime) -> Result<()> {
         let is_known = || {
             self.publisher.image().has_ever_registered(node)
@@ -337,7 +338,8 @@ impl ClusterMember {
         self.block_on(|deadline| self.unclean.elect(partition, deadline))
     }
 
-    /// Clears a partition's loss report if `epoch` is that of its latest unclean election.
+    /// Clears the report of the records that a partition may have lost, if `epoch` is that of its latest unclean
+    /// election.
     pub(crate) fn acknowledge_loss(&self, partition: (TopicId, u32), epoch: LeaderEpoch) -> Result<()> {
         self.block_on(|deadline| self.unclean.acknowledge(partition, epoch, deadline))
     }
@@ -358,7 +360,7 @@ impl ClusterMember {
         check_error_field(response.error).map(|()| first..first.saturating_add(response.producer_id_len.into()))
     }
 
-    /// Tries to move this node's leaderships, so that other nodes need not wait for its session to expire.
+    /// Tries to transfer this node's leaderships to other nodes, so that they need not wait for its session to expire.
     pub(super) fn leave(&self) {
         // A background thread must not block here, because it may be the thread that has to send the request.
         if self.env.check_open().is_err() || self.scheduler.is_background_thread() {
@@ -375,7 +377,7 @@ impl ClusterMember {
         self.publisher.with_loader(|_| operation())
     }
 
-    /// Closes the replicas that are open but not published.
+    /// Closes the replicas that are open but not yet in use. The [`LogManager`] closes the others.
     pub(super) fn close(&self, reason: CloseReason) {
         self.publisher.with_loader(|loader| loader.close_withheld(reason, |_| true));
     }

@@ -15,7 +15,7 @@
 //!   4  count of registered nodes; for each: 4 node id
 //! ```
 //!
-//! Files from earlier releases end before the voters.
+//! Files from earlier releases end before the count of voters.
 
 use std::collections::BTreeSet;
 
@@ -89,7 +89,8 @@ impl NodeState {
         if self.voters.is_empty() { &config.voters } else { &self.voters }
     }
 
-    /// Records a start. Unsynced writes survive an unclean shutdown only if the operating system kept running.
+    /// Records a start. Sets `may_have_lost_data` after an unclean shutdown, unless the boot id shows that the
+    /// operating system kept running, and therefore kept the unsynced writes.
     pub(super) fn record_start(&mut self, log_dir: &LogDir, was_clean: bool) -> Result<()> {
         let boot_id = log_dir.storage.boot_id().map(|id| id.0);
         let boot_id = boot_id.filter(|id| id.len() <= MAX_BOOT_ID_BYTES).unwrap_or_default();

@@ -1,8 +1,9 @@
 //! Applies committed metadata to this node, like Kafka's `BrokerMetadataPublisher`.
 //!
 //! Each round takes the latest image and updates, in this order, the replicas on disk, their roles, and the routes that
-//! clients and coordinators see. Nothing happens until an image contains this node's registration: an earlier one could
-//! name it as a leader although it has lost data, or lack topics whose directories it holds.
+//! clients and coordinators see. Nothing happens until an image contains this node's registration: an earlier image
+//! could name the node as a leader although the node has lost data. It could also lack newer topics, whose directories
+//! would then be removed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -72,8 +73,8 @@ impl MetadataPublisher {
         self.cache.image()
     }
 
-    /// Returns the latest applied version at which the controller knew about all failed replicas. Heartbeats carry it,
-    /// so that a starting node stays fenced until it has reported them.
+    /// Returns the latest applied version at which the controller knew about all failed replicas. Heartbeats carry this
+    /// version, so that a starting node stays fenced until it has reported those replicas.
     pub(super) fn ready_version(&self) -> u64 {
         self.ready_version.load(Ordering::Acquire)
     }
@@ -173,7 +174,7 @@ impl MetadataPublisher {
         if self.env.check_open().is_err() {
             return Remaining::default();
         }
-        if let Err(error) = loader.pin_metadata_log(image, self.connection.locator().voters()) {
+        if let Err(error) = loader.record_metadata_log(image, self.connection.locator().voters()) {
             trace::warn(self.env.directory(), || format!("failed to apply metadata, will retry: {error}"));
             return Remaining { reports: Vec::new(), needs_retry: true };
         }

@@ -1,4 +1,5 @@
-//! Runs the [`QuorumController`] of a voter or learner, and connects it to the other members of the quorum.
+//! Runs the [`QuorumController`] of a voter or learner, and connects it to the other members of the metadata quorum. A
+//! *learner* replicates the metadata log, but does not vote yet.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -27,8 +28,8 @@ const MAX_QUEUED_INPUTS: usize = 4096;
 /// The pause before the metadata log is reloaded after a storage error.
 const RECOVERY_BACKOFF: Duration = Duration::from_millis(250);
 
-/// Queues inputs for the controller, which processes them in rounds on the blocking pool. It is idle until the node
-/// has a metadata log.
+/// Queues inputs for the controller, which processes them on the executor's blocking pool. Each *round* processes all
+/// queued inputs. The host is idle until the node has a metadata log.
 pub(in crate::node) struct QuorumHost {
     env: Arc<Environment>,
     connection: Arc<ControllerConnection>,
@@ -70,7 +71,7 @@ impl QuorumHost {
         host
     }
 
-    /// Creates the metadata log unless it exists, and returns this node's identity in the quorum.
+    /// Creates the metadata log unless it exists, and returns the directory id that identifies this node in the quorum.
     pub(in crate::node) async fn join(self: &Arc<Self>) -> Result<[u8; 16]> {
         let host = Arc::clone(self);
         let join = move || {

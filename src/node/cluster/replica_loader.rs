@@ -3,7 +3,7 @@
 //! A replica that cannot be opened or has lost data is *withheld*: its route has no replica and it takes no role. Once
 //! it is open and the controller has removed it from the ISR and the eligible leader replicas, it is released.
 //!
-//! A replica that is reassigned away and back must start empty, even if this node saw neither change. Its earlier copy
+//! A replica that is reassigned away and back must start empty, even if this node saw neither change. The earlier copy
 //! may be partly deleted, or lack tombstones that the leader has compacted away. A newly assigned replica is therefore
 //! set up in three steps: delete any earlier copy, store the new metadata position in `node.taffrail`, and open the
 //! replica.
@@ -70,12 +70,13 @@ impl ReplicaLoader {
         }
     }
 
-    /// Ties the directory to the metadata log of `image`. This must succeed before the first replica is created.
+    /// Stores the id of the metadata log of `image` in `node.taffrail`, so that the node rejects any other metadata
+    /// log. This must succeed before the first replica is created.
     ///
     /// Also records the image's position, its nodes and `voters`. Once the log id is stored, a failure to record these
     /// is not an error and is retried later. A node with a full or broken disk must still delete topics and learn of
     /// new leaders.
-    pub(super) fn pin_metadata_log(&mut self, image: &MetadataImage, voters: Vec<NodeId>) -> Result<()> {
+    pub(super) fn record_metadata_log(&mut self, image: &MetadataImage, voters: Vec<NodeId>) -> Result<()> {
         // New replicas cannot be opened until the position is stored. If that failed last time, revisit all topics.
         self.has_stale_config |= self.has_stale_position;
         if self.state.log_id.is_some() && !self.remove_earlier_copies(image) {
@@ -138,7 +139,7 @@ impl ReplicaLoader {
         self.open_assigned(&changed, &current);
         let updated: Vec<_> =
             changed.iter().filter_map(|topic| self.update_topic(image, topic, &current, reconfigure_all)).collect();
-        self.save_state();
+        self.clear_reported_losses();
         self.log_manager.set_needs_recovery(!self.withheld.is_empty());
         self.replicas.apply_image(image, node_epoch);
         cache.publish(sync::Arc::clone(image));
@@ -156,7 +157,7 @@ impl ReplicaLoader {
         }
     }
 
-    /// Makes all replicas resign, after the node has failed.
+    /// Makes all replicas stop leading and following, after the node has failed.
     pub(super) fn resign(&self, image: &MetadataImage) {
         self.replicas.apply_image(image, None);
     }
@@ -270,7 +271,7 @@ impl ReplicaLoader {
                 }
             }
         }
-        // Opening a replica removes the evidence of a loss, so the loss is persisted first.
+        // Opening a replica recreates its missing files, which hides that it lost data. Persist the loss first.
         let suspect: BTreeSet<_> =
             requests.iter().filter(|request| self.log_manager.is_suspect(request)).map(PartitionToOpen::id).collect();
         let result = self.state.update(self.log_manager.log_dir(), |state| state.incomplete.extend(&suspect));
@@ -301,7 +302,8 @@ impl ReplicaLoader {
         self.withheld.entry(id).or_insert(Withheld { opened: None, needs_report: true });
     }
 
-    /// Returns `true` if a replica that was just opened may lack committed records.
+    /// Returns `true` if a replica that was just opened may lack committed records. Also records a new loss in
+    /// `node.taffrail`, and truncates or discards the parts of the log that must be fetched again.
     fn check_for_loss(&mut self, request: &PartitionToOpen<'_>, partition: &Partition) -> Result<bool> {
         let report = partition.recovery();
         // Corruption within the log is repaired in place. Only damage to its end can hide that records are missing.
@@ -392,8 +394,8 @@ impl ReplicaLoader {
         Some(opened)
     }
 
-    /// Forgets the losses that the controller has recorded.
-    fn save_state(&mut self) {
+    /// Removes the data losses that the controller has recorded from `node.taffrail`.
+    fn clear_reported_losses(&mut self) {
         let result = self.state.update(self.log_manager.log_dir(), |state| {
             state.may_have_lost_data = false;
             state.incomplete.retain(|id| self.withheld.contains_key(id));

@@ -19,7 +19,7 @@ use crate::protocol::{
 use crate::sync::{self, Mutex, Notify};
 use crate::types::{NodeId, Offset};
 
-/// The maximum size of the metadata in one response. A larger entry reaches observers as part of a snapshot.
+/// The maximum size of the metadata in one response. A larger entry reaches other nodes as part of a snapshot.
 const MAX_RESPONSE_BYTES: usize = 256 << 10;
 
 /// Executes commands, and serves the committed metadata to other nodes.
@@ -73,7 +73,8 @@ impl ControllerService {
         self.confirmed(voter_changes::handle(&self.connection, &self.host, &self.image(), request).await).await
     }
 
-    /// Returns `result` once it is certain that it was not based on outdated metadata.
+    /// Returns `result` after confirming that this node is still the controller, so that the result cannot be based on
+    /// outdated metadata. An error that reports the controller as unavailable is returned at once.
     async fn confirmed<T>(&self, result: Result<T>) -> Result<T> {
         if !result.as_ref().is_err_and(is_unavailable) {
             self.host.confirm_leadership().await?;
@@ -82,7 +83,8 @@ impl ControllerService {
     }
 
     /// Returns the committed entries from `start`, or the id of a snapshot that includes `start`. Waits up to
-    /// `max_wait` for new entries. Without `start`, only describes the metadata log.
+    /// `max_wait` for new entries. Without `start`, only describes the metadata log. If the sender has applied metadata
+    /// that this log lacks, returns only `is_rolled_back` and the description.
     pub(in crate::node) async fn fetch(
         &self,
         from: NodeId,

@@ -9,7 +9,9 @@ use crate::node::executor::race;
 use crate::protocol::FetchMetadataRequest;
 use crate::types::NodeId;
 
-/// Hands over the work of node `node_id`. Does not wait for a quorum whose majority is known to have shut down.
+/// Transfers the partition leaderships of `node_id`, which is this node. If it is the active controller and the other
+/// voters can elect a successor, also resigns. Fails early if a majority of the voters has announced a shutdown,
+/// because nothing can be committed then.
 pub(super) async fn hand_over(
     node_id: NodeId,
     connection: &ControllerConnection,
@@ -39,7 +41,7 @@ pub(super) async fn hand_over(
     service.wait_for_observers(deadline.min(executor.now().after(timeout / 4))).await;
     service.host().resign()?;
     executor.timeout_at(deadline, locator.until_replaced(node_id)).await.ok_or(Error::TimedOut)?;
-    // Stay until the successor is active. Meanwhile this node directs the others to it.
+    // Stay until the successor is active. Until then, this node can tell other nodes which voter has succeeded it.
     connection.call(&FetchMetadataRequest::default(), deadline).await.map(drop)
 }
 

@@ -1,4 +1,4 @@
-//! Sends topic commands to the controller of a cluster.
+//! Sends administrative commands for topics, partitions and nodes to the controller of a cluster.
 //!
 //! A request is sent again if its response is lost. Each request must therefore be idempotent, or its sender must
 //! recognize that an earlier attempt succeeded.

@@ -62,7 +62,8 @@ impl UncleanElections {
         }
     }
 
-    /// Clears a loss report, and waits until this node has applied the change.
+    /// Clears the controller's report of the offsets that were lost in the election of `epoch`, and waits until this
+    /// node has applied the change.
     pub(super) async fn acknowledge(
         &self,
         (topic_id, partition): PartitionId,

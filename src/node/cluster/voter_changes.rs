@@ -90,7 +90,7 @@ pub(super) async fn handle(
     host.leadership().map(|quorum| ChangeVotersResponse { is_complete: is_complete(&quorum), quorum })
 }
 
-/// Asks a node to create a metadata log, and returns its identity.
+/// Asks a node to create a metadata log, and returns its identity in the quorum: its node id and directory id.
 async fn invite(connection: &ControllerConnection, image: &MetadataImage, node_id: NodeId) -> Result<ReplicaKey> {
     let reject = |reason| Error::InvalidVoterChange { node: node_id, reason };
     if image.active_node_epoch(node_id).is_none() {
@@ -108,7 +108,7 @@ pub(super) fn identities(quorum: &QuorumState, node_id: NodeId) -> impl Iterator
     quorum.voters.iter().chain(&quorum.learners).filter(move |member| member.node_id == node_id)
 }
 
-/// A member whose directory id the quorum does not record matches any id.
+/// Returns `true` if `member` has `directory_id`, or if the quorum records no directory id for it.
 fn has_directory(member: &QuorumReplica, directory_id: [u8; 16]) -> bool {
     member.directory_id.is_none_or(|id| id == directory_id)
 }

@@ -1,8 +1,8 @@
 //! Opens, creates and discards the metadata log of a voter or learner.
 //!
-//! `voter.taffrail`, in the directory of the metadata log, holds the node's identity in the quorum. It is separate from
-//! the id of the log directory, so that a node can replace its metadata log and keep its replicas. Version 0 has this
-//! content, with sizes in bytes:
+//! `voter.taffrail`, in the directory of the metadata log, holds the directory id that identifies the node in the
+//! quorum. It is separate from the id of the log directory, so that a node can replace its metadata log and keep its
+//! replicas. Version 0 has this content, with sizes in bytes:
 //!
 //! ```text
 //!  16  directory id
@@ -140,7 +140,8 @@ impl VoterStorage {
         self.start(log, identity.unwrap_or(founder)).map(Some)
     }
 
-    /// Creates an empty metadata log with a new identity, which waits for the leader to add it.
+    /// Creates an empty metadata log with a new identity. The node takes no part in the quorum until the leader adds
+    /// it.
     pub(super) fn create(&mut self, log_dir: &LogDir) -> Result<LocalVoter> {
         self.protocol.check_supports_several_voters()?;
         self.remove_checkpoints()?;
@@ -191,7 +192,8 @@ impl VoterStorage {
         // The identity is kept only for diagnosis, and may be missing.
         let identity = source.join(VOTER_FILE);
         drop(storage.link(&identity, &target.join(VOTER_FILE)));
-        // An empty identity is corrupt, so after a crash the next start continues instead of using a partial log.
+        // Corrupt the identity on purpose by emptying it. After a crash, the next start then calls this method again,
+        // instead of using a log that lacks some of its files.
         write_framed(storage, &identity, VERSION, &[])?;
         for entry in list(storage, &source)?.iter().filter(|entry| entry.name != VOTER_FILE) {
             let path = source.join(&entry.name);

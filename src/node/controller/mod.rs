@@ -6,8 +6,9 @@
 //!  reply ◄─── metadata feed ◄─ Committed ◄─ quorum ◄─────────── on_synced ◄────────────┘
 //! ```
 //!
-//! The leader decides on its own copy of the image, which includes uncommitted events and is discarded when it resigns.
-//! Only committed entries reach the [`MetadataFeed`], whichever node proposed them.
+//! The leader validates each command against its own copy of the [`MetadataImage`], and turns it into events. That copy
+//! includes uncommitted events, and is discarded when the leader resigns. Only committed entries reach the
+//! [`MetadataFeed`], whichever node proposed them.
 //!
 //! A storage error stops the quorum until [`QuorumController::recover`] rebuilds it from disk.
 
@@ -53,7 +54,7 @@ pub(super) enum Input {
     Command(Box<Command>, Responder),
     /// A message from another voter's quorum.
     Message(NodeId, Bytes),
-    /// The reply does not wait for the change to be committed.
+    /// Adds or removes a voter. The reply does not wait for the change to be committed.
     ChangeVoters(VoterChange, Responder),
     /// Transfers the leadership to another voter.
     Resign,
@@ -299,7 +300,8 @@ impl QuorumController {
         }
     }
 
-    /// Decides on a command and proposes its events as one entry. Returns the uncommitted reply.
+    /// Runs a command on the leader's image, and proposes the resulting events as one entry. Returns the uncommitted
+    /// reply.
     fn propose(&mut self, now: ClockReading, command: Command) -> Result<Reply> {
         let Some(leader) = &mut self.leadership else { return Err(self.not_leader()) };
         let Decision { events, reply, .. } = leader.image.decide(now, command);
@@ -318,7 +320,8 @@ impl QuorumController {
         reply
     }
 
-    /// Discards the uncommitted state. The commands that fail with `error` may still be committed later.
+    /// Discards the leader's uncommitted state, and fails the waiting commands with `error`. Those commands may still
+    /// be committed later.
     fn resign(&mut self, error: &Error) {
         for (_, responder, _) in self.leadership.take().into_iter().flat_map(|leader| leader.deferred) {
             responder.complete(Err(error.clone()));

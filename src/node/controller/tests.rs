@@ -1,4 +1,4 @@
-//! Drives the controller with a scripted quorum.
+//! Tests `QuorumController` with a mock quorum, whose outputs each test supplies.
 
 use std::path::Path;
 

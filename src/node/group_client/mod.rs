@@ -1,11 +1,12 @@
-//! Sends group requests to their coordinator, which may be on any node, and keeps this node's members alive.
+//! Sends group requests to their coordinator, which may be on any node, and sends the heartbeats of the group members
+//! on this node.
 //!
 //! In a cluster, requests are retried until their deadline. The methods that return a [`PendingReply`] and the `async`
 //! ones never block on another node. The others are for application threads, and give up after `api_timeout`.
 //!
-//! Each background run handles, in order: leave requests from dropped consumers, heartbeats, and the local
-//! coordinator's writes and timers. Requests that have already arrived are therefore processed before any session
-//! expires.
+//! Each time the scheduler runs the client, it handles, in order: leave requests from dropped consumers, heartbeats,
+//! and the local coordinator's writes and timers. Requests that have already arrived are therefore processed before any
+//! session expires.
 
 mod remote;
 
@@ -112,7 +113,8 @@ impl GroupClient {
         self.send_pending_leaves();
         let seed = self.env.next_seed();
         if self.is_standalone() {
-            // Every join appends records, so the log end offset differs from the one that earlier members used.
+            // Every join appends records to the group's partition of the offsets topic, so its log end offset differs
+            // from the one that went into the seeds of earlier members.
             return Ok(mix_seed(seed, self.coordinator.log_end_offset(group).map_or(0, |end| end.0)));
         }
         let node_seed = mix_seed(seed, self.env.node_id().0.into()).rotate_left(32);
@@ -227,8 +229,8 @@ impl GroupClient {
         self.scheduler.block_on(self.fetch_offsets_async(group, partitions, require_stable, self.env.api_deadline()))?
     }
 
-    /// Starts to fetch stable offsets in a cluster, and raises `signal` when the reply arrives. The caller must check
-    /// their topic ids.
+    /// Starts to fetch stable offsets in a cluster, and raises `signal` when the reply arrives. Offsets are stable if
+    /// no transactional commit of them is pending. The caller must check their topic ids.
     pub(crate) fn begin_fetch_offsets(
         &self,
         group: &str,
@@ -409,7 +411,8 @@ impl GroupClient {
 
 impl ScheduledTask for GroupClient {
     fn deadline(&self) -> Option<MonotonicTime> {
-        // Urgent work gets a deadline of zero. The current time could be later than the caller's own clock reading.
+        // Urgent work gets a deadline of zero rather than the current time. The current time could be later than the
+        // caller's own clock reading, so the work would never appear to be due.
         let is_urgent = self.members().has_pending_leaves() || self.coordinator.has_stale_metadata();
         let urgent = is_urgent.then(MonotonicTime::default);
         urgent.into_iter().chain(self.members().deadline()).chain(self.coordinator.runtime().deadline()).min()
@@ -419,7 +422,7 @@ impl ScheduledTask for GroupClient {
         if self.env.check_open().is_err() {
             return;
         }
-        // Check this first, because the next request to any shard refreshes the cache.
+        // Check this first. The next request to any shard clears the condition, although it updates only that shard.
         let topics_changed = self.coordinator.has_stale_metadata();
         self.send_pending_leaves();
         self.members().send_heartbeats(now.monotonic);
@@ -463,7 +466,8 @@ impl<T> PendingReply<T> {
         self.responder.try_take().map(|reply| reply.and_then(self.convert))
     }
 
-    /// In a standalone log, syncs on this thread until the request has finished. Does nothing in a cluster.
+    /// In a standalone log, syncs the coordinator's writes on this thread until the request has finished. Does nothing
+    /// in a cluster.
     pub(crate) fn drive(&self) {
         if self.task.is_none() {
             self.client.coordinator.wait_for_reply(&self.group, &self.responder);

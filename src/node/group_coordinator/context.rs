@@ -1,4 +1,5 @@
-//! One shard of the group coordinator, and the metadata that it needs.
+//! One shard of the group coordinator, and the metadata that it needs. A *shard* is the state machine for the groups in
+//! one partition of `__consumer_offsets`.
 //!
 //! Shards do not persist the group configuration or the topic metadata. Both are supplied after every load, and the
 //! topics again whenever they change.
@@ -79,7 +80,8 @@ impl GroupContext {
     }
 
     pub(super) fn update_metadata(&mut self, metadata: &ShardMetadata, now: ClockReading) -> Arc<TopicsSnapshot> {
-        // Refresh the cache even if the shard failed to load. A stale cache would keep the scheduler spinning.
+        // Refresh the cache even if the shard failed to load. The scheduler runs the coordinator again for as long as
+        // the cache is stale.
         let topics = metadata.topics();
         let Some(load_count) = self.inner.driver.load_count() else { return topics };
         let applied = self.applied_metadata.as_ref().filter(|applied| applied.load_count == load_count);

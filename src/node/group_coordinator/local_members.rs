@@ -17,7 +17,7 @@ use crate::sync::Mutex;
 const EXPEDITE_BASE_DELAY: Duration = Duration::from_millis(20);
 const EXPEDITE_DELAY_PER_MEMBER: Duration = Duration::from_millis(1);
 
-/// A group member that the node keeps alive between its consumer's polls.
+/// A group member whose heartbeats the node sends between its consumer's polls.
 pub(crate) trait LocalMember: Send + Sync {
     fn group(&self) -> &str;
 
@@ -64,7 +64,8 @@ impl LocalMembers {
 
     /// Ensures that `member.send_heartbeats` is called no later than `deadline`.
     pub(crate) fn schedule(&self, member: &dyn LocalMember, deadline: MonotonicTime) {
-        // Updating the member first lets the scheduler scan the members without locking them or missing a change.
+        // Update the member's deadline before the shared one. `send_heartbeats` reads them in the opposite order, so it
+        // cannot miss the change, although it does not lock the member.
         if member.next_deadline().schedule(deadline) && self.next_deadline.schedule(deadline) {
             self.scheduler.wake();
         }

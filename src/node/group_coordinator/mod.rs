@@ -92,7 +92,7 @@ impl GroupCoordinator {
             });
         }
         let now = self.env.now();
-        for context in self.runtime.existing_contexts() {
+        for context in self.runtime.contexts_if_topic_exists() {
             let mut guard = context.lock();
             if !guard.inner.driver.needs_load() {
                 continue;
@@ -112,8 +112,8 @@ impl GroupCoordinator {
         let context = self.runtime.local_context(request.group())?;
         self.verify_transaction(&request).await?;
         let (group, received_at) = (request.group().to_owned(), self.env.clock().monotonic());
-        // A consumer must not resume from the offsets of a deposed coordinator. Monitoring, which fetches all offsets,
-        // tolerates old ones.
+        // A consumer, which names its partitions, must not resume from the offsets of a deposed coordinator. A fetch of
+        // all offsets is used for monitoring, which tolerates outdated ones.
         if self.env.cluster().is_some() && matches!(request.command, Command::FetchOffsets { partitions: Some(_), .. })
         {
             self.runtime.confirm_leadership(context, received_at).await?;
@@ -145,7 +145,10 @@ impl GroupCoordinator {
     ///
     /// A heartbeat that writes nothing does not prove that this node is still the leader. However, any successor was
     /// elected after this node's leadership was last confirmed, and waits a full session timeout before it removes a
-    /// member.
+    /// member. The session is therefore limited to end one session timeout after that confirmation.
+    ///
+    /// Fails if that time has passed. Also shortens the heartbeat interval to fit the new timeout, and further during a
+    /// rebalance.
     fn limit_session_timeout(
         &self,
         context: &GroupContext,
@@ -195,13 +198,13 @@ impl GroupCoordinator {
     }
 
     pub(super) fn loaded_group_count(&self) -> usize {
-        let contexts = self.runtime.contexts().iter();
+        let contexts = self.runtime.contexts_if_initialized().iter();
         contexts.filter_map(|context| context.lock().inner.driver.shard().map(GroupCoordinatorShard::group_count)).sum()
     }
 
     /// Returns an error for each corrupt record or range that was skipped while loading the shards.
     pub(crate) fn load_errors(&self) -> Vec<Error> {
-        let contexts = self.runtime.contexts().iter();
+        let contexts = self.runtime.contexts_if_initialized().iter();
         contexts.flat_map(|context| context.lock().inner.driver.load_errors().to_vec()).collect()
     }
 
@@ -241,7 +244,7 @@ impl GroupCoordinator {
     /// This must finish before the name is reused. Offset records contain no topic ids, so a reload would attribute
     /// them to the new topic.
     pub(super) fn delete_offsets_for_topic(&self, topic: &str) -> Result<()> {
-        for context in self.runtime.contexts() {
+        for context in self.runtime.contexts_if_initialized() {
             let mut has_offsets = context.lock().may_have_offsets_for(topic);
             while has_offsets && !mutants::is_enabled(mutants::OFFSETS_OUTLIVE_TOPIC) {
                 let delete = Command::DeleteTopicOffsets { topic: topic.to_owned() };
@@ -254,7 +257,8 @@ impl GroupCoordinator {
         Ok(())
     }
 
-    /// Drives the group's shard until `completion` has a value. Only for a standalone log.
+    /// Syncs the pending writes of the group's shard on this thread, until `completion` has a value. Only for a
+    /// standalone log.
     pub(super) fn wait_for_reply<T>(&self, group: &str, completion: &Completion<T>) {
         if let Some(context) = self.runtime.context_for(group) {
             self.runtime.drive_and_schedule(context, completion);
@@ -271,9 +275,10 @@ impl GroupCoordinator {
         if name.topic != OFFSETS_TOPIC {
             return None;
         }
-        let context = self.runtime.existing_contexts().get(name.partition as usize)?;
+        let context = self.runtime.contexts_if_topic_exists().get(name.partition as usize)?;
         let responder = Arc::new(Completion::new());
-        // The caller holds a transaction context lock, so members are notified of any changes later.
+        // Do not use `with_context`. It notifies the local members of changes, which must wait because the caller holds
+        // the lock of a transaction coordinator shard.
         context.lock().step(&self.shard_metadata, now, Input::Marker(marker, Arc::clone(&responder)));
         self.runtime.schedule_context(context);
         Some(responder)
@@ -281,19 +286,19 @@ impl GroupCoordinator {
 
     /// Waits for the result of [`Self::submit_marker`].
     pub(super) fn wait_for_marker(&self, name: &TopicPartition, responder: &MarkerResponder) {
-        if let Some(context) = self.runtime.contexts().get(name.partition as usize) {
+        if let Some(context) = self.runtime.contexts_if_initialized().get(name.partition as usize) {
             self.runtime.drive_and_schedule(context, responder);
         }
     }
 
     /// Returns `true` if the shards must be given newer topic metadata.
     pub(super) fn has_stale_metadata(&self) -> bool {
-        !self.runtime.contexts().is_empty() && self.shard_metadata.is_stale()
+        !self.runtime.contexts_if_initialized().is_empty() && self.shard_metadata.is_stale()
     }
 
     /// Updates the metadata of all shards, completes their finished writes and fires their expired timers.
     pub(super) fn advance(&self, now: ClockReading) {
-        for context in self.runtime.contexts() {
+        for context in self.runtime.contexts_if_initialized() {
             let deadline = self.with_context(context, now, |context| context.advance(&self.shard_metadata, now));
             self.runtime.schedule(deadline);
         }

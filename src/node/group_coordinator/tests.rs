@@ -210,7 +210,7 @@ fn committed_offsets_survive_crash() {
 }
 
 #[test]
-fn ticks_complete_async_commit() {
+fn async_commit_completes_on_scheduler_ticks() {
     let fixture = Fixture::new();
     fixture.create_topic("orders", 2);
     let pending = fixture
@@ -417,7 +417,7 @@ fn departed_static_member_expires() {
 }
 
 #[test]
-fn fenced_producer_commit_fails_without_affecting_others() {
+fn commit_of_fenced_producer_fails_without_affecting_other_commits() {
     let fixture = Fixture::new();
     fixture.create_topic("orders", 1);
     fixture.node.groups().ensure_offsets_topic().unwrap();
@@ -481,7 +481,8 @@ fn load_skips_and_reports_corrupt_records() {
         .unwrap();
 }
 
-/// Returns the byte position of each batch in a segment.
+/// Returns the byte position of each batch in a segment. A batch starts with an 8-byte base offset and the 4-byte
+/// length of the remainder.
 fn batch_positions(bytes: &[u8]) -> Vec<usize> {
     let length = |position: usize| u32::from_be_bytes(bytes[position + 8..position + 12].try_into().unwrap()) as usize;
     let (mut positions, mut position) = (Vec::new(), 0);

@@ -52,7 +52,8 @@ pub(super) struct BrokerMetadata {
 #[derive(Clone)]
 pub(super) struct BrokerTopic {
     pub(super) name: String,
-    /// The last non-empty ISR of each partition. When an ISR becomes empty, its last member still has all records.
+    /// The last non-empty ISR of each partition. An empty ISR is ignored, because the last member before it still has
+    /// all records.
     pub(super) isrs: BTreeMap<u32, Vec<NodeId>>,
 }
 

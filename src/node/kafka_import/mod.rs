@@ -189,7 +189,7 @@ fn prepare_target(options: &NodeOptions) -> Result<LogDir> {
     Ok(target)
 }
 
-/// Rejects a target inside a broker's directory. The broker would no longer start.
+/// Rejects a target inside a broker's directory, because a broker does not start if it finds unknown subdirectories.
 fn check_outside_broker(storage: &dyn Storage, target: &Path) -> Result<()> {
     // The directories that precede a `..` in the path do not contain the target.
     let mut enclosing = std::iter::successors(Some(target), |path| path.file_name().and(path.parent()));

@@ -34,7 +34,7 @@ const BROKER_DEFAULTS: &[(&str, &str)] = &[
     ("unclean.leader.election.enable", "unclean.leader.election.enable"),
 ];
 
-/// These settings determine whether others are valid.
+/// The settings to apply before the others, because they determine whether the others are valid.
 const APPLIED_FIRST: &[&str] = &["cleanup.policy", "message.timestamp.type", "min.compaction.lag.ms"];
 
 /// Returns the configuration of `topic` on `broker`. Adds the settings that cannot be carried over to `skipped`.
@@ -92,7 +92,8 @@ fn apply(config: TopicConfig, name: &str, value: &str) -> Result<TopicConfig, St
         }
         ("min.insync.replicas", _) => return Err("a standalone log has only one replica".to_owned()),
         ("remote.storage.enable", "true") => return Err("records in tiered storage are not imported".to_owned()),
-        // Falling back to the default would remove records that the broker keeps.
+        // These settings have no unlimited value here, so use the largest finite one. Skipping them would apply the
+        // default, which removes records that the broker keeps.
         ("min.compaction.lag.ms" | "delete.retention.ms", _) if is_unlimited => (i64::MAX - 1).to_string(),
         _ => value.to_owned(),
     };

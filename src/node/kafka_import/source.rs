@@ -78,7 +78,8 @@ impl<'a> Source<'a> {
         Ok((Self { storage, directory, cluster_id, next_producer_id, was_clean, metadata_files, partitions }, report))
     }
 
-    /// Returns the files to copy for a partition. Its `partition.metadata` is written from the metadata instead.
+    /// Returns the files to copy for a partition. Omits `partition.metadata`, which the import writes itself, and
+    /// deleted segments.
     pub(super) fn files(&self, name: &TopicPartition) -> Vec<&DirEntry> {
         let Some(files) = self.partitions.get(name) else { return Vec::new() };
         // After a crash, the active segment's indexes are sparse files of 10 MiB each, which recovery rebuilds anyway.

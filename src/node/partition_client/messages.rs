@@ -1,4 +1,5 @@
-//! Converts queries to requests, and responses to results in the order of the queries.
+//! Builds fetch, offset lookup and statistics requests from [`PartitionQuery`]s, and converts each response to results
+//! in the order of the queries.
 
 use crate::error::{Error, Result};
 use crate::node::local_topics::LocalTopics;

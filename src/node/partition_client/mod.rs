@@ -59,8 +59,9 @@ impl PartitionClient {
         }
     }
 
-    /// Fetches from `node`, retrying until it responds. Unless `limits.max_wait` is zero, also repeats the fetch until
-    /// a partition makes progress or fails.
+    /// Fetches from `node`, retrying until it responds. A fetch from a follower is not retried after an error, so that
+    /// the caller can use the leader instead. Unless `limits.max_wait` is zero, also repeats the fetch until a
+    /// partition makes progress or fails.
     ///
     /// Returns fewer results than queries if the size limit is reached. The caller must drop the future when the
     /// leaders change.
@@ -165,18 +166,18 @@ impl PartitionClient {
             return attempt(self.env.node_id(), queries.to_vec()).await;
         }
         // The queries for each leader are retried separately, so that a node that is down does not delay the others.
-        let mut shares: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        let mut by_initial_leader: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (index, query) in queries.iter().enumerate() {
-            shares.entry(self.leader(query).ok().map(|(node, _)| node)).or_default().push((index, *query));
+            by_initial_leader.entry(self.leader(query).ok().map(|(node, _)| node)).or_default().push((index, *query));
         }
-        let chunks = shares.values().flat_map(|share| share.chunks(MAX_PARTITIONS_PER_REQUEST));
+        let chunks = by_initial_leader.values().flat_map(|entries| entries.chunks(MAX_PARTITIONS_PER_REQUEST));
         let calls: Vec<_> = chunks.map(|chunk| self.retry(chunk.to_vec(), policy, attempt)).collect();
         let results: BTreeMap<_, _> = join_all(calls).await.into_iter().flatten().collect();
         results.into_values().collect()
     }
 
-    /// Retries each query until its result is not a routing error, or the deadline passes. Each query is paired with
-    /// its index in the original call, which is also the key of its last result.
+    /// Retries each query until its result is not a [routing error](is_routing_error), or the deadline passes. Each
+    /// query is paired with its index in the original call, which is also the key of its last result.
     async fn retry<T: Copy + Send + Sync, R: Clone + Send + Sync>(
         &self,
         mut pending: Vec<(usize, PartitionQuery<T>)>,

@@ -70,7 +70,8 @@ impl LeaderAppender {
         Ok(acknowledge(replica, &appended, options.acks))
     }
 
-    /// Appends an untrusted batch. `is_pipelined` means that the batch before it has not been acknowledged.
+    /// Appends an untrusted batch. `is_pipelined` means that the producer sent it before its previous batch was
+    /// acknowledged.
     pub(crate) fn append_encoded(
         &self,
         replica: &Arc<Replica>,
@@ -85,8 +86,8 @@ impl LeaderAppender {
         if header.is_transactional() != options.transactional_id.is_some() {
             return Err(Error::InvalidRecord("a batch must be transactional if and only if its request is"));
         }
-        // The partition accepts any sequence once the producer's state has expired, so this batch could be appended
-        // before its predecessor.
+        // Reject a pipelined batch from an unknown producer. The partition accepts any sequence once the producer's
+        // state has expired, so this batch could otherwise be appended before its predecessor.
         if is_pipelined
             && let (Some(producer_id), Some(found)) = (header.producer_id(), header.base_sequence())
             && !partition.has_producer(producer_id)
@@ -102,7 +103,8 @@ impl LeaderAppender {
 
     /// Adds the partition to the transaction at the coordinator, then appends the batch (KIP-890).
     ///
-    /// This runs as a task, so that the attempt can be polled under a lock.
+    /// The work runs in its own task. Polling the returned future therefore only checks for the result, which the
+    /// caller may do while it holds a lock.
     fn start_transaction(
         &self,
         replica: &Arc<Replica>,

@@ -119,7 +119,8 @@ impl ProduceClient {
     }
 }
 
-/// A request that is abandoned once the attempts of all its batches are dropped.
+/// A produce request in flight. The [`Attempt`] of each of its batches holds a reference, so the request is cancelled
+/// once all of them are dropped.
 struct PendingRequest {
     exchange: Arc<Exchange>,
     _task: Task<()>,

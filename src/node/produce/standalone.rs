@@ -31,9 +31,11 @@ impl StandaloneLeader {
         self.0.append_verified(batch)
     }
 
-    /// Lets `producer` start a transaction in each partition, if `add_partitions` succeeds at the coordinator.
+    /// Lets `producer` start a transaction in each partition, if `add_partitions` succeeds at the coordinator. A
+    /// partition records this permission as a *verification guard* (KIP-890), which the transaction's marker clears.
     ///
-    /// The verification guards (KIP-890) are set first, so that a marker written after the response always clears them.
+    /// The guards are set before the coordinator is called. If they were set afterwards, the marker could arrive in
+    /// between, and a guard would remain for a transaction that has ended.
     pub(crate) fn verify<'a>(
         leaders: impl Iterator<Item = &'a Self> + Clone,
         producer: ProducerIdentity,

@@ -1,4 +1,5 @@
-//! Reads batches for consumers on other nodes, and holds their fetches while there is nothing to return.
+//! Reads batches for consumers on other nodes, and *parks* a fetch while there is nothing to return: it delays the
+//! response until records arrive.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -57,9 +58,9 @@ pub(super) fn read(
 
 /// Returns whether the consumer can act on any of the results.
 ///
-/// Routing errors do not count. They are resolved by a metadata change on the consumer's node or on the serving node,
-/// and both nodes already watch for such changes. Every error from a follower counts, because the consumer then
-/// fetches from the leader.
+/// [Routing errors](is_routing_error), such as `NotLeader`, do not count. They are resolved by a metadata change on the
+/// consumer's node or on the serving node, and both nodes already watch for such changes. Every error from a follower
+/// counts, because the consumer then fetches from the leader.
 pub(crate) fn has_progress_or_error(queries: &[PartitionQuery<FetchSpec>], results: &[Result<RawFetch>]) -> bool {
     queries.iter().zip(results).any(|(query, result)| match result {
         Ok(fetched) => fetched.next_offset > query.spec.offset,

@@ -2,7 +2,8 @@
 //! An in-sync follower serves only the fetches that ask for a follower.
 //!
 //! A leader does not learn at once that it has been replaced. The records that it returns are still committed, but its
-//! end offsets are out of date. It therefore *confirms* its leadership before it returns a result that depends on them.
+//! end offsets are out of date. Before it returns a result that depends on those offsets, it therefore *confirms* its
+//! leadership, from its followers' fetches or the controller's metadata.
 
 mod fetch;
 mod stats;
@@ -178,7 +179,8 @@ impl ReadService {
         results
     }
 
-    /// Runs reads that may have to load indexes or decompress batches.
+    /// Calls `read` with the local leader of each query. Uses the blocking pool, because a read may have to load
+    /// indexes or decompress batches.
     async fn read_each<T: Copy + Send + Sync + 'static, R: Send + 'static>(
         &self,
         queries: &[PartitionQuery<T>],
@@ -203,8 +205,8 @@ impl ReadService {
         let read_at = self.executor.now();
         let is_confirmed = |leader: &Arc<Replica>| leader.leadership_confirmed_at(self.executor.now()) >= Some(read_at);
 
-        // A fetch confirms the leadership only as of the previous response, so an idle follower may need two long
-        // polls.
+        // A follower's fetch proves only that it still followed this node when the previous response was sent. An idle
+        // follower may therefore need two long polls to confirm the leadership as of `read_at`.
         let timeout = cluster.max_fetch_wait.saturating_mul(2).saturating_add(CONFIRMATION_MARGIN);
         let deadline = read_at.after(timeout.min(cluster.request_timeout / 2));
         let all_confirmed = || leaders.iter().all(is_confirmed);

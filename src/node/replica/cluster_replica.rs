@@ -1,4 +1,5 @@
-//! Switches a replica between its roles, and passes fetches, responses and time to the current one.
+//! Switches a replica between leading and following, and passes fetches, responses and timer events to its [`Leader`]
+//! or [`Follower`] state.
 //!
 //! # Locking
 //!
@@ -74,7 +75,7 @@ struct State {
     notified: [Offset; 3],
     /// Whether the replica has given up its leadership since it became corrupt. It does so only once, because all
     /// replicas may be corrupt.
-    has_handed_over: bool,
+    has_given_up_leadership: bool,
     /// Set while `replay_after_repair` holds the partition's writer lock. A follower does not fetch meanwhile, because
     /// its append would block the fetcher that it shares with other partitions.
     is_replaying: bool,
@@ -105,7 +106,7 @@ impl ClusterReplica {
             role: Role::Inactive,
             assignment: None,
             notified: [Offset::ZERO; 3],
-            has_handed_over: false,
+            has_given_up_leadership: false,
             is_replaying: false,
             should_discard: false,
         });
@@ -272,21 +273,22 @@ impl ClusterReplica {
 
     fn request_repair(&self, state: &mut State) {
         if !self.partition.needs_repair() {
-            state.has_handed_over = false;
+            state.has_given_up_leadership = false;
             return;
         }
         let Some(Assignment { state: metadata, active_nodes, .. }) = &state.assignment else { return };
         self.controller.repairs.push(self.id);
         let mut candidates = metadata.isr.iter().chain(&metadata.eligible_leaders);
         let has_successor = candidates.any(|node| Some(*node) != metadata.leader && active_nodes.contains_key(node));
-        if matches!(state.role, Role::Leader(_)) && has_successor && !state.has_handed_over {
+        if matches!(state.role, Role::Leader(_)) && has_successor && !state.has_given_up_leadership {
             trace::warn(self.partition.path(), || "giving up the leadership because the replica is corrupt");
-            state.has_handed_over = true;
+            state.has_given_up_leadership = true;
             self.controller.corrupt_leaders.push(self.id);
         }
     }
 
-    /// Returns the partition's replicas and whether their nodes are active, or `None` if a repair has to wait.
+    /// Returns the partition's replicas, in-sync ones first, and whether their nodes are active. Returns `None` if this
+    /// replica has failed or has no assignment, in which case a repair has to wait.
     pub(crate) fn repair_sources(&self) -> Option<Vec<(NodeId, bool)>> {
         let state = self.state.lock();
         let assignment = state.assignment.as_ref().filter(|_| !matches!(state.role, Role::Failed))?;
@@ -304,14 +306,16 @@ impl ClusterReplica {
             .is_some_and(|Assignment { state, .. }| state.isr.contains(&node) || state.eligible_leaders.contains(&node))
     }
 
-    /// Leaves the ISR, and then replaces the log with a copy of the leader's.
+    /// Marks the replica as failed, so that it leaves the ISR. [`Self::recover`] then discards the log, which is
+    /// fetched from the leader again.
     pub(crate) fn copy_log_again(&self) {
         let mut state = self.state.lock();
         state.should_discard = true;
         self.fail(&mut state, &Error::ReplicaUnderRepair { partition: self.partition.name().clone() });
     }
 
-    /// Rebuilds the state that was derived from corrupt data. Blocks while it reads the log.
+    /// After a repair, rebuilds the partition state that was derived from the corrupt data. Blocks while it reads the
+    /// log.
     pub(crate) fn replay_after_repair(&self) {
         self.state.lock().is_replaying = true;
         // A failure poisons the partition, which the next poll handles.
@@ -402,7 +406,7 @@ impl ClusterReplica {
         }
     }
 
-    /// Records a follower's position. After an error, the partition is not in the session.
+    /// Records a follower's position. After an error, the partition is not in the follower's fetch session.
     pub(crate) fn on_fetch(&self, session: &Arc<SessionLink>, fetch: PartitionFetch) -> Result<()> {
         self.forget(session.follower);
         self.with_leader(Some(fetch.leader_epoch), |leader, log| {
@@ -411,7 +415,7 @@ impl ClusterReplica {
         })
     }
 
-    /// Removes the partition from a follower's session.
+    /// Removes the partition from a follower's fetch session.
     pub(crate) fn forget(&self, follower: NodeId) {
         if let Role::Leader(leader) = &mut self.state.lock().role {
             leader.forget(follower);
@@ -512,8 +516,9 @@ impl State {
             Role::Inactive | Role::Follower(_) => {}
             Role::Failed => return,
         }
-        // `Durability::Auto` follows the committed ISR. A pending expansion may be rejected, and during a pending
-        // shrink the high watermark still waits for the old members.
+        // With `Durability::Auto`, a leader syncs its records if it is the only in-sync replica. Use the committed ISR
+        // for this, not a proposed one: an expansion may be rejected, and during a shrink the high watermark still
+        // waits for the old members.
         let is_sole = matches!(self.role, Role::Leader(_)) && state.isr.len() < 2;
         // A replica that is about to be the only one must have synced its records before the others are deleted.
         partition.set_sole_replica(is_sole || reassignment.as_ref().is_some_and(|running| running.target.len() == 1));

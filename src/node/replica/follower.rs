@@ -31,7 +31,8 @@ pub(super) struct Follower {
     reported_synced_offset: Offset,
     /// The log start offset to adopt as soon as the local high watermark allows it.
     target_log_start: Offset,
-    /// The time of the next attempt to advance the log start offset, if a retention pin blocked the previous attempt.
+    /// The time of the next attempt to advance the log start offset, if the previous attempt was blocked by a retention
+    /// pin, with which a reader protects records from deletion.
     recheck_pins_at: Option<MonotonicTime>,
     retry_at: Option<MonotonicTime>,
     backoff: Duration,
@@ -61,8 +62,8 @@ impl Follower {
     }
 
     /// Returns `true` if the high watermark has been stuck below the log end offset for too long, which suggests that
-    /// the leader's updates are not arriving. The ISR does not reveal this, because such a follower may lack no
-    /// records.
+    /// the leader's updates are not arriving. The ISR does not reveal this, because such a follower may have every
+    /// record and so stay in sync.
     pub(super) fn is_stalled(&self, now: MonotonicTime) -> bool {
         self.awaiting_commit.is_some_and(|(_, since)| now.since(since) > MAX_HIGH_WATERMARK_DELAY)
     }
@@ -203,8 +204,8 @@ impl Follower {
         self.fetcher.push(id);
     }
 
-    /// Removes the partition from the fetch session. Otherwise, the old leader would treat the next fetch as proof that
-    /// it still leads the partition.
+    /// Queues the partition for the fetcher, which then removes it from the fetch session. Otherwise, the old leader
+    /// would treat the next fetch as proof that it still leads the partition.
     pub(super) fn resign(self, id: PartitionId) {
         self.fetcher.push(id);
     }

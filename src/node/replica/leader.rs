@@ -1,4 +1,5 @@
-//! A replica's state as the leader: carries out the protocol's decisions, and tracks what each follower has been sent.
+//! A replica's state as the leader. It applies the high watermarks and ISR changes that the `Replication` protocol
+//! computes, and tracks what has been sent in each follower's fetch session (KIP-227).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,6 +24,7 @@ pub(super) struct Leader {
     epoch_start_offset: Offset,
     /// The latest high watermark passed to the partition, which publishes it once the records below it are durable.
     high_watermark: Offset,
+    /// Every assigned replica has synced the records below this offset.
     fully_replicated_offset: Offset,
     followers: BTreeMap<NodeId, RemoteReplica>,
     /// The members of all ISRs proposed in this partition epoch.
@@ -227,7 +229,7 @@ impl Leader {
         }
     }
 
-    /// Wakes the sessions, so that they tell the followers if this replica no longer leads.
+    /// Wakes the fetch sessions, so that they return an error to the followers if this replica no longer leads.
     pub(super) fn resign(self, id: PartitionId) {
         self.session_entries().for_each(|entry| entry.session.changed.push(id));
     }

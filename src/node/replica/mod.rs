@@ -73,8 +73,8 @@ impl Replica {
         self.cluster().map_or(Ok(()), ClusterReplica::check_offsets_available)
     }
 
-    /// Returns whether an append was committed, or `None` if that is not decided yet. In a cluster, the records may
-    /// still be committed after an error.
+    /// Returns `Ok` if an append was committed, an error if it failed, or `None` if it is still pending. In a cluster,
+    /// the records may still be committed after an error.
     pub(crate) fn poll_committed(&self, ticket: AppendTicket) -> Option<Result<()>> {
         match self.cluster() {
             Some(replica) => replica.poll_committed(ticket),
@@ -93,8 +93,8 @@ impl Replica {
         self.changed.until(|| self.poll_committed(ticket)).await
     }
 
-    /// In a cluster, fires when the log start offset, the high watermark, the last stable offset, the role, the ISR or
-    /// the health changes.
+    /// In a cluster, fires when the log start offset, the high watermark, the last stable offset, the role or the ISR
+    /// changes, and when the replica fails or is repaired.
     pub(crate) const fn changed(&self) -> &Notify {
         &self.changed
     }

@@ -1,4 +1,4 @@
-//! The state and the messages that leaders and followers have in common.
+//! The state that a replica has as both leader and follower, and the per-partition contents of follower fetches.
 
 use std::ops::Range;
 
@@ -65,6 +65,7 @@ impl PartitionResponse {
     }
 }
 
+/// Converts the offsets of a partition to the form that the [`Replication`] protocol takes.
 pub(super) fn view(log: &LogState) -> LogView<'_> {
     LogView {
         log_start_offset: log.log_start,

@@ -1,4 +1,5 @@
-//! The leader's side of the fetch sessions.
+//! The leader's side of the followers' fetch sessions (KIP-227). A session remembers the follower's partitions, so that
+//! requests and responses contain only those that changed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,8 +19,8 @@ use crate::types::NodeId;
 
 /// The size limit of a response, which may be exceeded by one batch. Kafka: `replica.fetch.response.max.bytes`.
 pub(super) const MAX_RESPONSE_BYTES: u32 = 8 << 20;
-/// How long a response with only new offsets waits for records. If it were sent at once, the next append of a
-/// synchronous producer would find no fetch waiting, and take two round trips.
+/// How long a response that has no records, only updates such as a new high watermark, waits for records. If it were
+/// sent at once, the next append of a synchronous producer would find no fetch waiting, and take two round trips.
 const OFFSET_UPDATE_DELAY: Duration = Duration::from_millis(10);
 
 type Responses = BTreeMap<PartitionId, Result<PartitionResponse>>;

@@ -1,4 +1,4 @@
-//! The follower's side of a fetch session.
+//! The follower's side of a fetch session (KIP-227), in which each request lists only the partitions that changed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -101,8 +101,8 @@ impl Fetcher {
         }
     }
 
-    /// Sends a fetch, and asks the leader to stop holding it as soon as there is something new to report. Abandoning
-    /// the fetch instead would discard records that are already on their way.
+    /// Sends a fetch, and asks the leader to end the long poll as soon as this node has a change to send, such as a new
+    /// position. Abandoning the fetch instead would discard records that are already on their way.
     async fn send(&self, fetch: FetchRequest) -> Result<FetchResponse> {
         let deadline = self.executor.now().after(self.config.request_timeout);
         let interrupt = InterruptFetchRequest { session_id: fetch.session_id, session_epoch: fetch.session_epoch };

@@ -4,8 +4,8 @@
 //! the source, even one that is out of sync or corrupt elsewhere. A partition therefore recovers completely as long as
 //! each batch is valid on some replica.
 //!
-//! For a compacted log, that is only the last resort, because replicas compact independently. If another replica is
-//! complete and intact, the corrupt one discards its log and copies it again.
+//! For a compacted log, copying a range is only the last resort, because replicas compact independently. If another
+//! replica is complete and intact, the corrupt one discards its log and copies it again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -140,7 +140,11 @@ impl Repairer {
         Ok(None)
     }
 
-    /// Asks each other replica in turn. The range counts as lost only if all of them answer that they do not have it.
+    /// Asks each other replica in turn. The range counts as lost only if all of them respond that they do not have it.
+    ///
+    /// For a compacted log, if a source is intact and has all committed records, starts to copy the whole log again and
+    /// returns `NotFound`. A range from any other source is used only after every replica with all committed records
+    /// has responded.
     async fn search(&mut self, replica: &ClusterReplica, base: Offset, wanted: &WantedRange) -> Search {
         let Some(sources) = replica.repair_sources() else { return Search::NotFound };
         let ((topic_id, partition), leader_epoch) = (replica.id(), wanted.leader_epoch);
@@ -199,7 +203,7 @@ impl Repairer {
     }
 }
 
-/// Serves the repairs of other nodes.
+/// Registers the handler that serves ranges to other nodes that are repairing their replicas.
 pub(super) fn register_handler(router: &Router, executor: &Arc<Executor>, registry: &Arc<Registry>) {
     let (executor, registry) = (Arc::clone(executor), Arc::clone(registry));
     router.register(move |_, request: RepairFetchRequest| {

@@ -1,4 +1,4 @@
-//! Tests of the fetch sessions and replicas of one node. The tests play the other nodes.
+//! Tests of the fetch sessions and replicas of one node. Each test sends the requests that the other nodes would send.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -194,7 +194,7 @@ fn invalid_fetches_change_nothing() {
 }
 
 #[test]
-fn leadership_is_confirmed_up_to_the_response_before_the_latest_fetch() {
+fn fetch_confirms_leadership_as_of_the_previous_response() {
     let node = Fixture::new();
     let confirmed = || [0, 1, 2].map(|index| node.replicas[index].leadership_confirmed_at(node.executor.now()));
     let first = node.advance(SECOND);

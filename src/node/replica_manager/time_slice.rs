@@ -1,4 +1,5 @@
-//! Keeps a task that accesses many partitions on disk from delaying heartbeats.
+//! Makes a task that reads or writes many partitions pause regularly, so that it does not delay the executor's other
+//! tasks, such as heartbeats.
 
 use std::time::Duration;
 

@@ -6,8 +6,8 @@
 //! ```text
 //! u32  CRC-32C of the rest of the frame
 //! u16  protocol version
-//! u8   kind; 0 is a rejection, which ends after these fields; the high bit marks a bulk call
-//! u64  incarnation of the caller
+//! u8   kind; 0 is a rejection, which ends after these fields; the high bit marks a call that transfers records
+//! u64  incarnation of the caller: a random id that changes each time it starts
 //! u64  correlation id
 //! u32  length of the cluster id, then the cluster id
 //! ```

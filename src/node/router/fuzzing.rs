@@ -18,6 +18,7 @@ pub(crate) fn fuzz_frames(mut bytes: &[u8]) {
         let (contents, rest) = rest.split_at(rest.len().min(usize::from(*len)));
         bytes = rest;
         drop(decode(Frame::from(contents.to_vec()), ""));
+        // Use small chunks of an odd size, so that fields span chunk boundaries.
         let frame = seal(vec![0; 4], contents.chunks(7).map(Bytes::copy_from_slice).collect());
         let Some(Decoded::Envelope(envelope)) = decode(frame.clone(), "") else { continue };
         assert_eq!(envelope.clone().encode("").to_bytes(), frame.to_bytes());

@@ -1,4 +1,7 @@
 //! The callee's side of calls: sessions, deduplication and cached responses. Performs no I/O.
+//!
+//! A *session* holds the state of one caller's outstanding calls. Each request carries a [`Window`], which lists the
+//! calls that the caller still waits for. A *probe* asks for the state of one call.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -56,8 +59,8 @@ pub(super) enum Action {
 }
 
 impl Inbound {
-    /// Creates an empty state. Session ids count up from the random `incarnation`, so they do not repeat after a
-    /// restart.
+    /// Creates an empty state. Session ids count up from `incarnation`, a random id for this run of the node, so they
+    /// do not repeat after a restart.
     pub(super) const fn new(incarnation: u64) -> Self {
         Self { last_session_id: incarnation, sessions: BTreeMap::new(), running: BTreeMap::new() }
     }

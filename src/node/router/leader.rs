@@ -104,8 +104,8 @@ impl<'a> LeaderCall<'a> {
         Leader::find(self.topics, self.topic, self.partition)
     }
 
-    /// Returns a timeout error once the deadline passes or a remote leader is replaced. A local leader is not watched,
-    /// because the attempt itself fails if the replica loses its leadership.
+    /// Returns a timeout error once the deadline passes or a remote leader is replaced. A change of a local leader is
+    /// ignored, because the attempt itself fails if the replica loses its leadership.
     async fn give_up_on(&self, leader: &Leader) -> Error {
         let replaced = async {
             match leader.replica {

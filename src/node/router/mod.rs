@@ -3,9 +3,9 @@
 //! # Guarantees
 //!
 //! - A call runs at most once.
-//! - A call that finished or was abandoned before another was sent to the same node never starts after it. Concurrent
-//!   calls may be reordered. A call to a [control handler](Router::register_control) may overtake an abandoned call to
-//!   an ordinary handler, and the reverse.
+//! - If call A finished or was abandoned before call B was sent to the same node, A's handler never starts after B's.
+//!   The exception is that [control handlers](Router::register_control) have their own task queue, so they are not
+//!   ordered relative to other handlers. Concurrent calls may be reordered.
 //! - [`Error::RequestTimedOut`] means that the outcome is unknown. It is returned before the deadline if the response
 //!   can no longer arrive, for example because the peer has restarted.
 //!
@@ -17,8 +17,9 @@
 //! Calls have increasing ids, and each request lists the ids that the caller still waits for. The callee forgets all
 //! other calls, frees their cached responses, and ignores their frames from then on.
 //!
-//! While it waits, the caller sends small probes with exponential backoff. A large request or response is sent again
-//! only if a probe has overtaken it, so a slow link is not flooded with copies.
+//! While it waits, the caller sends small probes with exponential backoff. A probe asks for the state of the call. A
+//! large request or response is sent again only if a later probe or its reply has arrived first, so a slow link is not
+//! flooded with copies.
 
 mod backoff;
 mod envelope;
@@ -141,7 +142,8 @@ impl Router {
         debug_assert!(previous.is_none(), "API key {} has two handlers", R::API_KEY);
     }
 
-    /// Like [`Self::register`], for a handler that runs as a [control task](Executor::spawn_control).
+    /// Like [`Self::register`], for a handler that must keep running while other tasks wait for the disk. It runs as a
+    /// [control task](Executor::spawn_control).
     pub(crate) fn register_control<R: Request, F>(
         &self,
         handler: impl Fn(RequestContext, R) -> F + Send + Sync + 'static,

@@ -1,4 +1,7 @@
 //! The caller's side of the calls to one peer. Performs no I/O.
+//!
+//! A request is sent only within a *session*, whose id the peer assigns in its first reply. While a call is
+//! outstanding, the caller sends *probes*, small frames that ask whether the request or its response was lost.
 
 use std::collections::BTreeMap;
 use std::task::{Poll, Waker};

@@ -34,8 +34,9 @@ use crate::types::{ProducerEpoch, ProducerId, TopicId, TopicPartition};
 
 /// The entry point for transaction requests, and the owner of this node's coordinator.
 ///
-/// In a cluster, calls retry routing errors and [`Error::ConcurrentTransactions`] until their deadline. In a standalone
-/// log, they do all their work on the calling thread, and futures are ready on the first poll.
+/// In a cluster, calls retry routing errors, such as [`Error::NotCoordinator`], and [`Error::ConcurrentTransactions`]
+/// until their deadline. In a standalone log, they do all their work on the calling thread, and futures are ready on
+/// the first poll.
 pub(crate) struct TransactionClient {
     env: Arc<Environment>,
     scheduler: Arc<Scheduler>,
@@ -133,7 +134,8 @@ impl TransactionClient {
         expect_identity(self.call_blocking(id, TxnRequest::InitProducerId { timeout, expected: None })?)
     }
 
-    /// Returns a new identity for `producer`, unless another producer has acquired the id (KIP-360).
+    /// Returns a new producer id and epoch for `producer`, unless another producer has acquired the transactional id
+    /// (KIP-360).
     pub(crate) fn reinitialize(
         &self,
         id: &str,
@@ -340,7 +342,8 @@ impl ScheduledTask for TransactionClient {
         }
     }
 
-    /// Waits for the aborts of dropped transactions, which would otherwise block consumers until they time out.
+    /// Waits for the aborts of dropped transactions, which would otherwise block `read_committed` consumers until the
+    /// transaction timeout.
     fn drain(&self) -> BoxFuture<'_, ()> {
         Box::pin(self.abort_finished.until(|| (self.pending_aborts.load(Ordering::Acquire) == 0).then_some(())))
     }

@@ -30,7 +30,8 @@ use crate::types::{LeaderEpoch, TopicPartition};
 /// How long a request may wait for metadata or for the previous transaction before the client has to retry it.
 const MAX_WAIT: Duration = Duration::from_secs(1);
 
-/// Handles requests and performs the actions of the loaded shards.
+/// Handles requests, and performs the actions that the loaded shards request: writing markers, timing out transactions
+/// and expiring transactional ids.
 pub(in crate::node) struct ClusterCoordinator {
     env: Arc<Environment>,
     executor: Arc<Executor>,
@@ -78,8 +79,9 @@ impl ClusterCoordinator {
         let received = self.executor.now();
         let wait_until = received.after(MAX_WAIT.min(deadline.since(received) / 2));
 
-        // The marker of an unknown partition is skipped, so this node must know a partition before adding it. A later
-        // coordinator knows it too, because its election comes later in the metadata log.
+        // A coordinator treats a partition that is not in its metadata as deleted, and sends it no marker. This node
+        // must therefore know a partition before adding it to a transaction. Any later coordinator then knows it too,
+        // because that coordinator's election comes later in the metadata log.
         let check_partitions = || request.check_partitions(&self.topics.snapshot());
         self.executor.timeout_at(wait_until, self.topics.changed().until(|| check_partitions().ok())).await;
         check_partitions()?;
@@ -132,7 +134,7 @@ impl ClusterCoordinator {
     /// Times out transactions and expires transactional ids.
     pub(super) fn run_timers(self: &Arc<Self>, now: ClockReading) {
         if self.env.check_open().is_ok() && self.runtime.clear_expired_deadline(now.monotonic) {
-            for context in self.runtime.contexts() {
+            for context in self.runtime.contexts_if_initialized() {
                 self.run_actions(context);
                 self.runtime.schedule_context(context);
             }

@@ -69,7 +69,8 @@ impl TransactionContext {
         self.inner.step(now, Input::Command(command, Arc::clone(responder)));
     }
 
-    /// Completes finished writes, runs actions and writes markers, without waiting for syncs.
+    /// Completes finished writes, times out transactions, expires transactional ids and writes markers, without waiting
+    /// for syncs.
     pub(super) fn advance(&mut self, targets: MarkerTargets<'_>, now: ClockReading) {
         self.inner.reload(now);
         self.inner.poll_writes(now);

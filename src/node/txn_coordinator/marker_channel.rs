@@ -1,7 +1,8 @@
 //! Delivers transaction markers to the leaders of their partitions (Kafka: `TransactionMarkerChannelManager`).
 //!
 //! A marker is sent until a leader reports that it is committed, or until this node's metadata shows that the topic was
-//! deleted. A peer that does not know the topic proves nothing, because its metadata may be older.
+//! deleted. An unknown-topic error from another node does not prove a deletion, because that node's metadata may be
+//! older.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -6,8 +6,8 @@
 //! markers are written:
 //!
 //! - The `standalone` module writes and syncs the markers on the producer's thread. It sees every partition and shard,
-//!   so it can also end hanging transactions. The `context` module pairs each shard with its unfinished marker writes,
-//!   which `pending_markers` performs.
+//!   so it can also end *hanging* transactions, which are open in a partition although no shard would end them. The
+//!   `context` module pairs each shard with its unfinished marker writes, which `pending_markers` performs.
 //! - The `cluster` module sends the markers to the partitions' leaders in the background, through `marker_channel`.
 //!   After an unclean election, the `hanging` module replaces the markers that were lost.
 

@@ -94,7 +94,8 @@ impl StandaloneCoordinator {
         let ends_transaction = matches!(command, Command::EndTxn { .. });
         let context = self.runtime.ensure_context_for(id)?;
         if !self.unchecked.lock().is_empty() {
-            // Resolve the hanging transactions first, because the command may overwrite the result of one in the shard.
+            // Resolve the transactions that were open at startup first. The shard remembers only the latest result for
+            // each transactional id, and the command may overwrite it.
             self.advance(context);
             while self.runtime.drive_one_write(context) {}
             self.resolve_hanging_transactions();
@@ -110,7 +111,8 @@ impl StandaloneCoordinator {
         reply
     }
 
-    /// Writes the markers of a prepared transaction and waits for their syncs. Failed markers are retried later.
+    /// Writes the markers of the prepared transaction of `id`, if any, and waits for their syncs. Failed markers are
+    /// retried later.
     ///
     /// The next command for `id` then completes the transaction, in the same append as its own events.
     pub(crate) fn wait_for_markers(&self, id: &str) -> Result<()> {
@@ -136,7 +138,7 @@ impl StandaloneCoordinator {
     /// allocated again, because the state topic may have been imported from a broker.
     pub(super) fn start(&self) {
         self.create_state_topic_for_pending_offsets();
-        let (contexts, now) = (self.runtime.existing_contexts(), self.env.now());
+        let (contexts, now) = (self.runtime.contexts_if_topic_exists(), self.env.now());
         for context in contexts {
             let mut guard = context.lock();
             if !guard.inner.driver.needs_load() {
@@ -162,7 +164,7 @@ impl StandaloneCoordinator {
     /// abort them. Their groups could otherwise never fetch their offsets.
     fn create_state_topic_for_pending_offsets(&self) {
         let Ok(offsets) = self.topics.get(OFFSETS_TOPIC) else { return };
-        if self.runtime.existing_contexts().is_empty()
+        if self.runtime.contexts_if_topic_exists().is_empty()
             && offsets.local_partitions().any(|partition| !partition.open_transactions().is_empty())
             && let Err(error) = self.runtime.ensure_context_for("")
         {
@@ -174,9 +176,9 @@ impl StandaloneCoordinator {
 
     /// Returns the transactions that are open in any partition.
     ///
-    /// Imported topics are skipped until they are configured, because they may be returned to a broker. Producer ids
-    /// that this log did not allocate are also skipped in the application's topics. The application ends those
-    /// transactions itself.
+    /// Imported topics are skipped until they are configured, because their directories may still be copied back to a
+    /// Kafka broker. Producer ids that this log did not allocate are also skipped in the application's topics. The
+    /// application ends those transactions itself.
     fn open_transactions(&self) -> Vec<(TopicPartition, OpenTransaction)> {
         let (topics, image) = (self.topics.snapshot(), self.metadata.image());
         let is_managed = |topic: &&Arc<Topic>| image.topic(&topic.name).is_some_and(|metadata| !metadata.imported);
@@ -194,13 +196,13 @@ impl StandaloneCoordinator {
         open_transactions
     }
 
-    /// Queues markers for transactions that were open at startup but that no coordinator will end.
+    /// Queues markers for *hanging* transactions: those that were open at startup but that no coordinator will end.
     ///
     /// This happens when a power loss drops a marker from an unsynced topic after the coordinator has completed the
     /// transaction. The coordinator's decision is used if it is still known; otherwise the transaction is aborted.
     /// A transaction that may belong to a shard that is not loaded is left for a later call.
     fn resolve_hanging_transactions(&self) {
-        let (mut unchecked, contexts) = (self.unchecked.lock(), self.runtime.contexts());
+        let (mut unchecked, contexts) = (self.unchecked.lock(), self.runtime.contexts_if_initialized());
         if unchecked.is_empty() {
             return;
         }
@@ -258,7 +260,7 @@ impl ScheduledTask for StandaloneCoordinator {
 
     fn run(&self, now: ClockReading) {
         if self.env.check_open().is_ok() && self.runtime.clear_expired_deadline(now.monotonic) {
-            for context in self.runtime.contexts() {
+            for context in self.runtime.contexts_if_initialized() {
                 self.advance(context);
                 self.runtime.schedule_context(context);
             }

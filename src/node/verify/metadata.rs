@@ -70,8 +70,8 @@ impl RecoveredMetadata {
             log = Err("records are missing".to_owned());
         }
         let entries = records.entries();
-        // An undecodable entry with a valid checksum is from a newer release. `Unsupported` keeps a repair from
-        // discarding it.
+        // An undecodable entry with a valid checksum is from a newer release. Reporting it as `Unsupported` keeps a
+        // repair from discarding it.
         if let Err(reason) = entries.and_then(|entries| recovered.replay(entries.values())) {
             verified.problems.push(Problem::new(ProblemKind::Unsupported, &verified.path, reason));
         }

@@ -1,4 +1,5 @@
-//! Keeps the files that a repair changes in `.repair.<n>`, which has the same layout as the repaired directory.
+//! Saves copies of the files that a repair is about to change. They go to the subdirectory `.repair.<n>`, which has the
+//! same layout as the repaired directory.
 //!
 //! While the metadata log is being replaced, `repair.taffrail` holds the name of that directory. The log does not open
 //! in this state, and the next repair starts again from the saved metadata log.
@@ -32,7 +33,8 @@ impl<'a> Originals<'a> {
         sync_directory(storage, root).map(|()| Self { storage, root, name })
     }
 
-    /// Returns the originals of a repair that was interrupted while it replaced the metadata log.
+    /// Returns the directory with the original files of a repair that was interrupted while it replaced the metadata
+    /// log.
     pub(super) fn find_unfinished(storage: &dyn Storage, root: &Path) -> Result<Option<PathBuf>> {
         let name = read_framed(storage, &root.join(REPAIR_MARKER_FILE), MARKER_VERSION, MAX_MARKER_BYTES)?;
         let path = name.map(|name| root.join(&*String::from_utf8_lossy(&name)));

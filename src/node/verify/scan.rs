@@ -25,7 +25,7 @@ use crate::types::{TopicId, TopicPartition};
 const MAX_REPEATED_CHECKS: usize = 2;
 const PROGRESS_INTERVAL_BYTES: u64 = 1 << 20;
 
-/// The contents of a directory.
+/// The kind of directory, as determined from its contents.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Layout {
     /// The files of a single partition.
@@ -198,7 +198,7 @@ impl<'a> Scanner<'a> {
         let verifier =
             PartitionVerifier { storage, path, name, topic_id: Some(METADATA_TOPIC_ID), decode_records: false };
         let mut metadata = RecoveredMetadata::default();
-        let mut partition = self.confirm(&mut |checkpoints| {
+        let mut partition = self.check_repeatedly(&mut |checkpoints| {
             let mut partition = verifier.run(checkpoints, &mut |_| {})?;
             metadata = RecoveredMetadata::read(storage, &mut partition)?;
             Ok(partition)
@@ -222,11 +222,12 @@ impl<'a> Scanner<'a> {
     ) -> Result<VerifiedPartition> {
         let verifier =
             PartitionVerifier { storage: self.storage, path, name, topic_id, decode_records: self.decode_records };
-        self.confirm(&mut |checkpoints| verifier.run(checkpoints, on_bytes))
+        self.check_repeatedly(&mut |checkpoints| verifier.run(checkpoints, on_bytes))
     }
 
-    /// Runs `check`, and keeps only the problems that a concurrent change does not explain.
-    fn confirm(
+    /// Runs `check`. If it finds problems while the log may be running, repeats it and keeps only the problems that
+    /// recur.
+    fn check_repeatedly(
         &mut self,
         check: &mut dyn FnMut(&StoredCheckpoints) -> Result<VerifiedPartition>,
     ) -> Result<VerifiedPartition> {

@@ -59,7 +59,7 @@ fn restarted_callee_does_not_run_old_frames() {
 }
 
 #[test]
-fn slow_link_repeats_a_large_frame_once_per_loss() {
+fn large_frame_on_a_slow_link_is_resent_once_per_loss() {
     // Each case lists the large frames to drop, numbered from 1 in the order in which they are sent.
     for lost in [vec![], vec![1], vec![2], vec![1, 3]] {
         let pair = Pair::connected();
@@ -140,7 +140,7 @@ fn run_with_faults(seed: u64, with_restarts: bool) {
 }
 
 #[test]
-fn all_frames_of_a_call_have_the_priority_of_its_request() {
+fn all_frames_of_a_call_have_the_same_bulk_flag() {
     use crate::protocol::{BrokerHeartbeatRequest, ProduceRequest, QuorumMessageRequest};
 
     fn check<R: Request + Default>(is_bulk: bool) {

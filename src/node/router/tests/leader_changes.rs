@@ -7,7 +7,9 @@ use crate::node::scheduler::Scheduler;
 use crate::types::{LeaderEpoch, PartitionState};
 
 const TOPIC: TopicId = TopicId([1; 16]);
+/// A leader that never responds.
 const SILENT: NodeId = NodeId(1);
+/// A node that responds with `NotLeader`.
 const DEPOSED: NodeId = NodeId(2);
 const HEALTHY: NodeId = NodeId(3);
 
