@@ -1,6 +1,9 @@
 //! Finds anomalies in a history, like Jepsen's Kafka checker. It has no access to the nodes.
+//! The history lists everything that the clients did and saw. It ends with the *final read*, in which a new reader
+//! receives all records. That read determines the order of each partition, and all earlier events must agree with it.
 //!
-//! The final read determines the order of each partition. Everything that the clients saw earlier must agree with it.
+//! Partitions `0..PARTITIONS` belong to the input topic. The *pipeline* copies input partition `n` in transactions to
+//! partition `PARTITIONS + n`, which belongs to the output topic.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -20,7 +23,7 @@ pub(crate) enum Anomaly {
     NeverSent,
     /// The consumer group skipped a record.
     Skipped,
-    /// A group member went back, or started before a committed offset.
+    /// A group member read an offset below its position, or started before a committed offset.
     Rewound,
     /// A record was sent and acknowledged while its producer's node was cut off from all other nodes.
     AcknowledgedInIsolation,

@@ -22,12 +22,12 @@ use crate::support::WATCHDOG;
 pub(crate) const TOPICS: [&str; 4] = [INPUT, OUTPUT, "__consumer_offsets", "__transaction_state"];
 const HISTORY_FILE: &str = "history.txt";
 
-/// Lets only one cluster run at a time, so that tests do not lengthen each other's pauses.
+/// Lets only one cluster run at a time, so that one test's load does not lengthen the failovers that another measures.
 static RUNNING: Mutex<()> = Mutex::new(());
 
 pub(crate) struct Cluster {
     pub(crate) history: History,
-    /// The log of [`CLIENT`].
+    /// The log of the node [`CLIENT`], which runs in the test process.
     log: Log,
     clients: Option<Clients>,
     processes: BTreeMap<u32, NodeProcess>,
@@ -172,6 +172,7 @@ impl Cluster {
     }
 
     /// Waits until each group member and pipeline worker has started and finished a new iteration without an error.
+    /// This takes two events, because the first may end an iteration that began earlier.
     pub(crate) fn wait_for_clients(&mut self) {
         let started = Instant::now();
         for expected in NODES.into_iter().flat_map(|node| [(node, Event::OffsetsCommitted), (node, Event::Processed)]) {
@@ -202,7 +203,7 @@ impl Cluster {
                 && description.quorum.voters.iter().map(|voter| voter.lag).eq(SERVERS.map(|_| Some(0)))
                 && description.quorum.learners.is_empty()
         };
-        // The election also brings the local metadata up to date.
+        // The election also brings this node's metadata up to date, so the second check cannot see a stale state.
         let is_ready = |_: &History| is_healthy() && log.elect_preferred_leaders().is_ok() && is_healthy();
         self.wait_until("all replicas and voters are in sync", is_ready);
     }

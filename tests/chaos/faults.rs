@@ -65,12 +65,13 @@ impl Fault {
 pub(crate) struct Round {
     pub(crate) fault: Fault,
     pub(crate) targets_controller: bool,
-    /// Whether the fault ends at a random time, instead of after the failover.
+    /// Whether the fault ends after a random time, instead of lasting until the other nodes have taken over.
     pub(crate) is_brief: bool,
     pub(crate) seed: u64,
 }
 
-/// Returns endless cycles that inject each fault once. A fault targets the active controller in every other cycle.
+/// Returns an endless sequence of rounds, in cycles that each inject every fault once. A fault that has a target node
+/// hits the active controller in every other cycle, and is brief in every third.
 pub(crate) fn schedule(seed: u64) -> impl Iterator<Item = Round> {
     let (mut rng, mut faults) = (Rng::with_seed(seed), Fault::ALL.to_vec());
     if let Ok(name) = std::env::var("CHAOS_FAULT") {
@@ -138,6 +139,7 @@ impl Round {
         cluster.wait_for_recovery();
     }
 
+    /// Waits for a random time if the round is brief, and otherwise until all nodes except `target` can write again.
     fn wait_during_fault(&self, cluster: &mut Cluster, target: u32, rng: &mut Rng) {
         if self.is_brief {
             thread::sleep(SESSION_TIMEOUT.mul_f64(1.5 * rng.f64()));

@@ -1,7 +1,8 @@
 //! The operations of all clients and their results.
 //!
 //! All processes write lines to one pipe. Short writes to a pipe are atomic, so the lines are in real-time order, and
-//! a killed process leaves no partial line. Lines that are not events only go to the history file.
+//! a killed process leaves no partial line. Every line is copied to the history file, but only the lines that are
+//! events are kept for the checker.
 
 use std::fmt::Display;
 use std::fs::File;

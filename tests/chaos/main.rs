@@ -1,9 +1,9 @@
 //! Injects faults into a cluster of real processes, which use real files and communicate over TCP.
 //!
-//! Nodes 1 to 3 are child processes that hold the replicas and are the voters. Node 0 is client-only, runs in the test
-//! process and never fails. Every node runs an idempotent producer, a member of a consumer group and a worker of an
-//! exactly-once pipeline. Each round injects one fault and waits until the cluster has recovered. At the end, the
-//! checker compares the history of the clients with the records that a new reader receives.
+//! Nodes 1 to 3 are child processes that hold the replicas and form the metadata quorum. Node 0 holds no replicas, runs
+//! in the test process and never fails. Every node runs an idempotent producer, a member of a consumer group and a
+//! worker of an exactly-once pipeline. Each round injects one fault and waits until the cluster has recovered. At the
+//! end, the checker compares the history of the clients with the records that a new reader receives.
 //!
 //! ```text
 //! cargo test --features raft,tcp,tracing --test chaos -- --nocapture
@@ -14,7 +14,7 @@
 //! | `CHAOS_ROUNDS` | The number of rounds. The default, 10, injects each fault once. |
 //! | `CHAOS_SEED` | Selects the faults and their targets. The timing still differs between runs. |
 //! | `CHAOS_FAULT` | Injects only this fault, such as `Wipe`. |
-//! | `CHAOS_CHECK_PAUSES` | If set, a failover that exceeds its bound fails the test. This needs an idle machine. |
+//! | `CHAOS_CHECK_PAUSES` | If set, the test fails if a failover pauses writes for too long. Needs an idle machine. |
 //!
 //! A failed test keeps the nodes' directories and the history, which includes the `tracing` events of nodes 1 to 3.
 #![cfg(unix)]

@@ -17,8 +17,9 @@ use crate::clients::{Clients, OUTPUT, Options, PARTITIONS};
 use crate::history::{Event, History, Recorder};
 use crate::support::child;
 
-/// The node in the test process.
+/// The node in the test process, which holds no replicas.
 pub(crate) const CLIENT: u32 = 0;
+/// The nodes in child processes, which hold the replicas and form the metadata quorum.
 pub(crate) const SERVERS: [u32; 3] = [1, 2, 3];
 pub(crate) const NODES: [u32; 4] = [CLIENT, 1, 2, 3];
 pub(crate) const SESSION_TIMEOUT: Duration = Duration::from_millis(1000);
@@ -54,7 +55,7 @@ pub(crate) fn open(root: &Path, node: u32, ports: &[u16]) -> (Log, u16) {
     (builder.groups(groups).client_only(node == CLIENT).open().unwrap(), port)
 }
 
-/// A node in a child process, which gets `SIGKILL` when this is dropped.
+/// A node in a child process, which gets `SIGKILL` when this value is dropped.
 pub(crate) struct NodeProcess(Child);
 
 impl NodeProcess {
@@ -123,7 +124,8 @@ pub(crate) fn run_if_child(acks: Acks) {
 
 /// Returns the lines of standard input. Ends this process if the test process dies.
 fn receive_commands() -> mpsc::Receiver<String> {
-    // A stopped process cannot notice that its input has closed, so have the kernel kill it instead.
+    // A process that was stopped with `SIGSTOP` cannot notice that its input has closed, so have the kernel kill it
+    // instead.
     #[cfg(target_os = "linux")]
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL)).unwrap();
     let (sender, commands) = mpsc::channel();

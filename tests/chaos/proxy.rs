@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
 use std::sync::{Arc, Condvar, Mutex};
 use std::thread;
 
+/// The state of the link between two nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Link {
     #[default]
@@ -24,7 +25,8 @@ pub(crate) struct Proxy {
 struct Shared {
     link: Mutex<Link>,
     link_changed: Condvar,
-    /// The port of the destination, or `None` while it is down. Another process may then reuse its old port.
+    /// The port of the destination node, or `None` while that node is down, because another process may then reuse its
+    /// old port.
     destination: Mutex<Option<u16>>,
 }
 
@@ -46,7 +48,7 @@ impl Proxy {
         *self.shared.destination.lock().unwrap() = port;
     }
 
-    /// Applies to all bytes that are sent after this call.
+    /// Sets the state of the link for all bytes that are sent after this call.
     pub(crate) fn set_link(&self, link: Link) {
         *self.shared.link.lock().unwrap() = link;
         self.shared.link_changed.notify_all();

@@ -14,8 +14,9 @@ const TEMPORARY: &str = "temporary";
 
 #[derive(Default)]
 pub(crate) struct Admin {
+    /// Whether the [`TEMPORARY`] topic exists, provided that all requests took effect.
     topic_exists: bool,
-    /// Whether a failed request may still create or delete the topic.
+    /// Whether a failed request may still create or delete the [`TEMPORARY`] topic.
     is_in_doubt: bool,
     has_recovered: bool,
 }

@@ -1,4 +1,5 @@
-//! Everything that was ever committed to a partition, regardless of later compaction and retention.
+//! The model's copy of everything that a partition's high watermark has ever passed, including the records that
+//! compaction or retention has since removed.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -8,7 +9,8 @@ use taffrail::record::{ControlRecord, RecordView};
 use taffrail::types::{IsolationLevel, LeaderEpoch, ProducerId};
 use taffrail::{Offset, Partition, ReadOptions, Result};
 
-/// Returns a record's id, which is its index in the `History`, or `None` for markers and records of internal topics.
+/// Returns the id in a record's first header, which is the record's index in the `History`, or `None` for markers and
+/// records of internal topics.
 pub(crate) fn record_id(record: &RecordView<'_>) -> Option<usize> {
     Some(usize::from_be_bytes(record.headers().next()?.value()?.try_into().ok()?))
 }

@@ -10,11 +10,13 @@ use crate::rng::Rng;
 use crate::support::cluster::DIRECTORY;
 use crate::world::World;
 
-/// Flips a bit in a voter's identity, if the quorum can do without that voter. The node keeps its replicas.
+/// Flips a bit in the file that identifies a node as a member of the metadata quorum, if the quorum keeps a majority
+/// without that node. The node then rejoins the quorum as if it had lost its disk, but keeps its replicas.
 pub(crate) fn corrupt_voter_identity(world: &World, rng: &mut Rng, node: u32) {
     let (storage, model) = (world.cluster.storage(node), &mut *world.model.lock());
     let path = Path::new(DIRECTORY).join("__taffrail_metadata-0/voter.taffrail");
-    // Skip runs with voter changes: the node may remember itself as the only voter, and rightly refuse to start.
+    // Skip runs with voter changes. There, the node's last known voter set may contain only itself, in which case it
+    // correctly refuses to start, because no other voter could restore its metadata.
     if !world.plan.changes_voters
         && model.metadata.keeps_majority(Some(node))
         && let Some(bytes) = storage.contents(&path)
@@ -25,18 +27,19 @@ pub(crate) fn corrupt_voter_identity(world: &World, rng: &mut Rng, node: u32) {
     }
 }
 
-/// Flips a bit in a random segment of a user or internal topic, or deletes that segment.
+/// Flips a bit in a random segment of a user or internal topic, or deletes that segment. Skips the replicas that have
+/// suffered another fault since the node last opened them.
 pub(crate) fn corrupt_segment(world: &World, rng: &mut Rng, node: u32) {
     let (storage, Model { partitions, trace, .. }) = (world.cluster.storage(node), &mut *world.model.lock());
     let mut candidates: Vec<_> = partitions
         .iter_mut()
         .filter(|(_, partition)| {
-            partition.state().replicas.contains(&NodeId(node)) && !partition.unrecovered.contains_key(&node)
+            partition.state().replicas.contains(&NodeId(node)) && !partition.damage_since_open.contains_key(&node)
         })
         .collect();
     let choice = rng.index(candidates.len());
     let Some(((topic, index), partition)) = candidates.get_mut(choice) else { return };
-    partition.unrecovered.insert(node, Damage::Corruption);
+    partition.damage_since_open.insert(node, Damage::Corruption);
     let directory = Path::new(DIRECTORY).join(format!("{topic}-{index}"));
     let is_segment =
         |path: &PathBuf| path.starts_with(&directory) && path.extension().is_some_and(|extension| extension == "log");

@@ -3,8 +3,8 @@
 //! The injector waits until a dead node restarts to decide whether the node also lost power or its disk. The other
 //! nodes cannot observe this delay, and by then the injector knows which replicas the controller still relies on.
 //!
-//! The `protection` module limits the faults that can destroy data. `protection::try_damage` injects nothing: it
-//! returns whether such a fault is allowed and, if so, counts the node as damaged until it has recovered.
+//! The `protection` module limits the faults that can destroy data. It marks the affected node as damaged until the
+//! node has recovered, and refuses a fault if too many nodes are marked.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -67,7 +67,7 @@ enum Loss {
     Disk,
     /// A segment, or one bit of it.
     Segment,
-    /// One bit of its identity in the quorum, which makes its metadata log unusable.
+    /// One bit of the file that identifies the node in the metadata quorum, which makes its metadata log unusable.
     VoterIdentity,
 }
 
@@ -80,7 +80,8 @@ enum Repair {
 }
 
 pub(crate) struct FaultInjector {
-    /// Each run leaves out some kinds of faults and emphasizes others.
+    /// [`WEIGHTS`], each multiplied by a random factor, so that a run leaves out some kinds of faults and emphasizes
+    /// others.
     weights: [(u64, Kind); WEIGHTS.len()],
     max_interval_ms: u64,
     next_fault: MonotonicTime,
@@ -113,7 +114,7 @@ impl Actor for FaultInjector {
                 None => protection::clear_damage_if_recovered(&mut world.model.lock(), node),
             }
         }
-        let voter = world.model.lock().metadata.latest_voter.take();
+        let voter = world.model.lock().metadata.last_node_to_vote.take();
         if !world.is_fault_phase() {
             cluster.set_faults(Faults::NONE);
             world.plan.nodes().for_each(|node| cluster.storage(node).clear_faults());
@@ -207,8 +208,8 @@ impl FaultInjector {
             }
             Kind::PowerLossAfterVote => self.awaits_vote = true,
             Kind::DiskFull | Kind::IoErrors => {
-                if protection::try_damage(&mut world.model.lock(), &world.plan, node, Damage::DiskErrors) {
-                    protection::mark_unrecovered(&mut world.model.lock(), node, Damage::DiskErrors);
+                if protection::mark_damaged_if_safe(&mut world.model.lock(), &world.plan, node, Damage::DiskErrors) {
+                    protection::mark_replicas_until_reopened(&mut world.model.lock(), node, Damage::DiskErrors);
                     break_disk(world, rng, &storage, kind);
                     self.repairs.insert(node, (end, Repair::FixDisk));
                 }
@@ -252,15 +253,15 @@ fn restart(world: &World, rng: &mut Rng, node: u32, loss: Loss) {
         || (loss == Loss::Power && world.plan.durability == Durability::Sync);
     let keeps_quorum = loss != Loss::Disk || world.model.lock().metadata.keeps_majority(Some(node));
     let damage = if loss == Loss::Segment { Damage::Corruption } else { Damage::LostData };
-    let is_allowed =
-        is_harmless || (keeps_quorum && protection::try_damage(&mut world.model.lock(), &world.plan, node, damage));
+    let is_allowed = is_harmless
+        || (keeps_quorum && protection::mark_damaged_if_safe(&mut world.model.lock(), &world.plan, node, damage));
     let (cluster, loss) = (&world.cluster, if is_allowed { loss } else { Loss::Nothing });
     world.log(format_args!("node {node} restarts and has lost: {loss:?}"));
     match loss {
         Loss::Nothing => {}
         Loss::Power => {
             world.count("power losses");
-            protection::mark_unrecovered(&mut world.model.lock(), node, Damage::LostData);
+            protection::mark_replicas_until_reopened(&mut world.model.lock(), node, Damage::LostData);
             cluster.power_loss(node);
         }
         Loss::Segment => corrupt_segment(world, rng, node),

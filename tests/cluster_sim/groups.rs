@@ -31,7 +31,7 @@ struct GroupPartition {
 
 impl GroupPartition {
     /// Returns the committed offsets that the coordinator may report once the commit at `acknowledged_index` has
-    /// succeeded: the offset of that commit or of any later one.
+    /// succeeded: the offset of that commit or of any later one. For `None`, returns 0 and the offset of every commit.
     fn allowed_offsets(&self, acknowledged_index: Option<usize>) -> Vec<Offset> {
         acknowledged_index
             .map_or_else(|| [&[Offset::ZERO], &self.commits[..]].concat(), |index| self.commits[index..].to_vec())
@@ -110,6 +110,7 @@ pub(crate) struct Member {
     session: Option<Session>,
 }
 
+/// One consumer of a [`Member`], from when it opens until it is closed or dropped.
 struct Session {
     id: u64,
     consumer: Consumer,

@@ -1,4 +1,5 @@
-//! The records that producers sent and the results that they received, checked against the committed logs.
+//! The records that producers sent and the results that they received, checked against the records that the partitions
+//! commit.
 
 use std::collections::BTreeMap;
 
@@ -86,7 +87,8 @@ impl History {
         self.decide(self.records[record].transaction.unwrap(), is_commit);
     }
 
-    /// Records the result of a transaction according to its producer or one of its partitions.
+    /// Records the result of a transaction according to its producer or one of its markers. Checks that all reports
+    /// agree, that a committed transaction has all of its records, and that no other one consumed its inputs.
     pub(crate) fn decide(&mut self, id: usize, is_commit: bool) {
         let transaction = &mut self.transactions[id];
         let earlier = transaction.is_committed.replace(is_commit);

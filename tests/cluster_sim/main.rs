@@ -1,7 +1,7 @@
 //! Deterministic simulation of a cluster on in-memory storage and a faulty network, in virtual time.
-//!
-//! A seed chooses a `plan`, and schedules the actors and the faults. When the faults stop, the cluster and all of its
-//! clients must recover within a bounded time. A step is one millisecond. The same seed reproduces the run exactly.
+//! A seed chooses the cluster's configuration (a [`Plan`]), and schedules the actors (simulated clients) and the
+//! faults. When the faults stop, the cluster and all of its clients must recover within a bounded time. A step is one
+//! millisecond. The same seed reproduces the run exactly.
 //!
 //! With the feature `raft`, the cluster has several voters. Without it, node 0 is the only one.
 //!
@@ -15,7 +15,7 @@
 //! `simulation` runs the main loop, and `world` holds the state that the actors share.
 //!
 //! - Actors: `producers`, `transactions`, `readers`, `groups`, `admin`, `reassignments` and `voters`.
-//! - Faults: `faults` and `corruption`, limited by `protection`.
+//! - Faults: `faults` and `corruption`. `protection` keeps them from destroying the last copy of a record.
 //! - Checks: `observer` and `replicas` build one `committed_log` per partition and compare all replicas with it.
 //!   `history` compares the committed logs with the clients' results, like Jepsen's Kafka workload. `quorum_observer`
 //!   and `metadata` check the metadata quorum. `model` holds all this state.
@@ -178,8 +178,9 @@ fn same_seed_produces_same_trace() {
     }
 }
 
+/// Checks the simulator itself: if faults may destroy every copy of a record, it must report lost records.
 #[test]
-fn loss_is_reported_without_replica_protection() {
+fn simulator_detects_loss_if_faults_are_unlimited() {
     if std::env::var_os("SIM_SEED").is_some() {
         return;
     }

@@ -1,4 +1,7 @@
 //! The invariants of the metadata quorum: its elections, its committed entries, and what each member has stored.
+//!
+//! The model represents a metadata log as the list of its entries' epochs. As in Raft, an index and an epoch together
+//! identify an entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -22,7 +25,7 @@ struct Synced {
 #[derive(Default)]
 pub(crate) struct MetadataModel {
     members: BTreeMap<ReplicaKey, Synced>,
-    /// The members whose disks were lost.
+    /// The members that lost their disk or their identity file. Their nodes return as new members.
     wiped: BTreeSet<ReplicaKey>,
     /// Every entry that any member has written.
     written: BTreeMap<EntryId, Entry>,
@@ -39,10 +42,10 @@ pub(crate) struct MetadataModel {
     /// The nodes whose removal from the quorum was requested, and may still take effect.
     pub(crate) pending_removals: Vec<u32>,
     /// The node that most recently voted for another node.
-    pub(crate) latest_voter: Option<u32>,
+    pub(crate) last_node_to_vote: Option<u32>,
 }
 
-/// The events that the observer of each quorum reports.
+/// The events that `quorum_observer` reports from each node.
 impl MetadataModel {
     /// Checks that a member that starts still has everything that it had synced. Returns the epochs of its entries.
     pub(crate) fn on_start(&mut self, context: &QuorumContext<'_>) -> Vec<LeaderEpoch> {
@@ -171,7 +174,7 @@ impl MetadataModel {
             let is_member =
                 self.voter_sets.values().chain([&self.initial_voter_set]).any(|set| set.voters.contains(&key));
             assert!(is_member, "node {node} votes in epoch {epoch}, but its disk never joined the quorum");
-            self.latest_voter = (candidate != node).then_some(node.0);
+            self.last_node_to_vote = (candidate != node).then_some(node.0);
         }
     }
 

@@ -26,7 +26,8 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    /// Returns `false` once the process is killed. Later results are ignored, because no application would see them.
+    /// Returns `false` once the process is killed. The simulator then ignores the results of its calls, because no
+    /// application would see them.
     pub(crate) fn is_alive(&self) -> bool {
         !self.storage.is_killed()
     }
@@ -49,6 +50,7 @@ pub(crate) struct Model {
     pub(crate) metadata: MetadataModel,
     pub(crate) partitions: BTreeMap<PartitionId, PartitionModel>,
     pub(crate) processes: BTreeMap<u32, Process>,
+    /// The nodes whose replicas may lack committed records, by node id.
     pub(crate) damaged: BTreeMap<u32, Damage>,
 }
 
@@ -83,7 +85,8 @@ impl Model {
         }
     }
 
-    /// Checks the invariants of all replicas.
+    /// Starts tracking the replicas that nodes have opened since the last call, and checks the invariants of all
+    /// replicas.
     pub(crate) fn check(&mut self) {
         for (&(topic, index), partition) in &mut self.partitions {
             if partition.replicas.len() < partition.applied_epochs.len() {

@@ -20,6 +20,8 @@ struct Observer {
     isr_size: usize,
 }
 
+/// Creates the replication protocol for a replica that a node has just opened. Wraps it only if the model tracks the
+/// partition.
 pub(crate) fn create(model: &SharedModel, context: &ReplicationContext) -> Box<dyn Replication> {
     let (inner, name) = (IsrReplication::new(context), &context.topic_partition);
     let node = context.node_id.0;
@@ -29,7 +31,7 @@ pub(crate) fn create(model: &SharedModel, context: &ReplicationContext) -> Box<d
             // The partition may have been moved off this node and back, so discard the model's old replica.
             partition.forget_replica(node);
             if !has_disk_errors {
-                partition.unrecovered.remove(&node);
+                partition.damage_since_open.remove(&node);
             }
             Box::new(Observer { inner, model: model.clone(), node, id, isr_size: 0 })
         }

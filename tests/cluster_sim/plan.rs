@@ -42,8 +42,9 @@ pub(crate) struct Plan {
     pub(crate) replication_factor: u32,
     pub(crate) min_isr: u32,
     pub(crate) durability: Durability,
-    /// The policy of [`CLEANED`].
+    /// The cleanup policy of the [`CLEANED`] topic.
     pub(crate) cleanup_policy: CleanupPolicy,
+    /// The partition count of each of the [`INTERNAL_TOPICS`].
     pub(crate) internal_partitions: u32,
     pub(crate) segment_bytes: u32,
     pub(crate) session_timeout: Duration,
@@ -97,6 +98,7 @@ impl Plan {
         rng.index(self.nodes().len()) as u32
     }
 
+    /// Returns the partitions of the user topics and the internal topics.
     pub(crate) fn partitions(&self) -> impl Iterator<Item = PartitionId> {
         let internal = (0..self.internal_partitions).flat_map(|index| INTERNAL_TOPICS.map(|topic| (topic, index)));
         USER_PARTITIONS.into_iter().chain(internal)

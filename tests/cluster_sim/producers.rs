@@ -19,6 +19,7 @@ pub(crate) struct ProducerActor {
     session: Option<Session>,
 }
 
+/// One producer, from when it opens until it is dropped.
 struct Session {
     id: u64,
     producer: Producer,

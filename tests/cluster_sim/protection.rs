@@ -1,13 +1,15 @@
 //! Decides which nodes may lose data, so that each partition keeps an electable replica with all committed records.
 //!
+//! A node is *damaged* while its replicas may lack committed records without the controller knowing (see [`Damage`]).
+//!
 //! One intact replica at the time of the fault is not enough, because it could leave the ISR before the controller
 //! learns of the damage. A replica that leaves the ISR stays electable until the ISR has `min.insync.replicas` members.
 //! The simulator therefore keeps the number of damaged replicas that can be in the ISR below `min.insync.replicas`. An
 //! ISR that reaches the minimum size then always contains an intact replica.
 //!
 //! The simulator also never combines corruption with a power loss or a disk error, unless the replica is opened between
-//! the two faults. A power loss or a disk error can lose the record of how much was synced, and recovery then cannot
-//! tell corruption from an unsynced write.
+//! the two faults. A power loss or a disk error can lose the stored position up to which the log was synced. Without
+//! it, recovery cannot tell corruption from an unsynced write.
 
 use taffrail::types::NodeId;
 
@@ -15,7 +17,7 @@ use crate::model::{Damage, Model};
 use crate::plan::Plan;
 
 /// Marks a node as damaged and returns `true`, unless that would put committed records at risk.
-pub(crate) fn try_damage(model: &mut Model, plan: &Plan, node: u32, damage: Damage) -> bool {
+pub(crate) fn mark_damaged_if_safe(model: &mut Model, plan: &Plan, node: u32, damage: Damage) -> bool {
     model.refresh_states();
     let mut damaged = model.damaged.clone();
     damaged.entry(node).and_modify(|earlier| *earlier = damage.max(*earlier)).or_insert(damage);
@@ -43,15 +45,15 @@ pub(crate) fn try_damage(model: &mut Model, plan: &Plan, node: u32, damage: Dama
 }
 
 /// Records a fault that affects each replica of a node until that replica is opened again.
-pub(crate) fn mark_unrecovered(model: &mut Model, node: u32, damage: Damage) {
+pub(crate) fn mark_replicas_until_reopened(model: &mut Model, node: u32, damage: Damage) {
     for partition in model.partitions.values_mut() {
-        partition.unrecovered.entry(node).or_insert(damage);
+        partition.damage_since_open.entry(node).or_insert(damage);
     }
 }
 
 /// Returns `true` if a node has yet to open a replica that was corrupted.
 pub(crate) fn has_unseen_corruption(model: &Model, node: u32) -> bool {
-    model.partitions.values().any(|partition| partition.unrecovered.get(&node) == Some(&Damage::Corruption))
+    model.partitions.values().any(|partition| partition.damage_since_open.get(&node) == Some(&Damage::Corruption))
 }
 
 /// Stops counting a node as damaged once the controller no longer relies on data that the node may have lost. The

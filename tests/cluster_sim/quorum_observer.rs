@@ -22,7 +22,7 @@ struct Observer {
     /// The index after the last entry that this member has committed.
     committed_end: Offset,
     unsynced: Vec<Persist>,
-    /// Whether the latest output was a snapshot, which the node syncs before it polls again.
+    /// Whether the latest output was [`Output::Restore`]. The node syncs that snapshot before it polls again.
     is_restoring: bool,
 }
 
@@ -112,7 +112,8 @@ impl MetadataQuorum for Observer {
     fn on_snapshot_created(&mut self, last_included: EntryId, snapshot: Bytes) {
         self.model.lock().metadata.on_snapshot(last_included, &snapshot);
         self.model.lock().trace.count("metadata snapshots");
-        // The node may have fetched committed entries before its quorum learned of the commit.
+        // The snapshot can include entries that this member has not reported as committed yet, because the node also
+        // fetches committed metadata from the controller.
         self.committed_end = self.committed_end.max(Offset(last_included.index.0 + 1));
         self.inner.on_snapshot_created(last_included, snapshot);
     }

@@ -17,6 +17,7 @@ pub(crate) struct ReaderActor {
     session: Option<Session>,
 }
 
+/// One reader, from when it opens until it is dropped.
 struct Session {
     reader: Reader,
     process: Process,
@@ -52,7 +53,8 @@ impl Actor for ReaderActor {
     }
 }
 
-/// Briefly opens a reader on a leader that could return outdated offsets. A random choice rarely finds such a node.
+/// Briefly opens a reader on a leader whose high watermark is behind, and which could therefore return outdated
+/// offsets. The actor's own reader is on a random node, and so is rarely on such a leader.
 fn read_from_lagging_leader(world: &World, rng: &mut Rng) -> Option<()> {
     let id = rng.pick(&USER_PARTITIONS);
     let node = world.model.lock().partitions[&id].lagging_leader()?;
@@ -71,7 +73,7 @@ impl Session {
         let reader = world.success(&process, format_args!("reader opens with {isolation:?}"), result)?;
         let mut session =
             Self { reader, process, isolation, positions: USER_PARTITIONS.map(|id| (id, Offset::ZERO)).into() };
-        // With an explicit position, deleted records cause an error instead of being skipped.
+        // Set an explicit position, so that the reader reports records that retention deleted instead of skipping them.
         session.seek(world, (CLEANED, 0), Offset::ZERO)?;
         Some(session)
     }

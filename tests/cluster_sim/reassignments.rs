@@ -14,7 +14,8 @@ use crate::world::{Actor, World};
 
 #[derive(Default)]
 pub(crate) struct ReassignmentAdmin {
-    /// The node that was asked to drain, until it is uncordoned.
+    /// The node that this actor last tried to drain of its replicas. Draining cordons the node, so that it gets no new
+    /// replicas. `None` once the node is uncordoned.
     drained: Option<NodeId>,
     has_recovered: bool,
 }

@@ -38,7 +38,8 @@ impl Replica {
         !self.storage.is_killed() && self.partition.poison_cause().is_none() && !self.is_moved_away()
     }
 
-    /// Returns `true` if the replica is neither corrupt nor under repair. Any corruption that this finds gets repaired.
+    /// Returns `true` if the replica is neither corrupt nor under repair. If this call finds corruption, the node
+    /// starts to repair it.
     pub(crate) fn verify(&self) -> bool {
         self.partition.verify().is_ok_and(|ranges| ranges.is_empty())
             && self.partition.try_read(self.partition.log_start_offset(), ReadOptions::new()).is_ok()
@@ -50,15 +51,17 @@ impl Replica {
     }
 }
 
+/// The expected state of one partition, and its replicas on the running nodes.
 pub(crate) struct PartitionModel {
     id: PartitionId,
     plan: Plan,
+    /// The committed log: everything that the high watermark has ever passed.
     pub(crate) log: CommittedLog,
     pub(crate) replicas: BTreeMap<u32, Replica>,
     /// The latest partition epoch that each replica has applied, by node id.
     pub(crate) applied_epochs: BTreeMap<u32, u32>,
     /// The damage that each replica has suffered since it was last opened on a working disk, by node id.
-    pub(crate) unrecovered: Damaged,
+    pub(crate) damage_since_open: Damaged,
     /// Each state that any node has seen, by partition epoch.
     states: BTreeMap<u32, PartitionState>,
     leaders: BTreeMap<LeaderEpoch, Option<NodeId>>,
@@ -66,8 +69,8 @@ pub(crate) struct PartitionModel {
 
 impl PartitionModel {
     pub(crate) fn new(id: PartitionId, plan: Plan) -> Self {
-        let (log, replicas, applied_epochs, unrecovered, states, leaders) = Default::default();
-        Self { id, plan, log, replicas, applied_epochs, unrecovered, states, leaders }
+        let (log, replicas, applied_epochs, damage_since_open, states, leaders) = Default::default();
+        Self { id, plan, log, replicas, applied_epochs, damage_since_open, states, leaders }
     }
 
     /// Returns the latest state that any node has seen.
@@ -132,7 +135,8 @@ impl PartitionModel {
         );
     }
 
-    /// Returns `true` if the states up to `partition_epoch` prove that a replica has not been in sync since it was added.
+    /// Returns `true` if the states up to `partition_epoch` prove that a reassignment added the replica on `node`, and
+    /// that it has not been in sync since.
     fn is_still_copying(&self, node: NodeId, partition_epoch: u32) -> bool {
         let states = (0..=partition_epoch).rev().map_while(|epoch| self.states.get(&epoch));
         states.take_while(|state| !state.isr.contains(&node)).any(|state| !state.replicas.contains(&node))
@@ -145,7 +149,8 @@ impl PartitionModel {
         assert!(requested.eq(&next.isr), "{:?} accepted the stale {change:?} after {next:?}", self.id);
     }
 
-    /// Adds the records that a leader is about to commit, before compaction or retention can remove them.
+    /// Adds the records that a leader is about to commit to the committed log, before compaction or retention can
+    /// remove them. Reads them from an intact follower if they are unreadable on the leader.
     pub(crate) fn on_commit(
         &mut self,
         leader: u32,
@@ -215,8 +220,8 @@ impl PartitionModel {
         }
     }
 
-    /// Compares a replica's records in `offsets` with the committed log, and appends those that the log lacks.
-    /// Returns `false` if a fault has made the records unreadable.
+    /// Compares a replica's records in `offsets` with the committed log, and extends the committed log with the new
+    /// ones. Returns `false` if a fault has made the records unreadable.
     fn compare_and_extend(
         &mut self,
         node: u32,

@@ -60,8 +60,9 @@ fn large_cluster_survives_node_failure() {
     }
 }
 
-/// Each follower keeps one fetch open to each of its leaders, so the traffic does grow until all nodes follow each
-/// other. The first topic has a replica on every node, so it reaches that limit with few partitions.
+/// A node keeps one fetch open to each node that leads one of its replicas, so traffic grows until every node fetches
+/// from every other. The first topic reaches that limit, because each of its partitions has a replica on every node.
+/// The second topic must then add no traffic.
 #[test]
 fn idle_traffic_does_not_grow_with_partition_count() {
     if std::env::var_os("SIM_SEED").is_some() {

@@ -1,7 +1,7 @@
 //! Starts the cluster, schedules the actors, and waits for recovery.
-//!
-//! The actors run in the cluster's step callback, which is also invoked during blocking calls. Their calls therefore
-//! overlap by nesting on a single thread: a blocked call returns only after all calls that started later have returned.
+//! The actors (the simulated clients and the fault injector) run in the callback of [`TestCluster::on_step`], which is
+//! also invoked while one of them is in a blocking call. Their calls therefore overlap by nesting on a single thread: a
+//! blocked call returns only after all calls that started later have returned.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::mem::ManuallyDrop;
@@ -29,6 +29,7 @@ use crate::{groups, observer, quorum_observer, transactions};
 /// The time within which everything must recover after the faults.
 const RECOVERY_TIME: Duration = Duration::from_secs(12);
 
+/// An actor, and the time at which it acts next.
 struct Scheduled {
     name: &'static str,
     actor: Box<dyn Actor>,

@@ -22,6 +22,7 @@ pub(crate) struct TransactionActor {
     has_recovered: bool,
 }
 
+/// One producer and its optional consumer, from when they open until they are dropped.
 struct Session {
     id: u64,
     producer: TransactionalProducer,

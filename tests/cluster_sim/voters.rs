@@ -1,4 +1,4 @@
-//! An actor that adds and removes voters.
+//! An actor that adds and removes voters of the metadata quorum.
 
 use std::time::Duration;
 
@@ -43,6 +43,7 @@ fn remove_voter(world: &World, process: &Process, node: u32) {
     if is_safe {
         world.log(format_args!("admin starts to remove voter {node}"));
         let result = process.log.remove_voter(NodeId(node));
+        // A failed request may still take effect, so its removal stays pending.
         if world.success(process, format_args!("admin removes voter {node}"), result).is_none() {
             return;
         }

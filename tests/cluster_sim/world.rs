@@ -87,7 +87,8 @@ impl World {
         (id, send(partition.0, record.header("id", &header).partition(partition.1)))
     }
 
-    /// Returns the partitions to write to next. After the faults, each of them must accept a record.
+    /// Returns the partitions to write to next: a few random ones during the faults, and afterwards all user
+    /// partitions, to show that each accepts a record.
     pub(crate) fn pick_partitions(&self, rng: &mut Rng) -> Vec<PartitionId> {
         if self.is_fault_phase() {
             (0..rng.between(1, 3)).map(|_| rng.pick(&USER_PARTITIONS)).collect()

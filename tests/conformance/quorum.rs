@@ -198,7 +198,8 @@ fn suite_failure(defect: Defect) -> Option<String> {
 #[test]
 fn suite_detects_each_defect() {
     assert_eq!(suite_failure(Defect::None), None);
-    // Each defect with part of the expected failure message. A leading number identifies a rule of the contract.
+    // Each defect with part of the expected failure message. A leading number refers to a rule in the documentation of
+    // `MetadataQuorum`.
     let cases = [
         (Defect::CommitsBeforeSync, "1: "),
         (Defect::LeadsBeforeSync, "1: "),

@@ -16,6 +16,7 @@ fn isr_replication_conforms() {
     replication_suite(0..500, &|context| Box::new(IsrReplication::new(context)));
 }
 
+/// The rule numbers refer to the documentation of [`Replication`].
 #[test]
 fn suite_names_the_rule_that_a_bug_violates() {
     for (bug, rule) in [

@@ -1,4 +1,6 @@
 //! Runs the transport conformance suite against correct and broken transports, and tests `InProcessNetwork`.
+//!
+//! The rule numbers in the suite's failure messages refer to the documentation of [`Transport`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};

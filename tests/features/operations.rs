@@ -1,4 +1,4 @@
-//! Conversion and unclean elections in clusters with several voters.
+//! Converting a standalone log to a cluster, and unclean leader elections, with several voters in the metadata quorum.
 
 use std::time::Duration;
 
@@ -47,7 +47,7 @@ fn converted_log_grows_to_three_voters_and_survives_the_loss_of_its_disk() {
 }
 
 #[test]
-fn new_controller_runs_the_unclean_election_and_keeps_its_report() {
+fn new_controller_runs_the_unclean_election_and_reports_the_lost_offsets() {
     let cluster = TestCluster::builder(3).voters([1, 2, 3]).start();
     cluster.create_topic("t", TopicConfig::new().partitions(3).min_insync_replicas(1).unclean_leader_election(true));
     let (log, controller) = (cluster.log(0), cluster.controller());

@@ -49,6 +49,8 @@ fn forged_messages_never_stop_a_node() {
     const FIELD_POSITIONS: [u8; 9] = [58, 66, 74, 82, 90, 98, 106, 107, 115];
     for seed in fewer_seeds() {
         let mut random = fastrand::Rng::with_seed(seed);
+        // The script is a seed, followed by one group of bytes per forgery: a message, an operation, and two pairs of a
+        // position and a value.
         let mut script = vec![random.u8(..)];
         for _ in 0..300 {
             script.extend([random.u8(..), random.u8(..)]);

@@ -1,4 +1,6 @@
-//! Growing and shrinking a cluster with several voters.
+//! Growing and shrinking a cluster whose metadata quorum has several voters.
+//!
+//! A *cordoned* node gets no new replicas. *Draining* a node cordons it and moves its replicas to other nodes.
 
 #![cfg(feature = "raft")]
 

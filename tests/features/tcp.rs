@@ -1,4 +1,7 @@
 //! Tests of `TcpTransport` on loopback. Misbehaving peers are played by raw sockets.
+//!
+//! A node opens two connections to each peer: a *control* connection for small, urgent frames such as heartbeats, and a
+//! *bulk* connection for frames that carry records.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -19,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const CONTROL: u8 = 0;
 /// The priority byte in the handshake of a bulk connection.
 const BULK: u8 = 1;
-/// A handshake response with the longest timeout.
+/// A handshake response that accepts the connection: magic, the longest possible timeout, and a zero byte for success.
 const ACCEPTED: &[u8] = b"TFRL\xff\xff\xff\xff\0";
 /// The id of the peer that a raw socket plays.
 const RAW_PEER_ID: u32 = 9;
@@ -205,7 +208,7 @@ fn invalid_settings_are_rejected() {
 }
 
 #[test]
-fn half_a_frame_delays_nothing_else() {
+fn half_a_frame_does_not_delay_other_connections() {
     let [first, second] = start(builder);
     let (_listener, mut bulk) = (add_raw_peer(&first), connect_raw(&first, BULK));
     // A length prefix of 128 MiB, followed by only four bytes.
@@ -299,7 +302,7 @@ fn idle_connections_stay_open() {
 }
 
 #[test]
-fn recv_prefers_control_frames_and_starves_nothing() {
+fn recv_prefers_control_frames_without_starving_bulk_frames() {
     let [first, second, third] = start(|id| if id == 0 { builder(id).max_queued_bytes(100) } else { builder(id) });
     for (id, sender) in [(1, &second), (2, &third)] {
         for frame in [Frame::from(vec![BULK]).bulk(), Frame::from(vec![CONTROL])] {
@@ -309,14 +312,16 @@ fn recv_prefers_control_frames_and_starves_nothing() {
     }
     let frames = std::iter::from_fn(|| first.recv(Duration::ZERO));
     let order: Vec<_> = frames.map(|(from, frame)| (from.0, frame.to_bytes()[0])).collect();
+    // After 64 consecutive control frames, one bulk frame goes first.
     assert_eq!(order[..64], [(1, CONTROL), (2, CONTROL)].repeat(32));
     assert_eq!((order[64], order[65], order.len()), ((1, BULK), (1, CONTROL), 400));
 }
 
 #[test]
-fn connection_flood_is_bounded_and_locks_out_no_peer() {
+fn connection_flood_is_bounded_and_does_not_lock_out_peers() {
     let [first] = start(builder);
     let flood: Vec<_> = (0..80).map(|_| dial(&first)).collect();
+    // At most 64 handshakes may be pending, so the oldest 16 connections are closed.
     flood[..16].iter().for_each(assert_closed);
     expect_rejection(&first, "too many handshakes");
     let second = builder(1).peer(NodeId(0), first.local_addr()).bind(ANY_PORT).unwrap();

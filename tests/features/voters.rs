@@ -1,4 +1,6 @@
-//! Clusters with several voters: controller failover, controlled shutdown and voter changes.
+//! Clusters whose metadata quorum has several voters: controller failover, controlled shutdown and voter changes.
+//!
+//! Node 0 holds no replicas, and usually runs the clients. The *pause* after a failure is how long writes block.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -184,7 +186,7 @@ fn deposed_controller_does_not_answer_from_outdated_metadata() {
 }
 
 #[test]
-fn deposed_controller_is_not_mistaken_for_a_rollback() {
+fn stale_metadata_of_a_deposed_controller_is_not_mistaken_for_a_rollback() {
     let (cluster, old) = with_deposed_controller();
     cluster.isolate(0);
     cluster.unblock(0, old);
@@ -279,7 +281,7 @@ fn rolling_restart_shows_no_error_to_any_client() {
 }
 
 #[test]
-fn closing_the_controller_transfers_it() {
+fn closing_the_controller_transfers_its_role_to_another_voter() {
     let cluster = start(three_voters(3));
     let started_at = cluster.now();
     cluster.stop(cluster.controller());
@@ -349,7 +351,7 @@ fn voter_that_lost_its_metadata_replaces_its_old_identity() {
     ];
     let cluster = start(three_voters(3));
     write(&cluster.log(0).producer().open().unwrap(), "a");
-    // Each round needs the vote of the node that was replaced in the previous one.
+    // While this round's node is down, the majority includes the node whose identity the previous round replaced.
     for (lose, id) in losses.into_iter().zip(controller_and_followers(&cluster).into_iter().cycle()) {
         cluster.kill(id);
         lose(&cluster, id);
@@ -361,7 +363,7 @@ fn voter_that_lost_its_metadata_replaces_its_old_identity() {
 }
 
 #[test]
-fn corrupt_metadata_log_is_kept_aside_despite_a_power_loss() {
+fn corrupt_metadata_log_is_moved_aside_and_kept_despite_a_power_loss() {
     let cluster = start(three_voters(3));
     cluster.stop(1);
     cluster.storage(1).flip_bit(METADATA_SEGMENT, 70, 0).unwrap();
@@ -480,6 +482,7 @@ fn new_voter_catches_up_from_a_snapshot_in_several_chunks() {
     }
     cluster.restart(1);
     cluster.log(1).add_voter(NodeId(1)).unwrap();
+    // `catalogue.taffrail` is the metadata snapshot.
     assert!(cluster.storage(1).contents(format!("{METADATA_DIR}/catalogue.taffrail")).unwrap().len() > 256 << 10);
     cluster.log(1).remove_voter(NodeId(0)).unwrap();
     cluster.wipe(0);

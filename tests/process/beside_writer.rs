@@ -11,7 +11,7 @@ use crate::support::pipeline::{Pipeline, check_restored, numbers, read_values};
 use crate::support::trees::{copy_tree, snapshot_directory};
 use crate::support::{child, env_count, wait_until};
 
-/// Runs the pipeline until the parent kills this process or exits.
+/// Writes to the log with a [`Pipeline`] until the parent kills this process or exits.
 fn write(directory: &str) {
     let parent = thread::spawn(|| io::stdin().read_to_end(&mut Vec::new()));
     let mut pipeline = Pipeline::new(&Log::open(directory).unwrap());

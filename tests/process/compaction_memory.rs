@@ -1,5 +1,5 @@
-//! Checks the cleaner's memory use. The offset map takes 24 bytes per slot at a load factor of 0.9, and must fit in the
-//! dedupe buffer.
+//! Checks the memory use of compaction. The offset map, which holds the latest offset of each key, takes 24 bytes per
+//! slot at a load factor of 0.9, and must fit in `CleanerConfig::dedupe_buffer_size`.
 //!
 //! `TAFFRAIL_COMPACTION_KEYS` sets the number of 16-byte keys (default 200,000). The full-size run fits 10,000,000 keys
 //! in 300 MB:

@@ -1,7 +1,8 @@
 //! Tests for the guarantees that `FileStorage` adds to the `Storage` contract: a bounded number of descriptors,
 //! detection of replaced files, and copy-on-write only when borrowed bytes would change.
 //!
-//! Bytes are borrowed while the result of a read still refers to the memory mapping of the file.
+//! Bytes are *borrowed* while the result of a read still refers to the memory mapping of the file. A file is *evicted*
+//! when its descriptor is closed to stay within `max_open_files`. Its next use reopens it.
 
 use std::fs;
 use std::io::{ErrorKind, IoSlice};
@@ -145,7 +146,8 @@ fn inode(path: &Path) -> u64 {
     fs::metadata(path).unwrap().ino()
 }
 
-/// Every roll trims the preallocation. That must not copy the segment just because a reader has borrowed its data.
+/// Every segment roll truncates the preallocated space at the end of the file. That must not copy the segment just
+/// because a reader has borrowed its data.
 #[test]
 fn truncation_after_borrowed_range_does_not_copy() {
     let temp_dir = tempfile::tempdir().unwrap();

@@ -76,7 +76,8 @@ fn create_partition(path: &Path, bytes: u64) -> usize {
     idle
 }
 
-/// Copies a closed partition under a new name, which avoids the syncs of creating one.
+/// Copies a closed partition under a new name, which avoids the syncs of creating one. The checkpoint files name their
+/// partition as `topic index`, so the copies get the new name.
 fn copy_partition(from: &Path, to: &Path) {
     let name = |path: &Path| path.file_name().unwrap().to_string_lossy().replace('-', " ");
     fs::create_dir(to).unwrap();
@@ -143,7 +144,7 @@ struct OpenCost {
     resident: Option<usize>,
 }
 
-/// Opens and closes the partitions in chunks.
+/// Opens and closes the partitions in chunks of [`MAX_OPEN_PARTITIONS`].
 fn open_all(paths: &[PathBuf]) -> OpenCost {
     let clock = Arc::new(ManualClock::at(Timestamp(1_000_000)));
     let mut cost = OpenCost::default();

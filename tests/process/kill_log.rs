@@ -109,7 +109,7 @@ fn run_and_kill(directory: &Path, round: u64, kill_after: usize) -> Vec<SentReco
     acknowledged
 }
 
-/// Verifies all records and returns the time that it took to open the log.
+/// Opens the log and verifies all records. Returns the time that the open took.
 fn check(directory: &Path, round: u64, acknowledged: &BTreeSet<SentRecord>) -> Duration {
     let started = Instant::now();
     let log = Log::open(directory).unwrap_or_else(|error| panic!("round {round}: {error}"));

@@ -57,6 +57,7 @@ fn assert_records(log: &Log, count: usize, label: &str) {
     }
 }
 
+/// Creates a topic with `count` partitions, reopens the log several times, and checks the memory per partition.
 /// Measures the whole process's heap, because a log opens its partitions on several threads.
 fn run_workload(path: &Path, count: usize) {
     let partitions = u32::try_from(count).unwrap();
@@ -159,8 +160,8 @@ fn idle_partition_needs_few_storage_operations() {
     assert!(closed.is_empty(), "closing a new partition must do no I/O: {closed:?}");
 }
 
-/// The limit on storage operations per partition for an open after a clean shutdown, including the check for missing
-/// segments and earlier corruption.
+/// The limit on storage operations per partition for an open after a clean shutdown, including the checks for missing
+/// segments and for corruption that an earlier run recorded.
 const MAX_OPERATIONS_TO_OPEN: u64 = 20;
 /// The limit on file and directory syncs for creating one partition.
 const MAX_CREATE_SYNCS: u64 = 4;

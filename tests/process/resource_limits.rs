@@ -34,7 +34,7 @@ fn mapping_sizes(directory: &Path) -> Vec<u64> {
 }
 
 /// Opens a log, and writes and reads one record in each partition.
-fn used_log(path: &Path, partitions: u32) -> Log {
+fn open_and_use_log(path: &Path, partitions: u32) -> Log {
     let log = Log::open(path).unwrap();
     let config = TopicConfig::new().partitions(partitions).durability(Durability::Os).retention(Retention::forever());
     log.create_topic("orders", config).unwrap();
@@ -51,7 +51,7 @@ fn small_partitions_leave_address_space_to_the_application() {
     isolated(|| {
         limit(Resource::As, ADDRESS_SPACE);
         let directory = tempfile::tempdir().unwrap();
-        let _log = used_log(&directory.path().join("data"), 8);
+        let _log = open_and_use_log(&directory.path().join("data"), 8);
         let sizes = mapping_sizes(directory.path());
         assert!(sizes.iter().sum::<u64>() <= 1 << 20, "{sizes:?}");
         let mut allocation = Vec::<u8>::new();
@@ -65,7 +65,7 @@ fn logs_share_the_default_descriptor_budget() {
     isolated(|| {
         limit(Resource::Nofile, 256);
         let directory = tempfile::tempdir().unwrap();
-        let logs = ["a", "b", "c"].map(|name| used_log(&directory.path().join(name), 50));
+        let logs = ["a", "b", "c"].map(|name| open_and_use_log(&directory.path().join(name), 50));
         // The logs share half of the 256 descriptors, so most of the other half must be free.
         let available = std::iter::from_fn(|| fs::File::open("/dev/null").ok()).take(110).collect::<Vec<_>>();
         assert_eq!(available.len(), 110);
@@ -76,17 +76,17 @@ fn logs_share_the_default_descriptor_budget() {
 }
 
 #[test]
-fn reads_are_copied_beyond_the_address_space_budget() {
+fn reads_copy_instead_of_mapping_once_the_address_space_budget_is_used() {
     isolated(|| {
         limit(Resource::As, ADDRESS_SPACE);
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("sparse");
         fs::File::create(&path).unwrap().set_len(400 << 20).unwrap();
-        // The second round shows that dropped maps return to the budget.
+        // The second round shows that dropping a mapping returns its size to the budget.
         for _ in 0..2 {
             let reads = [(); 8].map(|()| mapped_storage().open(&path, 0).unwrap().read(0..1).unwrap());
             assert!(reads.iter().all(|bytes| bytes[..] == [0]));
-            // The budget is a quarter of the address space, which has room for two maps.
+            // Mappings may use a quarter of the address space, which is enough for two mappings of this file.
             assert_eq!(mapping_sizes(directory.path()), [400 << 20; 2]);
         }
     });
@@ -100,6 +100,7 @@ fn mappings_that_readers_keep_alive_are_bounded() {
         fs::write(&path, "v").unwrap();
         let reads: Vec<_> = (0..33_000).map(|_| storage.open(&path, 1 << 30).unwrap().read(0..1).unwrap()).collect();
         assert!(reads.iter().all(|bytes| bytes == "v"));
+        // The limit is about half of Linux's default `vm.max_map_count`. The remaining reads are copied.
         assert_eq!(mapping_sizes(directory.path()).len(), 32_768);
     });
 }

@@ -24,8 +24,8 @@ impl World {
         }
     }
 
-    /// Recreates a topic before any client notices the deletion, and sometimes restarts before they notice the new
-    /// topic.
+    /// Recreates a topic before any client notices the deletion. Sometimes also restarts the log before the clients
+    /// notice the new topic.
     fn recreate_topic(&mut self, name: &str, config: &TopicConfig) {
         self.create_topic(name, config);
         if self.rng.one_in(2) && !self.has_crashed() {
@@ -125,7 +125,7 @@ impl World {
             }
             Err(ref error) => self.assert_error_allowed(error, "failed to add partitions"),
         }
-        // The new partition count can be combined with any config that may be in effect.
+        // Earlier failed calls can leave several configs possible. Any of them may now have the new partition count.
         for config in self.model.topic(name).configs.clone() {
             self.model.topic(name).add_possible_config(&config.partitions(total));
         }

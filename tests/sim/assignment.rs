@@ -109,7 +109,8 @@ impl World {
         }
     }
 
-    /// Accounts for invisible records that the poll skipped before the revocation callback ran.
+    /// Advances the expected positions past the aborted records and transaction markers that the poll skipped before
+    /// the revocation callback ran.
     fn advance_before_revocation(&mut self, group_index: usize, member_index: usize, positions: &Positions) {
         for state in self.member_fetch_states(group_index, member_index) {
             let position = positions.iter().find(|(topic_partition, _)| *topic_partition == state.topic_partition);
@@ -119,7 +120,8 @@ impl World {
         }
     }
 
-    /// Records the auto-commit that precedes a revocation. Its outcome is unknown.
+    /// If the member uses auto-commit, records the commit that precedes a revocation. The outcome of that commit is
+    /// unknown.
     fn record_auto_commit_on_revoke(&mut self, group_index: usize, member_index: usize) {
         if let CommitMode::Auto(..) = self.groups[group_index].members[member_index].commit_mode {
             let commit = self.begin_commit(group_index, member_index, true);
@@ -247,7 +249,8 @@ impl World {
         let end = if reads_uncommitted { partition.high_watermark() } else { partition.last_stable_offset() };
         let (start, end) = (partition.log_start_offset().0, end.max(partition.log_start_offset()).0);
         let starts_at_latest = self.groups[group_index].start_offset == StartOffset::Latest;
-        // A partition created after the consumer opened is always read from its start.
+        // Without a committed offset, a partition created after the consumer opened is read from its start, even under
+        // `StartOffset::Latest`.
         let is_new_partition = self.groups[group_index].members[member_index].predates(partition_id);
         let is_latest = starts_at_latest && !is_new_partition;
         let is_default_start = offset == if is_latest { end } else { start };

@@ -59,6 +59,7 @@ impl World {
 
     pub(super) fn end_commit(&mut self, group_index: usize, commit: &Commit, outcome: CommitOutcome) {
         self.model.end_offset_commit(group_index, &commit.definite, outcome);
+        // Even a successful commit may have left out the optional offsets.
         let optional = if outcome == CommitOutcome::Committed { CommitOutcome::Unknown } else { outcome };
         self.model.end_offset_commit(group_index, &commit.optional, optional);
     }
@@ -200,7 +201,8 @@ impl World {
         self.end_commit(group_index, commit, outcome);
     }
 
-    /// Checks that the member is not fenced and that no other member owns the committed partitions.
+    /// Checks that the member is not fenced and that no other member owns the committed partitions. Checks nothing if
+    /// the group's state may be corrupt.
     fn check_commit_ownership(&self, group_index: usize, member_index: usize, commit: &Commit) {
         let member = &self.groups[group_index].members[member_index];
         let group = &self.model.groups[group_index];

@@ -68,10 +68,11 @@ impl World {
         if compacted.is_empty() {
             return;
         }
-        // Release the pins, because pinned records are not compacted.
+        // Release the retention pins, because compaction keeps the records at or after a pinned offset.
         self.pins.clear();
         for round in 0..3 {
-            // Older tombstones keep the delete horizon from an earlier config, so wait for the longest possible one.
+            // A tombstone's deletion time may have been set under an earlier config, so wait for the longest possible
+            // `delete.retention.ms`.
             self.advance_clock(MAX_DELETE_RETENTION + Duration::from_secs(60));
             for topic in &compacted {
                 for index in (0..).take(topic.partitions.len()) {
@@ -107,7 +108,7 @@ impl World {
     }
 }
 
-/// The records removed by compaction since the previous scan.
+/// The records that compaction has removed since the simulator last read the whole partition.
 #[derive(Default)]
 struct RemovedRecords {
     offsets: Vec<u64>,
@@ -286,7 +287,8 @@ impl PartitionModel {
         self.may_be_torn || !self.corrupt_ranges.is_empty()
     }
 
-    /// Records that everything below `end` was scanned, so unknown offsets in that range hold no record.
+    /// Records that everything below `end` was read, so any offset in that range that the model does not know holds no
+    /// record.
     fn mark_scanned(&mut self, end: u64) {
         self.scanned_up_to = self.scanned_up_to.max(end);
     }

@@ -1,4 +1,5 @@
-//! The events that the simulation must cover.
+//! The events that must occur at least once over all seeds, to show that the simulation reaches them. Each string is
+//! the name of a counter that the simulator increments with `Trace::count`.
 
 /// The number of seeds that must cover all of [`COMMON_EVENTS`].
 pub(crate) const MIN_SEEDS_FOR_COMMON_EVENTS: u64 = 100;

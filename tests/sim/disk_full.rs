@@ -7,7 +7,7 @@ use taffrail::{BatchBuilder, Record, Result, TopicConfig};
 
 use super::world::World;
 
-/// The size of the log's disk reserve.
+/// The size of the log's disk reserve: space that the log sets aside so that it can still delete data on a full disk.
 pub(super) const RESERVE_BYTES: u64 = 256 << 10;
 /// The topic that fills the disk. The model does not track it.
 const TOPIC: &str = "filler";

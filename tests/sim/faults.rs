@@ -11,7 +11,7 @@ use super::world::{DIRECTORY, World};
 /// A crash that will happen at a future storage operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ScheduledCrash {
-    /// Power is lost. The storage tracks the operation number.
+    /// Power is lost. The storage itself remembers at which operation.
     PowerLoss,
     /// The process is killed at this operation number.
     Kill(u64),
@@ -21,7 +21,7 @@ const FAULTS: &[Fault] =
     &[Fault::NoSpace, Fault::Io, Fault::Io, Fault::SyncFailure, Fault::SyncFailure, Fault::PermissionDenied];
 
 impl World {
-    /// Injects a random fault or clears the active ones.
+    /// Injects a random fault, or clears the active ones.
     pub(super) fn step_faults(&mut self) {
         match self.rng.below(8) {
             0 | 1 if self.faults_active => self.clear_faults(),
@@ -113,7 +113,8 @@ impl World {
         }
     }
 
-    /// Flips a bit in the records of a sealed segment. Only topics that fsync before acknowledging are affected.
+    /// Flips a bit in the records of an older segment of a random partition. Does nothing unless the topic fsyncs
+    /// records before acknowledging them.
     fn corrupt_segment(&mut self) {
         let Some((name, partition_id, partition)) = self.random_partition() else { return };
         if !self.model.survives_power_loss(partition_id) || !self.model.topic(name).is_certainly_present() {
@@ -139,7 +140,8 @@ impl World {
         }
     }
 
-    /// Flips a bit in a batch of `__consumer_offsets`.
+    /// Flips a bit in a batch of `__consumer_offsets`, and marks each group whose name appears in that segment as
+    /// corrupt.
     fn corrupt_offsets_topic(&mut self) {
         let is_log = |path: &PathBuf| {
             let directory = path.parent().and_then(Path::file_name).and_then(|name| name.to_str()).unwrap_or_default();

@@ -57,6 +57,7 @@ impl World {
     }
 
     fn consume_to_end(&mut self, group_index: usize) {
+        // Allow enough time for the group to remove the members that were dropped or have stopped polling.
         let seconds = self.plan.session_timeout.as_secs() + MAX_POLL_INTERVAL_SECS + SLACK_SECS;
         let max_polls = 1_000 + 2 * self.model.sent.len();
         for _ in 0..seconds {

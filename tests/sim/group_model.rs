@@ -26,7 +26,7 @@ pub(super) struct GroupModel {
     sent_offsets: BTreeSet<(TopicPartition, TopicId, u64)>,
     /// The last time that the group had an active member.
     pub(super) last_active: Timestamp,
-    /// Offsets committed up to this time may have expired.
+    /// Offsets committed up to this time may have expired while the group had no active member.
     pub(super) expiry_cutoff: Timestamp,
     /// Whether a bit flip hit a segment with this group's records, so that offsets and members may be lost.
     pub(super) is_corrupt: bool,
@@ -101,6 +101,7 @@ pub(super) struct OffsetQuery {
     pub(super) now: MonotonicTime,
 }
 
+/// The first candidate of a partition that has no committed offset.
 const NO_OFFSET: Candidate =
     Candidate { commit_id: 0, value: None, sent_at: Timestamp(0), state: CandidateState::Committed };
 
@@ -156,7 +157,8 @@ impl Model {
         }
     }
 
-    /// Marks in-flight commits as unknown and clears partition ownership when the process exits.
+    /// Marks in-flight commits as unknown and clears partition ownership when the process exits. After a power loss,
+    /// also records that the records before each non-durable offset may be lost.
     pub(super) fn abandon_in_flight_commits(&mut self, lost_power: bool) {
         for group in &mut self.groups {
             group.owners.clear();
@@ -212,7 +214,7 @@ impl Model {
     }
 
     /// Like `observe_offset`, but `observed` may be `None` or any offset that was ever sent. That includes offsets for
-    /// a deleted topic of the same name, because their tombstone may be the corrupt record.
+    /// a deleted topic of the same name, because the corrupt record may be the tombstone that deleted them.
     fn observe_offset_after_corruption(
         &mut self,
         group: usize,
@@ -289,7 +291,9 @@ impl Model {
         std::iter::once(candidates[last]).chain(later.copied()).collect()
     }
 
-    /// Infers the outcome of in-doubt transactions if exactly one candidate matched.
+    /// Infers the outcome of in-doubt transactions if exactly one candidate matched the observed offset. The
+    /// transaction of that candidate has committed. After a stable read, the transactions of later candidates have
+    /// aborted.
     fn infer_txn_outcomes(&mut self, visible: &[Candidate], matching: &[Candidate], query: OffsetQuery) {
         let txn_index_of = |candidate: &Candidate| match candidate.state {
             CandidateState::InTxn(transaction) => Some(transaction),

@@ -15,7 +15,7 @@ use super::plan::Plan;
 use super::rng::Rng;
 use super::world::World;
 
-/// A simulated consumer group. Persists across restarts.
+/// A simulated consumer group. Its settings outlive a restart of the log, but its members do not.
 pub(super) struct GroupActor {
     pub(super) name: &'static str,
     pub(super) subscription: Subscription,
@@ -80,7 +80,7 @@ pub(super) fn group_config(plan: &Plan) -> GroupConfig {
 }
 
 impl World {
-    /// Performs a random action on a random group.
+    /// Performs a random action on a random group, or on a reader if the run has no groups.
     pub(super) fn step_group(&mut self) {
         if self.groups.is_empty() {
             return self.step_reader();
@@ -249,12 +249,13 @@ impl World {
         self.max_wall_time.0 - last_used.0 >= self.min_offsets_retention_ms()
     }
 
-    /// Returns the offsets retention, less a safety margin for clock rewinds and unnoticed member removals.
+    /// Returns the retention period of committed offsets, less a safety margin for clock rewinds and unnoticed member
+    /// removals.
     fn min_offsets_retention_ms(&self) -> i64 {
         self.plan.offsets_retention.saturating_sub(Duration::from_secs(120)).as_millis() as i64
     }
 
-    /// Treats a missing committed offset as expired, unless it may never have been committed.
+    /// Treats a missing committed offset as expired, unless the model already allows the partition to have none.
     fn on_offset_missing(&mut self, group_index: usize, topic_partition: &TopicPartition, query: OffsetQuery) {
         if !self.model.is_possible_offset(group_index, topic_partition, query, None) {
             self.trace.log(format_args!(

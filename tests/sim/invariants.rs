@@ -1,5 +1,5 @@
-//! Invariants checked after every step: topics exist, offsets never regress, and retention respects its config and
-//! pins.
+//! Invariants checked after every step: topics exist, offsets never regress, and retention deletes only what its config
+//! allows and no `RetentionPin` protects.
 
 use taffrail::TopicConfig;
 use taffrail::admin::TopicDescription;
@@ -55,7 +55,9 @@ impl World {
         }
     }
 
-    /// Checks that log start offset <= high watermark <= log end offset, and that the high watermark never regresses.
+    /// Checks that log start offset <= high watermark <= log end offset, that the high watermark never regresses, and
+    /// that the log still reaches its last known record. If the topic fsyncs before acknowledging, also checks that
+    /// everything below the high watermark is synced.
     fn check_offsets(&mut self, partition_id: PartitionId, stats: &PartitionStats) {
         let (syncs_before_ack, is_durable) =
             (self.model.syncs_before_ack(partition_id.0), self.model.survives_power_loss(partition_id));
@@ -81,7 +83,7 @@ impl World {
     }
 
     /// Checks that the last stable offset neither exceeds the high watermark nor regresses, and that only corruption or
-    /// a fault makes a partition uncleanable.
+    /// a fault makes a partition uncleanable, that is, stops its compaction.
     fn check_last_stable_offset(&mut self, topic: &TopicDescription, index: u32) {
         let partition_id = (topic.id, index);
         let Some(partition) = self.partition(&topic.name, topic.id, index) else { return };

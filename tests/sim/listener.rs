@@ -1,4 +1,5 @@
-//! Queues a member's rebalance and asynchronous commit callbacks, so that the simulator can process them afterwards.
+//! Queues a group member's rebalance and asynchronous commit callbacks, so that the simulator can process them
+//! afterwards.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard};

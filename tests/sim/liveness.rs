@@ -1,5 +1,5 @@
 //! The final phase of a run. After faults stop, everything must become available within a bounded virtual time, and
-//! then survive a clean shutdown and a power loss.
+//! then survive a clean shutdown, a power loss and a full disk.
 
 use std::time::Duration;
 
@@ -42,7 +42,7 @@ impl World {
         self.check_full_disk_recovery();
     }
 
-    /// Advances time and reopens poisoned partitions until every partition is open and healthy.
+    /// Advances time and calls [`Self::try_recover`] until every partition is open and healthy.
     fn await_recovery(&mut self) {
         let recovered = (0..MAX_RECOVERY_TICKS).any(|_| {
             self.advance_clock(Duration::from_millis(250));
@@ -52,8 +52,8 @@ impl World {
         assert!(recovered, "the log did not recover within {MAX_RECOVERY_TICKS} ticks");
     }
 
-    /// Reopens the partitions that an I/O error left unwritable or uncleanable. Returns whether every topic has all of
-    /// its partitions open.
+    /// Reopens the partitions in which an I/O error has stopped writes (poisoned) or compaction (uncleanable). Returns
+    /// whether every topic has all of its partitions open.
     fn try_recover(&mut self) -> bool {
         let mut all_open = true;
         for name in self.topic_names() {
@@ -80,7 +80,8 @@ impl World {
         partition.may_be_torn || !partition.corrupt_ranges.is_empty()
     }
 
-    /// Creates or ensures every topic, which must succeed now that there are no faults.
+    /// Creates each missing topic, and calls `ensure_topic` for the others. Both must succeed now that there are no
+    /// faults.
     fn ensure_all_topics(&mut self) {
         for name in self.topic_names() {
             let config = random_topic_config(&mut self.rng, &self.plan);

@@ -29,13 +29,13 @@ pub(super) struct MemberActor {
     pub(super) last_poll_was_late: bool,
     /// Whether the consumer is open but has stopped polling regularly.
     pub(super) is_stalled: bool,
-    /// The most recent member id observed after a poll.
+    /// The most recent id in the group protocol (`Consumer::member_id`) observed after a poll.
     member_id: Option<String>,
     /// The run-wide sequence number of the poll that first observed `member_id`.
     joined_poll_seq: u64,
     last_poll_seq: u64,
     pub(super) fenced: InstanceFenced,
-    /// Commits with a greater id were made after the member was fenced.
+    /// Commits with a greater commit id were made after the member was fenced.
     pub(super) fenced_after_commit_id: u64,
     pub(super) listener: RecordingListener,
     pub(super) assignment: BTreeMap<(String, u32), AssignedPartition>,
@@ -247,7 +247,7 @@ impl World {
         let (id, instance_id, has_joined) = (member.id, member.instance_id, member_id.is_some());
         if has_joined {
             (member.member_id, member.joined_poll_seq) = (member_id, poll_seq);
-            // The order in which the two members joined is unknown.
+            // If another member had fenced this one, it is now unknown which of the two joined last.
             member.fenced =
                 if member.fenced == InstanceFenced::No { InstanceFenced::No } else { InstanceFenced::Maybe };
         }

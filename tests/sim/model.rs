@@ -28,7 +28,7 @@ pub(super) struct Model {
     pub(super) partitions: BTreeMap<PartitionId, PartitionModel>,
     pub(super) transactions: Vec<TransactionModel>,
     pub(super) groups: Vec<GroupModel>,
-    /// Whether an earlier process reported corrupt group state, or a failed open may have truncated it.
+    /// Whether the log reported corrupt group state before a restart, or a failed open may have truncated that state.
     pub(super) group_corruption_reported: bool,
     pub(super) wall_time: Timestamp,
     /// The id of the latest offset commit, across all groups.
@@ -66,7 +66,7 @@ pub(super) struct PartitionModel {
     /// The highest last stable offset observed.
     pub(super) last_stable_offset: u64,
     pub(super) durable_last_stable_offset: u64,
-    /// In a compacted topic, every record below this offset is either known or removed.
+    /// In a compacted topic, every record below this offset is either in `records` or was removed by compaction.
     pub(super) scanned_up_to: u64,
     /// The offsets that compaction has removed.
     pub(super) compacted_offsets: BTreeSet<u64>,
@@ -78,13 +78,15 @@ pub(super) struct PartitionModel {
     pub(super) corrupt_ranges: Vec<Range<u64>>,
     /// Whether a power loss may have dropped bytes from the middle of the log.
     pub(super) may_be_torn: bool,
-    /// Whether a power loss since the last check may have dropped records that justified deleting older ones.
+    /// Whether a power loss since the last check may have dropped the newest records. The partition may then be below
+    /// its size limit although size-based retention correctly deleted older records.
     pub(super) may_be_truncated: bool,
     /// Whether existing records may remain non-durable even after a later fsync succeeds.
     ///
     /// The flag is set if the process exits without recording a possible fsync failure on disk, while the topic may use
-    /// `Durability::Os`. The next process then does not rewrite the data, even if the topic later switches to
-    /// `Durability::Sync`. A power loss clears the flag.
+    /// `Durability::Os`. A failed fsync can discard the dirty pages, so only rewriting the data makes it durable. The
+    /// next process does not know that it must rewrite, even if the topic later switches to `Durability::Sync`. A power
+    /// loss clears the flag.
     may_hide_sync_failure: bool,
 }
 

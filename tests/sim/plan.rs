@@ -28,7 +28,7 @@ pub(super) struct Plan {
     pub(super) txn_producers: usize,
     /// Whether topics may use compaction.
     pub(super) compaction: bool,
-    /// Whether the coordinator topics use small segments, so that they get compacted.
+    /// Whether `__consumer_offsets` and `__transaction_state` use small segments, so that they get compacted.
     pub(super) small_internal_segments: bool,
     pub(super) groups: usize,
     pub(super) session_timeout: Duration,

@@ -197,7 +197,8 @@ impl World {
         self.check_visibility(&client, isolation, (&topic_partition.topic, partition_id), range, delivered);
     }
 
-    /// Checks the partitions that returned no records. Their positions may have advanced past invisible records.
+    /// Checks the partitions that returned no records. Their positions may have advanced past aborted records and
+    /// transaction markers. `except` is the partition that did return records.
     fn check_member_skips(
         &mut self,
         group_index: usize,
@@ -216,7 +217,8 @@ impl World {
         }
     }
 
-    /// Checks a position that moved to `next` without returning any records.
+    /// Checks a position that moved to `next` although the poll returned no records from the partition. Either the
+    /// consumer reset it to the log start offset, or it skipped only records that the member must not see.
     pub(super) fn check_member_skip(&mut self, group_index: usize, member_index: usize, state: &FetchState, next: u64) {
         let (topic_partition, from) = (&state.topic_partition, state.position);
         let assigned = self.assigned_partition(group_index, member_index, topic_partition);

@@ -14,7 +14,7 @@ use super::record::{OutgoingRecord, SentRecord};
 use super::rng::Rng;
 use super::world::World;
 
-/// A simulated producer. Persists across restarts.
+/// A simulated application that produces records. It outlives a restart of the log, and then opens a new producer.
 pub(super) struct ProducerActor {
     id: usize,
     acks: Acks,
@@ -23,7 +23,7 @@ pub(super) struct ProducerActor {
     buffer_memory: usize,
     compression: Option<Compression>,
     producer: Option<Producer>,
-    /// The number of times that `producer` has been reset, which distinguishes successive producers of this actor.
+    /// The number of times that `producer` has been dropped, which distinguishes successive producers of this actor.
     instance_number: u64,
     pending: Vec<PendingDelivery>,
 }
@@ -169,7 +169,7 @@ impl World {
         match result {
             Ok(delivery) => {
                 let Some(topic) = description else {
-                    // A deletion of the topic returned an error, but has since taken effect.
+                    // An earlier deletion of the topic returned an error, but has since taken effect.
                     assert!(self.errors_allowed, "a nonexistent topic accepted a record (no fault was injected)");
                     self.model.sent.push(sent);
                     return;

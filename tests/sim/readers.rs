@@ -1,4 +1,5 @@
-//! Simulated readers whose application saves its own positions. Each must see every visible record once, in order.
+//! Simulated `Reader`s, which consume without a group and leave it to the application to save their positions. Each
+//! must see every visible record once, in order.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -13,7 +14,7 @@ use super::model::PartitionId;
 use super::rng::Rng;
 use super::world::World;
 
-/// A simulated reader. Persists across restarts.
+/// A simulated application that reads records. It outlives a restart of the log, and then opens a new reader.
 pub(super) struct ReaderActor {
     reader: Option<Reader>,
     max_bytes: usize,
@@ -355,7 +356,8 @@ impl World {
         }
     }
 
-    /// Checks the partitions that returned no records. Their positions may have advanced past invisible records.
+    /// Checks the partitions that returned no records. Their positions may have advanced past aborted records and
+    /// transaction markers. `except` is the partition that did return records.
     fn check_reader_skips(&mut self, index: usize, states: &[FetchState], except: Option<(&str, u32)>) {
         for state in states.iter().filter(|state| except != Some((&state.topic, state.partition_id.1))) {
             let Ok(position) = self.reader(index).position(&state.topic, state.partition_id.1) else { continue };

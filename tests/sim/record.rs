@@ -74,7 +74,7 @@ impl OutgoingRecord {
     }
 }
 
-/// The header that carries a tombstone's serial number.
+/// The header that carries a tombstone's serial number. Other records have it at the start of their value.
 const SERIAL_HEADER: &str = "serial";
 
 const fn has_extra_header(serial: u64) -> bool {

@@ -66,6 +66,8 @@ impl World {
         }
     }
 
+    /// Reports to the model that an fsync may have failed before the process exited, and which partitions recorded such
+    /// a failure in their `sync-failed.taffrail` file.
     fn on_unclean_exit(&mut self) {
         let paths: std::collections::BTreeSet<_> = self.storage.paths().into_iter().collect();
         let sync_failed_path = |name: &str, partition| format!("{DIRECTORY}/{name}-{partition}/sync-failed.taffrail");
@@ -167,7 +169,8 @@ impl World {
 
     fn try_open_log(&mut self) -> Option<Log> {
         let cleaner = self.random_cleaner_config();
-        // Without bit flips, any offline partition is a false report and fails the run.
+        // Without bit flips, nothing is corrupt. `CorruptionPolicy::Offline` then turns any false report of corruption
+        // into an offline partition, which fails the run.
         let policy = if self.plan.bit_flips { CorruptionPolicy::Tolerate } else { CorruptionPolicy::Offline };
         let builder = Log::builder(DIRECTORY)
             .corruption_policy(policy)

@@ -1,4 +1,6 @@
-//! Simulated retention pins and explicit record deletion.
+//! Simulated retention pins, explicit record deletion and reopening of partitions.
+//!
+//! A [`RetentionPin`] keeps the records at or after its offset from being deleted or compacted.
 
 use taffrail::partition::RetentionPin;
 use taffrail::{Error, Offset, Partition};

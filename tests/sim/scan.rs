@@ -227,7 +227,7 @@ impl World {
     }
 
     /// Checks that the markers match the modelled transaction outcomes, and that the last stable offset is at the first
-    /// open transaction.
+    /// record of the oldest open transaction.
     fn check_txn_markers(&mut self, partition_id: PartitionId, snapshot: &PartitionSnapshot) {
         let mut open_txns: BTreeMap<ProducerId, OpenTxn> = BTreeMap::new();
         let mut first_unstable = snapshot.high_watermark;
@@ -236,7 +236,8 @@ impl World {
             let ended = match *entry {
                 Entry::Record { producer: None, .. } => continue,
                 Entry::Record { serial, producer: Some((producer, epoch)) } => {
-                    // A transaction still open from an earlier epoch has lost its marker.
+                    // If the producer still has an open transaction from an earlier epoch, that transaction has lost
+                    // its marker and counts as aborted.
                     let is_abandoned = open_txns.get(&producer).is_some_and(|txn| txn.epoch < epoch);
                     let ended = if is_abandoned { open_txns.remove(&producer) } else { None };
                     let txn = open_txns.entry(producer).or_insert(OpenTxn {

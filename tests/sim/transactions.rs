@@ -19,7 +19,8 @@ use super::txn_driver::{Request, Response, TxnDriver};
 use super::txn_model::{TransactionModel, TxnState};
 use super::world::World;
 
-/// The producers that share one transactional id. Persists across restarts.
+/// The producer instances that share one transactional id. The settings outlive a restart of the log, but the instances
+/// do not.
 pub(super) struct TxnProducerActor {
     /// Identifies this actor in the model. Unrelated to the producer id that the log assigns.
     actor_id: usize,
@@ -75,7 +76,7 @@ impl TxnProducerActor {
 }
 
 impl World {
-    /// Performs a random action on a random transactional producer.
+    /// Performs a random action on a random transactional producer, or on a plain producer if the run has none.
     pub(super) fn step_txn_producer(&mut self) {
         if self.txn_producers.is_empty() {
             return self.step_producer();
@@ -143,7 +144,7 @@ impl World {
         is_open
     }
 
-    /// Configures a coordinator topic to roll and compact early, if the plan enables that.
+    /// Configures an internal topic to roll and compact early, if this run sets `Plan::small_internal_segments`.
     pub(super) fn shrink_internal_segments(&mut self, topic: &str, segment_bytes: u32) {
         if !self.plan.small_internal_segments {
             return;

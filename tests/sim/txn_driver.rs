@@ -1,7 +1,7 @@
 //! Keeps a transaction open across simulation steps without a thread.
-//!
-//! A `Transaction` borrows its producer, so both live inside a future. [`TxnDriver::call`] passes in one request and
-//! polls the future once to get the response. Dropping the driver drops the transaction, then the producer.
+//! A `Transaction` borrows its producer, so a struct cannot hold both. They are local variables of a future instead.
+//! [`TxnDriver::call`] passes in one request and polls the future once to get the response. Dropping the driver drops
+//! the transaction, then the producer.
 
 use std::cell::Cell;
 use std::future::{Future, poll_fn};

@@ -91,8 +91,8 @@ impl Model {
         !matches!(state, Some(TxnState::Open | TxnState::InDoubt))
     }
 
-    /// Marks the record as committed, as shown by a `read_committed` read or a marker. Panics if that contradicts the
-    /// model.
+    /// Marks the record's transaction as committed, as shown by a `read_committed` read or a marker. Panics if that
+    /// contradicts the model.
     pub(super) fn observe_committed(&mut self, partition_id: PartitionId, serial: u64) {
         let Some((txn_index, transaction)) = self.transaction_of(serial) else { return };
         let is_valid = matches!(transaction.state, TxnState::Committed | TxnState::InDoubt);
@@ -104,8 +104,8 @@ impl Model {
         transaction.state = TxnState::Committed;
     }
 
-    /// Marks the record as aborted, as shown by a `read_committed` read or a marker. Panics if that contradicts the
-    /// model.
+    /// Marks the record's transaction as aborted, as shown by a `read_committed` read or a marker. Panics if that
+    /// contradicts the model. Does nothing if the transaction has ended and a power loss may have dropped its marker.
     pub(super) fn observe_aborted(&mut self, partition_id: PartitionId, serial: u64, now: MonotonicTime) {
         let may_be_lost = self.was_exposed_to_power_loss(partition_id, serial);
         let Some((txn_index, transaction)) = self.transaction_of(serial) else {
@@ -159,7 +159,8 @@ impl Model {
         self.transactions[txn_index].log_start_offsets = partitions.into_iter().map(start).collect();
     }
 
-    /// Asserts that a full scan of the partition found every record of every committed transaction.
+    /// Asserts that a full read of the partition found every record of every committed transaction, except for records
+    /// that retention, compaction or a power loss may have removed.
     pub(super) fn check_transactions_complete(&self, partition_id: PartitionId) {
         let start = self.partitions.get(&partition_id).map_or(0, |partition| partition.log_start_offset);
         for (txn_index, transaction) in self.transactions.iter().enumerate() {

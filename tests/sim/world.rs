@@ -56,6 +56,7 @@ pub(super) struct World {
     pub(super) partition_reopened: bool,
 }
 
+/// The kinds of simulation steps.
 #[derive(Clone, Copy)]
 enum Action {
     Produce,

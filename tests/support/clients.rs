@@ -39,14 +39,16 @@ macro_rules! local_and_remote {
 #[allow(unused_imports, reason = "not every test binary has client tests")]
 pub(crate) use local_and_remote;
 
-/// The node of the remote clients. Node 0 is the controller, and the nodes in between hold the replicas.
+/// The node on which the remote clients run. Node 0 is the controller, and nodes 1 to 3 hold the replicas.
 const CLIENT_NODE: u32 = 4;
-/// The session timeout and maximum replica lag. It is long so that nodes stay active and in sync when a test skips
-/// time.
+/// The nodes' session timeout and maximum replica lag. It is long so that nodes stay active and in sync when a test
+/// skips time.
 const NODE_TIMEOUT: Duration = Duration::from_secs(10 * 86_400);
-/// A long fetch wait makes idle time cheap to simulate. It also fails the test if a waiting fetch is not woken up.
+/// A long fetch wait makes idle time cheap to simulate. It also exceeds the [`WAIT_PHASES`], so a test fails if new
+/// records do not wake a waiting fetch.
 const MAX_FETCH_WAIT: Duration = Duration::from_secs(10);
-/// The longest time for which [`ClientFixture::advance`] runs the nodes, and the poll interval of `poll_for`.
+/// The longest time for which [`ClientFixture::advance`] runs the nodes, and the poll interval of
+/// [`ClientFixture::poll_for`].
 const STEP: Duration = Duration::from_millis(500);
 /// A wait for responses goes through these phases, each given as (network faults, duration). A lossy network can delay
 /// a response indefinitely, so the last phase has no faults and outlasts the longest retransmission delay. When that
@@ -178,7 +180,8 @@ impl ClientFixture {
         });
     }
 
-    /// Calls `wait` for each of the [`WAIT_PHASES`] until it has a result.
+    /// Calls `wait` for each of the [`WAIT_PHASES`] until it returns `Some`. Returns `None` at once in a standalone
+    /// log.
     fn wait_for_network<T>(&self, mut wait: impl FnMut(&TestCluster, Duration) -> Option<T>) -> Option<T> {
         let cluster = self.cluster.as_ref()?;
         let result = WAIT_PHASES.into_iter().find_map(|(faults, duration)| {
@@ -228,7 +231,8 @@ impl ClientFixture {
         cluster.storage(cluster.leader(topic, index))
     }
 
-    /// Flips a bit in every copy of a segment of `topic`, and waits until the replicas have given up repairing it.
+    /// Flips a bit in every replica's copy of the segment of `topic` at `path`, and waits until the replicas have given
+    /// up repairing it.
     pub(crate) fn corrupt_all_replicas(&self, topic: &str, path: &str, position: u64, bit: u8) {
         self.settle();
         for storage in self.storages().iter().filter(|storage| storage.contents(path).is_some()) {
@@ -274,7 +278,8 @@ impl ClientFixture {
         self.wait_if_empty(client, records)
     }
 
-    /// Like [`Self::try_poll`], but the result does not depend on which leader responds first.
+    /// Like [`Self::try_poll`], but first lets all requests complete, so that the result does not depend on which
+    /// leader responds first.
     pub(crate) fn poll_in_order(&self, client: &mut dyn Poll) -> Result<ConsumerRecords> {
         // A remote client may need two round trips: one to look up the committed offset and one to fetch.
         for _ in 0..if self.is_remote() { 2 } else { 0 } {

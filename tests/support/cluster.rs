@@ -45,7 +45,7 @@ impl TestClusterBuilder {
         Self { faults, ..self }
     }
 
-    /// Sets the initial voters. Unless node 0 is among them, it is an observer.
+    /// Sets the initial voters of the metadata quorum. Node 0 runs even if it is not among them.
     pub fn voters(mut self, ids: impl IntoIterator<Item = u32>) -> Self {
         self.config.voters = ids.into_iter().map(NodeId).collect();
         self
@@ -126,7 +126,8 @@ impl TestCluster {
         assert!(self.world.on_step.set(Box::new(step)).is_ok());
     }
 
-    /// Returns the skew of a running node: a clock whose time is added to the shared clock until the node restarts.
+    /// Returns the clock skew of a running node. The node sees the sum of the shared clock and the returned clock,
+    /// which is reset when the node restarts.
     pub fn clock_skew(&self, id: u32) -> Arc<ManualClock> {
         Arc::clone(&lock(&self.world.running)[&id].process.skew)
     }
@@ -158,7 +159,7 @@ impl TestCluster {
         lock(&self.world.network).blocked.remove(&(from, to));
     }
 
-    /// Delays the frames that `from` sends to `to` from now on, until `duration` has passed.
+    /// Holds back the frames that `from` sends to `to` during the next `duration`, and releases them afterwards.
     pub fn clog(&self, from: u32, to: u32, duration: Duration) {
         lock(&self.world.network).clogged.insert((from, to), self.now().after(duration));
     }
@@ -171,7 +172,7 @@ impl TestCluster {
         }
     }
 
-    /// Unblocks all links.
+    /// Unblocks all links. Does not end the effect of [`Self::clog`] or [`Self::set_faults`].
     pub fn heal(&self) {
         lock(&self.world.network).blocked.clear();
     }
@@ -296,7 +297,7 @@ impl TestCluster {
 
 /// Topics and partitions.
 impl TestCluster {
-    /// Creates a topic, and runs until it is known to all nodes that are running and connected to the controller.
+    /// Creates a topic from node 0, and runs until it is known to all unpaused nodes that are connected to node 0.
     #[track_caller]
     pub fn create_topic(&self, name: &str, config: TopicConfig) {
         let blocked = lock(&self.world.network).blocked.clone();
@@ -308,7 +309,7 @@ impl TestCluster {
         self.run_until("all nodes know the topic", || nodes.iter().all(knows_topic));
     }
 
-    /// Returns the state of a partition according to the running node with the lowest id, normally the controller.
+    /// Returns the state of a partition according to the unpaused node with the lowest id, normally the controller.
     /// Other nodes learn of a change a few milliseconds later.
     #[track_caller]
     pub fn state(&self, topic: &str, partition: u32) -> PartitionState {
@@ -435,7 +436,8 @@ struct Process {
     world: Arc<World>,
     storage: MemoryStorage,
     is_terminated: AtomicBool,
-    /// Added to the shared clock. It also lets calls on a killed node time out without time passing for the others.
+    /// Added to the shared clock. On a killed node, `recv` advances the skew, so that blocking calls time out without
+    /// time passing for the other nodes.
     skew: Arc<ManualClock>,
 }
 

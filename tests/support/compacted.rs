@@ -154,7 +154,7 @@ pub fn read_from(partition: &Partition, from: Offset, isolation: IsolationLevel)
     }
 }
 
-/// Formats each committed record as `offset key value`, with `-` for null.
+/// Formats each record that is visible at `ReadCommitted` as `offset key value`, with `-` for null.
 pub fn record_lines(partition: &Partition) -> Vec<String> {
     let or_dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
     let line = |(offset, key, value): &FetchedRecord| format!("{offset} {} {}", or_dash(key), or_dash(value));

@@ -33,7 +33,8 @@ pub fn files_in(storage: &MemoryStorage, directory: &str) -> Vec<PathBuf> {
     storage.paths().into_iter().filter(|path| path.starts_with(directory) && storage.contents(path).is_some()).collect()
 }
 
-/// Simulates a power loss at a time when all writes happen to have reached the disk.
+/// Simulates a power loss at a time when all writes happen to have reached the disk. Returns the storage as it is after
+/// the reboot.
 pub fn reboot(storage: &MemoryStorage) -> MemoryStorage {
     for path in files_in(storage, "") {
         storage.open(&path, 0).unwrap().sync().unwrap();

@@ -45,8 +45,8 @@ impl HookedStorage {
         Arc::new(self.clone())
     }
 
-    /// Registers a hook for every operation at `point`, on any thread, including operations that the hook itself
-    /// performs. If the hook returns an error, the operation fails with it.
+    /// Replaces the hook at `point`. The hook runs for every such operation on any thread, including operations that
+    /// the hook itself performs. If the hook returns an error, the operation fails with it.
     pub fn set_hook(&self, point: HookPoint, hook: impl Fn(&Path) -> io::Result<()> + Send + Sync + 'static) {
         self.hooks.lock().unwrap().insert(point, Arc::new(hook));
     }

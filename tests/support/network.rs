@@ -30,7 +30,7 @@ pub struct Network {
     pub blocked: BTreeSet<(u32, u32)>,
     pub frames_sent: usize,
     pub bytes_sent: usize,
-    /// The time until which each clogged link, as (sender, destination), delays its frames.
+    /// The links that hold back their frames, as (sender, destination), with the time at which they release them.
     pub clogged: BTreeMap<(u32, u32), MonotonicTime>,
     random_state: u64,
     sequence: u64,

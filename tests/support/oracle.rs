@@ -16,9 +16,9 @@ pub struct Oracle {
     /// Every attempted append, by base offset. An offset has several entries if it was reused after a truncation or
     /// crash.
     pub attempted: BTreeMap<u64, Vec<Values>>,
-    /// The records that were acknowledged as durable.
+    /// The values of the records that were acknowledged as durable, by offset.
     pub acknowledged: BTreeMap<u64, Vec<u8>>,
-    /// The records that a reader fetched below the high watermark.
+    /// The values of the records that a reader fetched below the high watermark, by offset.
     pub observed: BTreeMap<u64, Vec<u8>>,
     /// The highest log start offset ever requested.
     pub max_log_start: u64,

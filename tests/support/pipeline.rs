@@ -1,7 +1,8 @@
-//! An exactly-once pipeline, and the checks that a consistent copy of its log passes.
+//! An exactly-once pipeline, and checks that a backup of its log is consistent.
 //!
 //! One producer writes consecutive numbers to both partitions of `input` and to one key of the compacted topic `last`.
-//! Another copies `input-0` to `copied`, with its offsets. The group `audit` commits offsets without transactions.
+//! Another copies `input-0` to the topic `copied`, and commits the consumed offsets in the same transaction. The group
+//! `audit` also reads `input-0`, but commits its offsets without transactions.
 
 use std::time::Duration;
 
@@ -66,7 +67,8 @@ impl Pipeline {
     }
 }
 
-/// Checks a restored log, and returns the number of values in `input`.
+/// Asserts that the topics and committed offsets of a restored or recovered log agree with each other. Returns the
+/// number of values in each partition of `input`.
 pub(crate) fn check_restored(log: &Log) -> usize {
     assert!(log.recovery_problems().is_empty(), "{:?}", log.recovery_problems());
     let end = log.partition("input", 0).unwrap().log_end_offset();
@@ -116,7 +118,8 @@ pub(crate) fn read_values(partition: &mut ReadOnlyPartition, max_bytes: usize) -
     }
 }
 
-/// Appends one batch per number to partition 0. Its key is the last digit, and its timestamp is 1,000,000 + the number.
+/// Appends one batch per number to partition 0. The record's value is the number, its key is the number's last digit,
+/// and its timestamp is 1,000,000 plus the number.
 pub(crate) fn append_numbers(log: &Log, topic: &str, range: std::ops::Range<usize>) {
     let producer = log.producer().open().unwrap();
     for value in numbers(range) {

@@ -1,4 +1,5 @@
-//! Helpers for tests that use a small standalone partition on in-memory storage.
+//! Helpers that open a small standalone partition on in-memory storage, as an application's write-ahead log (WAL), and
+//! that append to and read from any partition.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Formatting, node lifecycle, metadata propagation and topic administration.
+//! Formatting of log directories, node lifecycle, metadata propagation and topic administration.
 //!
 //! By default, node 0 is the controller and holds no replicas. The data nodes are numbered from 1.
 
@@ -192,7 +192,7 @@ fn leaders_move_on_failure_and_return_by_preferred_election() {
 }
 
 #[test]
-fn nodes_open_only_their_even_share_of_replicas() {
+fn replicas_are_spread_evenly_and_opened_only_on_their_nodes() {
     let cluster = TestCluster::new(20);
     cluster.log(0).create_topic("t", TopicConfig::new().partitions(200)).unwrap();
     let assignments = cluster.log(0).describe_topic("t").unwrap().assignments;
@@ -300,6 +300,7 @@ fn new_observer_catches_up_from_a_snapshot_in_several_chunks() {
 fn lagging_observer_catches_up_after_its_entries_are_discarded() {
     let cluster = cluster_with_record(1, TopicConfig::new());
     cluster.isolate(1);
+    // The controller takes a snapshot every 1,000 changes, and discards the entries that it covers.
     for round in 0..1100 {
         cluster.log(0).set_topic_config("t", TopicConfig::new().segment_bytes((1 << 24) + round)).unwrap();
     }
@@ -469,7 +470,8 @@ fn loss_is_reported_only_if_unsynced_writes_were_at_risk() {
     rejoin(&cluster, 1);
     assert!(!reports_loss(&cluster));
 
-    // Restarts before the registration must not hide a power loss or skip recovery.
+    // After a power loss, the node restarts and stops cleanly while it cannot reach the controller. That clean shutdown
+    // must neither hide the power loss from the controller nor make the node skip recovery.
     cluster.power_loss(1);
     cluster.isolate(1);
     cluster.restart(1);
@@ -520,6 +522,7 @@ fn corrupt_segment_found_by_recovery_is_fetched_again() {
     let large = "b".repeat(900);
     append_and_commit(&cluster, &large);
     cluster.kill(3);
+    // Byte 65 is in the first record, after the 61-byte batch header.
     cluster.storage(3).flip_bit("/log/t-0/00000000000000000000.log", 65, 0).unwrap();
     rejoin(&cluster, 3);
     assert_recovers(&cluster, &["a", &large]);

@@ -107,6 +107,7 @@ fn converted_log_keeps_its_state_and_gains_nodes() {
     assert_eq!(remote.describe_cluster().unwrap().possible_loss, []);
 }
 
+/// If the new producer reused the producer id in the copied partition, its record would be dropped as a duplicate.
 #[test]
 fn producer_ids_of_imported_partitions_are_not_reused() {
     let storage = MemoryStorage::new(2);

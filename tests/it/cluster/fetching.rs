@@ -11,7 +11,8 @@ use taffrail::{Error, ErrorKind, Offset, Reader, Record, Timestamp, TopicConfig}
 
 use crate::support::cluster::{Faults, TestCluster};
 
-/// Several round trips, but much less than a long poll or a retry backoff.
+/// Enough for several round trips, but much less than a retry backoff or the time for which a leader lets an empty
+/// fetch wait (a long poll).
 const SHORT: Duration = Duration::from_millis(30);
 /// Longer than a failover.
 const LONG: Duration = Duration::from_secs(20);
@@ -100,7 +101,7 @@ fn local_leader_is_read_without_the_network() {
 }
 
 #[test]
-fn polls_keep_their_timeouts_while_the_leader_is_down() {
+fn polls_respect_their_timeouts_while_the_leader_is_down() {
     let cluster = cluster_with_topic(1, 1);
     append(&cluster, 0, 1);
     cluster.kill(1);
@@ -219,7 +220,7 @@ fn truncation_is_detected_on_every_node_even_without_the_controller() {
 }
 
 #[test]
-fn replaced_leader_reports_neither_position_errors_nor_its_old_end() {
+fn replaced_leader_neither_rejects_newer_offsets_nor_returns_its_stale_end_offset() {
     let cluster = TestCluster::builder(4).config(|config| config.api_timeout(LONG / 4)).start();
     cluster.create_topic("t", TopicConfig::new().replication_factor(3));
     append(&cluster, 0, 2);
@@ -355,7 +356,7 @@ fn first_poll_of_a_member_resolves_the_latest_offset() {
 }
 
 #[test]
-fn first_poll_returns_local_records_without_a_timeout() {
+fn first_poll_with_zero_timeout_returns_records_of_a_local_leader() {
     let cluster = cluster_with_topic(3, 1);
     append(&cluster, 0, 2);
     let log = cluster.log(cluster.leader("t", 0));

@@ -10,7 +10,7 @@ use taffrail::{Error, Offset, Record, TopicConfig};
 use crate::support::cluster::TestCluster;
 
 const SECOND: Duration = Duration::from_secs(1);
-/// Much shorter than a long poll.
+/// Much shorter than the time for which a replica lets an empty fetch wait (a long poll).
 const BRIEFLY: Duration = Duration::from_millis(50);
 const LEADER: u32 = 1;
 const FOLLOWER: u32 = 2;
@@ -83,7 +83,7 @@ fn consumer_uses_the_leader_while_the_follower_is_unreachable() {
 }
 
 #[test]
-fn follower_that_misses_a_commit_does_not_block_the_consumer() {
+fn follower_with_a_stale_high_watermark_does_not_block_the_consumer() {
     let cluster = start();
     send(&cluster, "a");
     cluster.block(LEADER, FOLLOWER);

@@ -85,7 +85,7 @@ fn committed(cluster: &TestCluster, node: u32) -> Option<u64> {
 
 /// Polls until each member has partitions and all are assigned, and checks that none ever has two owners.
 #[track_caller]
-fn rebalance(cluster: &TestCluster, members: &mut [&mut Consumer]) {
+fn poll_until_balanced(cluster: &TestCluster, members: &mut [&mut Consumer]) {
     cluster.run_until("the group is balanced", || {
         let mut owned = Vec::new();
         for member in members.iter_mut() {
@@ -157,7 +157,7 @@ fn commit_needs_enough_in_sync_replicas() {
 fn members_and_offsets_survive_coordinator_failover() {
     let (cluster, [coordinator, successor, _]) = start();
     let (mut first, mut second) = (join(subscriber(&cluster, 0)), join(subscriber(&cluster, successor)));
-    rebalance(&cluster, &mut [&mut first, &mut second]);
+    poll_until_balanced(&cluster, &mut [&mut first, &mut second]);
     commit(&mut first, 7).unwrap();
     let before = cluster.log(0).describe_group(GROUP).unwrap();
     cluster.power_loss(coordinator);
@@ -201,7 +201,7 @@ fn isolated_coordinator_does_not_extend_a_members_session() {
     cluster.isolate(coordinator);
     let mut replacement = join(subscriber(&cluster, 0));
     assert!(can_read() && replacement.assignment().is_empty());
-    rebalance(&cluster, &mut [&mut replacement]);
+    poll_until_balanced(&cluster, &mut [&mut replacement]);
     assert!(!can_read());
 
     commit(&mut replacement, 9).unwrap();
@@ -227,7 +227,7 @@ fn isolated_coordinator_does_not_return_outdated_offsets() {
 }
 
 #[test]
-fn poll_keeps_its_timeout_while_the_coordinator_is_unreachable() {
+fn poll_respects_its_timeout_while_the_coordinator_is_unreachable() {
     let (cluster, [coordinator, node, _]) =
         start_with(TestCluster::builder(3).config(|config| config.api_timeout(5 * SECOND)));
     let mut member = join(subscriber(&cluster, node).auto_commit(SECOND));
@@ -264,7 +264,7 @@ fn revocation_waits_for_the_automatic_commit_without_blocking() {
     assert!(cluster.now().since(start) <= SECOND + MOMENT);
     assert_eq!(first.assignment().len(), 3);
     cluster.heal();
-    rebalance(&cluster, &mut [&mut first, &mut second]);
+    poll_until_balanced(&cluster, &mut [&mut first, &mut second]);
     assert!(cluster.now().since(start) < 3 * SECOND);
     assert_eq!(drain_and_count(&mut second), 0);
 }
@@ -295,7 +295,7 @@ fn commits_apply_in_order_across_retries_and_failover() {
 }
 
 #[test]
-fn commits_that_wait_for_another_are_merged() {
+fn commits_queued_behind_an_in_flight_commit_are_merged() {
     let (cluster, [coordinator, ..]) = start();
     let partition = cluster.log(coordinator).partition(OFFSETS, 0).unwrap();
     let (mut consumer, end) = (manual_consumer(&cluster, 0), partition.log_end_offset());
@@ -313,11 +313,11 @@ fn group_rebalances_over_a_lossy_network() {
         cluster.set_faults(Faults::LOSSY);
         let [mut a, mut b, mut c] =
             [0, 1, 2].map(|node| subscriber(&cluster, node).auto_commit(MOMENT).open().unwrap());
-        rebalance(&cluster, &mut [&mut a, &mut b, &mut c]);
+        poll_until_balanced(&cluster, &mut [&mut a, &mut b, &mut c]);
         c.close().unwrap();
         drop(b);
         let start = cluster.now();
-        rebalance(&cluster, &mut [&mut a]);
+        poll_until_balanced(&cluster, &mut [&mut a]);
         assert!(cluster.now().since(start) < 15 * SECOND, "the members should leave before their sessions expire");
     }
 }
@@ -353,7 +353,7 @@ fn offsets_do_not_apply_to_a_topic_recreated_while_the_coordinator_was_down() {
 }
 
 #[test]
-fn coordinator_with_old_metadata_does_not_confuse_a_recreated_topic() {
+fn coordinator_with_old_metadata_does_not_mistake_a_recreated_topic_for_the_old_one() {
     let (cluster, [coordinator, node, _]) = start();
     commit(&mut manual_consumer(&cluster, node), 7).unwrap();
     cluster.block(0, coordinator);
@@ -393,7 +393,7 @@ fn assignment_waits_for_the_members_metadata() {
     let mut member = join(cluster.log(node).consumer(GROUP).subscribe_pattern("new"));
     assert_eq!(member.assignment(), []);
     cluster.heal();
-    rebalance(&cluster, &mut [&mut member]);
+    poll_until_balanced(&cluster, &mut [&mut member]);
 }
 
 #[test]

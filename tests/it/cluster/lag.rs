@@ -140,7 +140,7 @@ fn leader_that_cannot_reach_the_coordinator_retains_all_records() {
     cluster.create_topic("first", TopicConfig::new());
     let mut consumer = cluster.log(0).consumer("g").assign([("first", 0)]).open().unwrap();
     consumer.commit_offsets([(("first", 0), Offset(0))]).unwrap();
-    // This node joins after the offsets topic was placed, so it is never the coordinator.
+    // This node joins after the replicas of the offsets topic were assigned, so it is never the coordinator.
     cluster.restart(4);
     cluster.run_until("the node is active", || active_nodes(&cluster.log(0)).contains(&4));
     cluster.create_topic("t", held_topic(1 << 20).partitions(8).replication_factor(1));

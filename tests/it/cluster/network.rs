@@ -1,4 +1,5 @@
-//! Bad frames, foreign nodes and network faults, seen through the public API.
+//! Malformed frames (the messages between nodes), nodes of another cluster and network faults, seen through the public
+//! API.
 
 use std::time::Duration;
 
@@ -55,8 +56,8 @@ fn admin_calls_run_once_and_deterministically_on_a_lossy_network() {
 
 #[test]
 fn node_is_reachable_again_after_each_kind_of_outage() {
-    type Step = fn(&TestCluster, u32);
-    let outages: [(Step, Step); 6] = [
+    type Action = fn(&TestCluster, u32);
+    let outages: [(Action, Action); 6] = [
         (TestCluster::pause, TestCluster::resume),
         (TestCluster::isolate, |cluster, _| cluster.heal()),
         (TestCluster::stop, TestCluster::restart),

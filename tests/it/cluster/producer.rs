@@ -120,7 +120,7 @@ fn acks_leader_loses_the_unreplicated_tail() {
 }
 
 #[test]
-fn acks_all_stores_a_retry_once_with_either_successor() {
+fn acks_all_retry_is_stored_once_whether_or_not_the_new_leader_has_it() {
     for successor_has_record in [true, false] {
         let (cluster, nodes @ [leader, successor, other]) = start();
         let (ahead, behind) = if successor_has_record { (successor, other) } else { (other, successor) };
@@ -255,7 +255,7 @@ fn unknown_outcome_is_not_retried_without_idempotence() {
 }
 
 #[test]
-fn unknown_outcome_is_not_renumbered_after_a_sequence_gap() {
+fn batch_with_unknown_outcome_is_not_resent_with_a_new_sequence_number() {
     let (cluster, [leader, successor, other]) = start();
     let producer = unbatched(&cluster, 0).acks(Acks::Leader).open().unwrap();
     produce(&producer, "a");
@@ -271,7 +271,7 @@ fn unknown_outcome_is_not_renumbered_after_a_sequence_gap() {
 }
 
 #[test]
-fn retry_that_the_partition_has_forgotten_is_not_duplicated() {
+fn retry_is_not_duplicated_after_the_leader_forgets_its_sequence_number() {
     let cluster = TestCluster::new(2);
     cluster.create_topic(TOPIC, TopicConfig::new().replication_factor(1));
     let leader = cluster.leader(TOPIC, 0);
@@ -543,7 +543,7 @@ fn send_stops_waiting_for_memory_when_its_node_fails() {
     let producer = builder.buffer_full_policy(BufferFullPolicy::Block(Duration::MAX)).open().unwrap();
     cluster.kill(leader);
     send(&producer, "a");
-    // A node fails when it finds that the controller has lost metadata.
+    // Restoring the controller from a backup rolls its metadata back. The producer's node detects that and fails.
     cluster.restore(0, backup);
     cluster.restart(0);
     let error = producer.send(TOPIC, Record::new("b")).unwrap_err();
@@ -551,7 +551,7 @@ fn send_stops_waiting_for_memory_when_its_node_fails() {
 }
 
 #[test]
-fn unlimited_timeouts_and_a_buffer_for_one_large_record_survive_a_failover() {
+fn clients_survive_a_failover_with_unlimited_timeouts_and_a_one_record_buffer() {
     let unlimited = |config: ClusterConfig| config.request_timeout(Duration::MAX).api_timeout(Duration::MAX);
     let cluster = TestCluster::builder(3).config(unlimited).start();
     cluster.create_topic(TOPIC, TopicConfig::new().max_message_bytes(6 << 20));

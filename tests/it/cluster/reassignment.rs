@@ -1,5 +1,7 @@
 //! Moving replicas, changing replication factors, and draining and removing nodes.
 //!
+//! A *cordoned* node gets no new replicas. *Draining* a node cordons it and moves its replicas to other nodes.
+//!
 //! By default, node 0 is the controller and holds no replicas. The data nodes are numbered from 1.
 
 use std::path::{Path, PathBuf};
@@ -95,7 +97,7 @@ fn old_replicas_are_deleted_only_after_the_new_ones_are_in_sync() {
 }
 
 #[test]
-fn replica_that_moves_away_and_back_unnoticed_starts_empty() {
+fn replica_moved_away_and_back_while_its_node_is_unreachable_starts_empty() {
     for is_running in [false, true] {
         let cluster = cluster_with_records(3, 2);
         if is_running {
@@ -172,7 +174,7 @@ fn progress_and_throttle_survive_restarts() {
 }
 
 #[test]
-fn cancel_and_new_target_delete_the_unfinished_replica() {
+fn cancelling_or_changing_the_target_deletes_the_unfinished_replica() {
     let cluster = cluster_with_records(3, 1);
     for (node, other_node) in [(2, 3), (3, 2)] {
         cluster.log(0).reassign(&plan(&[node]).throttle(1)).unwrap();

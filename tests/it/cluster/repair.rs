@@ -78,7 +78,7 @@ fn assert_repaired(cluster: &TestCluster) {
 }
 
 #[test]
-fn local_and_remote_consumers_only_pause_at_a_corrupt_batch() {
+fn local_and_remote_consumers_see_no_error_while_a_corrupt_batch_is_repaired() {
     // These byte positions are in a batch's base offset, length, leader epoch, magic byte, checksum and value.
     for (position, is_local) in [7, 11, 15, 16, 18, 69].into_iter().zip([true, false].into_iter().cycle()) {
         for base in [0, 8] {
@@ -95,7 +95,7 @@ fn local_and_remote_consumers_only_pause_at_a_corrupt_batch() {
 }
 
 #[test]
-fn missing_data_is_found_at_open_and_restored_without_a_read() {
+fn missing_data_is_detected_at_open_and_restored_without_a_read() {
     for policy in [CleanupPolicy::Delete, CleanupPolicy::Compact] {
         let (cluster, [node, ..]) = start(topic().cleanup_policy(policy));
         for damage in [Damage::Delete, Damage::Empty, Damage::Halve] {
@@ -125,7 +125,7 @@ fn verify_finds_a_segment_that_was_deleted_while_open() {
 }
 
 #[test]
-fn missing_first_segment_is_found_without_the_manifest() {
+fn missing_first_segment_is_detected_without_the_segment_list_file() {
     let (cluster, [node, ..]) = start(topic().cleanup_policy(CleanupPolicy::Compact));
     cluster.stop(node);
     Damage::Delete.apply(&cluster.storage(node), segment_path(0));
@@ -135,7 +135,7 @@ fn missing_first_segment_is_found_without_the_manifest() {
 }
 
 #[test]
-fn missing_first_segment_is_found_after_a_power_loss() {
+fn missing_first_segment_is_detected_after_a_power_loss() {
     for index in 0..3 {
         let (cluster, nodes) = start(topic().durability(Durability::Sync));
         cluster.power_loss(nodes[index]);
@@ -230,6 +230,7 @@ fn repair_survives_the_loss_of_its_source() {
         corrupt(&cluster, third, offset);
     }
     assert_eq!(replica(&cluster, third).verify().unwrap().len(), 2);
+    // A repair builds the new segment in a `.cleaned` file.
     let copy = || cluster.storage(third).contents(segment_path(4) + ".cleaned").unwrap_or_default();
     cluster.run_until("one batch is restored", || copy().len() > BATCH_BYTES);
     for node in [leader, second] {
@@ -298,7 +299,7 @@ fn compaction_starts_a_repair_and_then_resumes() {
 }
 
 #[test]
-fn repair_of_a_tombstone_that_the_source_has_removed_does_not_restore_its_key() {
+fn repair_does_not_revive_a_key_whose_tombstone_the_other_replicas_have_removed() {
     let (cluster, [leader, follower, other]) =
         start(topic().cleanup_policy(CleanupPolicy::Compact).delete_retention(SECOND));
     let producer = cluster.log(0).producer().open().unwrap();
@@ -355,13 +356,14 @@ fn aborted_records_stay_hidden_after_their_marker_is_restored() {
 }
 
 #[test]
-fn flipped_bit_in_any_other_file_loses_nothing_even_without_another_replica() {
+fn flipped_bit_outside_the_log_files_loses_nothing_even_without_another_replica() {
     let (cluster, [leader, second, third]) = start(topic().min_insync_replicas(1).index_interval_bytes(1));
     for node in [second, third, leader] {
         cluster.stop(node);
     }
     for path in files_in(&cluster.storage(leader), "/log") {
         let size = cluster.storage(leader).contents(&path).map_or(0, |bytes| bytes.len());
+        // The distance in bytes between the flipped bits, which depends on the typical size of the file.
         let step = match path.extension().and_then(|extension| extension.to_str()) {
             Some("log") => continue,
             None => 2,

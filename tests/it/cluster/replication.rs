@@ -1,6 +1,7 @@
 //! Leaders and followers: fetching, the ISR, truncation, and the recovery of failed replicas.
-//!
 //! By default, node 0 is the controller and holds no replicas. The data nodes are numbered from 1.
+//!
+//! A replica is *poisoned* after a failed sync: it rejects writes until its node reopens it.
 
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ use crate::support::wal;
 
 const TOPIC: &str = "orders";
 const SECOND: Duration = Duration::from_secs(1);
-/// Enough for a few round trips, and much less than the time for which a leader holds a fetch.
+/// Enough for a few round trips, and much less than the time for which a leader lets an empty fetch wait.
 const MOMENT: Duration = Duration::from_millis(50);
 const MAX_LAG: Duration = Duration::from_secs(4);
 
@@ -250,7 +251,7 @@ fn eligible_replica_takes_over_when_the_last_leader_loses_its_disk() {
 }
 
 #[test]
-fn auto_durability_follows_the_isr() {
+fn auto_durability_syncs_before_a_commit_only_while_the_leader_is_alone_in_the_isr() {
     let (cluster, [leader, first, second]) = start(topic().min_insync_replicas(1));
     let synced_after = |value| {
         commit(&cluster, leader, &[value]);
@@ -336,7 +337,7 @@ fn followers_compact_and_keep_tombstones_for_an_absent_replica() {
 }
 
 #[test]
-fn poisoned_leader_hands_over_and_recovers() {
+fn poisoned_leader_is_replaced_and_recovers() {
     let (cluster, [leader, ..]) = start(topic());
     commit(&cluster, leader, &["a"]);
     fail_syncs(&cluster, leader);
@@ -350,7 +351,7 @@ fn poisoned_leader_hands_over_and_recovers() {
 }
 
 #[test]
-fn poisoned_follower_is_reopened_only_after_the_controller_knows() {
+fn poisoned_follower_is_reopened_only_after_reporting_to_the_controller() {
     let (cluster, [leader, follower, _]) = start(topic().durability(Durability::Sync));
     commit(&cluster, leader, &["a"]);
     cluster.block(follower, 0);
@@ -384,6 +385,7 @@ fn corrupt_leader_is_repaired_from_its_successor() {
     let (cluster, [leader, absent, _]) = start(topic());
     cluster.stop(absent);
     commit(&cluster, leader, &["a", "b"]);
+    // Byte 65 is in the first record, after the 61-byte batch header.
     cluster.storage(leader).flip_bit("/log/orders-0/00000000000000000000.log", 65, 0).unwrap();
     cluster.restart(absent);
     wait_for_failover(&cluster, leader);
@@ -424,7 +426,7 @@ fn idle_traffic_does_not_grow_with_the_partition_count() {
     assert!(many < few + few / 10, "{many} bytes, compared with {few}");
 }
 
-/// Commits records that do not exist, and always asks to be polled again immediately.
+/// A replication protocol that commits records that do not exist, and always asks to be polled again immediately.
 #[derive(Debug)]
 struct FaultyReplication;
 

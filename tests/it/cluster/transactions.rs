@@ -75,7 +75,7 @@ impl Fixture {
         self.cluster.log(self.cluster.leader(topic, index)).partition(topic, index).unwrap()
     }
 
-    /// Returns the log end offset of the state topic, which advances when a transaction completes.
+    /// Returns the log end offset of [`STATE_TOPIC`], which advances when a transaction completes.
     fn state_topic_end(&self) -> Offset {
         self.leader_log(STATE_TOPIC, 0).log_end_offset()
     }
@@ -166,7 +166,7 @@ fn markers_reach_partitions_that_the_coordinator_does_not_store() {
 }
 
 #[test]
-fn marker_waits_for_a_partition_without_a_leader_unless_it_is_deleted() {
+fn marker_waits_for_a_leaderless_partition_unless_its_topic_is_deleted() {
     for deletes_topic in [false, true] {
         let (fixture, mut producer) = start();
         let cluster = &fixture.cluster;
@@ -319,7 +319,7 @@ fn transaction_continues_after_a_leader_or_coordinator_fails() {
 }
 
 #[test]
-fn marker_follows_the_leader() {
+fn marker_reaches_the_new_leader_after_a_failover() {
     let (fixture, mut producer) = start();
     let transaction = begin(&mut producer, "a");
     fixture.cluster.block(fixture.leader, fixture.third_node);
@@ -387,7 +387,8 @@ fn closing_the_log_finishes_the_abort_of_a_dropped_transaction() {
     fixture.assert_committed(&[]);
 }
 
-/// The offsets partition has never seen the producer, so only the transaction coordinator can reject the commit.
+/// A fenced producer sends offsets. The partition of `__consumer_offsets` has never seen that producer and cannot tell
+/// that its epoch is old, so only the transaction coordinator can reject the commit.
 #[test]
 fn late_offset_commit_leaves_no_hanging_transaction() {
     let (fixture, mut producer) = start();

@@ -1,4 +1,4 @@
-//! Unclean elections, their loss reports, and the transactions that they leave open.
+//! Unclean leader elections, the reports of the data that they may lose, and the transactions that they leave open.
 //!
 //! By default, node 0 is the controller and holds no replicas. The data nodes are numbered from 1.
 
@@ -90,7 +90,7 @@ fn topic_setting_elects_automatically_and_consumers_notice_the_truncation() {
 }
 
 #[test]
-fn report_survives_restarts_until_its_latest_election_is_acknowledged() {
+fn loss_report_survives_restarts_until_the_latest_loss_is_acknowledged() {
     let cluster = with_unequal_replicas();
     let [older, newer] = [2, 1].map(|id| {
         restart_and_join(&cluster, id);
@@ -111,7 +111,7 @@ fn report_survives_restarts_until_its_latest_election_is_acknowledged() {
 }
 
 #[test]
-fn election_of_the_last_known_leader_reports_its_offsets() {
+fn election_of_the_last_known_leader_reports_the_lost_offsets() {
     let cluster = with_unequal_replicas();
     cluster.wipe(3);
     for id in [3, 1, 2] {

@@ -79,8 +79,8 @@ fn with_fault(fault: Fault, test: impl FnOnce(&Log, &Log)) {
 fn panic_fails_the_node_and_moves_its_leaderships() {
     for fault in [Fault::PanicInSend, Fault::PanicInRecv, Fault::PanicInReplicationFactory] {
         with_fault(fault, |healthy, faulty| {
-            let stranded = faulty.producer().linger(WATCHDOG).open();
-            let pending = stranded.as_ref().ok().and_then(|producer| producer.send("t", Record::new("a")).ok());
+            let lingering = faulty.producer().linger(WATCHDOG).open();
+            let pending = lingering.as_ref().ok().and_then(|producer| producer.send("t", Record::new("a")).ok());
             healthy.create_topic("u", topic_config()).unwrap();
             assert!(matches!(faulty.wait_for_nodes(4, WATCHDOG), Err(Error::Internal(_))), "{fault:?}");
             assert!(pending.is_none_or(|delivery| delivery.wait().is_err()));

@@ -1,4 +1,4 @@
-//! A node whose disk stalls during an append for another node.
+//! A node whose disk stalls while it appends a batch that a producer on another node sent.
 
 use std::time::Duration;
 
@@ -17,7 +17,8 @@ fn open_client(network: &InProcessNetwork, id: NodeId) -> Log {
     builder.cluster(id, cluster_config(), network.join(id)).open().unwrap()
 }
 
-/// Calls `test` with a client-only node, while the voter is stuck in a segment roll.
+/// Calls `test` with a client-only node, while the node [`VOTER`], which is the controller and holds all replicas, is
+/// stuck in a segment roll.
 fn with_stalled_voter(max_replica_lag: Duration, test: impl FnOnce(&InProcessNetwork, &Log)) {
     let (storage, network) = (HookedStorage::new(MemoryStorage::new(1).shared()), InProcessNetwork::new());
     let config = cluster_config().max_replica_lag(max_replica_lag);
@@ -50,7 +51,8 @@ fn controller_and_heartbeats_continue_during_a_stalled_append() {
     with_stalled_voter(10 * WATCHDOG, |network, client| {
         let _new_node = open_client(network, NodeId(3));
         client.wait_for_nodes(3, WATCHDOG).unwrap();
-        // Without heartbeats, the voter's session would expire before that of the new node.
+        // Wait for the new node's session to expire. If the stall had stopped the voter's heartbeats, the voter's
+        // session would have expired even earlier, and fewer than two nodes would be active.
         network.disconnect(NodeId(3));
         wait_until_fenced(client, NodeId(3));
         client.wait_for_nodes(2, WATCHDOG).unwrap();

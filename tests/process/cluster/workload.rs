@@ -11,6 +11,7 @@ use taffrail::{Log, Record, TopicConfig};
 
 use crate::support::{WATCHDOG, wait_until};
 
+/// The only voter of the metadata quorum, and therefore the controller.
 pub(super) const VOTER: NodeId = NodeId(1);
 pub(super) const PARTITIONS: u32 = 3;
 /// The number of records that a writer sends to each partition before it waits.
