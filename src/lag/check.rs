@@ -24,8 +24,9 @@ use crate::types::{Offset, TopicId, TopicPartition};
 pub(super) struct MonitorState {
     alerts: AlertTracker,
     hot_partitions: HotPartitionDetector,
-    /// The end offset of the last retention loss that a leader reported, by topic, partition and group.
-    /// A retention loss is a range of unread records that was deleted because a retention hold exceeded its limit.
+    /// The end offset of the last retention loss that a leader reported, by topic, partition and group. A retention
+    /// loss is a range of unread records that was deleted because a retention hold (`Retention::hold_for_groups`)
+    /// exceeded its byte limit.
     seen_losses: BTreeMap<(TopicId, u32, String), Offset>,
     pub(super) cache: CheckCache,
     pub(super) gauges: LagGauges,
@@ -65,7 +66,8 @@ fn user_topics(topics: &Topics) -> impl Iterator<Item = &Arc<Topic>> {
 }
 
 impl LagCheck {
-    /// Collects appended volumes and committed offsets, skipping groups and partitions that cannot be read.
+    /// Collects the committed offsets, and the number of records and bytes appended to each partition, skipping groups
+    /// and partitions that cannot be read.
     pub(super) async fn collect(
         node: Arc<Node>,
         settings: Arc<MonitorSettings>,
@@ -122,7 +124,8 @@ impl LagCheck {
         )
     }
 
-    /// Queues the retention losses that the leaders reported, unless they were seen before or predate the monitor.
+    /// Queues the [retention losses](MonitorState::seen_losses) that the partition leaders reported, unless they were
+    /// seen before or predate the monitor.
     pub(super) fn queue_losses(&self, state: &mut MonitorState, monitor_age: Duration, queue: &RetentionLossQueue) {
         let topic_ids: BTreeSet<_> = self.topics.values().map(|topic| topic.id).collect();
         state.seen_losses.retain(|(topic_id, ..), _| topic_ids.contains(topic_id));

@@ -106,7 +106,8 @@ impl RetentionHeadroom {
         Self { age, size, hold }
     }
 
-    /// Returns the time until the age or size limit is reached, or until the hold is full if that is later.
+    /// Returns the time until the age or size limit is reached, or until the hold is full if that is later. Returns
+    /// `None` if the record is never deleted at the current produce rate.
     pub(super) fn time_to_deletion(&self) -> Option<Duration> {
         let retention_time =
             [self.age, self.size].into_iter().flatten().filter_map(|headroom| headroom.time_to_limit).min()?;

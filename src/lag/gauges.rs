@@ -26,7 +26,8 @@ impl LagGauges {
         self.published.insert((group.to_owned(), lag.partition.clone()));
     }
 
-    /// Resets the matching gauges to zero lag and stops tracking them.
+    /// Resets the gauges of each group and partition for which `is_deleted` returns `true`, and stops tracking them.
+    /// The lag becomes zero, and the time to deletion infinite.
     pub(super) fn reset_deleted(&mut self, is_deleted: impl Fn(&str, &TopicPartition) -> bool) {
         self.published.retain(|(group, partition)| {
             let is_deleted = is_deleted(group, partition);

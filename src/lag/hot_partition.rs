@@ -25,7 +25,7 @@ pub(super) struct HotPartitionDetector {
 
 impl HotPartitionDetector {
     /// Returns an alert, once, for each partition that has exceeded `threshold` times the mean rate for a full
-    /// `window`. `rates` is indexed by partition.
+    /// `window`. `rates` is indexed by partition. No partition is hot if the topic is idle or any rate is unknown.
     pub(super) fn update(
         &mut self,
         topic: &str,

@@ -174,7 +174,8 @@ pub struct LagMonitor {
 impl Drop for LagMonitor {
     fn drop(&mut self) {
         self.task.next_check.store(NEVER, Ordering::Release);
-        // Release the callback's captures now. Use `try_lock`, because the callback itself may be dropping the monitor.
+        // Drop the callback and the values that it captured now. Use `try_lock`, because the callback itself may be
+        // dropping the monitor.
         if let Some(mut callback) = self.task.callback.try_lock() {
             callback.take();
         }
@@ -303,7 +304,7 @@ impl ScheduledTask for MonitorTask {
     }
 }
 
-/// The active monitors of a log, which supply rates for lag queries and statistics.
+/// The running monitors of a log, which supply rates for lag queries and statistics.
 #[derive(Debug, Default)]
 pub(crate) struct MonitorRegistry(Mutex<Vec<Weak<MonitorTask>>>);
 

@@ -1,4 +1,5 @@
-//! Computes lag from the files of a log. Each query also records a sample for the produce and consume rates.
+//! Computes lag for a log that is open read-only, using only its files. Each query also records a sample for the
+//! produce and consume rates.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -21,7 +22,8 @@ pub(crate) struct StoredProgress {
     pub(crate) committed: Option<Offset>,
     /// The leader epoch that was stored with the committed offset.
     pub(crate) leader_epoch: Option<LeaderEpoch>,
-    /// The lowest offset that a retention hold covers, if the topic has a hold.
+    /// The lowest offset that is kept past the retention limits until certain groups have read it, if the topic uses
+    /// `Retention::hold_for_groups`.
     pub(crate) held_from: Option<Offset>,
 }
 

@@ -1,4 +1,5 @@
-//! Samples appended volumes and committed offsets to derive produce and consume rates.
+//! Samples committed offsets, and the number of records and bytes appended to each partition, to derive produce and
+//! consume rates.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use crate::types::{LeaderEpoch, Offset, TopicPartition};
 pub(super) struct Throughput {
     pub(super) produce_rate: Option<Rate>,
     pub(super) consume_rate: Option<Rate>,
-    /// Records produced in the last two sampling periods, or zero if unknown.
+    /// Records produced in the last two sampling periods (see [`Series`]), or zero if unknown.
     pub(super) recent_records: u64,
 }
 
@@ -61,7 +62,7 @@ impl RateSampler {
         }
     }
 
-    /// Records the total volume appended to a partition so far.
+    /// Records the total number of records and bytes appended to a partition so far.
     pub(super) fn record_produced(&mut self, time: MonotonicTime, partition: &TopicPartition, volume: AppendTotals) {
         let bytes = i64::try_from(volume.bytes).unwrap_or(i64::MAX);
         let sample = Sample { time, records: volume.records, bytes };

@@ -40,8 +40,8 @@ pub struct NodeDescription {
     pub client_only: bool,
     /// Whether the node receives no new replicas. See [`Log::cordon_node`](crate::Log::cordon_node).
     pub is_cordoned: bool,
-    /// Whether the node can lead partitions. It is fenced instead while it starts, after it has shut down, and while it
-    /// misses its heartbeats.
+    /// Whether the node can lead partitions. This is `false` (Kafka: *fenced*) while the node starts, after it has shut
+    /// down, and while it misses its heartbeats.
     pub is_active: bool,
 }
 
@@ -59,14 +59,15 @@ pub struct DataLoss {
     /// The leader epoch that the latest unclean election started.
     pub leader_epoch: LeaderEpoch,
     /// The first offset that may be lost, which is where the elected replica's log ended. It decreases if another
-    /// replica returns whose log diverges earlier.
+    /// replica comes back online with a log that diverges earlier.
     ///
     /// It is `None` if the controller elected the last known leader, until that node reports where its log ended.
     pub first_offset: Option<Offset>,
-    /// The offset after the last record that a replica has removed to match the new leader. Not all removed records
-    /// need have been committed.
+    /// The offset after the last record that a replica has removed to match the new leader. Some of the removed records
+    /// may never have been committed.
     ///
-    /// It is `None` until such a replica returns, and stays `None` if nothing was lost or no copy has survived.
+    /// It is `None` until such a replica comes back online, and stays `None` if nothing was lost or no replica with the
+    /// lost records has survived.
     pub end_offset: Option<Offset>,
 }
 

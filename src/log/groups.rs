@@ -79,8 +79,8 @@ pub enum MemberState {
     UnrevokedPartitions,
     /// The member is waiting for other members to release partitions.
     UnreleasedPartitions,
-    /// Another member joined with the same instance id. This member's partitions are released once it has been
-    /// notified.
+    /// Another member joined with the same instance id. This member's partitions are released once it has been notified
+    /// that it is fenced.
     Fenced,
     /// The static member has left. It is removed unless it rejoins within the session timeout.
     TemporarilyLeft,
@@ -188,7 +188,8 @@ pub(super) fn reset_offsets(
 }
 
 impl OffsetResetTarget {
-    /// Looks up the lowest and highest offset that this target can refer to in each partition.
+    /// Looks up the lowest and highest offset that this target can refer to in each partition. For `Earliest`, `Latest`
+    /// and `Time`, the highest offset is the target itself.
     fn allowed_ranges(
         self,
         node: &Node,

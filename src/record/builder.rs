@@ -103,7 +103,8 @@ impl<'a> Record<'a> {
     }
 }
 
-/// Upper bound on the encoded size of a record, excluding its key, value and headers.
+/// Upper bound on the encoded size of a record, excluding its key, value and headers: one attributes byte, a timestamp
+/// delta of up to 10 bytes, and five varints of up to 5 bytes each.
 const MAX_RECORD_OVERHEAD: u64 = 36;
 
 fn max_header_size(header: &Header<'_>) -> u64 {

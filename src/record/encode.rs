@@ -140,7 +140,8 @@ impl BatchEncoder {
         Ok(())
     }
 
-    /// Appends a record of any shape. Takes `record` by value so that the fast path can keep it in registers.
+    /// Appends any record, including one with headers or long varints. Takes `record` by value so that the fast path
+    /// can keep it in registers.
     #[inline(never)]
     fn push_slow<'h, H>(&mut self, record: RecordParts<'_>, headers: H) -> Result<()>
     where
@@ -320,7 +321,7 @@ impl SmallRecordLayout {
     }
 }
 
-/// Pre-encoded varints and sizes for a record of any shape.
+/// Pre-encoded varints and sizes for any record, including those that [`SmallRecordLayout`] cannot represent.
 struct RecordLayout {
     /// Attributes, timestamp delta, offset delta and key length.
     prefix: [u8; SLACK_BYTES],
@@ -371,7 +372,8 @@ impl RecordLayout {
     }
 }
 
-/// Writes a short varint as two bytes. For a one-byte varint, the next field overwrites the second byte.
+/// Writes a one- or two-byte varint with a two-byte store. For a one-byte varint, the next field overwrites the second
+/// byte.
 #[inline]
 fn put_short(out: &mut [u8], position: usize, bytes: u64) {
     let [first, second, ..] = bytes.to_le_bytes();

@@ -14,6 +14,8 @@
 //! offset and leader epoch in place without recomputing the CRC. For the same reason, readers must validate those two
 //! fields against the neighbouring batches.
 //!
+//! The base timestamp field holds the [delete horizon](BatchHeader::delete_horizon) if the batch has one.
+//!
 //! Attribute bits: 0–2 codec, 3 log append time, 4 transactional, 5 control batch, 6 delete horizon.
 //!
 //! A parsed [`BatchHeader`] has passed every check that needs only the header: its offsets fit in an `i64`, it has no

@@ -11,9 +11,9 @@ use crate::types::{Offset, Timestamp};
 
 /// A record without a lifetime, which can be stored or sent to another thread.
 ///
-/// Creating or cloning one increments a reference count, and neither copies nor allocates. In return, the record keeps
-/// the buffer or memory map that it was read from alive, and with a map the disk space of a deleted segment. Copy the
-/// key and value of a record that is kept for a long time.
+/// Creating or cloning one increments a reference count, and neither copies nor allocates. However, the record keeps
+/// alive the whole buffer or memory map that it was read from. A map also prevents the disk space of a deleted segment
+/// from being freed. Copy the key and value of a record that is kept for a long time.
 ///
 /// ```
 /// use bytes::Bytes;

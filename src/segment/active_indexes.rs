@@ -1,7 +1,8 @@
 //! Maintains the offset index and the time index while a segment is being appended to.
 //!
-//! For a loaded segment, this state is restored before the first append rather than on open. Restoring removes the time
-//! index entry that sealing added, so that the indexes stay identical to those that recovery would build.
+//! For a segment opened from disk, the indexing state is restored before the first append rather than on open. Sealing
+//! a segment, which happens when it is rolled or closed, adds a final time index entry. Restoring removes that entry,
+//! so that the indexes stay identical to those that recovery would build.
 
 use std::sync::Arc;
 
@@ -27,7 +28,7 @@ pub(super) struct ActiveIndexes {
 }
 
 impl ActiveIndexes {
-    /// Creates the indexes of an empty segment and publishes them.
+    /// Creates the indexes of an empty segment and publishes them to readers through `cache`.
     pub(super) fn create(log: &LogFile, cache: &IndexCache) -> Self {
         let indexes = Self {
             offset_index: Arc::new(OffsetIndex(SparseIndex::file_backed(log.base_offset, &log.files))),
@@ -38,7 +39,8 @@ impl ActiveIndexes {
         indexes.publish(cache)
     }
 
-    /// Restores the state from the existing indexes and the end of the log, and publishes the result.
+    /// Restores the state from the existing indexes and the end of the log, and publishes the indexes to readers
+    /// through `cache`.
     pub(super) fn restore(log: &LogFile, cache: &IndexCache) -> Result<Self> {
         let validator = BatchValidator::new(log.base_offset);
         let time_index = cache.time_index(log, &validator)?;

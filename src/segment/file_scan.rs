@@ -17,7 +17,7 @@ use crate::types::Offset;
 const CHUNK_BYTES: u64 = 512 << 10;
 /// A larger batch is loaded only after its checksum has confirmed its length field.
 const MAX_UNCONFIRMED_BYTES: u64 = 4 << 20;
-/// Limits the read for corrupt bytes that resemble a legacy message.
+/// The most bytes to read when checking for a v0 or v1 message, whose length field may be corrupt.
 const MAX_LEGACY_BYTES: u64 = 64 << 20;
 
 /// Splits a file into [`Region`]s.
@@ -45,7 +45,10 @@ pub(crate) enum Region<'a> {
 }
 
 impl<'a> FileScan<'a> {
-    /// `allows_overflow` accepts offsets that are too far from `base` to be indexed, as old brokers wrote them.
+    /// Starts a scan of the segment whose base offset is `base`.
+    ///
+    /// If `allows_overflow` is set, accepts offsets more than 2^31 − 1 above `base`. They do not fit in an index entry,
+    /// but old Kafka brokers could write them.
     pub(crate) fn new(
         file: &'a dyn StorageFile,
         base: Offset,

@@ -45,7 +45,8 @@ fn offset_entry_matches_log(log: &LogFile, entry: IndexEntry) -> io::Result<bool
     Ok(false)
 }
 
-/// Returns `true` if a batch starts more than one index interval after byte `last_indexed`.
+/// Returns `true` if a batch starts more than one index interval after byte `last_indexed`. Stops and returns `false`
+/// at an invalid header.
 fn is_entry_missing_after(log: &LogFile, last_indexed: u64) -> io::Result<bool> {
     let (size, validator) = (log.size(), BatchValidator::new(log.base_offset));
     let mut cursor = log.header_cursor(size);
@@ -79,6 +80,8 @@ pub(super) fn time_index_matches_log(log: &LogFile, index: &TimeIndex, offset_in
 
 /// Returns `true` if the batch that ends at the entry's offset has the entry's timestamp. With `is_last`, also requires
 /// that no later batch has a larger one.
+///
+/// Also returns `true` on reaching an invalid header, because corruption in the log does not invalidate the index.
 fn time_entry_matches_log(
     log: &LogFile,
     entry: TimeIndexEntry,

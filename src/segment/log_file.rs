@@ -26,7 +26,8 @@ pub(super) struct LogFile {
     pub(super) files: Arc<SegmentFiles>,
     pub(super) base_offset: Offset,
     pub(super) config: SegmentConfig,
-    /// The current limit. It overrides the value in `config`, because the limit can change while the segment is open.
+    /// The current limit on the decompressed size of a batch. It overrides the value in `config`, because the limit can
+    /// change while the segment is open.
     max_decompressed_bytes: AtomicUsize,
     size: AtomicU64,
 }
@@ -227,7 +228,7 @@ impl LogFile {
         Ok(())
     }
 
-    /// Returns [`Error::LegacyFormat`] if there is a valid legacy message at `position`, and [`Error::Corrupt`]
+    /// Returns [`Error::LegacyFormat`] if there is a valid v0 or v1 message at `position`, and [`Error::Corrupt`]
     /// otherwise.
     pub(super) fn corrupt_or_legacy_error(
         &self,

@@ -108,7 +108,8 @@ impl SegmentReader {
         Ok(read)
     }
 
-    /// Makes reads fail at the end of the file. They could otherwise mistake missing batches for a compacted range.
+    /// Records that batches are missing from the end of the file, so that a read of their offsets fails. The read could
+    /// otherwise mistake the gap for one left by compaction.
     pub(crate) fn mark_incomplete(&self) {
         self.is_incomplete.store(true, Ordering::Relaxed);
     }
@@ -122,7 +123,8 @@ impl SegmentReader {
     }
 
     /// Returns the base offset and byte position of each part into which the segment must be split so that its offsets
-    /// fit in index entries. Returns nothing if offsets decrease or exceed `end`, because that indicates corruption.
+    /// fit in index entries. Returns an empty vector if offsets decrease or exceed `end`, because that indicates
+    /// corruption.
     pub(crate) fn split_points(&self, end: Offset) -> Result<Vec<(Offset, u64)>> {
         let mut cursor = self.log.header_cursor(self.size());
         let (mut base, mut next_offset, mut position) = (self.base_offset(), self.base_offset(), 0);

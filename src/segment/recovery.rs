@@ -80,8 +80,10 @@ pub(crate) struct RecoveryOptions {
     pub(crate) contiguous: bool,
     /// The base offset of the next segment, or `None` for the last segment.
     pub(crate) next_base_offset: Option<Offset>,
-    /// Below this offset, an invalid batch that is followed by a valid one is not a torn write. Recovery continues
-    /// after it even in [`RecoveryMode::Active`].
+    /// The offset from which a crash may have left a hole: a partly written batch that is followed by valid ones.
+    ///
+    /// Below this offset, an invalid batch that is followed by a valid one must have been corrupted after it was
+    /// written. Recovery continues after such a batch even in [`RecoveryMode::Active`].
     pub(crate) holes_possible_from: Offset,
 }
 
@@ -274,7 +276,8 @@ impl RecoveryScan<'_> {
             Err(reason) => return Ok(Err(reason)),
         };
         if position < self.options.start_position {
-            // A corrupt header ended the trusted prefix early. The caller has already replayed this batch.
+            // A corrupt header made `index_trusted_prefix` stop early. Skip `checks`, because the caller's state
+            // already includes the batches before `start_position`.
             return Ok(Ok(header));
         }
         let bytes = self.cursor.read_bytes(position, header.size())?;

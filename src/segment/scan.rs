@@ -1,7 +1,7 @@
 //! Scans batches sequentially, and finds the next valid batch after corruption.
 //!
-//! Length fields are not trusted: a header or batch is read only if it is within the published size. The file is read
-//! in bounded chunks, or one batch at a time if a batch is larger.
+//! Length fields are not trusted: a header or batch is read only if it is within the size that the caller gives for the
+//! segment. The file is read in bounded chunks, or one batch at a time if a batch is larger.
 //!
 //! After a corrupt batch, [`find_next_valid_batch`] tries these positions in order:
 //!

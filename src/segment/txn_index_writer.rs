@@ -46,8 +46,8 @@ impl TxnIndexWriter {
 
     /// Keeps the entries for batches before byte `position`, and replaces the rest with `aborted`.
     ///
-    /// Changes are synced immediately: the batches may already be durable, in which case the next recovery will not
-    /// replay them.
+    /// Changes are synced immediately. Recovery skips batches that are known to be durable, so after a crash it might
+    /// not recreate their entries.
     pub(super) fn rebuild(
         &mut self,
         log: &LogFile,

@@ -256,8 +256,10 @@ impl Segment {
         Ok(Self::from_files(files, base_offset, 0, config).init_empty(Timestamp::default()))
     }
 
-    /// Creates a writer for a segment that already has readers, using the file length as its size. The writer shares
-    /// the readers' file handles, so the data that they hold stays valid if the segment is truncated.
+    /// Creates a writer for a segment that already has readers, using the file length as its size.
+    ///
+    /// The writer shares the readers' file handles. A handle tracks the memory-mapped bytes that it has returned, so it
+    /// can keep them valid if the segment is truncated.
     pub(crate) fn reopen_for_append(reader: &Arc<SegmentReader>) -> Result<Self> {
         let len = reader.log.file().len().map_err(|e| reader.log.read_error(e))?;
         let new_reader = SegmentReader::new(reader.log.with_size(len), LoadedIndexes::default());

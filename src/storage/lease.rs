@@ -38,7 +38,7 @@ pub(super) struct Extent {
     length: AtomicU64,
     stable_end: AtomicU64,
     leased_end: AtomicU64,
-    /// The number of live maps, in the slot or held by readers.
+    /// The number of live maps, in the [`MmapSlot`] or held by readers.
     map_count: AtomicU64,
 }
 
@@ -372,7 +372,7 @@ mod loom_tests {
 
     /// One of the two readers has already released its lease.
     #[test]
-    fn loom_two_readers() {
+    fn loom_released_lease_does_not_hide_a_held_one() {
         loom::model(|| {
             let inode = Inode::new(60, 1);
             let extent = Arc::new(Extent::new(60, 60));

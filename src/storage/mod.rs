@@ -223,7 +223,8 @@ pub trait StorageFile: Send + Sync + fmt::Debug {
     /// Overwrites a few bytes at `position` with data that need not become durable, not even after a
     /// [`sync`](Self::sync). The caller has already called [`unshare`](Self::unshare).
     ///
-    /// A partition calls this after every sync, to record its progress. The default calls [`write`](Self::write).
+    /// A partition calls this after every sync, to record the offset up to which it is synced. The default calls
+    /// [`write`](Self::write).
     ///
     /// # Errors
     ///

@@ -1,8 +1,9 @@
 //! Group commit: concurrent waiters share one fsync.
 //!
-//! A waiter that finds no sync in progress becomes the leader. It syncs everything written so far without holding the
-//! lock, publishes the synced offset, and wakes the others. Each of them either has reached its target offset or leads
-//! the next sync.
+//! Each waiter has a *target*: the offset below which it needs the log to be synced. A waiter that finds no sync in
+//! progress becomes the *leader* of the next sync (unrelated to partition leadership). It syncs everything written so
+//! far without holding the lock, publishes the synced offset, and wakes the others. Each of them either has reached its
+//! target offset or leads the next sync.
 //!
 //! ```text
 //!  waiter A   lock  idle -> lead         sync(): end = 7       lock  synced = 7, notify
@@ -368,7 +369,7 @@ mod loom_tests {
         });
     }
 
-    /// A close syncs the target, so the leader succeeds even if its own sync finds the log closed.
+    /// Closing the log syncs the target, so the leader succeeds even if its own sync fails because the log is closed.
     #[test]
     fn loom_reached_target_overrides_failure() {
         loom::model(|| {

@@ -177,7 +177,7 @@ fn monitors_only_configured_groups() {
 }
 
 #[test]
-fn size_headroom_shrinks_with_appends() {
+fn appends_shorten_time_to_deletion_by_size() {
     let fixture = Fixture::new();
     fixture.create_topic("t", 1, Retention::forever().bytes(10 * BATCH_BYTES));
     fixture.append("t", 0, 1);

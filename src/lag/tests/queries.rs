@@ -189,9 +189,10 @@ fn corrupt_record_has_no_time_lag() {
     );
 }
 
-/// Aborted records count towards the record lag, but the time lag is that of the next visible record.
+/// Aborted records count towards the record lag, but the time lag is that of the next record that a `read_committed`
+/// consumer would receive.
 #[test]
-fn time_lag_skips_invisible_records() {
+fn time_lag_skips_uncommitted_and_aborted_records() {
     let fixture = Fixture::new();
     fixture.create_topic_with("t", TopicConfig::new().retention(Retention::forever()));
     let partition = fixture.partition("t", 0);

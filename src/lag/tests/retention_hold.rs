@@ -1,4 +1,5 @@
-//! Tests that a retention hold keeps unread records up to its byte limit, and alerts when the limit is exceeded.
+//! Tests that a retention hold ([`Retention::hold_for_groups`]) keeps unread records up to its byte limit, and that a
+//! monitor raises an alert when the limit is exceeded.
 
 use std::time::Duration;
 

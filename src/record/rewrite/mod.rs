@@ -63,8 +63,9 @@ impl BatchRewriter {
         Ok(())
     }
 
-    /// Leaves the batch uncompressed if its records exceed `max_decompressed_bytes`, since no read could decompress it.
-    /// The new timestamp deltas can make a batch grow.
+    /// Leaves the batch uncompressed if its records exceed `max_decompressed_bytes`, since reads would refuse to
+    /// decompress it. A batch that was within the limit can exceed it after rewriting, if the new timestamp deltas take
+    /// more bytes.
     pub(crate) fn skip_compression_above(&mut self, max_decompressed_bytes: usize) {
         if let Some(header) = &mut self.header
             && self.encoder.size_bytes().saturating_sub(HEADER_BYTES) > max_decompressed_bytes

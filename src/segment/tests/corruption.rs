@@ -199,7 +199,7 @@ fn bit_flip_affects_only_its_batch() {
     }
 }
 
-/// When gaps are allowed, the previous batch cannot show that a base offset is too high.
+/// When offset gaps are allowed, as in a compacted log, the previous batch cannot show that a base offset is too high.
 #[test]
 fn following_batches_reveal_corrupt_base_offset() {
     let dir = memory_dir();

@@ -22,8 +22,9 @@ pub(super) fn is_valid(bytes: &[u8]) -> bool {
     let Some((content, stored)) = bytes.strip_suffix(b"\n").and_then(<[u8]>::split_last_chunk::<CHECKSUM_CHARS>) else {
         return true;
     };
-    // Ignore the first character when detecting the checksum. A flipped bit can turn that space into the digit 0, and
-    // the file would then pass as having no checksum and a ten times larger last offset.
+    // Ignore the checksum's first character when detecting it. A flipped bit can turn a space there into the digit 0,
+    // which would extend the offset before it. The file would then pass as having no checksum and a ten times larger
+    // last offset.
     let has_checksum = stored[1..].iter().all(|byte| matches!(byte, b' ' | b'\t'));
     !has_checksum || *stored == encode(content)
 }

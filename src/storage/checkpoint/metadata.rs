@@ -44,7 +44,8 @@ pub(crate) mod partition_metadata {
         if id == [0; 16] { Err(malformed("the topic id is zero")) } else { Ok(id) }
     }
 
-    /// Returns whether the ids differ in exactly one character. Ids are random, so `found` is then no other topic's id.
+    /// Returns whether the ids differ in exactly one character. Ids are random, so such a near match is a corrupted
+    /// copy of `expected` rather than the id of another topic.
     pub(crate) fn is_corrupted_id(found: TopicId, expected: TopicId) -> bool {
         found.to_string().bytes().zip(expected.to_string().bytes()).filter(|(a, b)| a != b).count() == 1
     }

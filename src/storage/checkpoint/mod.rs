@@ -73,7 +73,8 @@ pub(crate) fn lacked_space(error: &Error) -> bool {
     matches!(error, Error::Io { operation, source, .. } if *operation != "sync" && is_out_of_space(source))
 }
 
-/// Ignores the failure of a write that can be left out on a full disk. Returns whether the write succeeded.
+/// Converts the result of an optional write: `Ok(true)` if it succeeded, and `Ok(false)` if it [lacked
+/// space](lacked_space). Other errors are returned unchanged.
 pub(crate) fn skip_if_disk_full(result: Result<()>) -> Result<bool> {
     match result {
         Err(error) if lacked_space(&error) => Ok(false),

@@ -192,8 +192,9 @@ impl FileHandle {
         if same_identity && same_length { Ok(()) } else { Err(file_replaced_error()) }
     }
 
-    /// Returns the length for a new map. On Linux a map can extend past the end of the file and reflects later appends,
-    /// so a growing file is remapped only when it has doubled in size.
+    /// Returns the length for a new map. `has_grown` means that the file has outgrown its previous map. On Linux a map
+    /// can extend past the end of the file and reflects later appends, so a growing file is remapped only when it has
+    /// doubled in size.
     fn map_len(&self, has_grown: bool) -> u64 {
         let length = self.mmap_slot.length();
         let doubled = length.saturating_mul(2).max(MIN_MAPPED_BYTES);

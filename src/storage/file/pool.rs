@@ -1,8 +1,8 @@
 //! Limits the number of open descriptors with an approximate LRU (second-chance) queue.
 //!
-//! Using a file costs one atomic store of the current tick, which advances whenever a file is opened. The queue is
-//! reordered only on eviction: files used since they were enqueued move to the back, and the first unused file is
-//! closed.
+//! The pool has a logical clock, the *tick*, which advances whenever a file is opened. Using a file costs one atomic
+//! store of the current tick. The queue is reordered only on eviction: files used since they were enqueued move to the
+//! back, and the first unused file is closed.
 //!
 //! A dirty file (one with unsynced writes) is never closed, because a later writeback error could go unreported. If no
 //! clean file can be closed, the least recently used dirty file is synced first.

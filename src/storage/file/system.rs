@@ -32,7 +32,7 @@ const LOCAL_FILE_SYSTEMS: &[i128] = &[
 /// Caps the default limit. Each open file may be mapped, and Linux allows 65,530 maps per process by default.
 const MAX_DEFAULT_OPEN_FILES: usize = 16_384;
 
-/// Returns half of the process's soft limit on open files, within fixed bounds.
+/// Returns half of the process's soft limit on open files, but at least 8 and at most [`MAX_DEFAULT_OPEN_FILES`].
 pub(super) fn default_max_open_files() -> usize {
     max_open_files_for(getrlimit(Resource::Nofile).current)
 }

@@ -19,7 +19,8 @@ pub(super) enum ChangeOutcome {
 enum CrashMode {
     LoseAll,
     KeepAll,
-    /// Tears the change with this sequence number, keeps earlier ones and loses later ones.
+    /// Tears the change with this sequence number, keeps earlier ones and loses later ones. Sequence numbers order all
+    /// changes to files and directories.
     KeepPrefix(u64),
     Independent,
 }
@@ -56,7 +57,7 @@ impl CrashOutcomes {
         }
     }
 
-    /// Decides whether an atomic change survives.
+    /// Decides whether an atomic change survives. Such a change cannot be torn, so a coin flip decides that outcome.
     pub(super) fn survives(&mut self, sequence: u64) -> bool {
         match self.decide(sequence) {
             ChangeOutcome::Kept => true,

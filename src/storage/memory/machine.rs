@@ -1,7 +1,7 @@
 //! The simulated machine of a [`MemoryStorage`](super::MemoryStorage): its namespace, inodes, handles and locks.
 //!
-//! One mutex protects all of it. After a power loss or kill, every operation fails. The restarted machine is derived
-//! without modifying this one's files, so one crash can yield many outcomes.
+//! One mutex protects all of it. After a power loss or kill, every operation fails. A restart creates a new machine and
+//! leaves the old one's files unchanged, so one crash can be replayed with many outcomes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -2,7 +2,7 @@
 //!
 //! Entries are keyed by full path, and directories are listed by prefix. A change becomes durable once every directory
 //! that it affects has been synced. Until then a crash may lose it, along with all later changes to the same paths.
-//! Renames are atomic, so a file that was renamed twice is found under exactly one of three names.
+//! Renames are atomic, so a file that was renamed twice is found under exactly one of its three names after a crash.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
