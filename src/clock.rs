@@ -47,15 +47,17 @@ const JUMP_CONFIRMATION: Duration = Duration::from_secs(3600);
 /// The range in which the true time lies. The bounds differ only during an unconfirmed jump of the wall clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct WallBounds {
-    /// The time for deciding whether something has expired.
+    /// The lower bound. Use it to decide whether something has expired, so that nothing expires early.
     pub(crate) earliest: Timestamp,
-    /// The time for starting a period after which something expires.
+    /// The upper bound. Use it as the start of a period after which something expires, so that the period is never too
+    /// short.
     pub(crate) latest: Timestamp,
 }
 
 /// Detects jumps of the wall clock by tracking its *skew*: wall-clock time minus monotonic time, in milliseconds.
 ///
-/// The first reading is trusted. A suspend looks like a forward jump, because the monotonic clock stops during it.
+/// The first reading is trusted. Suspending the machine looks like a forward jump, because the monotonic clock stops
+/// during it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct JumpDetector {
     trusted_skew: Option<i64>,
@@ -69,7 +71,8 @@ impl JumpDetector {
         let skew = now.wall.0.saturating_sub((now.monotonic.0 / 1_000_000).cast_signed());
         let trusted_skew = self.trusted_skew.get_or_insert(skew);
         let size = skew.saturating_sub(*trusted_skew);
-        // Another jump in the same direction does not restart the wait, or frequent suspends would never take effect.
+        // Another jump in the same direction does not restart the wait. Otherwise, a machine that is suspended often
+        // would never confirm a jump.
         let ongoing = self.jump.take().filter(|(_, smallest)| smallest.signum() == size.signum());
         let (start, smallest) = ongoing.unwrap_or((now.monotonic, size));
         let smallest = std::cmp::min_by_key(smallest, size, |size| size.unsigned_abs());

@@ -5,8 +5,9 @@
 //!  offsets  6 7        8 … 19              20 … 29
 //! ```
 //!
-//! Epochs are non-negative, and both epochs and start offsets are strictly increasing. An epoch ends where the next one
-//! starts, and the latest ends at the log end offset. Offsets below the first entry have no known epoch.
+//! Here `2@6` means that epoch 2 starts at offset 6. Epochs are non-negative, and both epochs and start offsets are
+//! strictly increasing. An epoch ends where the next one starts, and the latest ends at the log end offset. Offsets
+//! below the first entry have no known epoch.
 
 use crate::error::Corruption;
 use crate::types::{LeaderEpoch, Offset};
@@ -143,8 +144,8 @@ pub(crate) fn end_offset_for(
     Some((floor_epoch, end))
 }
 
-/// Returns the offset where the log diverges, if it was truncated below `position` (KIP-320). `epoch` is that of the
-/// record before `position`.
+/// Checks whether the log was truncated below a reader's `position`, and if so returns the offset from which the log
+/// differs from what the reader saw (KIP-320). `epoch` is the leader epoch of the last record that the reader saw.
 pub(crate) fn divergent_offset(
     entries: &[(LeaderEpoch, Offset)],
     log_end: Offset,

@@ -66,7 +66,7 @@ pub enum Corruption {
     /// The batch length field is below the minimum batch size.
     #[error("batch length of {0} bytes is too small for a batch header")]
     Length(i32),
-    /// The magic byte does not identify any Kafka message format.
+    /// The magic byte is not 2, the only supported version of Kafka's message format.
     #[error("invalid magic byte {0}, expected 2")]
     Magic(i8),
     /// The computed CRC-32C does not match the one stored in the batch.
@@ -410,7 +410,8 @@ pub enum Error {
         /// The offset that the next appended record will receive.
         log_end_offset: Offset,
     },
-    /// The log end offset differs from the one passed to `append_at`, or a follower append starts below it.
+    /// The log end offset differs from the one passed to [`Partition::append_at`](crate::Partition::append_at), or a
+    /// follower append starts below it.
     #[error("log end offset is {actual}, expected {expected}")]
     LogEndOffsetMismatch {
         /// The log end offset that the caller expected.
@@ -449,7 +450,7 @@ pub enum Error {
         /// The high watermark.
         high_watermark: Offset,
     },
-    /// A retention pin protects some of the records to be deleted.
+    /// A [`RetentionPin`](crate::partition::RetentionPin) protects some of the records to be deleted.
     #[error("cannot delete records before offset {requested}: a `RetentionPin` holds offset {pinned}")]
     OffsetPinned {
         /// The lowest pinned offset.
@@ -519,7 +520,7 @@ pub enum Error {
         /// The valid key that is most similar to `name`.
         closest: &'static str,
     },
-    /// A name violates Kafka's naming rules.
+    /// A name violates Kafka's naming rules, or text cannot be parsed (see [`ParseError`]).
     #[error("invalid name {}: {reason}", Abbreviated(name))]
     InvalidName {
         /// The rejected name.
@@ -1089,7 +1090,7 @@ pub enum Error {
         /// The id of the node.
         node: NodeId,
     },
-    /// A request does not belong to the node's current registration.
+    /// A request was sent under a registration of the node with the controller that is no longer current.
     #[error("the registration of node {node} is not current; it must register again")]
     #[doc(alias = "STALE_BROKER_EPOCH")]
     StaleNodeEpoch {
@@ -1147,7 +1148,7 @@ pub enum Error {
         /// The protocol version or the request that the node does not support.
         feature: String,
     },
-    /// A request or its response does not fit in a frame (Kafka: `socket.request.max.bytes`).
+    /// A request or its response exceeds the size limit for messages between nodes (Kafka: `socket.request.max.bytes`).
     #[error("a message of {size} bytes exceeds the limit of {limit} bytes between nodes")]
     RequestTooLarge {
         /// The size of the message in bytes.
@@ -1183,7 +1184,8 @@ impl From<ParseError> for Error {
     }
 }
 
-/// Describes why a batch was not acknowledged. A leader that waits for its followers looks like one that is down.
+/// Describes why a batch was not acknowledged. After a timeout, the text names both possible causes, because a producer
+/// cannot distinguish a leader that is down from one that is waiting for its followers.
 fn describe_write_failure(cause: &Error) -> String {
     match cause {
         Error::RequestTimedOut { node } => format!(

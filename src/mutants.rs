@@ -1,4 +1,5 @@
-//! Deliberate bugs (mutants), used to check that the simulator detects real ones.
+//! Deliberate bugs (mutants), used to check that the simulation tests would detect real ones. Each constant names a
+//! bug, and its documentation describes the wrong behaviour.
 //!
 //! In a build with `--cfg mutants`, the `MUTANT` environment variable enables one of them. In any other build,
 //! [`is_enabled`] is a constant `false`.
@@ -11,7 +12,7 @@ pub(crate) const SKIPPED_DIRECTORY_SYNC: &str = "skipped-directory-sync";
 pub(crate) const REUSED_OFFSET: &str = "reused-offset";
 /// A non-transactional producer replaces its partition queues on a metadata change, which can reorder its batches.
 pub(crate) const REORDERED_BATCHES: &str = "reordered-batches";
-/// A producer gives a new sequence to a batch whose outcome is unknown.
+/// A producer gives a new sequence number to a batch whose outcome is unknown.
 pub(crate) const CLUSTER_RETRY_WITH_NEW_SEQUENCE: &str = "cluster-retry-with-new-sequence";
 /// Retention deletes records that `Partition::pin` protects.
 pub(crate) const RETENTION_IGNORES_PINS: &str = "retention-ignores-pins";
@@ -33,9 +34,9 @@ pub(crate) const UNUSED_DISK_RESERVE: &str = "unused-disk-reserve";
 pub(crate) const CLUSTER_ACK_BEFORE_FOLLOWERS: &str = "cluster-ack-before-followers";
 /// A new follower truncates its log to its own high watermark before it fetches.
 pub(crate) const CLUSTER_TRUNCATE_TO_HIGH_WATERMARK: &str = "cluster-truncate-to-high-watermark";
-/// The leader counts and serves a diverging follower as if its log matched.
+/// The leader serves a follower whose log diverges, and counts it towards the high watermark, as if its log matched.
 pub(crate) const CLUSTER_COUNTS_DIVERGING_FOLLOWER: &str = "cluster-counts-diverging-follower";
-/// The leader counts the records that a follower has written but not synced.
+/// The leader counts records towards the high watermark that a follower has written but not synced.
 pub(crate) const CLUSTER_WRITTEN_AS_DURABLE: &str = "cluster-written-as-durable";
 
 /// The metadata quorum reports entries as committed as soon as they are in the local log.
@@ -52,7 +53,7 @@ pub(crate) const CLUSTER_WIPED_VOTER_VOTES: &str = "cluster-wiped-voter-votes";
 pub(crate) const CLUSTER_SKIPPED_REMOTE_MARKER: &str = "cluster-skipped-remote-marker";
 /// A new leader returns the latest offset before its high watermark has caught up.
 pub(crate) const CLUSTER_LATEST_GOES_BACKWARDS: &str = "cluster-latest-goes-backwards";
-/// A consumer believes a replaced leader that reports its position as truncated or out of range.
+/// A consumer trusts a former leader that reports the consumer's position as truncated or out of range.
 pub(crate) const CLUSTER_TRUSTS_STALE_LEADER: &str = "cluster-trusts-stale-leader";
 
 /// A partition is assigned to a member while another member still owns it.

@@ -26,7 +26,8 @@ pub(crate) fn info<M: Display>(path: &Path, message: impl FnOnce() -> M) {
     tracing::info!(path = %path.display(), "{}", message());
 }
 
-/// Logs that a connection of `node` has failed with `error`, or has been established if there is no error.
+/// Logs that a connection of `node` has failed with `error`, or has been established if there is no error. `subject`
+/// describes the connection.
 #[cfg(feature = "tcp")]
 #[cfg_attr(
     not(feature = "tracing"),

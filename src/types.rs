@@ -6,7 +6,7 @@
 use std::fmt::{self, Write as _};
 use std::str::FromStr;
 
-/// An enum whose variants have names in text.
+/// An enum whose variants can be parsed from, and displayed as, fixed strings.
 pub(crate) trait Named: Sized + 'static {
     /// Each variant's name, followed by any alternative spellings.
     const NAMES: &'static [(&'static str, Self)];

@@ -56,7 +56,7 @@ impl<'a> Verifier<'a> {
         self
     }
 
-    /// Sets a function to call after each partition and about each MiB that has been checked.
+    /// Sets a progress callback. It is called after each partition, and about once per MiB that has been checked.
     pub fn on_progress(mut self, callback: impl FnMut(Progress) + 'a) -> Self {
         self.on_progress = Box::new(callback);
         self
@@ -65,7 +65,8 @@ impl<'a> Verifier<'a> {
     /// Checks the batches, indexes, producer snapshots, checkpoints and metadata log, and looks for missing segments.
     ///
     /// This takes no lock and writes nothing, so the log may be running. An incomplete write after the synced data is
-    /// not a problem. Apart from the log's metadata, memory holds one batch and the indexes of one segment at a time.
+    /// not reported as a problem. Apart from the log's metadata, only one batch and the indexes of one segment are in
+    /// memory at a time.
     ///
     /// # Errors
     ///
@@ -77,7 +78,7 @@ impl<'a> Verifier<'a> {
 
     /// Makes a closed log or standalone partition usable again, with every intact batch at its original offset.
     ///
-    /// The affected files are first copied to [`RepairReport::originals`], so the disk needs room for them and for one
+    /// The affected files are first copied to [`RepairReport::originals`], so the disk needs space for them and for one
     /// more segment. A transaction that lost records or its marker is no longer atomic.
     ///
     /// In a cluster, this repairs only a metadata log that can be recovered without loss. A running node restores its

@@ -77,7 +77,8 @@ pub struct Log {
 #[derive(Debug)]
 struct LogInner {
     node: Arc<Node>,
-    /// The application's storage. Backups bypass the node, so that a full target does not use up the disk reserve.
+    /// The storage that the application supplied. Backups use it instead of the node's wrapper around it, so that a
+    /// full backup disk cannot use up the log's [disk reserve](LogBuilder::disk_reserve_bytes).
     storage: Arc<dyn Storage>,
     monitors: Arc<MonitorRegistry>,
 }
@@ -143,7 +144,8 @@ impl LogBuilder {
     }
 
     /// Sets whether the log runs flushing, timers, retention and compaction on background threads. Defaults to `true`.
-    /// A standalone log has five. A cluster and lag monitors [add more](crate::guide::architecture#the-node).
+    /// A standalone log has five such threads. A cluster and lag monitors start
+    /// [more](crate::guide::architecture#the-node).
     ///
     /// If disabled, the log never starts a thread and the application must call [`Log::tick`]. Blocking calls also run
     /// scheduled tasks while they wait.
@@ -212,7 +214,7 @@ impl LogBuilder {
     /// The voters of a new cluster must have been [formatted](Log::format). Other nodes start with an empty directory.
     ///
     /// [`open`](Self::open) returns without waiting for the controller; use [`Log::wait_for_nodes`] for that. If the
-    /// cluster refuses the node, that method and all later calls return the reason.
+    /// cluster rejects the node, `wait_for_nodes` and all later calls return the reason.
     ///
     /// # Examples
     ///
@@ -264,8 +266,8 @@ impl LogBuilder {
     /// `factory` is called once for each replica that the node opens, including those of internal topics. It must not
     /// call into the log.
     ///
-    /// The node logs and ignores impossible decisions, such as a high watermark beyond the log end offset. On a leader,
-    /// they also fail the writes that are waiting to be committed.
+    /// The node logs and ignores impossible decisions by the protocol, such as a high watermark beyond the log end
+    /// offset. On a leader, such a decision also fails the writes that are waiting to be committed.
     pub fn replication(
         mut self,
         factory: impl Fn(&ReplicationContext) -> Box<dyn Replication> + Send + Sync + 'static,
@@ -649,8 +651,9 @@ impl Log {
 
     /// Returns the partitions that had no directory when [`Log::open`] imported their topic. They start empty.
     ///
-    /// Later opens do not report them again. Except in internal topics, partitions after the last directory of a topic
-    /// cannot be detected. [`LogBuilder::import_from_kafka`] does not have that limit, and returns its own report.
+    /// Later opens do not report them again. The partition count is inferred from the highest-numbered directory, so
+    /// missing partitions above it cannot be detected, except in internal topics. [`LogBuilder::import_from_kafka`]
+    /// does not have that limit, and returns its own report.
     #[must_use]
     pub fn absent_partitions(&self) -> Vec<TopicPartition> {
         self.node().absent_partitions()
@@ -963,7 +966,7 @@ impl Log {
     /// Returns the time on the log's [`Clock`] at which [`Self::tick`] next has work, or `None` if the log is closed.
     ///
     /// The time may be in the past. Using the log or one of its clients can make it earlier. In a cluster, also call
-    /// `tick` whenever a frame has arrived.
+    /// `tick` whenever a frame has arrived on the [`Transport`].
     #[must_use]
     pub fn next_tick(&self) -> Option<MonotonicTime> {
         self.node().check_open().ok().and_then(|()| self.node().scheduler().next_tick())
@@ -996,7 +999,7 @@ impl Log {
     ///
     /// Among the replicas on active nodes, the one with the most recent records is elected. A replica that does not
     /// respond within [`ClusterConfig::session_timeout()`] is skipped. Returns the offsets that may be lost, or `None`
-    /// if the partition has a leader without such an election.
+    /// if the partition has a leader and no such election was needed.
     ///
     /// Equivalent to Kafka's `electLeaders` with `ElectionType.UNCLEAN`. The
     /// [guide](crate::guide::clusters#unclean-elections) describes the consequences.
@@ -1100,7 +1103,7 @@ impl Log {
     /// # Errors
     ///
     /// - [`Error::WaitTimedOut`] if `timeout` passes first. A standalone log returns it at once if `count` exceeds 1.
-    /// - [`Error::DuplicateNodeId`] if another node keeps this node's id for two session timeouts.
+    /// - [`Error::DuplicateNodeId`] if another node stays registered with this node's id for two session timeouts.
     /// - [`Error::InconsistentClusterId`] if the controller belongs to another cluster.
     /// - [`Error::InvalidLogDir`] if the voters were formatted again after this node first joined.
     /// - [`Error::Closed`] if the log is closed.
@@ -1236,8 +1239,8 @@ impl Log {
 
     /// Starts the plan of [`Self::plan_replication_factor`] without a throttle, and returns it.
     ///
-    /// The topic's configuration shows a higher factor once all partitions have reached it. When the factor grows from
-    /// below three to three or more, a `min_insync_replicas` of 1 then becomes 2, as for a new topic.
+    /// An increased factor appears in the topic's configuration once all partitions have reached it. When the factor
+    /// grows from below three to three or more, a `min_insync_replicas` of 1 then becomes 2, as for a new topic.
     ///
     /// # Errors
     ///

@@ -29,8 +29,9 @@ use crate::types::{Offset, TopicPartition};
 /// | Standalone, with [`Durability::Os`](crate::config::Durability::Os) | it is written |
 /// | A node of a cluster | it is below the checkpointed high watermark, which lags by up to about 10 seconds |
 ///
-/// If the synced offset is unknown or was recorded before a reboot, all written records are visible. If the writer
-/// truncates records that were already returned, the next read fails with [`Error::LogTruncation`].
+/// The writer records in a file how far each partition is synced. If that offset is unknown or was recorded before a
+/// reboot, all written records are visible. If the writer truncates records that were already returned, the next read
+/// fails with [`Error::LogTruncation`].
 ///
 /// # Clusters
 ///

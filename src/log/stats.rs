@@ -49,7 +49,7 @@ pub struct LogStats {
     /// The number of open files, or `None` if the storage backend does not report it. Includes the files of all logs
     /// that share the [limit](crate::storage::FileStorage::max_open_files).
     pub open_files: Option<usize>,
-    /// The number of frames from other nodes that were dropped because they could not be decoded.
+    /// The number of frames (network messages) from other nodes that were dropped because they could not be decoded.
     pub malformed_frames: u64,
     /// The number of frames from other nodes that had another cluster id, or an unknown protocol version or API key.
     pub rejected_frames: u64,

@@ -1,4 +1,5 @@
-//! Exposes the message codec for comparison with an independent one. Not part of the public API.
+//! Exposes the codec for messages between nodes, so that tests can compare it with an independent implementation of
+//! Kafka's protocol. Not part of the public API.
 
 use bytes::Bytes;
 

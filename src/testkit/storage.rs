@@ -456,7 +456,8 @@ fn reopen_file(storage: &dyn Storage, directory: &Path) {
     assert_eq!(earlier_read.len(), 1000);
 }
 
-/// Size of a record in the concurrency check. A record is eight copies of a word that encodes its position and round.
+/// Size of a record in the concurrency check. A record is eight copies of a 64-bit word that encodes its byte position
+/// and the iteration (*round*) of the writer's loop.
 const RECORD_BYTES: u64 = 64;
 
 fn record(position: u64, round: u64) -> [u8; 64] {

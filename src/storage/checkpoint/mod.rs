@@ -73,8 +73,8 @@ pub(crate) fn lacked_space(error: &Error) -> bool {
     matches!(error, Error::Io { operation, source, .. } if *operation != "sync" && is_out_of_space(source))
 }
 
-/// Converts the result of an optional write: `Ok(true)` if it succeeded, and `Ok(false)` if it [lacked
-/// space](lacked_space). Other errors are returned unchanged.
+/// Converts the result of an optional write: `Ok(true)` if it succeeded, and `Ok(false)` if it failed on a full disk
+/// (see [`lacked_space`]). Other errors are returned unchanged.
 pub(crate) fn skip_if_disk_full(result: Result<()>) -> Result<bool> {
     match result {
         Err(error) if lacked_space(&error) => Ok(false),

@@ -23,10 +23,12 @@ const BILLS: TopicId = TopicId(*b"bills\0\0\0\0\0\0\0\0\0\0\0");
 const MAX_CHECKED_EPOCH: u32 = i32::MAX.unsigned_abs() - 100;
 
 /// Parses `bytes` as group coordinator records, each prefixed with its key and value lengths. The top bit of the key
-/// length marks a transactional record, and an empty key ends the transaction.
+/// length marks a transactional record, and an empty key ends the transaction: a commit if the value length is even,
+/// and otherwise an abort.
 ///
-/// Checks that accepted records round-trip and that a coordinator loaded from them keeps working. Once the replayed
-/// members resume heartbeats and stale sessions expire, each partition must have exactly one owner.
+/// Checks that accepted records decode to the same event after being encoded again, and that a coordinator loaded from
+/// them keeps working. Once the replayed members resume heartbeats and stale sessions expire, each partition must have
+/// exactly one owner.
 pub fn group_state(mut bytes: &[u8]) {
     let mut harness =
         Harness { coordinator: GroupCoordinatorShard::default(), now: ClockReading::default(), offset: Offset::ZERO };

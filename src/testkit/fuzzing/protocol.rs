@@ -1,4 +1,5 @@
-//! Fuzzes the codec of messages and error details.
+//! Fuzzes the codec for the messages between nodes, and for the *error details* that are sent along with a message to
+//! describe its errors.
 
 use bytes::Bytes;
 
@@ -7,8 +8,8 @@ use crate::types::NodeId;
 
 /// Parses `bytes` as an API key (2 bytes), a chunk size (1 byte), length-prefixed error details and a body.
 ///
-/// The body is tried as a request and as a response. Checks that chunk boundaries do not matter, and that accepted
-/// input round-trips.
+/// The body is tried as a request and as a response. Checks that it decodes the same whole as when split into chunks of
+/// the given size, and that accepted input round-trips.
 pub fn messages(bytes: &[u8]) {
     let Some((&[key_high, key_low, chunk_size, details_size], rest)) = bytes.split_first_chunk() else { return };
     let (details, body) = rest.split_at(rest.len().min(details_size.into()));

@@ -16,7 +16,8 @@ pub(super) struct History {
     /// Whether the simulation delivers forged messages. This disables the checks, because consensus does not tolerate
     /// messages that are well-formed but false.
     pub(super) has_forged_messages: bool,
-    /// The checksums of all committed entries. A snapshot is a prefix of this state.
+    /// The state of the simulated state machine: the concatenated checksums of all committed entries. A snapshot is a
+    /// prefix of this state.
     state: Vec<u8>,
     /// Proposals that a leader has accepted.
     proposals: BTreeMap<EntryId, Entry>,
@@ -107,7 +108,8 @@ impl History {
         self.check(first == leader, "3: an epoch has at most one leader")
     }
 
-    /// Checks a node's announcement of its own leadership, after it has committed the entries before `committed`.
+    /// Checks a node's announcement of its own leadership. `committed` is the index after the last entry that the node
+    /// has reported as committed.
     pub(super) fn check_election(
         &mut self,
         epoch: LeaderEpoch,

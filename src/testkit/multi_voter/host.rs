@@ -1,4 +1,5 @@
-//! A simulated node, which hosts a quorum on a disk that loses unsynced writes.
+//! A simulated node: one instance of the `MetadataQuorum` under test, and a disk that loses unsynced writes on a
+//! restart.
 //!
 //! The numbers in failure messages refer to the rules documented on `MetadataQuorum`.
 

@@ -92,7 +92,7 @@ struct Simulation<'a> {
     recent: VecDeque<Packet>,
     /// The senders and recipients whose messages are dropped.
     cut_links: BTreeSet<(usize, usize)>,
-    /// The probability of each message fault and of a slow sync.
+    /// The probability, in percent, of each message fault (loss, duplication or delay) and of a slow sync.
     fault_percent: usize,
     history: History,
 }
@@ -305,7 +305,7 @@ impl<'a> Simulation<'a> {
         Ok(())
     }
 
-    /// Replaces a node's disk, if a majority is certain to remain.
+    /// Replaces a node's disk with an empty one, if a majority of the voters is certain to keep its data.
     fn wipe(&mut self, node: usize) -> Result<(), String> {
         if self.history.voter_set().is_none()
             || !self.history.possible_voter_sets().all(|set| set.voters.len() >= 3 && self.is_intact(set))

@@ -25,7 +25,7 @@ pub(super) enum Step {
     Flush(usize),
     /// A leader deletes its committed records.
     DeleteRecords(usize),
-    /// A follower's fetch reaches its leader. An undelivered response is lost.
+    /// A follower's fetch reaches its leader. If the response to its previous fetch was not delivered, it is lost.
     SendFetch(usize),
     DeliverResponse(usize),
     /// A follower fetches, handles the response, flushes, and fetches again.

@@ -1,4 +1,5 @@
-//! The controller's rules for one partition: fencing, clean elections and ISR changes.
+//! A simplified controller for the replication conformance suite. It fences nodes, runs clean leader elections and
+//! applies ISR changes for a single partition.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,7 @@ use crate::types::{NodeId, PartitionState};
 pub(super) struct ModelController {
     state: PartitionState,
     min_isr: usize,
-    /// The node epoch of each node that is not fenced.
+    /// The node epoch (Kafka: broker epoch) of each node that is not fenced.
     active_nodes: BTreeMap<NodeId, u64>,
 }
 

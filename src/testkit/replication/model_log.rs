@@ -1,4 +1,5 @@
-//! A log without files or record contents.
+//! A simplified partition log for the replication conformance suite. It has offsets and leader epochs, but no files or
+//! record contents.
 
 use crate::epochs::LeaderEpochCache;
 use crate::replication::LogView;
