@@ -69,19 +69,21 @@ impl Replication for AllReplicas {
         decision
     }
 
-    // Commits wait for every replica whatever the ISR is, so `poll` can simply repeat its proposal.
+    // The high watermark does not depend on the ISR, so the outcome can be ignored. If the controller rejected the
+    // change, `poll` proposes it again.
     fn on_isr_outcome(&mut self, _change: &IsrChange, _outcome: IsrOutcome, _now: MonotonicTime) {}
 
     fn poll(&mut self, log: &LogView<'_>, now: MonotonicTime) -> LeaderOutput {
         let PartitionState { ref replicas, ref isr, leader_epoch, partition_epoch, .. } = self.state;
-        // `None` is less than any offset, so one missing replica stops all commits.
+        // `None` is less than any offset, so nothing is committed while any replica's offset is unknown.
         let Some(replicated_offset) = replicas.iter().map(|replica| self.durable_offset(*replica, log)).min().flatten()
         else {
             return LeaderOutput::default();
         };
         let mut output = LeaderOutput { high_watermark: replicated_offset, ..LeaderOutput::default() };
 
-        // The controller elects leaders from the ISR and removes failed nodes from it. Add them again when they return.
+        // The controller elects leaders from the ISR and removes failed nodes from it. Propose adding them back once
+        // every replica has all records that may be committed.
         if isr.len() < replicas.len() && replicated_offset >= log.high_watermark.max(self.leader_epoch_start_offset) {
             if now >= self.next_isr_proposal_at {
                 let isr = replicas.iter().map(|replica| (*replica, self.active_nodes[replica])).collect();

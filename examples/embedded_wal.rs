@@ -99,7 +99,7 @@ fn apply(map: &mut Map, key: &str, value: Option<String>) {
 
 // The rest of this file is the crash test.
 
-/// Returns the key and value of a change. Every seventh change is a removal.
+/// Returns the key and value of a change. The keys repeat in a scattered order. Every seventh change is a removal.
 fn nth_change(sequence: u64) -> (String, Option<String>) {
     let key = format!("key-{}", sequence * sequence % 83);
     (key, (sequence % 7 != 6).then(|| format!("value {sequence}")))

@@ -64,7 +64,7 @@ pub(crate) fn try_main(arguments: Vec<String>) -> AppResult<()> {
     Ok(writeln!(out, "{summary}")?)
 }
 
-/// Returns the input file and the log directory, if one was given.
+/// Returns the input file, and the log directory if `--data` was given.
 fn parse_args(arguments: Vec<String>) -> AppResult<(PathBuf, Option<PathBuf>)> {
     let (mut path, mut data_dir) = (None, None);
     let mut arguments = arguments.into_iter();
@@ -138,7 +138,8 @@ pub(crate) fn run(path: &Path, directory: &Path, out: &mut impl Write) -> AppRes
     writeln!(out, "replayed by offset: {} records", read.len())?;
 
     if let Some(time) = second_half.first().map(|flight| flight.scheduled) {
-        // Each partition starts at its first record with this timestamp or a later one, possibly from an earlier run.
+        // In each partition, the reader moves to the first record at or after `time`. An earlier run may have written
+        // that record, so the replay can return more flights than this run published.
         reader.seek_to_time(TOPIC, time)?;
         let replayed = read_to_end(&log, &mut reader)?;
         let count_from_time = |flights: &[Flight]| flights.iter().filter(|flight| flight.scheduled >= time).count();

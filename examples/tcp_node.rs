@@ -87,6 +87,7 @@ fn run_node(id: NodeId, directory: &str, nodes: &[(NodeId, &str)], transport: Tc
     let log = Log::builder(directory).cluster(id, cluster_config(nodes), Arc::clone(&transport)).open()?;
     let wait_for = |count| log.wait_for_nodes(count, JOIN_TIMEOUT).inspect_err(|_| eprintln!("{}", transport.status()));
     wait_for(1)?;
+    // The topic does not exist when the cluster first starts.
     if log.partition_states(TOPIC).is_err() {
         // The topic gets three replicas only if the other nodes have joined.
         wait_for(nodes.len())?;

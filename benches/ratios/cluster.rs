@@ -1,7 +1,7 @@
 //! Workloads on three nodes in one process, with three replicas, `Acks::All` and the default durability.
 //!
-//! The nodes share this machine's cores and file system, so a throughput ratio of 1/3 means that a replica costs as
-//! much as a standalone log.
+//! The nodes share this machine's cores and file system, and each writes every record. One third of the throughput of a
+//! standalone log therefore means that replication itself adds no cost.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -22,7 +22,7 @@ const IDLE_PARTITIONS: u32 = 1000;
 const TOPIC: &str = "events";
 const RECORD_BYTES: usize = 1024;
 const VOTER: NodeId = NodeId(1);
-/// The voter comes last, so that the controller is still running while the other nodes shut down.
+/// Nodes shut down in this order. The only voter runs the controller, so it must outlast the others.
 const NODES: [NodeId; 3] = [NodeId(3), NodeId(2), VOTER];
 
 /// The node that the producer runs on.

@@ -46,7 +46,7 @@ pub(crate) fn subject(directory: &Path, records: usize) -> (u64, Workload) {
     (log_bytes, Box::new(workload))
 }
 
-/// Returns the offset map's memory use per key, in bytes.
+/// Returns the memory that the cleaner's key-to-offset map uses per key, in bytes.
 pub(crate) fn bytes_per_key(records: usize) -> f64 {
     let directory = tempfile::TempDir::new().expect("failed to create a temporary directory");
     let partition = create_partition(&directory.path().join("keys-0"), records);

@@ -1,7 +1,8 @@
 //! Measures how other readers affect appending and tailing.
 //!
 //! A benchmark and its baseline run the same workload and differ only in the background load. A scan of the partition's
-//! oldest segments is compared with a scan of a plain file. A reader that holds a batch is compared with no reader.
+//! oldest segments is compared with a scan of a plain file. An idle reader that keeps a fetched batch alive is compared
+//! with no reader.
 
 use std::hint::black_box;
 use std::path::{Path, PathBuf};

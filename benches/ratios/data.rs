@@ -46,6 +46,7 @@ pub(crate) struct AppendParams {
 /// Returns the encoded size of a batch. The header is 61 bytes. Each record adds its length, attributes, timestamp and
 /// offset deltas, key and value lengths, value, and header count.
 pub(crate) fn batch_bytes(record_bytes: usize, batch_records: usize) -> usize {
+    // The length of a zigzag varint, for values below 2^20.
     let varint_bytes = |value: usize| {
         if value < 64 {
             1

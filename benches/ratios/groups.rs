@@ -37,6 +37,7 @@ pub(crate) fn create_filled_log(directory: &Path, records: usize) -> Log {
     let producer = log.producer().open().expect("failed to open the producer");
     let mut source = RecordSource::new(1024);
     for index in 0..records {
+        // Switch partitions every 100 records.
         let partition = u32::try_from(index / 100).unwrap_or(0) % PARTITIONS;
         producer.send(TOPIC, Record::new(source.next_record()).partition(partition)).expect("failed to send a record");
     }
@@ -142,7 +143,7 @@ pub(crate) fn concurrent_commits(directory: &Path, threads: usize, operations: u
     })
 }
 
-/// Commits asynchronously after each poll, until all commits have completed.
+/// Polls one record at a time and commits asynchronously after each. The time includes waiting for the last commit.
 pub(crate) fn commits_async(directory: &Path, operations: usize) -> Workload {
     let directory = directory.to_owned();
     Box::new(move || {

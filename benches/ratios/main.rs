@@ -66,7 +66,7 @@ fn main() -> ExitCode {
             }
         }
     }
-    // Creating the partitions takes too long for a quick run of all rows.
+    // The idle cluster takes long to create, so a quick run includes it only if no other row was selected.
     if arguments.is_selected(cluster::IDLE_ROW) && !(arguments.quick && has_run_a_row) {
         has_run_a_row = true;
         println!("\n{}", cluster::idle_summary(Duration::from_secs(arguments.full_or_quick(30, 10))));

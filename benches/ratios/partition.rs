@@ -124,7 +124,7 @@ pub(crate) fn create_filled_log(directory: &Path, record_bytes: usize, bytes: us
     path.join("00000000000000000000.log")
 }
 
-/// Reads the whole log and calls `visit` for each record.
+/// Reads the whole partition that contains the segment file `log`, and calls `visit` for each record.
 fn scan(log: &Path, read_mode: ReadMode, mut visit: impl FnMut(RecordView<'_>) -> u64 + 'static) -> Workload {
     let directory = log.parent().expect("failed to find the partition directory");
     let storage = Arc::new(FileStorage::new().read_mode(read_mode));
@@ -156,7 +156,7 @@ pub(crate) fn iterate(log: &Path, read_mode: ReadMode) -> Workload {
     scan(log, read_mode, move |record| visit(record.key()).wrapping_add(visit(record.value())))
 }
 
-/// Verifies the partition that contains `log`.
+/// Verifies the partition that contains the segment file `log`.
 pub(crate) fn verify(log: &Path) -> Workload {
     let directory = log.parent().expect("failed to find the partition directory").to_owned();
     Box::new(move || {

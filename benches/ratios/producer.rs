@@ -75,7 +75,7 @@ pub(crate) fn baseline(directory: &Path, files: usize, records: usize) -> Worklo
     })
 }
 
-/// Maps consecutive indexes evenly onto `0..count`, in a scattered order.
+/// Maps consecutive indexes evenly onto `0..count`, in a scattered order. The factor 7919 is an arbitrary prime.
 const fn scatter(index: usize, count: usize) -> usize {
     index.wrapping_mul(7919) % count
 }

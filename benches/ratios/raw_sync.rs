@@ -1,14 +1,14 @@
 //! The baseline for synced writes: threads append to plain files and share syncs through group commit.
 //!
 //! Each thread copies and checksums a record, writes it under the file's lock, and waits until it is synced. If no sync
-//! is in progress, the thread becomes the leader. It reads the current end, calls `fdatasync` without holding a lock,
-//! publishes the synced position, and wakes the others. With one thread, this is a plain loop of `write` and
-//! `fdatasync`.
+//! is in progress, the thread syncs for all waiting threads. It reads the end position of the data, calls `fdatasync`
+//! without holding a lock, publishes the synced position, and wakes the others. With one thread, this is a plain loop
+//! of `write` and `fdatasync`.
 //!
 //! Writes go to zero-filled, preallocated space, so that few syncs change the file length. With one thread, the whole
 //! file is preallocated before timing starts. With several, preallocation is incremental, as in taffrail: if less than
-//! half of the space remains, the leader extends it before its sync. The baseline and taffrail therefore write the same
-//! bytes. `--filled` preallocates these files fully too, which a log of unknown final size cannot do.
+//! half of the space remains, the syncing thread extends the file first. The baseline and taffrail therefore write the
+//! same bytes. `--filled` preallocates these files fully too, which a log of unknown final size cannot do.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;

@@ -1,4 +1,4 @@
-//! Defines the benchmark rows: their names, sizes, workloads and baselines.
+//! Defines the benchmarks, each of which is a row in the output table: their names, sizes, workloads and baselines.
 //!
 //! If `noise` is set, a row compares its baseline with itself, which shows the measurement noise.
 

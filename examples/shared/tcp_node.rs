@@ -1,4 +1,5 @@
-//! The demonstration of `tcp_node`: runs the program three times on loopback, and kills and restarts one process.
+//! The demonstration that `tcp_node` runs without arguments. It starts three nodes as child processes on loopback, then
+//! kills and restarts one of them.
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::TcpListener;

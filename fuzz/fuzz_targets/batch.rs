@@ -9,6 +9,7 @@ const MAX_DECOMPRESSED_BYTES: usize = 1 << 20;
 
 fuzz_target!(|data: &[u8]| {
     let Ok(header) = BatchHeader::parse(data) else { return };
+    // The header alone has 61 bytes.
     assert!(header.size() >= 61);
     assert!(header.base_offset() <= header.last_offset() && header.last_offset() < header.next_offset());
     let _ = verify_checksum(data, &header);

@@ -20,8 +20,8 @@ fuzz_target!(|data: &[u8]| {
     }
 });
 
-/// Corrects the length (bytes 8..12), magic (byte 16) and checksum (bytes 17..21). The checksum is taken from the
-/// verification error.
+/// Corrects the length (bytes 8..12), magic (byte 16) and checksum (bytes 17..21). If the checksum is wrong, the error
+/// from `verify_checksum` supplies the correct one.
 fn with_valid_framing(data: &[u8]) -> Option<Bytes> {
     let mut bytes = data.to_vec();
     let length = u32::try_from(bytes.len().checked_sub(12)?).ok()?;

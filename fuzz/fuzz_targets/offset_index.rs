@@ -31,6 +31,7 @@ fuzz_target!(|data: &[u8]| {
     for offset in BASE_OFFSET..BASE_OFFSET + 8 {
         let fetched = segment.reader().read(Offset(offset), 1, &bounds).expect("reading a valid log should succeed");
         let batch = fetched.batches.iter().next().expect("every offset should be in a batch");
+        // Each batch starts at an even offset.
         assert!(batch.header().base_offset().0 == offset / 2 * 2);
     }
 });

@@ -1,4 +1,5 @@
-//! Alters the messages and snapshots of a running Raft quorum. No node may panic, stop, or write an invalid log.
+//! Fuzzes a running Raft quorum by altering its messages and snapshots. No node may panic, stop, or write an invalid
+//! log.
 #![no_main]
 
 use taffrail::quorum::RaftQuorum;

@@ -29,6 +29,7 @@ fuzz_target!(|data: &[u8]| {
     let segment = loaded.expect("no storage faults are injected");
     for timestamp in 0..8 {
         let result = segment.reader().offset_for_timestamp(Timestamp(timestamp), Offset(0), &ReadBounds::default());
+        // Record n has the timestamp 2n, and the last one has the timestamp 6.
         let expected = (timestamp <= 6).then(|| Offset(BASE_OFFSET + timestamp.cast_unsigned().div_ceil(2)));
         assert_eq!(result.expect("searching a valid log should succeed").map(|(_, offset, _)| offset), expected);
     }

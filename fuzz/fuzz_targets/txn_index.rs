@@ -13,7 +13,8 @@ fuzz_target!(|data: &[u8]| {
     let entries = index.entries();
     for from in entries.iter().flat_map(|entry| [entry.first_offset, entry.last_offset, entry.last_offset.plus(1)]) {
         let expected: Vec<_> = entries.iter().filter(|entry| entry.last_offset >= from).copied().collect();
-        // A query stops after the first entry whose last stable offset reaches the end of the range.
+        // A query stops after the first entry whose last stable offset reaches the end of the queried range, because no
+        // later entry can overlap that range.
         let stable = expected.iter().position(|entry| entry.last_stable_offset >= Offset(u64::MAX));
         assert_eq!(index.overlapping(from, Offset(u64::MAX)), expected[..stable.map_or(expected.len(), |i| i + 1)]);
     }

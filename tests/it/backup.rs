@@ -1,4 +1,5 @@
-//! Backups. `TAFFRAIL_BACKUPS=100` sets the number of backups under load, here and in `tests/process`.
+//! Tests creating, repeating, verifying and restoring backups. `TAFFRAIL_BACKUPS=100` sets the number of backups under
+//! load, here and in `tests/process`.
 
 use std::os::unix::fs::MetadataExt;
 use std::sync::{Arc, Mutex};
@@ -51,7 +52,8 @@ fn backups_under_transactional_load_restore_to_a_consistent_state() {
     let storage = MemoryStorage::new(1);
     let log = builder(&storage, "data").open().unwrap();
     let pipeline = Arc::new(Mutex::new(Pipeline::new(&log)));
-    // The pipeline runs at irregular intervals between the reads of the backup.
+    // The load is an exactly-once pipeline. A storage hook runs a step of it, or a compaction, before a random
+    // selection of the segment reads that the backup makes.
     let (hooked, load, mut random) = (HookedStorage::new(storage.shared()), Arc::clone(&pipeline), 1_u64);
     hooked.set_non_reentrant_hook(HookPoint::BeforeRead, move |path| {
         // A linear congruential generator.
@@ -135,7 +137,8 @@ fn interrupted_backup_is_recognizable_and_leaves_the_previous_one_usable() {
             let has_marker = storage.contents("backup/backup-unfinished.taffrail").is_some();
             let restored = match restore(&storage) {
                 Err(Error::InvalidLogDir { reason: LogDirProblem::UnfinishedBackup, .. }) => None,
-                // Without a marker, the directory of a first backup is still empty.
+                // If a first backup was interrupted before it wrote its "unfinished" marker file, the directory is
+                // still empty and opens as a log without topics.
                 log => Some(contents(&log.unwrap())).filter(|topics| has_marker || !topics.is_empty()),
             };
             let is_new = restored.as_ref() == Some(&new);
@@ -201,7 +204,7 @@ fn backup_never_overwrites_other_data() {
 }
 
 #[test]
-fn inodes_are_shared_only_on_request() {
+fn backup_uses_hard_links_only_on_request() {
     let directory = tempfile::tempdir().unwrap();
     let log = source(Log::builder(directory.path().join("data")));
     for hard_links in [false, true] {

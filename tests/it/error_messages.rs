@@ -1,4 +1,6 @@
 //! Tests the full text of the errors that a new user is most likely to see.
+//!
+//! `fixture.member(topic)` returns a builder for a consumer that subscribes to `topic` in the group `g`.
 
 use std::fmt::Debug;
 use std::path::Path;
@@ -11,6 +13,7 @@ use taffrail::{BatchBuilder, Log, Offset, Partition, PartitionConfig, Record, Re
 
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
 
+// Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
 local_and_remote!(
     handles_report_that_the_log_was_closed,
     slow_consumer_learns_that_it_exceeded_max_poll_interval,

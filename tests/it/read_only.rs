@@ -1,5 +1,8 @@
 //! Tests `Log::open_read_only` on a directory that a writer has open. `tests/process/beside_writer.rs` covers a writer
 //! in another process.
+//!
+//! `append_numbers(log, topic, range)` appends one batch per number, with that number as its value and 1,000,000 plus
+//! the number as its timestamp. `numbers(range)` returns the same values.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,7 +50,7 @@ fn read(partition: &mut ReadOnlyPartition) -> Vec<String> {
 }
 
 #[test]
-fn record_is_visible_when_the_writers_consumers_see_it() {
+fn record_becomes_visible_once_it_is_committed() {
     for (durability, visible) in [(Durability::Sync, 30), (Durability::Os, 31)] {
         let writer = writer(TopicConfig::new().durability(durability));
         let (partition, mut batch) = (writer.partition("t", 0), BatchBuilder::new());

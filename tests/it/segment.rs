@@ -10,7 +10,8 @@ use taffrail::{Offset, Segment};
 
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
 
-/// A sync must not rely on another one that has started but not finished.
+/// A second sync starts while the first is in progress. It must make the transaction index durable itself, instead of
+/// assuming that the first has done so.
 #[test]
 fn overlapping_sync_makes_txn_index_durable() {
     const TXN_INDEX: &str = "/00000000000000000000.txnindex";

@@ -1,4 +1,4 @@
-//! Tests of settings that are given as text.
+//! Tests of settings that are given as text under Kafka's property names.
 
 use std::fmt::{Debug, Display};
 use std::str::FromStr;

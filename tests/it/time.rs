@@ -1,4 +1,5 @@
-//! Downtime, jumps of the wall clock, and timestamps in the future.
+//! Tests how downtime, jumps of the wall clock and future timestamps affect retention and expiry. Nothing may be
+//! deleted or expired because of a jump until the jump has lasted for an hour.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use crate::support::cluster::TestCluster;
 use crate::support::compacted;
 
 const START: Timestamp = Timestamp(1_700_000_000_000);
-/// `START` in the wrong unit, which makes it a timestamp in the distant future.
+/// `START` in microseconds. Read as milliseconds, it is a timestamp in the distant future.
 const START_IN_MICROS: Timestamp = Timestamp(START.0 * 1000);
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
@@ -117,7 +118,8 @@ fn only_a_lasting_jump_expires_records_offsets_and_transactional_ids() {
     for (duration, expires) in [(2 * SECOND, false), (2 * HOUR, true)] {
         let fixture = Fixture::new(TopicConfig::new());
         let producer_id = || fixture.log.transactional_producer("tx").open().unwrap().producer_id();
-        // No offsets expire during a coordinator's first week.
+        // No offsets expire until their coordinator has run for the retention period of a week, so start it and let
+        // that time pass.
         commit(&fixture.log);
         fixture.advance(8 * DAY);
         fixture.append(fixture.clock.wall()).unwrap();
@@ -150,7 +152,7 @@ fn offsets_and_transactional_ids_used_during_a_backward_jump_do_not_expire() {
 }
 
 #[test]
-fn frequent_suspends_take_effect() {
+fn repeated_forward_jumps_do_not_postpone_retention_forever() {
     let fixture = Fixture::new(TopicConfig::new());
     fixture.append(START).unwrap();
     for expected_start in [0, 0, 0, 1] {
@@ -202,10 +204,10 @@ fn topics_reject_timestamps_more_than_an_hour_ahead() {
 }
 
 #[test]
-fn future_timestamp_is_reported_as_a_stall() {
-    let deleted = TopicConfig::new().max_timestamp_after(None);
-    let compacted = deleted.clone().cleanup_policy(CleanupPolicy::Compact).min_compaction_lag(HOUR);
-    for config in [deleted, compacted] {
+fn future_timestamp_that_blocks_cleanup_is_reported() {
+    let delete_config = TopicConfig::new().max_timestamp_after(None);
+    let compact_config = delete_config.clone().cleanup_policy(CleanupPolicy::Compact).min_compaction_lag(HOUR);
+    for config in [delete_config, compact_config] {
         let fixture = Fixture::new(config).reopen_after(SECOND);
         let partition = fixture.partition();
         let stall_after = |duration| {

@@ -20,6 +20,7 @@ const CODECS: [Compression; 5] =
 /// Generates event-like values from a small vocabulary. They compress about 3:1.
 fn values(size: usize, count: usize) -> Vec<Vec<u8>> {
     let words = [&b"departure "[..], b"arrival ", b"flight=", b"gate=", b"delayed ", b"{\"carrier\":", b"2013-07-01T"];
+    // A linear congruential generator with a fixed seed.
     let mut state = 7_u64;
     let mut next = || {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);

@@ -20,7 +20,7 @@ const CONFIG: PartitionConfig = PartitionConfig::new().durability(Durability::Os
 
 /// Pairs of value size in bytes and records per batch.
 const SHAPES: [(usize, usize); 5] = [(100, 1), (100, 100), (1024, 1), (1024, 100), (10_240, 10)];
-/// The partition is recreated after this many value bytes.
+/// The append benchmark recreates its partition after this many value bytes, to limit disk use.
 const LOG_BYTES: usize = 64 << 20;
 /// The value bytes read per fetch iteration.
 const FETCH_BYTES: usize = 4 << 20;

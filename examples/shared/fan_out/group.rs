@@ -1,4 +1,5 @@
-//! A consumer group with an optional throughput limit.
+//! A consumer group with an optional throughput limit. The limit applies per *step*, in which the simulation advances
+//! virtual time by two minutes.
 
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use super::TOPIC;
 use super::payments::{ConsumedPayments, PaymentGenerator};
 use crate::program::AppResult;
 
-/// Equal to one simulation step. If a group keeps up, the lag monitor therefore sees its progress within two samples.
+/// Equal to one simulation step, so that the committed offsets, from which the lag is calculated, stay current.
 const COMMIT_INTERVAL: Duration = Duration::from_secs(120);
 
 pub(crate) struct Group {

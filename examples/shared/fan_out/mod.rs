@@ -1,4 +1,5 @@
-//! Simulates one payment stream and four consumer groups in virtual time.
+//! Simulates one payment stream and four consumer groups in virtual time. One group, the warehouse loader, stops for a
+//! day and then catches up.
 
 mod group;
 mod payments;
@@ -150,7 +151,8 @@ impl Simulation {
             group.stop()?;
             group.verify(&self.payments)?;
         }
-        // At six times the produce rate, the loader clears its backlog in a fifth of the outage. Allow 5% deviation.
+        // The loader consumes at six times the produce rate, so its backlog shrinks at five times that rate. Catching
+        // up therefore takes a fifth of the outage. Allow 5% deviation.
         if let Some(ratio) = self.catch_up_ratios.iter().find(|ratio| (*ratio - 0.2).abs() > 0.2 * 0.05) {
             return Err(format!("catching up took {ratio:.3} of the outage, expected 0.2").into());
         }

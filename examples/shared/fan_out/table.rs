@@ -12,7 +12,8 @@ use super::Simulation;
 use super::group::Group;
 use crate::program::AppResult;
 
-/// Without a terminal, print every six simulated hours, or hourly during a catch-up.
+/// A frame is one call to `render`, which occurs every ten simulated minutes. Without a terminal, the table is printed
+/// every six hours, or hourly during a catch-up.
 const FRAMES_PER_PRINT: u64 = 36;
 const FRAMES_PER_PRINT_CATCHING_UP: u64 = 6;
 const BAR_WIDTH: usize = 24;

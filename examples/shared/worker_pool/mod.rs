@@ -1,4 +1,5 @@
-//! Starts and stops workers while publishing jobs.
+//! The pool of the `worker_pool` example. It publishes jobs while it starts and stops the workers, which are the
+//! members of one consumer group.
 
 mod tracker;
 mod worker;

@@ -94,6 +94,7 @@ impl Tracker {
 }
 
 impl State {
+    /// Returns whether the worker has polled recently enough to still be a member of the group.
     fn is_alive(&self, worker: usize) -> bool {
         self.last_poll.get(&worker).is_some_and(|last_poll| last_poll.elapsed() < WORKER_TIMEOUT)
     }

@@ -57,6 +57,7 @@ pub(crate) fn run(log: &Log, tracker: &Arc<Tracker>, worker_id: usize, stop_sign
         tracker.record_poll(worker_id);
         let jobs = consumer.poll(Duration::from_millis(20))?;
         for job in &jobs {
+            // The value has the form "customer:job".
             let ids = job.value_str().and_then(|text| text.split_once(':'));
             let ids = ids.and_then(|(customer, job)| Some((customer.parse().ok()?, job.parse().ok()?)));
             let (customer, job) = ids.unwrap_or_default();

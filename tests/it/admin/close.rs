@@ -1,5 +1,5 @@
-//! Tests that a log never touches its directory after `close` returns, through either a leftover handle or a call that
-//! was in flight.
+//! Tests closing and reopening a log, and concurrent admin calls. After `close` returns, neither a remaining clone of
+//! the `Log` nor a call that was in flight may touch the directory.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,7 +14,7 @@ fn open(storage: &MemoryStorage, clock: &Arc<ManualClock>, use_background_thread
     builder.background_threads(use_background_threads).seed(1).open().unwrap()
 }
 
-/// A leftover handle must not retry a partition creation that failed before the close.
+/// A remaining clone of the `Log` must not retry a partition creation that failed before the close.
 #[test]
 fn tick_after_close_does_no_io() {
     let storage = MemoryStorage::new(1);
@@ -87,7 +87,7 @@ fn concurrent_closes_all_wait_for_shutdown() {
     }
 }
 
-/// Reopening with the same seed repeats the random sequence, which must not block topic creation.
+/// Reopening with the same seed generates the same random topic ids again. New topics must still get unused ids.
 #[test]
 fn topic_ids_are_unique_with_fixed_seed() {
     let storage = MemoryStorage::new(1);

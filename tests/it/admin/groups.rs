@@ -1,4 +1,6 @@
 //! Tests group administration: describing, listing, resetting and deleting groups and their offsets.
+//!
+//! `fixture.member(topic)` returns a builder for a consumer that subscribes to `topic` in the group `g`.
 
 use std::time::Duration;
 
@@ -8,6 +10,7 @@ use taffrail::{Error, Offset, Record, Timestamp, TopicPartition};
 
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
 
+// Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
 local_and_remote!(
     describe_group_reports_members_and_offsets,
     groups_are_listed_by_name_until_deleted,

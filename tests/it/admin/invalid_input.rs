@@ -18,6 +18,7 @@ use taffrail::{
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
 use crate::support::trees::{Tree, copy_tree, snapshot_directory, snapshot_storage};
 
+// Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
 local_and_remote!(
     rejects_invalid_topic_names,
     rejects_duplicate_and_colliding_topic_names,
@@ -73,6 +74,7 @@ fn assert_rejected<T>(fixture: &ClientFixture, call: impl FnOnce(&Log) -> Result
 
 fn rejects_invalid_topic_names(mode: Mode) {
     let (fixture, log) = setup(mode);
+    // As in Kafka, a topic name has at most 249 characters.
     let too_long = "n".repeat(250);
     for name in [
         "",
@@ -116,6 +118,7 @@ fn rejects_duplicate_and_colliding_topic_names(mode: Mode) {
 
 fn rejects_invalid_partition_counts(mode: Mode) {
     let (fixture, _) = setup(mode);
+    // A topic has at most 100,000 partitions.
     for partitions in [0, 100_001, u32::MAX] {
         let config = TopicConfig::new().partitions(partitions);
         let error = assert_rejected(&fixture, |log| log.create_topic("other", config.clone()));
@@ -397,7 +400,7 @@ fn partition_rejects_use_after_log_close() {
 }
 
 #[test]
-fn log_owned_partition_rejects_close_and_set_config() {
+fn partition_of_a_log_rejects_close_and_set_config() {
     let (fixture, log) = setup(Mode::Local);
     let partition = log.partition("orders", 0).unwrap();
     let error = assert_rejected(&fixture, |_| partition.clone().close());
@@ -499,7 +502,7 @@ fn rejects_cluster_id_that_contradicts_metadata_log() {
 }
 
 #[test]
-fn standalone_partition_and_log_exclude_each_other() {
+fn directory_cannot_be_open_as_both_log_and_standalone_partition() {
     let temp_dir = tempfile::tempdir().unwrap();
     let log = Log::open(temp_dir.path()).unwrap();
     log.create_topic("orders", TopicConfig::new()).unwrap();

@@ -1,5 +1,6 @@
-//! A metadata change whose fsync failed may still commit when the controller reloads its log. These tests call such a
-//! change *late*. The call that causes the reload must also apply the change to the open partitions.
+//! Tests metadata changes that commit *late*: the admin call returns an error because its fsync failed, but the change
+//! is in the metadata log and commits when the controller reloads that log. The call that causes the reload must also
+//! open or close the affected partitions.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -46,7 +47,7 @@ fn producer_id_allocation_applies_a_late_deletion() {
 }
 
 #[test]
-fn producer_id_allocation_opens_late_partitions() {
+fn producer_id_allocation_opens_partitions_that_were_added_late() {
     let logs = after_failed_change(|log| log.add_partitions("orders", 3).is_ok());
     let topics = logs.map(|log| log.describe_topic("orders").unwrap());
     let grown: Vec<_> = topics.filter(|topic| topic.config.partitions == 3).collect();
@@ -55,7 +56,7 @@ fn producer_id_allocation_opens_late_partitions() {
 }
 
 #[test]
-fn completing_one_deletion_applies_another_late_deletion() {
+fn late_deletion_closes_its_partition_while_an_earlier_deletion_is_unfinished() {
     let mut late_deletions = 0;
     for seed in 0..16 {
         let storage = MemoryStorage::new(seed);

@@ -228,8 +228,8 @@ fn run_until_error(log: &Log, model: &Model, commands: &[Command]) -> Vec<Model>
 }
 
 /// Opens the log and runs `command_count` commands. Then repeats that run with a power loss at each storage operation
-/// in turn, and checks that the recovered log is consistent and usable. Returns the storage and model from the run
-/// without a crash.
+/// selected by `TAFFRAIL_CRASH_STRIDE`, and checks that the recovered log is consistent and usable. Returns the storage
+/// and model from the run without a crash.
 fn crash_at_each_operation(
     base: &MemoryStorage,
     model: &Model,
@@ -272,7 +272,7 @@ fn crash_at_each_operation(
     (baseline.kill(), expected)
 }
 
-/// Returns a fraction of the configured seeds, for expensive tests.
+/// Returns one in `divisor` of the configured seeds, for expensive tests.
 fn reduced_seeds(divisor: u64) -> std::ops::Range<u64> {
     let range = seeds();
     range.start..range.start + (range.end - range.start).div_ceil(divisor)
@@ -314,6 +314,7 @@ fn recreated_topic_does_not_inherit_checkpoints() {
     assert_matches_any(&log, &after_crash, &[Model::from([("audit".to_owned(), topic)])], &|| "afterwards".to_owned());
 }
 
+/// Returns the size of `catalogue.taffrail`, which is the snapshot of the cluster metadata.
 fn metadata_snapshot_size(storage: &MemoryStorage) -> Option<usize> {
     storage.contents("data/__taffrail_metadata-0/catalogue.taffrail").map(|bytes| bytes.len())
 }

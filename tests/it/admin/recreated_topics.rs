@@ -14,6 +14,7 @@ use taffrail::{Acks, Error, Log, Offset, Record, Timestamp, TopicConfig};
 
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
 
+// Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
 local_and_remote!(
     no_op_admin_calls_complete,
     recreated_topic_has_no_committed_offsets,
@@ -199,10 +200,10 @@ fn check_recreated_topic(log: &Log, old_topic_id: TopicId) -> bool {
     is_recreated
 }
 
-/// Recreating the topic reloads the metadata log, which applies the failed deletion. The old offsets must not reach the
-/// new topic, wherever the creation crashes.
+/// Recreating the topic reloads the metadata log, which commits the deletion although its sync had failed. The old
+/// offsets must not reach the new topic, wherever the creation crashes.
 #[test]
-fn crash_while_recreating_after_failed_deletion_inherits_no_offsets() {
+fn recreated_topic_inherits_no_offsets_after_failed_deletion_and_crash() {
     let mut created = 0;
     for fault_point in 0.. {
         let (storage, clock, log, id) = setup_failed_deletion();
@@ -223,7 +224,7 @@ fn crash_while_recreating_after_failed_deletion_inherits_no_offsets() {
 
 /// Like the previous test, but with an I/O error and a retry instead of a crash.
 #[test]
-fn error_while_recreating_after_failed_deletion_inherits_no_offsets() {
+fn recreated_topic_inherits_no_offsets_after_failed_deletion_and_io_error() {
     for fault in [Fault::SyncFailure, Fault::NoSpace, Fault::Io] {
         let mut failed = 0;
         for fault_point in 0.. {

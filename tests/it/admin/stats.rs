@@ -74,7 +74,8 @@ fn append_counters_include_deleted_records() {
     log.create_topic("orders", config).unwrap();
     send(&log, "orders", 0, 10);
     let before = log.partition("orders", 0).unwrap().stats();
-    // The log samples its partitions once per second.
+    // The counters come from a sample that the log takes once per second. The first tick samples the appends, and the
+    // second deletes the expired records.
     for seconds in [1, 60] {
         clock.advance(Duration::from_secs(seconds));
         log.tick();
@@ -113,7 +114,7 @@ fn counters_survive_topic_deletion() {
 }
 
 #[test]
-fn produce_rate_requires_monitor() {
+fn produce_rate_requires_a_lag_monitor() {
     let (storage, clock) = (MemoryStorage::new(1), Arc::new(ManualClock::at(Timestamp(0))));
     let log = open(&storage, &clock);
     log.create_topic("orders", TopicConfig::new().partitions(2)).unwrap();

@@ -8,6 +8,7 @@ use taffrail::{BatchBuilder, Error, Log, Offset, Partition, PartitionConfig, Rea
 
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
 
+// Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
 local_and_remote!(reader_receives_produced_records_in_order, producer_uses_current_topic_config);
 
 fn append(partition: &Partition, values: &[&str]) {
@@ -119,7 +120,7 @@ fn reader_receives_produced_records_in_order(mode: Mode) {
     assert!(matches!(fixture.poll(&mut reader), Err(Error::Closed { .. })));
 }
 
-/// The fixture's records are years old, so time-based retention would delete them immediately.
+/// The records in this Kafka directory are years old, so time-based retention would delete them immediately.
 #[test]
 fn broker_topic_is_imported_with_unlimited_retention() {
     let temp_dir = tempfile::tempdir().unwrap();

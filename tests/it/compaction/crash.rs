@@ -23,7 +23,7 @@ use taffrail::{Offset, Partition, PartitionConfig, Timestamp};
 use crate::support::compacted::*;
 use crate::support::env_count;
 
-/// Writes data that produces two kinds of segment group. Some have several segments, the last of which is fully
+/// Writes data that produces two kinds of segment group. Some groups have several segments, the last of which is fully
 /// superseded. Others are split into several segments by compaction.
 fn fill(partition: &Partition) {
     for round in 0..4_u64 {
@@ -169,7 +169,8 @@ fn segment_split_is_atomic() {
     let long_value = "v".repeat(150);
     let prepare = || {
         let (storage, clock) = (MemoryStorage::new(3), Arc::new(ManualClock::at(Timestamp(1000))));
-        // The cleaner's offset map holds three keys, so the round ends before the aborted record and retains it.
+        // The cleaner's key-to-offset map has four slots of 24 bytes and holds three keys, so the first pass ends
+        // before the aborted record and retains it.
         let cleaner = CleanerConfig::new().dedupe_buffer_size(24 * 4);
         let partition = builder(&storage, &clock, config()).cleaner(cleaner).open().unwrap();
         put(&partition, &[(Some("gone"), Some("before"), 1)]);
@@ -186,7 +187,7 @@ fn segment_split_is_atomic() {
         partition.roll().unwrap();
         put(&partition, &[(Some("z"), Some("in active segment"), 1)]);
         partition.set_config(config().segment_bytes(500)).unwrap();
-        // A leftover from an earlier attempt.
+        // A leftover file from an earlier, interrupted compaction.
         storage.set_contents(format!("{PATH}/00000000000000000000.timeindex.cleaned"), b"").unwrap();
         (partition, storage, clock)
     };

@@ -349,8 +349,8 @@ impl Model {
         self.events.retain(|offset, _| *offset < end);
     }
 
-    /// Returns the aborted data batches, the undecided ones, and the marker offset of each decided one. Batches are
-    /// identified by base offset.
+    /// Returns the aborted data batches, the batches that have no marker yet ("undecided"), and the marker offset of
+    /// each batch that has one. Batches are identified by base offset.
     fn transaction_states(&self) -> (BTreeSet<u64>, BTreeSet<u64>, BTreeMap<u64, u64>) {
         let (mut aborted, mut markers) = (BTreeSet::new(), BTreeMap::new());
         let mut open: BTreeMap<i64, Vec<u64>> = BTreeMap::new();
@@ -475,7 +475,7 @@ proptest! {
 
     #[test]
     fn compacted_partition_matches_model_with_small_offset_map(steps in prop::collection::vec(step(), 1..120)) {
-        // The offset map has four slots of 24 bytes.
+        // The cleaner's key-to-offset map has only four slots of 24 bytes.
         let mut model = Model::new(24 * 4);
         for step in &steps {
             model.run(step);

@@ -89,7 +89,8 @@ fn completed_transaction_stays_closed_after_crash() {
     }
 }
 
-/// The producer has not expired, and the truncation removes its next transaction.
+/// Unlike in the other tests, the producer has not expired. The truncation removes the producer's second transaction,
+/// and must not reopen its first.
 #[test]
 fn completed_transaction_stays_closed_after_truncation() {
     let (partition, ..) =

@@ -1,5 +1,6 @@
 //! Tests for the life cycle of a compaction round: interruption, `compact_all` during a round, the cost of the segment
-//! swap, and retries.
+//! swap, and retries. A *round* is one pass of the cleaner: it records the latest offset of each key in its *offset
+//! map*, rewrites the segments, and swaps them in.
 //!
 //! The `put` helpers append one batch of (key, value, timestamp) rows. `record_lines` formats each committed record as
 //! "offset key value", with "-" for null.
@@ -100,7 +101,8 @@ fn longer_delete_retention_interrupts_round() {
     assert_eq!(headers(&partition)[0].delete_horizon(), Some(Timestamp(1200)));
 }
 
-/// `Complete` must also cover segments that were rolled after the in-flight round started.
+/// Before `compact_all` reports `Complete`, it must also compact the segments that were rolled after the in-flight
+/// round started.
 #[test]
 fn compact_all_continues_after_in_flight_round() {
     let (partition, ..) = new_partition(config());
@@ -185,6 +187,7 @@ fn persistent_error_exhausts_retries() {
 fn corrupt_leader_epoch_is_detected() {
     let (partition, storage, clock) = new_partition(config());
     fill(&partition, 0);
+    // Byte 15 is in the leader epoch of the first batch.
     storage.flip_bit(format!("{PATH}/00000000000000000005.log"), 15, 1).unwrap();
     let error = partition.compact_all(clock.now()).unwrap_err();
     assert!(matches!(error, Error::Corrupt { .. }), "{error}");
@@ -192,7 +195,7 @@ fn corrupt_leader_epoch_is_detected() {
 }
 
 #[test]
-fn eligibility_check_reads_segment_headers_once() {
+fn repeated_checks_for_compaction_work_do_no_io() {
     let lag = Duration::from_millis(1);
     let config = config().min_compaction_lag(lag).max_compaction_lag(Some(Duration::from_secs(1_000_000)));
     let (partition, storage, clock) = new_partition(config);

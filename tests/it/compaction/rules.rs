@@ -1,4 +1,5 @@
-//! Example-based tests for each log compaction rule.
+//! Example-based tests for each log compaction rule. A *round* is one pass of the cleaner: it records the latest offset
+//! of each key in its *offset map*, rewrites the segments, and swaps them in.
 //!
 //! The `put` helpers append one batch of (key, value, timestamp) rows. `put_from_producer` first takes the producer id,
 //! the base sequence and whether the batch is transactional.
@@ -62,7 +63,7 @@ fn tombstone_is_removed_at_delete_horizon() {
 
 /// An emptied batch keeps its header if it is the last batch of the round or a producer's last data batch.
 #[test]
-fn required_batch_is_retained_empty() {
+fn emptied_batch_keeps_its_header_while_needed() {
     let (partition, ..) = new_partition(config().delete_retention(HUNDRED_MS));
     put_from_producer(&partition, 7, 0, false, &[(Some("a"), Some("1"), 1), (Some("b"), Some("1"), 1)]);
     put(&partition, &[(Some("a"), Some("2"), 2), (Some("b"), None, 2)]);
@@ -163,7 +164,8 @@ fn aborted_records_are_removed_before_their_marker() {
     assert_eq!(partition.last_stable_offset(), Offset(9));
 }
 
-/// A fully superseded batch is not read a second time, but it must still count as data of its transaction and producer.
+/// The cleaner skips a fully superseded batch when it rewrites the segment, but that batch must still count as data of
+/// its transaction and producer.
 #[test]
 fn skipped_batches_update_transaction_state() {
     let (partition, ..) = new_partition(config().delete_retention(HUNDRED_MS));
@@ -192,7 +194,7 @@ fn skipped_batches_update_transaction_state() {
 
 /// The empty batch preserves the producer's epoch.
 #[test]
-fn last_marker_of_producer_is_retained_empty() {
+fn last_marker_of_a_producer_is_kept_as_an_empty_batch() {
     let (partition, ..) = new_partition(config().delete_retention(HUNDRED_MS));
     append_marker(&partition, 9, TransactionResult::Aborted, 1);
     put(&partition, &[(Some("a"), Some("1"), 2)]);
@@ -266,7 +268,7 @@ fn codecs_and_unchanged_batches_are_preserved() {
 }
 
 #[test]
-fn segments_are_merged_and_small_offset_map_converges() {
+fn segments_are_merged_and_small_offset_map_gives_the_same_result() {
     let fill = |partition: &Partition| {
         for n in 0..200_u64 {
             put(partition, &[(Some(&format!("key-{}", n % 50)), Some("value"), 1)]);
@@ -323,9 +325,10 @@ fn round_can_end_mid_batch() {
     assert_eq!(batch_layout(&partition), [(0, 11, 5), (12, 12, 1)]);
 }
 
-/// A partially mapped batch is still dirty, so the retention period of its tombstones must not start.
+/// A batch is still dirty if only some of its keys fit in the offset map, so the retention period of its tombstones
+/// must not start.
 #[test]
-fn delete_horizon_is_set_once_batch_is_fully_mapped() {
+fn delete_horizon_is_set_once_the_whole_batch_is_cleaned() {
     let (storage, clock) = (MemoryStorage::new(3), Arc::new(ManualClock::at(Timestamp(1000))));
     let small_map = CleanerConfig::new().dedupe_buffer_size(4 * MAP_SLOT_BYTES);
     let config = config().delete_retention(HUNDRED_MS).min_cleanable_dirty_ratio(Ratio::new(0.0));

@@ -178,6 +178,7 @@ fn failed_eligibility_check_is_reported_as_uncleanable() {
     for partition in &partitions {
         fill(partition, 1, 1);
     }
+    // Byte 16 is the magic byte of the first batch.
     fixture.storage.flip_bit("data/a-1/00000000000000000010.log", 16, 1).unwrap();
     for _ in 0..40 {
         fixture.clock.advance(SECOND);
@@ -264,7 +265,8 @@ fn range_compacted_by_kafka_is_preserved() {
     let config = PartitionConfig::new().segment_bytes(32_768).cleanup_policy(CleanupPolicy::Compact);
     let partition = Partition::open(&path, config).unwrap();
     check_content(&partition);
-    // Kafka compacted the fixture up to offset 167. The pin confines compaction to that range.
+    // Kafka compacted the fixture up to offset 167. Records at or after a pin are not compacted, so this pin confines
+    // compaction to the same range.
     let pin = partition.pin(Offset(167)).unwrap();
     let (before, layout) = (read(&partition, IsolationLevel::ReadCommitted), batch_layout(&partition));
     // This time is before every delete horizon in the fixture.

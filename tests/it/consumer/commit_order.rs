@@ -15,7 +15,7 @@ use crate::support::env_count;
 
 const COMMITS: u64 = 30;
 
-/// `TAFFRAIL_SEEDS` scales the number of rounds.
+/// `TAFFRAIL_SEEDS` scales the number of commit sequences that are checked.
 #[test]
 fn last_async_commit_wins_across_epoch_changes() {
     let groups = GroupConfig::new().heartbeat_interval(Duration::from_millis(20));

@@ -1,6 +1,7 @@
 //! Tests that committed offsets survive restarts, crashes and reassignment, and that uncommitted records are
 //! redelivered.
 //!
+//! `fixture.member(topic)` returns a builder for a consumer that subscribes to `topic` in the group `g`.
 //! `fixture.send(topic, partition, count)` writes `count` records. `fixture.poll_for(consumers, seconds)` polls for
 //! that much virtual time and returns the records of each consumer.
 
@@ -17,6 +18,7 @@ use taffrail::{Consumer, Error, Log, Offset, Record, Timestamp, TopicConfig};
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
 use crate::support::consumers::committed_offset;
 
+// Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
 local_and_remote!(
     committed_offset_survives_close_and_crash,
     unchanged_offsets_are_not_rewritten,
@@ -215,7 +217,7 @@ fn async_commit_callbacks_run_in_later_calls(mode: Mode) {
     fixture.try_poll(&mut consumer).unwrap();
     assert_eq!(count(), 0, "the commit is not durable yet");
     commit(&mut consumer, 2);
-    commit(&mut consumer, 3); // This commit is empty.
+    commit(&mut consumer, 3); // No position has changed since commit 2.
     for _ in 0..5 {
         fixture.advance(Duration::from_millis(10));
     }
@@ -223,7 +225,8 @@ fn async_commit_callbacks_run_in_later_calls(mode: Mode) {
     assert_eq!(count(), 0, "tick should not run callbacks");
     fixture.try_poll(&mut consumer).unwrap();
     if fixture.is_remote() {
-        // Only one commit is in flight at a time, so the last poll has only sent the second one.
+        // Only one commit is in flight at a time, so the last poll has only sent commit 2. Poll again, without
+        // consuming records, until all have completed.
         consumer.pause("orders").unwrap();
         fixture.drain(&mut consumer);
         consumer.resume("orders").unwrap();
@@ -366,7 +369,8 @@ fn start_offset_error_affects_only_its_partition(mode: Mode) {
     assert!(fixture.poll(&mut consumer).unwrap().is_empty());
 }
 
-/// A position above `i64::MAX` cannot be encoded, so accepting one would make every later commit fail.
+/// A fetch position above `i64::MAX` cannot be encoded as a committed offset, so accepting one would make every later
+/// commit fail.
 fn rejects_offsets_above_i64_max(mode: Mode) {
     let fixture = ClientFixture::with_topic(mode, "orders", 1);
     let mut consumer = fixture.member("orders").open().unwrap();

@@ -1,4 +1,5 @@
-//! Tests lag queries, alerts and retention holds through the public API.
+//! Tests lag queries, lag alerts and retention holds. A hold (`Retention::hold_for_groups`) keeps expired records until
+//! the named groups have consumed them, up to a size limit.
 
 use std::sync::mpsc;
 use std::time::Duration;
@@ -12,6 +13,7 @@ use taffrail::{Log, Offset, Record, Timestamp, TopicConfig};
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
 use crate::support::wait_until;
 
+// Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
 local_and_remote!(
     stopped_group_reports_lag_and_keeps_held_records,
     time_lag_is_known_after_any_amount_of_aborted_records
@@ -54,7 +56,7 @@ fn stopped_group_reports_lag_and_keeps_held_records(mode: Mode) {
     let [orders] = &lag.partitions[..] else { panic!("{lag:?}") };
     assert_eq!((orders.committed, orders.last_stable_offset, orders.records), (Some(Offset(4)), Offset(10), 6));
     assert_eq!(log.lag("audit").unwrap().total.records, 4);
-    // A node counts only the groups that it coordinates.
+    // A node counts only the groups that it coordinates. In a cluster, the client's node coordinates none.
     assert_eq!(log.stats().unwrap().groups, Some(if fixture.is_remote() { 0 } else { 2 }));
 
     let (alert_tx, alerts) = mpsc::channel();
@@ -189,7 +191,8 @@ fn blocked_alert_callback_does_not_delay_lingering_batches() {
 }
 
 fn time_lag_is_known_after_any_amount_of_aborted_records(mode: Mode) {
-    // With the larger size, the aborted records exceed the 16 MiB search limit, so one of them supplies the timestamp.
+    // The time lag is the age of the first unread record that is not aborted, but the search for it stops after 16 MiB.
+    // With the larger size, the aborted records exceed that limit, so one of them supplies the timestamp.
     for (size, expected_ms) in [(10, 3_000), (900_000, 4_000)] {
         let fixture = ClientFixture::new(mode);
         let (log, start) = (&fixture.log, fixture.now().0);

@@ -3,6 +3,7 @@
 //! A consumer's lease is the period in which it may return records from its assignment. Successful heartbeats renew the
 //! lease.
 //!
+//! `fixture.member(topic)` returns a builder for a consumer that subscribes to `topic` in the group `g`.
 //! `fixture.send(topic, partition, count)` writes `count` records. `fixture.poll_for(consumers, seconds)` polls for
 //! that much virtual time and returns the records of each consumer.
 
@@ -38,7 +39,7 @@ fn disconnected_consumer_stops_at_lease_expiry_and_resumes() {
         fixture.advance(Duration::from_secs(1));
         let count = first.try_poll().unwrap().records().count();
         total += count;
-        // The lease expires between 40 and 50 seconds after the failure.
+        // The lease lasts about as long as the default session timeout of 45 seconds.
         match elapsed_secs {
             0..40 => assert_eq!(count, 1, "{elapsed_secs}"),
             50.. => assert_eq!(count, 0, "{elapsed_secs}"),
@@ -76,7 +77,7 @@ impl Clock for StallingClock {
     }
 }
 
-/// Stalls the process for longer than the lease at each point of a poll.
+/// Simulates a stall that is longer than the lease, at each clock read of a poll in turn.
 #[test]
 fn lease_is_checked_before_and_after_read() {
     let mut empty_polls = 0;
@@ -103,5 +104,6 @@ fn lease_is_checked_before_and_after_read() {
             assert_eq!(polls.iter().flatten().map(|record| record.offset()).collect::<Vec<_>>(), [Offset(0)]);
         }
     }
+    // One stall is caught by the lease check before the read, and one by the check after it.
     assert_eq!(empty_polls, 2);
 }

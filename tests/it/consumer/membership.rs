@@ -1,5 +1,6 @@
 //! Tests group membership: consumers that join, close, are dropped, time out and rejoin.
 //!
+//! `fixture.member(topic)` returns a builder for a consumer that subscribes to `topic` in the group `g`.
 //! `fixture.send(topic, partition, count)` writes `count` records. `fixture.poll_for(consumers, seconds)` polls for
 //! that much virtual time and returns the records of each consumer.
 
@@ -11,6 +12,7 @@ use taffrail::storage::{Fault, MemoryStorage};
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
 use crate::support::consumers::{RecordingListener, assigned_names, committed_offset};
 
+// Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
 local_and_remote!(
     first_poll_waits_for_assignment,
     try_poll_joins_group,
@@ -20,7 +22,7 @@ local_and_remote!(
     close_releases_partitions_immediately,
     static_member_keeps_partitions_across_restart,
     duplicate_instance_id_fences_previous_member,
-    manual_assignment_commits_only_while_group_is_empty,
+    manually_assigned_consumer_can_commit_only_while_group_is_empty,
     invalid_config_is_rejected_without_side_effects,
     heartbeats_keep_short_session_alive,
     waker_interrupts_poll,
@@ -204,7 +206,7 @@ fn duplicate_instance_id_fences_previous_member(mode: Mode) {
     assert_eq!((assigned_names(&second).len(), consumed[0].len()), (2, 2));
 }
 
-fn manual_assignment_commits_only_while_group_is_empty(mode: Mode) {
+fn manually_assigned_consumer_can_commit_only_while_group_is_empty(mode: Mode) {
     let fixture = ClientFixture::with_topic(mode, "orders", 3);
     fixture.send("orders", 2, 2);
     let open = || fixture.log.consumer("g").assign([("orders", 2)]).open().unwrap();

@@ -1,5 +1,6 @@
 //! Tests rebalance listener callbacks, their order, and the consumer state that survives a rebalance.
 //!
+//! `fixture.member(topic)` returns a builder for a consumer that subscribes to `topic` in the group `g`.
 //! `fixture.send(topic, partition, count)` writes `count` records. `fixture.poll_for(consumers, seconds)` polls for
 //! that much virtual time and returns the records of each consumer.
 
@@ -16,6 +17,7 @@ use crate::support::clients::{ClientFixture, Mode, local_and_remote};
 use crate::support::consumers::{RecordingListener, assigned_names, committed_offset};
 use crate::support::wait_until;
 
+// Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
 local_and_remote!(
     listener_receives_incremental_changes,
     listener_can_commit_on_revocation,
@@ -321,7 +323,7 @@ fn blocked_poll_wakes_for_newly_assigned_partition() {
     assert_eq!(poller.join().unwrap(), 1);
 }
 
-/// Lost partitions have a new owner and must not be read, even after a panic.
+/// Lost partitions have a new owner, so the consumer must stop reading them even if its listener panics.
 fn lost_partitions_are_unassigned_if_listener_panics(mode: Mode) {
     struct PanickingListener;
     impl RebalanceListener for PanickingListener {

@@ -1,5 +1,6 @@
 //! Tests subscriptions: missing topics, patterns, added partitions and resubscribing.
 //!
+//! `fixture.member(topic)` returns a builder for a consumer that subscribes to `topic` in the group `g`.
 //! `fixture.send(topic, partition, count)` writes `count` records. `fixture.poll_for(consumers, seconds)` polls for
 //! that much virtual time and returns the records of each consumer.
 
@@ -12,6 +13,7 @@ use taffrail::{Error, Offset, Timestamp, TopicConfig};
 use crate::support::clients::{ClientFixture, ConsumedRecord, Mode, local_and_remote};
 use crate::support::consumers::{RecordingListener, assigned_names};
 
+// Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
 local_and_remote!(
     missing_topic_is_assigned_once_created,
     deleted_topic_is_revoked_without_error,
@@ -130,7 +132,8 @@ fn range_assignor_copartitions_topics(mode: Mode) {
     );
 }
 
-/// The group can assign a partition before its files exist on this node.
+/// The group can assign a partition whose files could not be created yet. The consumer must wait until the partition is
+/// open.
 #[test]
 fn assignment_is_deferred_until_partition_opens() {
     let fixture = ClientFixture::with_topic(Mode::Local, "orders", 1);
@@ -168,14 +171,14 @@ fn latest_reads_new_partitions_from_beginning(mode: Mode) {
     fixture.log.add_partitions("orders", 2).unwrap();
     fixture.send("orders", 1, 2);
     assert_eq!(fixture.poll_for(&mut [&mut consumer], 8)[0], expected_records("orders-1", 2));
-    // A recreated topic counts as new.
+    // A recreated topic is also read from the beginning.
     fixture.log.delete_topic("orders").unwrap();
     fixture.create_topic("orders", 1);
     fixture.send("orders", 0, 4);
     assert_eq!(fixture.poll_for(&mut [&mut consumer], 8)[0], expected_records("orders-0", 4));
 }
 
-/// A topic created after the consumer was opened counts as new, even if the consumer has not polled yet.
+/// A topic created after the consumer was opened is read from the beginning, even if the consumer has not polled yet.
 fn latest_reads_new_topics_from_beginning(mode: Mode) {
     let fixture = ClientFixture::with_topic(mode, "orders-a", 1);
     fixture.send("orders-a", 0, 1);
@@ -195,7 +198,7 @@ fn latest_reads_new_topics_from_beginning(mode: Mode) {
     assert_eq!(fixture.drain(&mut late), [("orders-b-0".to_owned(), 2)]);
 }
 
-/// Rejoining does not change which partitions count as new.
+/// Partitions that were added after the consumer was opened are still read from the beginning after it rejoins.
 fn latest_reads_new_partitions_from_beginning_after_rejoin(mode: Mode) {
     let fixture = ClientFixture::with_topic(mode, "orders", 1);
     fixture.send("orders", 0, 3);

@@ -1,4 +1,7 @@
 //! Full disks and quotas on the nodes of a cluster.
+//!
+//! Node 0 runs the controller and the clients, and nodes 1 to 3 hold the replicas. `send(log, topic, count)` writes
+//! `count` records of 60 kB.
 
 use std::time::Duration;
 
@@ -67,7 +70,7 @@ fn follower_with_a_full_disk_rejoins_after_retention() {
 }
 
 #[test]
-fn follower_deletes_segments_for_its_own_quota() {
+fn follower_deletes_segments_to_stay_within_its_own_quota() {
     let cluster = start(Some(DiskQuota::new(MIB, QuotaPolicy::DeleteOldest)));
     assert_ne!(cluster.leader("t", 0), 3);
     cluster.run_for(Duration::from_secs(3));

@@ -36,7 +36,7 @@ impl Disk {
         Self::new(storage.shared(), Kind::Memory(storage))
     }
 
-    /// Uses the file system at `$TAFFRAIL_MOUNTS/<mebibytes>`, which only one test can do at a time.
+    /// Uses the file system at `$TAFFRAIL_MOUNTS/<mebibytes>`, which only one test may use at a time.
     pub(super) fn mounted(mebibytes: u64) -> Self {
         let mounts = std::env::var("TAFFRAIL_MOUNTS").expect("run this test with `.ci/run disk_full`");
         let directory = tempfile::tempdir_in(format!("{mounts}/{mebibytes}")).unwrap();

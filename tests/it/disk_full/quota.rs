@@ -1,4 +1,7 @@
 //! The disk quota of a standalone log.
+//!
+//! `Disk::in_memory(n)` simulates a disk of `n` MiB. `send(log, topic, count)` writes `count` records of 60 kB, and
+//! `disk.maintain(log)` runs retention.
 
 use taffrail::config::{CleanupPolicy, DiskQuota, QuotaPolicy};
 use taffrail::{Error, Log, Offset, Record, TopicConfig};

@@ -1,6 +1,8 @@
 //! Standalone logs and partitions on a full disk.
 //!
-//! `disk.fill(free_bytes)` takes up disk space, as another program would, until only `free_bytes` are left.
+//! `disk.fill(free_bytes)` takes up disk space, as another program would, until only `free_bytes` are left. The
+//! *reserve* is a file of 4 MiB by default, whose space the log uses on a full disk to commit offsets and to
+//! reconfigure or delete topics.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,10 +39,10 @@ on_both_disks! {
     log_is_usable_with_400_kib_free,
     log_is_usable_with_nothing_free,
     log_without_reserve_opens_and_deletes_records,
-    partition_frees_space,
+    standalone_partition_frees_space_on_a_full_disk,
     topic_creation_on_a_full_disk_does_not_prevent_opening,
     offset_commits_leave_room_to_delete_a_topic,
-    segment_size_follows_retention,
+    default_segment_size_adapts_to_the_retention_size,
 }
 
 fn topic() -> TopicConfig {
@@ -128,7 +130,7 @@ fn assert_usable(disk: &Disk, free_bytes: u64) {
     log.close().unwrap();
 }
 
-/// A directory from an earlier version has no reserve.
+/// Covers a log that was created without a reserve, and cannot create one because the disk is already full.
 fn log_without_reserve_opens_and_deletes_records(disk: &Disk) {
     let log = disk.builder().disk_reserve_bytes(0).open().unwrap();
     log.create_topic("t", topic()).unwrap();
@@ -144,7 +146,7 @@ fn log_without_reserve_opens_and_deletes_records(disk: &Disk) {
     assert!(disk.open().recovery_problems().is_empty());
 }
 
-fn partition_frees_space(disk: &Disk) {
+fn standalone_partition_frees_space_on_a_full_disk(disk: &Disk) {
     let config = PartitionConfig::new().segment_bytes(1 << 20).retention(Retention::forever().bytes(8 * MIB));
     let open = || {
         let builder = Partition::builder(disk.path("wal-0")).config(config.clone());
@@ -225,7 +227,7 @@ fn assert_small_partitions_take_little_space(disk: &Disk) {
     assert!(while_open <= 2 * disk.used_bytes().min(25 * MIB), "{while_open} bytes");
 }
 
-fn segment_size_follows_retention(disk: &Disk) {
+fn default_segment_size_adapts_to_the_retention_size(disk: &Disk) {
     let log = disk.open();
     let config = TopicConfig::new().retention(Retention::forever().bytes(10 * MIB));
     log.create_topic("explicit", config.clone().segment_bytes(4 << 20)).unwrap();
@@ -288,7 +290,7 @@ fn with_ten_segments(storage: &MemoryStorage) -> Partition {
 }
 
 #[test]
-fn crash_during_deletion_without_space_leaves_a_suffix() {
+fn crash_during_deletion_on_a_full_disk_leaves_no_gap() {
     for operation in 0.. {
         let storage = MemoryStorage::new(operation);
         let partition = with_ten_segments(&storage);
@@ -317,7 +319,7 @@ fn segments_are_deleted_if_a_rename_needs_space() {
 }
 
 #[test]
-fn epoch_from_recovery_on_a_full_disk_is_saved_before_it_is_used() {
+fn leader_epoch_started_on_a_full_disk_is_saved_before_its_first_append() {
     let crashed = MemoryStorage::new(1);
     let _partition = with_ten_segments(&crashed);
     let storage = crashed.crash(1);
@@ -330,7 +332,7 @@ fn epoch_from_recovery_on_a_full_disk_is_saved_before_it_is_used() {
     assert_eq!(wal::offsets(&recovered).unwrap().len(), 11);
 }
 
-/// A sync is slower if the length of the file has changed.
+/// A sync is slower if the length of the file has changed, so the partition should preallocate space in large steps.
 #[test]
 fn busy_partition_rarely_extends_its_file() {
     let storage = MemoryStorage::new(1);

@@ -128,7 +128,8 @@ fn expect_log_dir_problem<T>(result: Result<T>) -> LogDirProblem {
     }
 }
 
-/// Appends a record to the broker's metadata log.
+/// Appends a record to the broker's metadata log. Its value starts with the frame version (1), the record type and the
+/// record version.
 fn append_metadata(storage: &MemoryStorage, record_type: u8, version: u8, fields: &[u8]) {
     let segment = storage.contents(METADATA_SEGMENT).unwrap();
     let mut batch = BatchBuilder::new();
@@ -145,7 +146,7 @@ fn append_setting(storage: &MemoryStorage, topic: &str, name: &str, value: &str)
 }
 
 #[test]
-fn open_points_to_the_import_and_neither_changes_the_source() {
+fn open_suggests_import_and_broker_directory_is_never_modified() {
     let directory = extract();
     let (source, target) = (directory.path().join("broker"), directory.path().join("data"));
     let before = snapshot_directory(&source);
@@ -172,7 +173,8 @@ fn open_points_to_the_import_and_neither_changes_the_source() {
 
 #[test]
 fn settings_are_carried_over_or_reported() {
-    // Starts from the latest metadata snapshot, from an earlier one, and from the beginning of the log.
+    // The broker's metadata snapshots are its `.checkpoint` files. Omitting them makes the import start from the latest
+    // snapshot, from an earlier one, and from the beginning of the metadata log.
     for omitted in [&[][..], &["192-0000000001.checkpoint"], &[".checkpoint"]] {
         let storage = load("broker", omitted);
         let skipped = import(&storage).unwrap().skipped_settings;
@@ -254,6 +256,7 @@ fn open_transaction_times_out_and_default_retention_does_not_apply() {
 #[test]
 fn crashed_broker_is_recovered() {
     let storage = load("broker", &[".kafka_cleanshutdown"]);
+    // Simulate a crash: the segments end in a partial batch, and an index still has its preallocated size.
     for path in [METADATA_SEGMENT, ORDERS_SEGMENT] {
         let bytes = storage.contents(path).unwrap();
         storage.set_contents(path, &[&bytes[..], &bytes[..65]].concat()).unwrap();
@@ -265,13 +268,13 @@ fn crashed_broker_is_recovered() {
 }
 
 #[test]
-fn absent_foreign_lagging_and_corrupt_partitions_are_reported() {
+fn missing_mismatched_out_of_sync_and_corrupt_partitions_are_reported() {
     let storage = load("broker", &["__consumer_offsets-49", "orders-2"]);
     let payments = import(&storage.snapshot()).unwrap().topics.into_iter().find(|topic| topic.name == "payments");
     // This `PartitionChangeRecord` (type 5) changes the ISR of payments-0 to broker 2.
     append_metadata(&storage, 5, 0, &[&[0; 4][..], &payments.unwrap().id.0, &[1, 0, 5, 2, 0, 0, 0, 2]].concat());
-    let foreign_id = storage.contents("broker/payments-0/partition.metadata").unwrap();
-    storage.set_contents("broker/orders-1/partition.metadata", &foreign_id).unwrap();
+    let other_topic_id = storage.contents("broker/payments-0/partition.metadata").unwrap();
+    storage.set_contents("broker/orders-1/partition.metadata", &other_topic_id).unwrap();
     storage.flip_bit(ORDERS_SEGMENT, 70, 0).unwrap();
 
     let report = import(&storage).unwrap();
@@ -354,7 +357,7 @@ fn interrupted_import_is_recognized_and_can_be_repeated() {
 }
 
 #[test]
-fn internal_topics_imported_in_place_behave_like_native_ones() {
+fn internal_topics_imported_by_open_get_the_usual_settings() {
     let storage = load("data", &["__cluster_metadata", "__consumer_offsets-49"]);
     let fixture = ClientFixture::open(storage, clock());
     assert_eq!(fixture.log.absent_partitions(), [TopicPartition::from((OFFSETS, 49))]);

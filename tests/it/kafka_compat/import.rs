@@ -272,6 +272,7 @@ fn check_import_at_every_crash_point(created_by_log: bool, closed_cleanly: bool)
         counted.operation_count()
     };
     assert_imported(&before.snapshot(), "no crash");
+    // Use 8 seeds per crash point by default, and up to 16 if `TAFFRAIL_SEEDS` is raised.
     let seeds = 1.max(seeds().end.min(4 * seeds().end / 200 + 4)).min(16);
     for crash_point in 0..operations {
         let crashed = before.snapshot();
@@ -426,7 +427,7 @@ fn conflicting_path_is_reported_before_metadata_changes() {
     assert_eq!(Log::open(&path).unwrap().list_topics(), ["bills", "orders"]);
 }
 
-/// An unknown entry in a deleted topic's directory blocks only the removal of that topic's files.
+/// An unknown file or subdirectory in a deleted topic's directory blocks only the removal of that topic's files.
 #[test]
 fn deleted_topic_leftovers_do_not_affect_other_topics() {
     let temp_dir = tempfile::tempdir().unwrap();
@@ -446,7 +447,7 @@ fn deleted_topic_leftovers_do_not_affect_other_topics() {
     assert!(!path.join("orders-1").exists());
 }
 
-/// Opening a log there would create a subdirectory that the owning log could never remove.
+/// A log inside a partition directory would create a subdirectory that the partition's own log could never remove.
 #[test]
 fn partition_directory_cannot_be_opened_as_log() {
     let temp_dir = tempfile::tempdir().unwrap();

@@ -28,7 +28,7 @@ fn append_one(partition: &Partition, value: &str) -> Offset {
 }
 
 #[test]
-fn fixture_with_log_directory_opens_cleanly() {
+fn kafka_partition_with_broker_checkpoints_opens_cleanly() {
     let directory = tempfile::tempdir().unwrap();
     let path = copy_fixture(directory.path(), true);
     let partition = Partition::open(&path, config()).unwrap();
@@ -46,7 +46,7 @@ fn fixture_with_log_directory_opens_cleanly() {
 }
 
 #[test]
-fn fixture_without_log_directory_is_recovered() {
+fn kafka_partition_without_broker_checkpoints_is_recovered() {
     let directory = tempfile::tempdir().unwrap();
     let path = copy_fixture(directory.path(), false);
     let partition = Partition::open(&path, config().durability(Durability::Os)).unwrap();
@@ -91,8 +91,8 @@ fn transaction_indexes_are_rebuilt() {
     }
 }
 
-/// Closing adds a snapshot at the new log end offset. The next open deletes the snapshot at the previous log end
-/// offset.
+/// Closing adds a producer snapshot at the new log end offset. The next open deletes the snapshot at the previous log
+/// end offset.
 #[test]
 fn open_preserves_snapshots_and_partition_metadata() {
     let directory = tempfile::tempdir().unwrap();

@@ -1,5 +1,5 @@
-//! Tests that a waiting reader takes no lock that the writer holds during I/O. Otherwise a slow sync would make it
-//! overrun its `max_wait`.
+//! Tests that a waiting reader takes no lock that the writer holds during I/O. Otherwise a slow sync would make the
+//! reader overrun its `max_wait`.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};

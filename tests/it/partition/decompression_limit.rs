@@ -1,5 +1,5 @@
-//! Tests that the decompressed size limit also applies to appends. Otherwise a batch could be acknowledged but never
-//! read.
+//! Tests that the decompressed size limit also applies to appends. Otherwise a batch could be acknowledged although
+//! every read of it would fail.
 #![cfg(feature = "lz4")]
 
 use taffrail::storage::MemoryStorage;

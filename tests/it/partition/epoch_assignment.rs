@@ -99,7 +99,8 @@ fn truncated_epoch_is_not_reused() {
     }
 }
 
-/// Covers an epoch whose records were lost in a power failure, and an empty epoch that a leader's records replaced.
+/// Covers two epochs without records: one whose records were lost in a power failure, and one that was followed by a
+/// follower append from an earlier epoch.
 #[test]
 fn empty_epoch_is_not_reused() {
     let mut lost = 0;
@@ -131,7 +132,8 @@ fn empty_epoch_is_not_reused() {
     }
 }
 
-/// The follower's next fetch must carry the epoch of its last record. The removed epoch still counts as used.
+/// The follower's next fetch must carry the epoch of its last record. The removed epoch must still never be assigned
+/// again.
 #[test]
 fn truncation_at_log_end_removes_empty_epoch() {
     for kind in RESTART_KINDS {

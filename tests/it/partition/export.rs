@@ -1,4 +1,5 @@
-//! Tests that an export of an open partition is either a consistent snapshot or cannot be opened.
+//! Tests `Partition::export`, which copies an open partition to another directory. The copy must either be a consistent
+//! snapshot or fail to open.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, mpsc};

@@ -1,5 +1,5 @@
-//! Tests that a corrupt `partition.metadata` does not fail an export. The records matter more than the topic id, so the
-//! file is omitted.
+//! Tests that a corrupt `partition.metadata` does not fail `Partition::export`. The records matter more than the topic
+//! id, so the file is omitted.
 
 use taffrail::storage::MemoryStorage;
 use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, ReadOptions, Record};

@@ -33,7 +33,8 @@ fn append_spanning_large_offset_range_rolls() {
     }
 }
 
-/// If a rejected batch set the flag that allows offset gaps, missing batches would be skipped silently from then on.
+/// A partition persists a flag once its log has a legitimate offset gap, and then no longer treats gaps as corruption.
+/// If a rejected batch set that flag, missing batches would be skipped silently from then on.
 #[test]
 fn rejected_batch_does_not_disable_gap_detection() {
     let storage = MemoryStorage::new(1);
@@ -56,7 +57,7 @@ fn rejected_batch_does_not_disable_gap_detection() {
         position += usize::try_from(BatchHeader::parse(&bytes[position..]).unwrap().size()).unwrap();
     }
     storage.set_contents(&first, &bytes[..last]).unwrap();
-    // Without the manifest, only the read can notice the gap.
+    // `segments.taffrail` records the size of each segment. Without it, only the read can notice the gap.
     storage.shared().remove(&first.with_file_name("segments.taffrail")).unwrap();
     let partition = open(&storage, config());
     assert!(matches!(read_all(&partition), Err(Error::Corrupt { .. })));
@@ -137,8 +138,8 @@ fn read_does_not_skip_gap_before_unsynced_records() {
     assert_eq!((fetched.is_empty(), fetched.next_offset()), (false, Offset(15)));
 }
 
-/// Neither maintenance nor an explicit request may round the log start offset up across a gap, since that could pass a
-/// pin or the high watermark.
+/// Neither maintenance nor an explicit request may round the log start offset up across a gap, since it could then
+/// exceed a pinned offset or the high watermark.
 #[test]
 fn log_start_offset_does_not_skip_gap() {
     let partition = open(&MemoryStorage::new(1), config().high_watermark_mode(HighWatermarkMode::Manual));
@@ -153,10 +154,10 @@ fn log_start_offset_does_not_skip_gap() {
     assert_eq!(partition.high_watermark(), Offset(7));
 }
 
-/// Restarting an empty log at another offset deletes its only segment, so no append can succeed if the restart then
-/// fails.
+/// A follower batch that starts before the end of an empty log makes the log restart at the batch's base offset. That
+/// deletes the only segment, so no append can succeed if the new segment cannot be created.
 #[test]
-fn failed_restart_poisons_partition() {
+fn failure_to_restart_empty_log_at_another_offset_poisons_partition() {
     let storage = MemoryStorage::new(1);
     let partition = open(&storage, config());
     append(&partition, 10, "v");

@@ -141,6 +141,7 @@ fn rejects_unknown_format_version() {
     open_on(&storage, PartitionConfig::new()).unwrap().close().unwrap();
     let path = "data/wal-0/history.taffrail";
     let valid = storage.contents(path).unwrap();
+    // A `.taffrail` file consists of the magic "TAFF", a CRC-32, a format version and the payload.
     let mut future_version = 99_u16.to_be_bytes().to_vec();
     future_version.extend_from_slice(b"whatever");
     let mut framed = b"TAFF".to_vec();
@@ -157,6 +158,7 @@ fn rejects_unknown_format_version() {
 fn rejects_legacy_message_formats() {
     for magic in [0_u8, 1] {
         let storage = MemoryStorage::new(1);
+        // A v0 or v1 message: magic, attributes, a timestamp (v1 only), a null key and a value.
         let mut body = vec![magic, 0];
         if magic == 1 {
             body.extend_from_slice(&1_700_000_000_000_i64.to_be_bytes());

@@ -1,5 +1,5 @@
-//! Tests exporting a partition whose segments are symlinks. If the export linked the symlinks themselves, truncating
-//! the source would change the export.
+//! Tests exporting a partition whose segments are symlinks. `Partition::export` hard-links sealed segments into the
+//! copy. If it linked the symlinks instead of their targets, truncating the source would change the copy.
 
 use std::fs;
 use std::os::unix::fs::symlink;

@@ -200,8 +200,8 @@ fn truncation_after_failed_deletion_is_consistent() {
     }
 }
 
-/// Truncation can make a hard-linked segment active again without shortening it. Later appends must not reach the
-/// export.
+/// An export hard-links the sealed segments. Truncation can make such a segment active again without shortening it, and
+/// later appends must not reach the export.
 #[test]
 fn appends_do_not_modify_exported_segment() {
     let check = |partition: Partition, storage: Arc<dyn taffrail::storage::Storage>, copy: &std::path::Path| {
@@ -324,8 +324,8 @@ fn reopen_is_invisible_to_readers() {
     });
 }
 
-/// Once the log grows past the offset of a stale snapshot, that snapshot could introduce an open transaction that does
-/// not exist.
+/// Once the log grows past the offset of a stale producer snapshot, that snapshot could introduce an open transaction
+/// that does not exist.
 #[test]
 fn recovery_deletes_snapshots_beyond_log_end() {
     let storage = MemoryStorage::new(1);
@@ -393,8 +393,8 @@ fn truncation_after_gap_matches_recovery() {
     assert_eq!(partition.log_end_offset(), Offset(2), "the append after the truncation must be durable");
 }
 
-/// The first segment is empty because the first batch's offset is too far above its base offset. The empty segment must
-/// not block deletion.
+/// The first segment stays empty, because the first batch's offset is more than 2^31 above the segment's base offset.
+/// The empty segment must not block deletion.
 #[test]
 fn empty_segment_does_not_block_deletion() {
     let partition = open(&MemoryStorage::new(1));
@@ -554,7 +554,8 @@ fn truncation_lowers_high_watermark_checkpoint() {
     assert_eq!((partition.high_watermark(), partition.log_end_offset()), (Offset(1), Offset(5)));
 }
 
-/// If the segment were persisted before the flag that allows offset gaps, recovery would report the gap as corruption.
+/// A partition persists a flag to record that its log has a legitimate offset gap. If the segment after the gap were
+/// persisted before that flag, recovery would report the gap as corruption.
 #[test]
 fn gap_flag_is_persisted_before_segment() {
     for seed in 0..4 {

@@ -1,5 +1,5 @@
-//! Tests that the predicate of `Partition::delete_segments_while` can call back into the partition. It would deadlock
-//! if it ran under the writer lock.
+//! Tests that the predicate of `Partition::delete_segments_while` can call back into the partition. The predicate would
+//! deadlock if it ran under the lock that serializes the partition's writes.
 
 use std::sync::mpsc;
 use std::time::Duration;

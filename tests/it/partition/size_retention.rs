@@ -1,5 +1,5 @@
-//! Tests that size-based retention counts only durable bytes. If unsynced records displaced old segments, a power loss
-//! could lose both.
+//! Tests that size-based retention counts only durable bytes. If unsynced bytes counted, they could cause old segments
+//! to be deleted and then be lost in a power failure. The log would keep less than its retention size.
 
 use std::sync::Arc;
 use std::time::Duration;

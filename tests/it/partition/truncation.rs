@@ -97,7 +97,8 @@ fn truncation_syncs_retained_records() {
     );
 }
 
-/// Covers unsynced earlier segments and a switch from `Durability::Os` to syncing.
+/// The retained records span several unsynced segments, and the partition switches from `Durability::Os` to the default
+/// durability, which syncs.
 #[test]
 fn retained_records_become_durable_across_segments() {
     for seed in 0..20 {

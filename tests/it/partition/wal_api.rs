@@ -248,7 +248,7 @@ fn custom_predicate_deletes_segments() {
 
 /// Uses five segments of equal size with one record each.
 #[test]
-fn retention_by_size() {
+fn retention_deletes_segments_above_the_size_limit() {
     for (half_segments, expected_start) in [(5, 2), (0, 5), (10, 0)] {
         let storage = MemoryStorage::new(1);
         let segment_bytes = 300;
@@ -277,7 +277,7 @@ fn retention_by_size() {
 
 /// Retention uses record timestamps and stops at the first segment that has not expired.
 #[test]
-fn retention_by_time() {
+fn retention_deletes_expired_segments() {
     let config = PartitionConfig::new()
         .segment_bytes(300)
         .durability(Durability::Os)
@@ -440,7 +440,7 @@ fn retention_skips_pinned_segments() {
 
 /// Opening removes the clean-shutdown file, so a later crash is detected.
 #[test]
-fn clean_shutdown_applies_to_one_open() {
+fn crash_after_a_clean_restart_is_detected() {
     for durability in [Durability::Sync, Durability::Os] {
         let storage = MemoryStorage::new(1);
         let config = || PartitionConfig::new().durability(durability);

@@ -1,4 +1,6 @@
 //! Tests batch boundaries, flush triggers and delivery results.
+//!
+//! `Fixture::unsynced(mode, n)` creates the topic `orders` with `n` partitions and `Durability::Os`.
 
 use std::time::Duration;
 
@@ -9,8 +11,9 @@ use taffrail::{Acks, Offset, ReadOptions, Record, Timestamp};
 use super::fixture::{Fixture, HOUR, batch_size, records_per_batch, synced_config, unsynced_config};
 use crate::support::clients::{Mode, local_and_remote};
 
+// Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
 local_and_remote!(
-    wait_appends_batch_without_tick,
+    waiting_for_a_delivery_appends_its_batch_immediately,
     zero_linger_appends_on_next_tick,
     batch_is_appended_when_linger_expires,
     send_appends_full_batch,
@@ -26,7 +29,7 @@ local_and_remote!(
 
 const MS: Duration = Duration::from_millis(1);
 
-fn wait_appends_batch_without_tick(mode: Mode) {
+fn waiting_for_a_delivery_appends_its_batch_immediately(mode: Mode) {
     let fixture = Fixture::new(mode, 1, synced_config());
     let producer = fixture.lingering_producer();
     let start = fixture.now();
@@ -177,6 +180,7 @@ fn keyless_records_are_sticky_and_evenly_spread(mode: Mode) {
     let producer = fixture.builder().batch_size(1000).linger(HOUR).open().unwrap();
     // Eight records fill a batch, and nine exceed `batch_size`.
     let value = "v".repeat(110);
+    // A run is a series of consecutive records sent to one partition, stored as (partition, length).
     let mut runs: Vec<(u32, usize)> = Vec::new();
     for _ in 0..4000 {
         let partition = producer.send("orders", Record::new(&value)).unwrap().partition();

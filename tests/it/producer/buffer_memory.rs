@@ -1,4 +1,6 @@
-//! Tests the buffer memory limit.
+//! Tests the producer's `buffer_memory` limit.
+//!
+//! `Fixture::unsynced(mode, n)` creates the topic `orders` with `n` partitions and `Durability::Os`.
 
 use taffrail::producer::BufferFullPolicy;
 use taffrail::{Error, Producer, Record};
@@ -6,6 +8,7 @@ use taffrail::{Error, Producer, Record};
 use super::fixture::{Fixture, HOUR};
 use crate::support::clients::{Mode, local_and_remote};
 
+// Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
 local_and_remote!(rejects_record_larger_than_buffer_memory, blocked_send_flushes_lingering_batches);
 
 /// Returns a producer with enough memory for two batches.

@@ -1,4 +1,6 @@
 //! Tests of producer configuration.
+//!
+//! `Fixture::unsynced(mode, n)` creates the topic `orders` with `n` partitions and `Durability::Os`.
 
 use taffrail::producer::ProducerBuilder;
 use taffrail::{Error, Record};
@@ -6,6 +8,7 @@ use taffrail::{Error, Record};
 use super::fixture::Fixture;
 use crate::support::clients::{Mode, local_and_remote};
 
+// Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
 local_and_remote!(
     rejects_invalid_config,
     #[cfg(not(feature = "zstd"))]

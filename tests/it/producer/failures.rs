@@ -1,4 +1,6 @@
 //! Tests rejected sends, and how a failed append is reported.
+//!
+//! `Fixture::unsynced(mode, n)` creates the topic `orders` with `n` partitions and `Durability::Os`.
 
 use std::time::Duration;
 
@@ -10,9 +12,10 @@ use taffrail::{Acks, Error, Producer, Record, Timestamp};
 use super::fixture::{DELIVERY_TIMEOUT, Fixture, HOUR, batch_size, unsynced_config};
 use crate::support::clients::{Mode, local_and_remote};
 
+// Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
 local_and_remote!(
     send_enforces_exact_topic_limits,
-    full_batch_failure_does_not_fail_next_send,
+    failed_append_of_a_full_batch_does_not_fail_the_next_send,
     acks_none_reports_failure_only_to_delivery
 );
 
@@ -39,7 +42,7 @@ fn send_enforces_exact_topic_limits(mode: Mode) {
     assert_eq!(fixture.record_counts(), [1]);
 }
 
-fn full_batch_failure_does_not_fail_next_send(mode: Mode) {
+fn failed_append_of_a_full_batch_does_not_fail_the_next_send(mode: Mode) {
     let fixture = Fixture::unsynced(mode, 1);
     let producer = fixture.builder().batch_size(200).linger(HOUR).open().unwrap();
     let value = "v".repeat(100);

@@ -1,4 +1,6 @@
 //! Tests pending records when the producer is dropped or closed.
+//!
+//! `Fixture::unsynced(mode, n)` creates the topic `orders` with `n` partitions and `Durability::Os`.
 
 use taffrail::Record;
 use taffrail::storage::{Fault, OperationKind};
@@ -6,6 +8,7 @@ use taffrail::storage::{Fault, OperationKind};
 use super::fixture::{Fixture, synced_config};
 use crate::support::clients::{Mode, local_and_remote};
 
+// Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
 local_and_remote!(dropping_delivery_does_not_cancel_send, close_waits_until_durable, close_reports_failure);
 
 fn dropping_delivery_does_not_cancel_send(mode: Mode) {

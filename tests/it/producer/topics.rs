@@ -1,4 +1,6 @@
 //! Tests topics that are grown, deleted or recreated while a producer uses them.
+//!
+//! `Fixture::unsynced(mode, n)` creates the topic `orders` with `n` partitions and `Durability::Os`.
 
 use taffrail::producer::{DefaultPartitioner, Partitioner, PartitionerContext};
 use taffrail::{Error, Record};
@@ -6,6 +8,7 @@ use taffrail::{Error, Record};
 use super::fixture::Fixture;
 use crate::support::clients::{Mode, local_and_remote};
 
+// Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
 local_and_remote!(
     adding_partitions_keeps_open_batches,
     send_to_deleted_topic_completes_pending_deliveries,

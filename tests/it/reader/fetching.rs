@@ -10,6 +10,7 @@ use taffrail::{Error, Offset, Timestamp};
 use super::{append, begin_with_records, create_topic, offsets, poll_once};
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
 
+// Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
 local_and_remote!(
     busy_partition_does_not_starve_others,
     fetches_in_round_robin_order,
@@ -18,7 +19,7 @@ local_and_remote!(
     corrupt_batch_fails_until_skipped_by_seek,
     paused_partitions_are_not_fetched,
     skips_aborted_records_within_one_poll,
-    expired_poll_continues_after_an_offset_reset,
+    poll_fetches_after_an_offset_reset_even_if_its_timeout_has_expired,
     read_committed_stops_at_open_transaction
 );
 
@@ -154,7 +155,7 @@ fn skips_aborted_records_within_one_poll(mode: Mode) {
     assert_eq!(fixture.drain(&mut uncommitted_reader.unwrap()).len(), 42);
 }
 
-fn expired_poll_continues_after_an_offset_reset(mode: Mode) {
+fn poll_fetches_after_an_offset_reset_even_if_its_timeout_has_expired(mode: Mode) {
     let fixture = ClientFixture::new(mode);
     create_topic(&fixture, "t", 1);
     append(&fixture, "t", 0, 1);

@@ -10,6 +10,7 @@ use taffrail::{Error, Offset, Record, Timestamp};
 use super::{append, begin_with_records, create_topic, offsets, poll_once};
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
 
+// Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
 local_and_remote!(
     starts_at_configured_offset,
     latest_reads_only_new_records,
@@ -90,7 +91,8 @@ fn seeks_to_offset_time_and_beginning(mode: Mode) {
     assert_eq!(fixture.drain(&mut reader).len(), 20);
 }
 
-/// After the first fetch, deletion of unread records is an error, even if that fetch found an empty log.
+/// `StartOffset::Earliest` follows the log start offset only until the first fetch, even if that fetch finds an empty
+/// log. After that, deletion of unread records is an error.
 fn earliest_is_resolved_by_first_fetch(mode: Mode) {
     let fixture = fixture_with_20_records(mode);
     let mut reader = fixture.log.reader().topics(["t"]).open().unwrap();

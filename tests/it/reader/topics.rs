@@ -9,6 +9,7 @@ use taffrail::{Error, Offset, Reader};
 use super::{append, create_topic, offsets, poll_once};
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
 
+// Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
 local_and_remote!(
     added_partitions_are_read_from_beginning,
     adding_partition_preserves_fetch_order,

@@ -34,6 +34,7 @@ fn batch_with_payload(codec_id: u8, payload: &[u8]) -> Vec<u8> {
     let mut builder = BatchBuilder::new();
     builder.push(&Record::new("").timestamp(Timestamp(1_000))).unwrap();
     let mut bytes = builder.encode().unwrap()[..HEADER_BYTES].to_vec();
+    // Set the low byte of `attributes`, then correct the length (bytes 8..12) and the checksum (bytes 17..21).
     bytes[22] = codec_id;
     bytes.extend_from_slice(payload);
     let length = u32::try_from(bytes.len() - 12).unwrap();
@@ -147,6 +148,7 @@ fn lz4_rejects_trailing_bytes_and_truncated_frames() {
 fn lz4_checksums_are_verified() {
     let records = encode_payload(&large_value());
     let frame = lz4_frame(FrameInfo::new().block_checksums(true), &records);
+    // Byte 6 is the checksum of the frame header, and byte 20 is in the first block.
     let mut header = frame.clone();
     header[6] ^= 1;
     assert_rejected(LZ4, &header, "header checksum mismatch");

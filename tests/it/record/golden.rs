@@ -1,6 +1,6 @@
 //! Decodes and re-encodes golden batches that were generated or verified with Kafka's own classes.
 //!
-//! The batches are named A to M in `tests/data/batches.json`, which records whether Kafka's Java client produces
+//! These test vectors are named A to M in `tests/data/batches.json`, which records whether Kafka's Java client produces
 //! identical bytes. Encoding K (log append time), L and M (compacted) needs internal APIs, so unit tests cover that.
 
 use std::collections::BTreeMap;
@@ -108,7 +108,7 @@ fn all_vectors_validate_and_keep_their_bytes() {
 }
 
 #[test]
-fn a_empty_and_null_keys_and_values() {
+fn vector_a_has_empty_and_null_keys_and_values() {
     let vector = vector('A');
     let batches = parse(&vector.bytes);
     let header = single_batch(&batches).header();
@@ -139,7 +139,7 @@ fn a_empty_and_null_keys_and_values() {
 }
 
 #[test]
-fn b_headers_keep_order_and_duplicates() {
+fn vector_b_keeps_header_order_and_duplicates() {
     let vector = vector('B');
     let batches = parse(&vector.bytes);
     assert_eq!(single_batch(&batches).header().leader_epoch(), Some(LeaderEpoch(7)));
@@ -195,31 +195,31 @@ fn check_compressed(letter: char, compression: Compression) {
 
 #[test]
 #[cfg(feature = "gzip")]
-fn c_gzip() {
+fn vector_c_uses_gzip() {
     check_compressed('C', Compression::Gzip);
 }
 
 #[test]
 #[cfg(feature = "snappy")]
-fn d_snappy() {
+fn vector_d_uses_snappy() {
     check_compressed('D', Compression::Snappy);
 }
 
 #[test]
 #[cfg(feature = "lz4")]
-fn e_lz4() {
+fn vector_e_uses_lz4() {
     // The framing matches Kafka's, but `lz4_flex` chooses different matches, so the bytes are not compared.
     check_compressed('E', Compression::Lz4);
 }
 
 #[test]
 #[cfg(feature = "zstd")]
-fn f_zstd() {
+fn vector_f_uses_zstd() {
     check_compressed('F', Compression::Zstd);
 }
 
 #[test]
-fn g_and_h_transaction_markers() {
+fn vectors_g_and_h_are_transaction_markers() {
     let cases = [
         ('G', TransactionResult::Committed, 42, T0 + 100, ControlRecord::Commit { coordinator_epoch: 9 }),
         ('H', TransactionResult::Aborted, 43, T0 + 101, ControlRecord::Abort { coordinator_epoch: 9 }),
@@ -248,7 +248,7 @@ fn g_and_h_transaction_markers() {
 }
 
 #[test]
-fn i_sequences_wrap_to_zero() {
+fn vector_i_has_sequences_that_wrap_to_zero() {
     let vector = vector('I');
     let batches = parse(&vector.bytes);
     let sequences: Vec<_> =
@@ -264,7 +264,7 @@ fn i_sequences_wrap_to_zero() {
 }
 
 #[test]
-fn j_transactional_data() {
+fn vector_j_has_transactional_data() {
     let vector = vector('J');
     let batches = parse(&vector.bytes);
     let header = single_batch(&batches).header();
@@ -290,7 +290,7 @@ fn reencodes_identically(builder: &mut BatchBuilder, vector: &TestVector) -> boo
 }
 
 #[test]
-fn k_log_append_time_overrides_record_timestamps() {
+fn vector_k_overrides_record_timestamps_with_log_append_time() {
     let batches = parse(&vector('K').bytes);
     let header = single_batch(&batches).header();
     assert_eq!(header.timestamp_type(), TimestampType::LogAppendTime);
@@ -300,7 +300,7 @@ fn k_log_append_time_overrides_record_timestamps() {
 }
 
 #[test]
-fn l_compacted_with_gaps_and_a_delete_horizon() {
+fn vector_l_has_offset_gaps_and_a_delete_horizon() {
     let batches = parse(&vector('L').bytes);
     let header = single_batch(&batches).header();
     assert_eq!((header.base_offset(), header.last_offset(), header.record_count()), (Offset(200), Offset(209), 2));
@@ -313,7 +313,7 @@ fn l_compacted_with_gaps_and_a_delete_horizon() {
 }
 
 #[test]
-fn m_empty_batch_keeps_offsets_and_sequences() {
+fn vector_m_is_empty_but_keeps_offsets_and_sequences() {
     let vector = vector('M');
     assert_eq!(vector.bytes.len(), taffrail::record::HEADER_BYTES);
     let batches = parse(&vector.bytes);

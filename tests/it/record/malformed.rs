@@ -44,6 +44,7 @@ fn batch_with_payload(codec_id: u8, count: u32, payload: &[u8]) -> Vec<u8> {
     bytes
 }
 
+/// Rewrites the length (bytes 8..12) and the checksum (bytes 17..21) to match the rest of the batch.
 fn fix_length_and_checksum(bytes: &mut [u8]) {
     let length = u32::try_from(bytes.len() - 12).unwrap();
     bytes[8..12].copy_from_slice(&length.to_be_bytes());
@@ -146,7 +147,8 @@ fn validates_each_header_field() {
 #[test]
 fn rejects_malformed_records() {
     // A record consists of its length, attributes, timestamp delta, offset delta, key length, key, value length, value,
-    // header count and headers. The numbers are zigzag varints: the byte 1 means -1, and 0x0c means 6.
+    // header count and headers. The numbers are zigzag varints: the byte 1 means -1, and 0x0c means 6. The "fast path"
+    // cases target the decoder's optimized code for common records.
     let cases: [(&str, &[u8]); 18] = [
         ("no record", &[]),
         ("length beyond the batch", &[0x20, 0, 0, 0, 1, 1, 0]),

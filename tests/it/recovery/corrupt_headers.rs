@@ -2,7 +2,7 @@
 //!
 //! A flipped bit in `lastOffsetDelta` can make a batch appear to extend past the high watermark. Treating that as "no
 //! data yet" would make readers spin forever. Corruption must produce an error with the offset to resume from, while a
-//! read limit inside a valid batch must make the reader wait.
+//! high watermark inside a valid batch must make the reader wait.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};

@@ -1,4 +1,7 @@
 //! Tests that corruption in a partition's files is reported with its location, and is never served or silently skipped.
+//!
+//! An `Oracle` tracks which records were appended, acknowledged and read, and checks a recovered partition against
+//! them.
 
 use std::sync::Arc;
 
@@ -148,7 +151,7 @@ fn recovery_reports_corruption_in_sealed_segments() {
 
 /// The truncated tail contains valid batches, so recovery saves it to a separate file.
 #[test]
-fn invalid_unsynced_batch_after_power_loss_truncates_and_saves_tail() {
+fn tail_from_an_invalid_unsynced_batch_is_truncated_and_saved() {
     let (storage, oracle) = setup(false);
     let segments = layout(&storage);
     let (path, batches) = segments.last().unwrap();
@@ -158,7 +161,8 @@ fn invalid_unsynced_batch_after_power_loss_truncates_and_saves_tail() {
         let corrupted = storage.snapshot();
         corrupted.flip_bit(path, position + byte, 5).unwrap();
         let changed = corrupted.contents(path).unwrap();
-        // Only after a power loss can the invalid batch be a hole between unsynced writes.
+        // Simulate a power loss, which can leave an invalid batch between valid unsynced ones. After a mere process
+        // crash, recovery would report the batch as corrupt instead of truncating it.
         let corrupted = reboot(&corrupted);
         let partition = open(&corrupted).unwrap();
         let recovery = partition.recovery();
@@ -272,7 +276,7 @@ fn missing_segment_is_reported() {
     assert!(read.iter().all(|offset| !(first..next).contains(offset)));
 }
 
-/// Checkpoint files can be rebuilt.
+/// Recovery can rebuild the checkpoint files from the segments.
 #[test]
 fn corrupt_checkpoints_lose_no_records() {
     for close in [true, false] {

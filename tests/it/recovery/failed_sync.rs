@@ -96,7 +96,8 @@ fn failed_recovery_keeps_sync_failed_file() {
     assert!(storage.contents(SYNC_FAILED_FILE).is_some());
 }
 
-/// In a cluster, a leftover `sync-failed.taffrail` makes an intact replica report a loss at its next start.
+/// In a cluster, a leftover `sync-failed.taffrail` makes an intact replica report at its next start that it may have
+/// lost records.
 #[test]
 fn retried_open_of_new_or_cleanly_closed_partition_removes_sync_failed_file() {
     for is_new in [true, false] {
@@ -119,7 +120,8 @@ fn retried_open_of_new_or_cleanly_closed_partition_removes_sync_failed_file() {
 
 #[test]
 fn power_loss_does_not_restore_sync_failed_file() {
-    // As in a cluster, recovery starts no leader epoch in this mode. Saving one would also sync the directory.
+    // With a manual high watermark, as in a cluster, recovery starts no new leader epoch. Saving a new epoch would sync
+    // the directory, which would hide a missing sync after the removal of the file.
     let config = config().durability(Durability::Sync).high_watermark_mode(HighWatermarkMode::Manual);
     for seed in 0..32 {
         let storage = storage_after_failed_sync(seed, fail_sync_then_crash);
@@ -131,7 +133,7 @@ fn power_loss_does_not_restore_sync_failed_file() {
 /// If switching to `Durability::Sync` fails on a full disk, the retry must still sync the records that are already
 /// visible.
 #[test]
-fn retried_switch_to_sync_durability_syncs() {
+fn retried_switch_to_sync_durability_syncs_visible_records() {
     let storage = MemoryStorage::new(1);
     let partition = open(&storage, os_config());
     let mut batch = BatchBuilder::new();

@@ -1,7 +1,9 @@
-//! Durable data that is corrupt or missing is reported, and takes only its own partition offline.
+//! Tests that durable data that is corrupt or missing is reported, and takes only its own partition offline.
 //!
 //! `storage.kill()` simulates a process crash, and `storage.crash(seed)` a power loss. Both return the storage as the
 //! next process finds it.
+//!
+//! A `Damage` deletes a file, empties it, cuts it in half, or flips a bit at a byte position.
 
 use std::ops::Range;
 
@@ -13,6 +15,7 @@ use taffrail::{Error, Log, Offset, Partition, PartitionConfig, ReadOptions, Reco
 use crate::support::damage::{Damage, files_in};
 use crate::support::wal;
 
+/// The size of a one-record batch in these tests.
 const BATCH_BYTES: usize = 70;
 
 fn open(storage: &MemoryStorage, policy: CorruptionPolicy) -> Log {
@@ -69,7 +72,7 @@ fn assert_offline_until_acknowledged(storage: &MemoryStorage, lost: Range<u64>) 
 }
 
 #[test]
-fn missing_offsets_are_named_at_open() {
+fn missing_offsets_are_reported_at_open() {
     for original in [CleanupPolicy::Delete, CleanupPolicy::Compact].into_iter().flat_map(stopped_logs) {
         for (damage, surviving_batches) in [(Damage::Delete, 0), (Damage::Empty, 0), (Damage::Halve, 2)] {
             for base in [0, 4, 8] {
@@ -141,7 +144,7 @@ fn open_reads_no_sealed_segment_but_verify_does() {
 }
 
 #[test]
-fn damaged_manifest_and_checkpoints_cause_no_report() {
+fn damaged_segment_list_and_checkpoints_are_not_reported_as_data_loss() {
     for original in stopped_logs(CleanupPolicy::Delete) {
         for path in files_in(&original, "data") {
             let name = path.to_str().unwrap();
@@ -195,6 +198,7 @@ fn crash_during_compaction_truncation_or_retention_causes_no_false_report() {
 
 #[test]
 fn imported_segment_with_overflowing_offsets_is_split_even_across_a_crash() {
+    // A segment's index covers only 2^31 offsets, so these batches need three segments.
     let offsets = [0, (1 << 31) + 5, (1 << 31) + 6, 1 << 33];
     for operation in 0.. {
         let storage = MemoryStorage::new(1);

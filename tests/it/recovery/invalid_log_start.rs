@@ -72,7 +72,8 @@ fn corrupt_log_start_offset_quarantines_segments() {
             let logs = quarantined_files(&storage).iter().filter(|name| name.contains(".log.kept")).count();
             assert_eq!(logs, segments + usize::try_from(round).unwrap() - 1);
         }
-        // Restore as `RecoveryReport::quarantined` describes: keep only those files, without the `.kept` suffix.
+        // Restore the original segments as `RecoveryReport::quarantined` describes: keep only the quarantined files,
+        // without their `.kept` suffix. Skip the segment at offset 900, which the second round quarantined.
         let names = quarantined_files(&storage).into_iter().filter(|name| !name.contains("000900"));
         let names: Vec<_> = names.collect();
         let restored = MemoryStorage::new(2);

@@ -2,6 +2,9 @@
 //!
 //! The affected call must return an error, acknowledged records must survive, and the partition must work again after a
 //! retry or reopen.
+//!
+//! An `Oracle` tracks which records were appended, acknowledged and read, and checks a recovered partition against
+//! them.
 
 use std::sync::{Arc, Barrier};
 use std::time::Duration;
@@ -111,7 +114,8 @@ impl Workload {
                     .truncate_to(target.min(partition.log_end_offset()), TruncateMode::UncommittedOnly)
                     .map(drop)
                     .or_else(|error| match error {
-                        // A reopen has committed the batch in the meantime.
+                        // A reopen has made the last batch durable in the meantime, which moved the high watermark past
+                        // it.
                         Error::BelowHighWatermark { .. } => Ok(()),
                         other => Err(other),
                     })

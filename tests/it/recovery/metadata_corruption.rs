@@ -1,5 +1,5 @@
-//! Corrupts each byte of the metadata log and snapshot in turn. The log must either open with the same topics or report
-//! the location of the corruption. It must never lose a topic silently.
+//! Corrupts each byte of the metadata log and its snapshot (`catalogue.taffrail`) in turn. The `Log` must either open
+//! with the same topics or report the location of the corruption. It must never lose a topic silently.
 
 use std::collections::BTreeMap;
 
@@ -214,7 +214,7 @@ fn log_start_offset_without_snapshot_is_rejected() {
     let mut opened = 0;
     for start in 0..40 {
         let corrupted = storage.snapshot();
-        // Trimming removes the checksum, which would reveal the change.
+        // The file's checksum is stored as trailing whitespace. Remove it, because it would reveal the change.
         let modified = format!("{}\n", text.trim_end())
             .replace("__taffrail_metadata 0 0", &format!("__taffrail_metadata 0 {start}"));
         corrupted.set_contents(path, modified.as_bytes()).unwrap();

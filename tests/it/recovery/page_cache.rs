@@ -44,6 +44,7 @@ fn open_hooked(
 /// A segment that is appended to and rolled during its sync must remain on the list of unsynced segments.
 #[test]
 fn segment_appended_to_during_sync_is_synced_again() {
+    // Run 60 seeds, with and without a process crash first, and with the hook on the first or the second sync.
     for (seed, killed, nth) in (0..240).map(|case| (case / 4, case % 2 == 1, 1 + u32::from(case % 4 > 1))) {
         let fill = |partition: &Partition| {
             append(partition, 3, "v");

@@ -9,6 +9,9 @@
 //!
 //! `storage.kill()` simulates a process crash, and `storage.crash(seed)` a power loss. Both return the storage as the
 //! next process finds it.
+//!
+//! An `Oracle` tracks which records were appended, acknowledged and read, and checks a recovered partition against
+//! them.
 
 use std::sync::Arc;
 use std::time::Duration;

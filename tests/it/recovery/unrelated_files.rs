@@ -53,7 +53,8 @@ fn unrelated_files_are_preserved() {
     partition.truncate_to(Offset(12), TruncateMode::Force).unwrap();
     partition.advance_log_start_offset(Offset(8)).unwrap();
     partition.close().unwrap();
-    // Simulate an interrupted swap. Completing it must replace only the segment files in its offset range.
+    // Simulate a compaction that was interrupted while it swapped in a `.swap` file. Completing the swap must replace
+    // only the segment files in its offset range.
     let is_log = |name: &String| name.ends_with(".log") && name.len() == 24 && !name.starts_with('9');
     let names = fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().file_name());
     let names = names.map(|name| name.to_string_lossy().into_owned());

@@ -1,4 +1,7 @@
-//! Tests that verification agrees with the log about what is unreadable, and that a repair keeps everything else.
+//! Tests that `Verifier` reports exactly the records that an open `Log` cannot read, and that a repair keeps all other
+//! records.
+//!
+//! A `Damage` deletes a file, empties it, cuts it in half, or flips a bit at a byte position.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -349,7 +352,7 @@ fn standalone_partition_keeps_its_intact_batches() {
 }
 
 #[test]
-fn concurrent_changes_are_not_problems() {
+fn concurrent_changes_are_not_reported_as_problems() {
     // Change the log before the verifier's first read, then before its second read, and so on.
     for moment in 0.. {
         let (storage, log) = small_log();
@@ -440,7 +443,7 @@ fn wrong_paths_and_open_logs_are_rejected() {
 }
 
 #[test]
-fn cluster_node_repairs_only_what_loses_nothing() {
+fn repair_of_a_cluster_node_never_discards_data() {
     let cluster = TestCluster::new(1);
     cluster.create_topic("orders", TopicConfig::new());
     cluster.log(1).producer().open().unwrap().send("orders", Record::new("value")).unwrap().wait().unwrap();

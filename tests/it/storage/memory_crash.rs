@@ -1,7 +1,11 @@
-//! Tests that a simulated power loss in `MemoryStorage` follows the disk model.
+//! Tests that a simulated power loss in `MemoryStorage` behaves like a real disk: synced data survives, and unsynced
+//! changes may be kept, lost or torn.
 //!
 //! Guaranteed data must survive with every seed, and each permitted outcome must occur with some seed. A simulation
-//! that is more forgiving than the model would hide bugs.
+//! that is more forgiving than a real disk would hide bugs.
+//!
+//! `storage.crash(seed)` simulates a power loss, and `storage.kill()` a process crash. Both return the storage as the
+//! next process finds it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::IoSlice;

@@ -16,6 +16,7 @@ use taffrail::{Error, ErrorKind, Log, Record, TopicConfig};
 use crate::support;
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
 
+// Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
 local_and_remote!(
     only_committed_records_are_visible,
     empty_transaction_is_no_op,
@@ -434,7 +435,7 @@ fn lost_marker_is_rewritten_after_power_loss() {
 }
 
 #[test]
-fn lost_marker_is_rewritten_once_its_shard_loads() {
+fn lost_marker_is_rewritten_once_the_coordinator_has_loaded() {
     for reopens_producer in [false, true] {
         let fixture = setup(Mode::Local, Durability::Os);
         let mut producer = open_producer(&fixture);
@@ -444,8 +445,8 @@ fn lost_marker_is_rewritten_once_its_shard_loads() {
         partition.truncate_to(taffrail::Offset(1), taffrail::partition::TruncateMode::Force).unwrap();
         fixture.log.close().unwrap();
 
-        // The last read of the state topic during startup loads the coordinator shard. Find that read in a trial run,
-        // then make it fail.
+        // The last read of `__transaction_state` during startup loads the coordinator's state. Find that read in a
+        // trial run, then make it fail.
         let reads_state = |operation: &Operation| {
             operation.kind == OperationKind::Read && operation.path.to_string_lossy().contains("__transaction_state")
         };
@@ -548,7 +549,8 @@ fn producer_ids_found_in_partitions_are_not_allocated() {
     assert_eq!(committed_values(&fixture, "orders"), set(&["a", "b"]));
 }
 
-/// The transaction belongs to the source log until the imported topic is configured.
+/// A partition with an open transaction is copied from another log. The transaction stays open until `set_topic_config`
+/// shows that the topic now belongs to this log.
 #[test]
 fn imported_open_transaction_is_kept_until_topic_is_configured() {
     let directory = tempfile::tempdir().unwrap();

@@ -1,4 +1,7 @@
-//! Tests that offsets committed by a transaction are not committed again, while aborted ones are.
+//! Tests how a consumer tracks which offsets it has committed. Offsets from a committed transaction are not sent again,
+//! but those from an aborted one are.
+//!
+//! `fixture.member(topic)` returns a builder for a consumer that subscribes to `topic` in the group `g`.
 
 use std::time::Duration;
 
@@ -9,11 +12,12 @@ use taffrail::{Consumer, Offset, Timestamp};
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
 use crate::support::consumers::committed_offset;
 
+// Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
 local_and_remote!(
     committed_offsets_are_not_resent,
     aborted_or_dropped_offsets_are_resent,
     last_commit_wins,
-    explicit_commit_after_transaction_is_tracked,
+    commit_resends_position_after_explicit_offsets_overwrote_it,
     seek_to_committed_replays_aborted_input,
     seek_to_committed_falls_back_to_start_offset
 );
@@ -109,7 +113,7 @@ fn last_commit_wins(mode: Mode) {
     }
 }
 
-fn explicit_commit_after_transaction_is_tracked(mode: Mode) {
+fn commit_resends_position_after_explicit_offsets_overwrote_it(mode: Mode) {
     let (fixture, mut producer, mut consumer) = setup(mode);
     seek_all(&mut consumer, 4);
     assert_eq!(commit_in_transaction(&fixture, &mut producer, &mut consumer), 2);

@@ -1,5 +1,6 @@
 //! Tests that consumed offsets commit or abort atomically with their transaction.
 //!
+//! `fixture.member(topic)` returns a builder for a consumer that subscribes to `topic` in the group `g`.
 //! `fixture.send(topic, partition, count)` writes `count` records. `fixture.poll_for(consumers, seconds)` polls for
 //! that much virtual time and returns the records of each consumer.
 
@@ -12,6 +13,7 @@ use taffrail::{Consumer, Error, Offset, Record};
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
 use crate::support::consumers::committed_offset;
 
+// Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
 local_and_remote!(
     output_and_offsets_commit_atomically,
     new_owner_waits_for_pending_transaction,

@@ -1,6 +1,8 @@
 //! Tests that a transaction cannot commit if a partition was revoked before its consumed offsets were sent.
 //!
 //! The partition's new owner reads the consumed records again, so committing would duplicate the output.
+//!
+//! `fixture.member(topic)` returns a builder for a consumer that subscribes to `topic` in the group `g`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,6 +14,7 @@ use taffrail::{Consumer, Error, Offset, Record, Result, TopicPartition};
 
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
 
+// Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
 local_and_remote!(
     revocation_fails_only_current_transaction,
     lost_partition_fails_transaction,
@@ -115,7 +118,7 @@ fn revocation_fails_only_current_transaction(mode: Mode) {
         let transaction = producer.begin().unwrap();
         assert_eq!(process(&fixture, &mut first, &transaction, 2), 2);
         first.pause(PartitionSelector::All).unwrap();
-        // Offsets that are never sent to a transaction have no effect.
+        // Taking the offsets without sending them to a transaction must not count as committing them.
         drop(first.transaction_offsets());
         let mut second =
             add_second_member(&fixture, &mut first, |first| assert!(first.poll(Duration::ZERO).unwrap().is_empty()));

@@ -3,6 +3,9 @@
 //!
 //! `storage.kill()` simulates a process crash, and `storage.crash(seed)` a power loss. Both return the storage as the
 //! next process finds it.
+//!
+//! `append_data` takes the producer epoch, the first and last sequence numbers, and whether the batch is transactional.
+//! `append_marker` takes the result, the producer epoch, the coordinator epoch and the transaction version.
 
 use taffrail::clock::{ClockReading, MonotonicTime};
 use taffrail::config::{Durability, HighWatermarkMode};
@@ -307,6 +310,7 @@ fn fetched_abort_marker_hides_records_without_index() {
     append_data(&partition, 2, 0, 0, true).unwrap();
     append_marker(&partition, TransactionResult::Committed, 3, 3, TransactionVersion::V2).unwrap();
     partition.close().unwrap();
+    // Also remove `aborted.taffrail`, which has the index's checksum and would cause the index to be rebuilt.
     for name in ["00000000000000000000.txnindex", "aborted.taffrail"] {
         storage.shared().remove(std::path::Path::new(&format!("{DIRECTORY}/{name}"))).unwrap();
     }
