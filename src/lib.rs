@@ -61,6 +61,7 @@
 //!   positions and enums.
 //! - `tracing`: events for recovery, truncation, corruption, failed syncs and lag alerts.
 //! - `metrics`: topic and consumer group statistics through the `metrics` crate.
+//! - `cli`: the `taffrail` [command-line tool](guide::cli).
 //! - `testkit`: in-memory storage with fault injection, and conformance suites for [`storage::Storage`], [`Transport`],
 //!   [`Replication`] and [`quorum::MetadataQuorum`].
 #![deny(unsafe_code)]

@@ -46,6 +46,11 @@ const RESTRICTED: &[(&str, &[&str])] = &[
     ("impl Node", &["node/mod.rs", "storage/memory/"]),
 ];
 
+/// The command-line tool. It is a separate crate, so the layers do not apply to it.
+const CLI: &str = "bin/taffrail/";
+/// The restricted names that the command-line tool may use.
+const ALLOWED_IN_CLI: &[&str] = &["std::fs", "thread::spawn", "thread::Builder", "SystemTime", "Instant"];
+
 const MAX_ROOT_EXPORTS: usize = 25;
 
 struct Source {
@@ -63,7 +68,7 @@ impl Source {
 
     /// Returns the module's path from the crate root.
     fn module(&self) -> Vec<&str> {
-        self.path.trim_end_matches(".rs").split('/').filter(|name| !matches!(*name, "mod" | "lib")).collect()
+        self.path.trim_end_matches(".rs").split('/').filter(|name| !matches!(*name, "mod" | "lib" | "main")).collect()
     }
 
     /// Returns the paths that start with `crate` or `super`, rewritten to start at the crate root.
@@ -91,6 +96,15 @@ fn sources() -> Vec<Source> {
         }
     }
     sources
+}
+
+/// Returns the sources of the library, and those of the command-line tool with paths relative to its own root.
+fn library_and_cli() -> (Vec<Source>, Vec<Source>) {
+    let (library, mut cli): (_, Vec<_>) = sources().into_iter().partition(|source| !source.path.starts_with(CLI));
+    for source in &mut cli {
+        source.path.drain(..CLI.len());
+    }
+    (library, cli)
 }
 
 fn strip_comments_and_tests(text: &str) -> String {
@@ -188,7 +202,7 @@ fn assert_no_violations(mut violations: Vec<String>) {
 #[test]
 fn modules_import_only_from_lower_layers() {
     let mut violations = Vec::new();
-    for source in sources() {
+    for source in library_and_cli().0 {
         let Some(&module) = source.module().first() else { continue };
         let path = &source.path;
         let own_layer = layer(module).unwrap_or_else(|| panic!("add the module {module} to LAYERS"));
@@ -210,7 +224,8 @@ fn modules_import_only_from_lower_layers() {
 
 #[test]
 fn sibling_modules_have_no_import_cycles() {
-    assert_no_violations(cyclic_imports(&sources()));
+    let (library, cli) = library_and_cli();
+    assert_no_violations([cyclic_imports(&library), cyclic_imports(&cli)].concat());
 }
 
 #[test]
@@ -218,7 +233,9 @@ fn restricted_names_are_used_only_where_allowed() {
     let mut violations = Vec::new();
     for Source { path, code, .. } in sources() {
         for (name, allowed) in RESTRICTED {
-            if contains_word(&code, name) && !allowed.iter().any(|prefix| path.starts_with(prefix)) {
+            let is_allowed = allowed.iter().any(|prefix| path.starts_with(prefix))
+                || (path.starts_with(CLI) && ALLOWED_IN_CLI.contains(name));
+            if contains_word(&code, name) && !is_allowed {
                 violations.push(format!("{path} uses `{name}`, which is allowed only in {allowed:?}"));
             }
         }

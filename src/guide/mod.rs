@@ -5,7 +5,8 @@
 //! 3. [Clusters](clusters): replication, failures and unknown outcomes; [growing and shrinking](scaling)
 //! 4. [Deployment](deployment) over TCP and TLS, and [writing a transport](transports)
 //! 5. [Configuration](configuration): settings, their Kafka names and their defaults
-//! 6. [Operations](operations): lag, metrics, import and export, errors and limits; the [runbook]
+//! 6. [Operations](operations): lag, metrics, import and export, errors and limits; the [runbook] and the
+//!    [command-line tool](cli)
 //! 7. [File formats](file_formats): the directory structure and byte layouts
 //! 8. [Architecture](architecture): the components, and the path of one record
 //! 9. [Performance](performance): benchmark results and how to reproduce them
@@ -54,11 +55,17 @@ pub mod configuration {}
 /// [clusters]: clusters
 /// [deployment]: deployment
 /// [runbook]: runbook
+/// [cli]: cli
 #[doc = include_str!("operations.md")]
 pub mod operations {}
 
+/// [cli]: cli
 #[doc = include_str!("runbook.md")]
 pub mod runbook {}
+
+/// [runbook]: runbook
+#[doc = include_str!("cli.md")]
+pub mod cli {}
 
 #[doc = include_str!("file_formats.md")]
 pub mod file_formats {}

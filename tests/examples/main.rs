@@ -4,11 +4,8 @@
 #[path = "../support/mod.rs"]
 mod support;
 
-mod capacity;
 mod command_line;
 mod custom_replication;
 mod exactly_once;
-mod inspect;
 mod programs;
 mod quickstart;
-mod tail;

@@ -3,15 +3,9 @@
 #![allow(clippy::duplicate_mod, reason = "each example includes the shared modules that it needs")]
 #![allow(clippy::module_inception, reason = "some examples have a module of the same name")]
 
-#[path = "../../examples/capacity.rs"]
-pub(crate) mod capacity;
 #[path = "../../examples/custom_replication.rs"]
 pub(crate) mod custom_replication;
 #[path = "../../examples/exactly_once.rs"]
 pub(crate) mod exactly_once;
-#[path = "../../examples/inspect.rs"]
-pub(crate) mod inspect;
 #[path = "../../examples/quickstart.rs"]
 pub(crate) mod quickstart;
-#[path = "../../examples/tail.rs"]
-pub(crate) mod tail;

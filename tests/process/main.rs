@@ -22,4 +22,5 @@ mod many_partitions;
 mod readme;
 #[cfg(target_os = "linux")]
 mod resource_limits;
+mod verify_memory;
 mod working_directory;

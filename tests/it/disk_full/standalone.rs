@@ -4,12 +4,13 @@
 //! *reserve* is a file of 4 MiB by default, whose space the log uses on a full disk to commit offsets and to
 //! reconfigure or delete topics.
 
+use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
 use taffrail::config::Retention;
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
-use taffrail::{Log, Offset, Partition, PartitionConfig, Record, TopicConfig};
+use taffrail::{Log, Offset, Partition, PartitionConfig, ReadOptions, Record, TopicConfig};
 
 use super::disk::{Disk, MIB, RECORD_BYTES, commit, send, send_until_full};
 use crate::support::consumers::committed_offset;
@@ -214,6 +215,25 @@ fn small_partitions_take_little_space() {
 #[ignore = "needs the mounts of `.ci/run disk_full`"]
 fn small_partitions_take_little_space_on_a_mounted_disk() {
     assert_small_partitions_take_little_space(&Disk::mounted(64));
+}
+
+#[test]
+#[ignore = "needs the mounts of `.ci/run disk_full`"]
+fn log_is_read_and_backed_up_on_a_read_only_mount() {
+    let (disk, view, backup) = (Disk::mounted(32), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let log = disk.open();
+    log.create_topic("t", topic()).unwrap();
+    send(&log, "t", 3).unwrap();
+    commit(&log, "t", 1).unwrap();
+    let mounted = Command::new("mount").args(["-o", "bind,ro"]).arg(disk.path("log")).arg(view.path()).status();
+    assert!(mounted.unwrap().success());
+    let result = Log::open_read_only(&view).and_then(|log| {
+        let records = log.partition("t", 0)?.read(ReadOptions::new())?.records().count();
+        Ok((records, log.lag("g")?.total.records, log.backup(&backup)?.missing_partitions.len()))
+    });
+    let is_writable = std::fs::write(view.path().join("file"), "").is_ok();
+    assert!(Command::new("umount").arg(view.path()).status().unwrap().success());
+    assert_eq!((result.unwrap(), is_writable), ((3, 2, 0), false));
 }
 
 fn assert_small_partitions_take_little_space(disk: &Disk) {

@@ -1,15 +1,14 @@
-//! Tests the `inspect` example: its output matches Kafka's own reading of a broker directory, it reports corruption, it
-//! modifies nothing, and its exports are complete.
+//! `dump` matches Kafka's own reading of a broker directory, reports corruption and modifies nothing.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 use taffrail::config::Durability;
-use taffrail::{BatchBuilder, Log, Offset, Partition, PartitionConfig, ReadOptions, Record, TopicConfig};
+use taffrail::{BatchBuilder, Log, Partition, PartitionConfig, Record, TopicConfig};
 use tempfile::TempDir;
 
-use crate::programs::inspect::inspect::{self, Event, Printer, Summary, batch_as_json};
+use super::{Run, Workspace, command};
 use crate::support::sha256;
 
 const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/kafka-partition-a");
@@ -49,23 +48,16 @@ fn snapshot_files(directory: &Path) -> Vec<(PathBuf, Vec<u8>, std::time::SystemT
     files(directory).into_iter().map(state).collect()
 }
 
-fn inspect_json(directory: &Path) -> (Vec<Value>, Summary) {
-    let mut batches = Vec::new();
-    let summary = inspect::inspect(directory, |event| {
-        if let Event::Batch { segment, position, batch } = event {
-            let line = batch_as_json(segment, position, &batch);
-            batches.push(serde_json::from_str(&line).unwrap());
-        }
-    });
-    (batches, summary.unwrap())
+/// Returns the batches and the problems.
+pub(super) fn dump_json(directory: &Path) -> (Vec<Value>, Vec<String>) {
+    let run = Run::of(command().args(["dump", "--json"]).arg(directory), b"");
+    let problems: Vec<_> = run.stderr.lines().map(|line| line.strip_prefix("problem: ").unwrap().to_owned()).collect();
+    assert_eq!(run.code, Some(i32::from(!problems.is_empty())), "{run:?}");
+    (run.json_lines(), problems)
 }
 
-fn inspect_text(directory: &Path) -> String {
-    let mut out = Vec::new();
-    let mut printer = Printer::new(&mut out);
-    let summary = inspect::inspect(directory, |event| printer.print_event(&event)).unwrap();
-    printer.finish(&summary).unwrap();
-    String::from_utf8(out).unwrap()
+pub(super) fn dump_text(directory: &Path) -> String {
+    Run::of(command().arg("dump").arg(directory), b"").stdout
 }
 
 /// Replaces byte strings longer than 64 bytes with the prefix, length and digest that `expected.json` uses.
@@ -91,7 +83,7 @@ fn sha256_matches_test_vectors() {
 
 #[test]
 fn broker_batches_match_kafka_dump() {
-    let (mut batches, summary) = inspect_json(&Path::new(FIXTURE).join("orders-0"));
+    let (mut batches, problems) = dump_json(&Path::new(FIXTURE).join("orders-0"));
     batches.iter_mut().for_each(abridge);
     let expected = expected();
     let expected = expected["batches"].as_array().unwrap();
@@ -99,51 +91,37 @@ fn broker_batches_match_kafka_dump() {
     for (batch, expected) in batches.iter().zip(expected) {
         assert_eq!(batch, expected);
     }
-    assert_eq!(summary.problems, Vec::<String>::new());
-    assert_eq!((summary.segments, summary.batches, summary.records), (7, 115, 237));
-    assert_eq!(summary.offsets, Some(Offset(0)..Offset(354)));
+    assert_eq!(problems, Vec::<String>::new());
 }
 
 #[test]
 fn broker_indexes_match_kafka_dump() {
-    let (mut segments, mut indexes) = (Vec::new(), Vec::new());
-    let summary = inspect::inspect(&Path::new(FIXTURE).join("orders-0"), |event| match event {
-        Event::Segment(segment) => segments.push((segment.name.clone(), segment.base.0, segment.len)),
-        Event::Indexes { offsets, times, aborted } => indexes.push((offsets, times, aborted)),
-        _ => {}
-    });
-    summary.unwrap();
-    let expected = expected();
-    let expected = expected["segments"].as_array().unwrap();
-    assert_eq!((segments.len(), indexes.len()), (expected.len(), expected.len()));
-    for (((name, base_offset, size), (offsets, times, aborted)), expected) in
-        segments.into_iter().zip(indexes).zip(expected)
-    {
-        assert_eq!(
-            json!([name, base_offset, size]),
-            json!([expected["file"], expected["base_offset"], expected["size"]])
-        );
-        let offsets: Vec<Value> =
-            offsets.iter().map(|e| json!({"offset": e.offset.0, "position": e.position})).collect();
-        let times: Vec<Value> =
-            times.iter().map(|e| json!({"timestamp": e.timestamp.0, "offset": e.offset.0})).collect();
-        let aborted: Vec<Value> = aborted
-            .iter()
-            .map(|e| {
-                json!({"producer_id": e.producer_id.0, "first_offset": e.first_offset.0, "last_offset": e.last_offset.0,
-                    "last_stable_offset": e.last_stable_offset.0})
-            })
-            .collect();
-        assert_eq!(json!(offsets), expected["index"]);
-        assert_eq!(json!(times), expected["timeindex"]);
-        let both_empty = expected["txnindex"].is_null() && aborted.is_empty();
-        assert!(both_empty || json!(aborted) == expected["txnindex"], "{aborted:?}");
+    let mut lines = Vec::new();
+    for segment in expected()["segments"].as_array().unwrap() {
+        let name = segment["file"].as_str().unwrap();
+        lines.push(format!("{name}  base offset {}, {} bytes", segment["base_offset"], segment["size"]));
+        let entries = |index: &str| segment[index].as_array().into_iter().flatten();
+        for entry in entries("index") {
+            lines.push(format!("  index      offset {} at byte {}", entry["offset"], entry["position"]));
+        }
+        for entry in entries("timeindex") {
+            lines.push(format!("  timeindex  timestamp {} up to offset {}", entry["timestamp"], entry["offset"]));
+        }
+        for entry in entries("txnindex") {
+            lines.push(format!(
+                "  txnindex   producer {} aborted {} to {}, last stable offset {}",
+                entry["producer_id"], entry["first_offset"], entry["last_offset"], entry["last_stable_offset"]
+            ));
+        }
     }
+    let text = dump_text(&Path::new(FIXTURE).join("orders-0"));
+    let is_compared = |line: &&str| line.contains(".log  base offset") || line.contains("index  ");
+    assert_eq!(text.lines().filter(is_compared).collect::<Vec<_>>(), lines);
 }
 
 #[test]
 fn broker_metadata_files_are_printed() {
-    let text = inspect_text(&Path::new(FIXTURE).join("orders-0"));
+    let text = dump_text(&Path::new(FIXTURE).join("orders-0"));
     for line in [
         "topic orders, partition 0, closed cleanly",
         "topic id 5Qw1aBjoTkGdVf8mEw7x2Q",
@@ -160,44 +138,44 @@ fn broker_metadata_files_are_printed() {
 }
 
 #[test]
-fn inspection_modifies_nothing() {
+fn dump_modifies_nothing() {
     let (temp_dir, partition) = fixture_copy();
     let before = (snapshot_files(temp_dir.path()), snapshot_files(&partition));
-    inspect_text(&partition);
-    inspect_json(&partition);
+    dump_text(&partition);
+    dump_json(&partition);
     assert_eq!((snapshot_files(temp_dir.path()), snapshot_files(&partition)), before);
 }
 
 /// Flips one bit in a copy of the fixture. Returns the reported problems and the number of readable batches.
-fn inspect_with_bit_flip(file: &str, position: usize) -> (Vec<String>, u64) {
+fn dump_with_bit_flip(file: &str, position: usize) -> (Vec<String>, usize) {
     let (_temp_dir, partition) = fixture_copy();
     let path = partition.join(file);
     let mut bytes = fs::read(&path).unwrap();
     bytes[position] ^= 0x40;
     fs::write(&path, bytes).unwrap();
-    let (_, summary) = inspect_json(&partition);
-    (summary.problems, summary.batches)
+    let (batches, problems) = dump_json(&partition);
+    (problems, batches.len())
 }
 
 #[test]
 fn corrupt_batch_is_reported_and_scan_continues() {
     let log = "00000000000000000167.log";
-    let (problems, batches) = inspect_with_bit_flip(log, 9398 + 100);
+    let (problems, batches) = dump_with_bit_flip(log, 9398 + 100);
     assert_eq!(batches, 114, "{problems:?}");
     assert!(
         problems[0].starts_with(&format!("{log} at byte 9398: 2068 bytes are corrupt: CRC-32C mismatch")),
         "{problems:?}"
     );
-    let (problems, batches) = inspect_with_bit_flip(log, 9398 + 10); // batch length
+    let (problems, batches) = dump_with_bit_flip(log, 9398 + 10); // batch length
     assert_eq!(batches, 114, "{problems:?}");
     assert!(problems[0].starts_with(&format!("{log} at byte 9398: 2068 bytes")), "{problems:?}");
-    let (problems, _) = inspect_with_bit_flip(log, 9398 + 6); // base offset, not covered by the checksum
+    let (problems, _) = dump_with_bit_flip(log, 9398 + 6); // base offset, not covered by the checksum
     assert!(
         problems.iter().any(|problem| problem
             .starts_with(&format!("{log} at byte 9398: 2068 bytes are corrupt: unexpected base offset"))),
         "{problems:?}"
     );
-    let (problems, _) = inspect_with_bit_flip(log, 9398 + 15); // leader epoch
+    let (problems, _) = dump_with_bit_flip(log, 9398 + 15); // leader epoch
     assert!(problems.iter().any(|problem| problem.contains("but the log has")), "{problems:?}");
 }
 
@@ -211,7 +189,7 @@ fn corrupt_index_or_metadata_is_reported() {
         ("00000000000000000346.snapshot", 60, "00000000000000000346.snapshot: CRC-32C mismatch"),
         ("leader-epoch-checkpoint", 0, "leader-epoch-checkpoint: "),
     ] {
-        let (problems, batches) = inspect_with_bit_flip(file, position);
+        let (problems, batches) = dump_with_bit_flip(file, position);
         assert_eq!(batches, 115);
         assert!(problems.iter().any(|problem| problem.contains(expected)), "{file} at {position}: {problems:?}");
     }
@@ -224,7 +202,7 @@ fn corrupt_topic_id_and_flags_are_reported() {
     log.create_topic("orders", TopicConfig::new()).unwrap();
     log.close().unwrap();
     let directory = temp_dir.path().join("orders-0");
-    let problems = || inspect_json(&directory).1.problems;
+    let problems = || dump_json(&directory).1;
     assert_eq!(problems(), Vec::<String>::new());
     let path = directory.join("partition.metadata");
     let original = fs::read(&path).unwrap();
@@ -234,7 +212,7 @@ fn corrupt_topic_id_and_flags_are_reported() {
             let mut bytes = original.clone();
             bytes[position] ^= mask;
             fs::write(&path, bytes).unwrap();
-            // A flip can yield another valid version, or another valid topic id. `inspect` can detect neither.
+            // A flip can yield another valid version, or another valid topic id. `dump` can detect neither.
             reported += problems().iter().filter(|problem| problem.starts_with("partition.metadata: ")).count();
         }
     }
@@ -266,9 +244,9 @@ fn torn_tail_is_reported_and_missing_index_is_valid() {
     let bytes = fs::read(&log).unwrap();
     fs::write(&log, &bytes[..bytes.len() - 5]).unwrap();
     fs::remove_file(partition.join("00000000000000000282.index")).unwrap();
-    let (_, summary) = inspect_json(&partition);
-    assert_eq!(summary.batches, 114);
-    let problems = summary.problems.join("\n");
+    let (batches, problems) = dump_json(&partition);
+    assert_eq!(batches.len(), 114);
+    let problems = problems.join("\n");
     assert!(
         problems.contains("00000000000000000346.log at byte 5534: 70 bytes are corrupt: truncated batch: needs 75"),
         "{problems}"
@@ -291,78 +269,26 @@ fn open_partition(directory: &Path) -> Partition {
     partition
 }
 
-fn read_values(partition: &Partition) -> Vec<String> {
-    let (mut offset, mut values) = (partition.log_start_offset(), Vec::new());
-    while offset < partition.log_end_offset() {
-        let fetched = partition.read(offset, ReadOptions::new()).unwrap();
-        values.extend(fetched.records().filter_map(|record| record.value_str().map(str::to_owned)));
-        offset = fetched.next_offset();
-    }
-    values
-}
-
 #[test]
 fn preallocation_is_not_reported_as_corruption() {
     let temp_dir = tempfile::tempdir().unwrap();
     let directory = temp_dir.path().join("orders-0");
     let partition = open_partition(&directory);
-    let (_, summary) = inspect_json(&directory);
-    assert_eq!((summary.batches, summary.problems), (20, Vec::new()));
-    assert!(inspect_text(&directory).contains("zeros: preallocated"));
+    let (batches, problems) = dump_json(&directory);
+    assert_eq!((batches.len(), problems), (20, Vec::new()));
+    assert!(dump_text(&directory).contains("zeros: preallocated"));
     partition.close().unwrap();
-    let text = inspect_text(&directory);
+    let text = dump_text(&directory);
     assert!(!text.contains("zeros") && text.contains("no problems found"), "{text}");
 }
 
 #[test]
-fn export_is_complete_and_omits_taffrail_files() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let directory = temp_dir.path().join("orders-0");
-    let partition = open_partition(&directory);
-    // Mimic a stopped broker with a newly created topic.
-    let broker = temp_dir.path().join("broker");
-    let target = broker.join("orders-0");
-    fs::create_dir_all(&target).unwrap();
-    let id = "version: 0\ntopic_id: 5Qw1aBjoTkGdVf8mEw7x2Q";
-    for (file, bytes) in
-        [("00000000000000000000.log", ""), ("00000000000000000000.index", ""), ("partition.metadata", id)]
-    {
-        fs::write(target.join(file), bytes).unwrap();
-    }
-    fs::write(broker.join(".kafka_cleanshutdown"), "").unwrap();
-    let notes = inspect::export(&directory, &target).unwrap();
-    assert!(notes.iter().any(|note| note.starts_with("removed")), "{notes:?}");
-    assert!(!broker.join(".kafka_cleanshutdown").exists());
-    assert_eq!(fs::read(target.join("partition.metadata")).unwrap(), id.as_bytes());
-    let names: Vec<_> = files(&target).iter().map(|path| path.file_name().unwrap().to_owned()).collect();
-    let is_taffrail_file =
-        |name: &std::ffi::OsString| name.to_string_lossy().starts_with('.') || *name == "history.taffrail";
-    assert!(!names.iter().any(is_taffrail_file), "{names:?}");
-    let (_, summary) = inspect_json(&target);
-    assert_eq!((summary.batches, summary.problems), (20, Vec::new()));
-    assert!(!inspect_text(&target).contains("zeros"));
-
-    fs::remove_file(target.join("partition.metadata")).unwrap();
-    let opened = Partition::open(&target, PartitionConfig::new()).unwrap();
-    assert_eq!(read_values(&opened), read_values(&partition));
-}
-
-#[test]
-fn export_fails_if_records_would_be_lost() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let directory = temp_dir.path().join("orders-0");
-    drop(open_partition(&directory));
-    let target = temp_dir.path().join("copy");
-    inspect::export(&directory, &target).unwrap();
-    let error = inspect::export(&directory, &target).unwrap_err();
-    assert!(error.to_string().contains("already contains records"), "{error}");
-    let error = inspect::export(&directory, &directory).unwrap_err();
-    assert!(error.to_string().contains("the same directory"), "{error}");
-
-    let log = directory.join("00000000000000000000.log");
-    let mut bytes = fs::read(&log).unwrap();
-    bytes[70] ^= 1;
-    fs::write(&log, bytes).unwrap();
-    let error = inspect::export(&directory, &temp_dir.path().join("other")).unwrap_err();
-    assert!(error.to_string().contains("is corrupt at byte 0"), "{error}");
+fn problems_set_the_exit_status() {
+    let workspace = Workspace::with_orders(5000);
+    assert!(workspace.ok("dump data orders:0").ends_with("no problems found\n"));
+    fs::write(workspace.path("data/orders-0/partition.metadata"), "version: 0\ntopic_id: ?").unwrap();
+    let run = workspace.run("dump data/orders-0");
+    assert!(run.code == Some(1) && run.stdout.contains("problem: partition.metadata: "), "{run:?}");
+    let run = workspace.run("dump data/orders-0 --json");
+    assert!(run.code == Some(1) && run.stderr.starts_with("problem: partition.metadata: "), "{run:?}");
 }

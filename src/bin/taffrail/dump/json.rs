@@ -6,16 +6,14 @@
 //! - An absent leader epoch, timestamp, producer or sequence is -1.
 //! - `control_record` is present only for non-empty control batches.
 
-use std::fmt::Write as _;
-
 use taffrail::Timestamp;
 use taffrail::config::TimestampType;
 use taffrail::record::{Batch, ControlRecord, Header, RecordView};
 
-use super::SegmentFile;
+use super::directory::SegmentFile;
 
 /// Formats `batch` without a trailing newline.
-pub(crate) fn batch_as_json(segment: &SegmentFile, position: u64, batch: &Batch<'_>) -> String {
+pub(super) fn batch_as_json(segment: &SegmentFile, position: u64, batch: &Batch<'_>) -> String {
     let header = batch.header();
     let timestamp_type = match header.timestamp_type() {
         TimestampType::LogAppendTime => "LogAppendTime",
@@ -79,11 +77,7 @@ fn control_record(control: ControlRecord) -> String {
 
 fn hex_or_null(bytes: Option<&[u8]>) -> String {
     let Some(bytes) = bytes else { return "null".to_owned() };
-    let hex = bytes.iter().fold(String::with_capacity(2 * bytes.len()), |mut hex, byte| {
-        let _ = write!(hex, "{byte:02x}");
-        hex
-    });
-    format!("\"{hex}\"")
+    format!("\"{}\"", hex::encode(bytes))
 }
 
 fn string(text: &str) -> String {

@@ -8,79 +8,61 @@ use taffrail::types::LeaderEpoch;
 
 use super::directory::PartitionFiles;
 use super::{Event, Summary};
+use crate::output::Output;
 
-/// Prints events. The first write error is saved and returned by `finish`.
-pub(crate) struct Printer<W> {
-    out: W,
-    result: io::Result<()>,
+/// Prints the totals and all problems.
+pub(super) fn print_summary(summary: &Summary, out: Output) -> io::Result<()> {
+    let Summary { segments, batches, records, .. } = summary;
+    let offsets = summary
+        .offsets
+        .as_ref()
+        .map_or("no offsets".to_owned(), |range| format!("first offset {}, next offset {}", range.start, range.end));
+    out.text(format_args!("\n{segments} segments, {batches} batches, {records} records, {offsets}"))?;
+    for problem in &summary.problems {
+        out.text(format_args!("problem: {problem}"))?;
+    }
+    match summary.problems.len() {
+        0 => out.text("no problems found"),
+        count => out.text(format_args!("problems found: {count}")),
+    }
 }
 
-impl<W: Write> Printer<W> {
-    pub(crate) fn new(out: W) -> Self {
-        Self { out, result: Ok(()) }
-    }
-
-    pub(crate) fn print_event(&mut self, event: &Event<'_>) {
-        if self.result.is_ok() {
-            self.result = self.write_event(event);
+pub(super) fn write_event(out: &mut impl Write, event: &Event<'_>) -> io::Result<()> {
+    match event {
+        Event::Directory(files) => write_directory(out, files),
+        Event::Segment(segment) => {
+            writeln!(out, "\n{}  base offset {}, {} bytes", segment.name, segment.base, segment.len)?;
+            let (position, size, offsets) = ("position", "size", "offsets");
+            writeln!(
+                out,
+                "  {position:>10} {size:>9}  {offsets:<21} {:>5} {:<7} {:>7}  {:<13}",
+                "epoch", "codec", "records", "max timestamp"
+            )
         }
-    }
-
-    /// Prints the totals and all problems, then flushes the output.
-    pub(crate) fn finish(mut self, summary: &Summary) -> io::Result<()> {
-        self.result?;
-        let Summary { segments, batches, records, .. } = summary;
-        let offsets = summary.offsets.as_ref().map_or("no offsets".to_owned(), |range| {
-            format!("first offset {}, next offset {}", range.start, range.end)
-        });
-        writeln!(self.out, "\n{segments} segments, {batches} batches, {records} records, {offsets}")?;
-        for problem in &summary.problems {
-            writeln!(self.out, "problem: {problem}")?;
+        Event::Batch { position, batch, .. } => {
+            write_batch_row(out, *position, batch.header(), &describe_attributes(batch.header(), Some(batch)))
         }
-        match summary.problems.len() {
-            0 => writeln!(self.out, "no problems found")?,
-            count => writeln!(self.out, "problems found: {count}")?,
+        Event::Undecodable { position, header, reason } => write_batch_row(out, *position, header, reason),
+        Event::Corrupt { bytes, reason } => {
+            writeln!(out, "  {:>10} {:>9}  CORRUPT: {reason}", bytes.start, bytes.end - bytes.start)
         }
-        self.out.flush()
-    }
-
-    fn write_event(&mut self, event: &Event<'_>) -> io::Result<()> {
-        let out = &mut self.out;
-        match event {
-            Event::Directory(files) => write_directory(out, files),
-            Event::Segment(segment) => {
-                writeln!(out, "\n{}  base offset {}, {} bytes", segment.name, segment.base, segment.len)?;
-                let (position, size, offsets) = ("position", "size", "offsets");
-                writeln!(
-                    out,
-                    "  {position:>10} {size:>9}  {offsets:<21} {:>5} {:<7} {:>7}  {:<13}",
-                    "epoch", "codec", "records", "max timestamp"
-                )
+        Event::Preallocated { bytes } => {
+            let label = "zeros: preallocated space";
+            writeln!(out, "  {:>10} {:>9}  {label}", bytes.start, bytes.end - bytes.start)
+        }
+        Event::Indexes { offsets, times, aborted } => {
+            for entry in offsets {
+                writeln!(out, "  index      offset {} at byte {}", entry.offset, entry.position)?;
             }
-            Event::Batch { position, batch, .. } => {
-                write_batch_row(out, *position, batch.header(), &describe_attributes(batch.header(), Some(batch)))
+            for entry in times {
+                writeln!(out, "  timeindex  timestamp {} up to offset {}", entry.timestamp, entry.offset)?;
             }
-            Event::Undecodable { position, header, reason } => write_batch_row(out, *position, header, reason),
-            Event::Corrupt { bytes, reason } => {
-                writeln!(out, "  {:>10} {:>9}  CORRUPT: {reason}", bytes.start, bytes.end - bytes.start)
+            for entry in aborted {
+                let (id, first, last) = (entry.producer_id.0, entry.first_offset, entry.last_offset);
+                let stable = entry.last_stable_offset;
+                writeln!(out, "  txnindex   producer {id} aborted {first} to {last}, last stable offset {stable}")?;
             }
-            Event::Preallocated { bytes } => {
-                let label = "zeros: preallocated space";
-                writeln!(out, "  {:>10} {:>9}  {label}", bytes.start, bytes.end - bytes.start)
-            }
-            Event::Indexes { offsets, times, aborted } => {
-                for entry in offsets {
-                    writeln!(out, "  index      offset {} at byte {}", entry.offset, entry.position)?;
-                }
-                for entry in times {
-                    writeln!(out, "  timeindex  timestamp {} up to offset {}", entry.timestamp, entry.offset)?;
-                }
-                for entry in aborted {
-                    let (first, last) = (entry.first_offset, entry.last_offset);
-                    writeln!(out, "  txnindex   producer {} aborted {first} to {last}", entry.producer_id.0)?;
-                }
-                Ok(())
-            }
+            Ok(())
         }
     }
 }

@@ -16,58 +16,58 @@ use taffrail::partition::LeaderEpochCache;
 use taffrail::types::{LeaderEpoch, TopicId};
 use taffrail::{Offset, Result, TopicPartition};
 
-use super::io_error;
+use super::{io_error, unless_deleted};
 
 /// A segment's `.log` file.
 #[derive(Clone, Debug)]
-pub(crate) struct SegmentFile {
-    pub(crate) name: String,
-    pub(crate) path: PathBuf,
-    pub(crate) base: Offset,
+pub(super) struct SegmentFile {
+    pub(super) name: String,
+    pub(super) path: PathBuf,
+    pub(super) base: Offset,
     /// File size in bytes, including any preallocation.
-    pub(crate) len: u64,
+    pub(super) len: u64,
 }
 
 /// A producer's entry in a snapshot.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ProducerEntry {
-    pub(crate) id: i64,
-    pub(crate) epoch: i16,
-    pub(crate) last_sequence: i32,
-    pub(crate) last_offset: i64,
-    pub(crate) txn_first_offset: Option<Offset>,
+pub(super) struct ProducerEntry {
+    pub(super) id: i64,
+    pub(super) epoch: i16,
+    pub(super) last_sequence: i32,
+    pub(super) last_offset: i64,
+    pub(super) txn_first_offset: Option<Offset>,
 }
 
 /// A valid producer snapshot file.
 #[derive(Debug)]
-pub(crate) struct Snapshot {
-    pub(crate) name: String,
-    pub(crate) producers: Vec<ProducerEntry>,
+pub(super) struct Snapshot {
+    pub(super) name: String,
+    pub(super) producers: Vec<ProducerEntry>,
 }
 
 /// The partition's entry in an offset checkpoint file.
 #[derive(Debug)]
-pub(crate) struct Checkpoint {
-    pub(crate) label: &'static str,
-    pub(crate) offset: Offset,
+pub(super) struct Checkpoint {
+    pub(super) label: &'static str,
+    pub(super) offset: Offset,
     /// `false` if the file is in the parent directory.
-    pub(crate) in_partition_dir: bool,
+    pub(super) in_partition_dir: bool,
 }
 
 /// Everything in a partition directory except the contents of its segments.
 #[derive(Debug)]
-pub(crate) struct PartitionFiles {
-    pub(crate) path: PathBuf,
-    pub(crate) name: TopicPartition,
+pub(super) struct PartitionFiles {
+    pub(super) path: PathBuf,
+    pub(super) name: TopicPartition,
     /// Sorted by base offset.
-    pub(crate) segments: Vec<SegmentFile>,
-    pub(crate) snapshots: Vec<Snapshot>,
-    pub(crate) checkpoints: Vec<Checkpoint>,
-    pub(crate) epochs: LeaderEpochCache,
-    pub(crate) topic_id: Option<TopicId>,
+    pub(super) segments: Vec<SegmentFile>,
+    pub(super) snapshots: Vec<Snapshot>,
+    pub(super) checkpoints: Vec<Checkpoint>,
+    pub(super) epochs: LeaderEpochCache,
+    pub(super) topic_id: Option<TopicId>,
     /// Whether the partition was shut down cleanly.
-    pub(crate) is_clean: bool,
-    pub(crate) unknown_files: Vec<String>,
+    pub(super) is_clean: bool,
+    pub(super) unknown_files: Vec<String>,
 }
 
 /// The file name and display label of each offset checkpoint.
@@ -100,7 +100,7 @@ impl PartitionFiles {
             unknown_files: Vec::new(),
         };
         for name in list_files(&files.path)? {
-            files.add_file(&name)?;
+            unless_deleted(files.add_file(&name), &files.path.join(&name))?;
         }
         files.read_checkpoints()?;
         files.is_clean = files.is_clean();
@@ -170,11 +170,6 @@ impl PartitionFiles {
     fn path_in_parent(&self, file: &str) -> PathBuf {
         self.path.parent().unwrap_or(&self.path).join(file)
     }
-
-    /// Returns the checkpointed log start offset, if any.
-    pub(crate) fn log_start(&self) -> Option<Offset> {
-        self.checkpoints.iter().find(|checkpoint| checkpoint.label == "log start").map(|checkpoint| checkpoint.offset)
-    }
 }
 
 /// Returns the sorted file names in `directory`.
@@ -188,7 +183,7 @@ fn list_files(directory: &Path) -> Result<Vec<String>> {
     Ok(names)
 }
 
-pub(super) fn read_file(path: &Path) -> Result<Vec<u8>> {
+fn read_file(path: &Path) -> Result<Vec<u8>> {
     fs::read(path).map_err(|error| io_error("read", path, error))
 }
 

@@ -1,0 +1,66 @@
+//! `taffrail backup`: copies a log while it is running.
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use bytesize::ByteSize;
+use indicatif::ProgressStyle;
+use serde_json::json;
+use taffrail::Log;
+use taffrail::admin::{BackupOptions, BackupReport, ReadOnlyLog};
+
+use crate::Result;
+use crate::output::{Output, exit_code, note, plural, progress_bar};
+
+/// Make a consistent copy of a log, or update an earlier one
+///
+/// An update copies only the changes, and removes the records and topics that the log has deleted. If it is
+/// interrupted, the earlier backup stays usable. The exit status is 1 if a cluster's node lacks some partitions.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Arguments {
+    /// The log's directory
+    dir: PathBuf,
+    /// A new or empty directory, or an earlier backup of this log
+    target: PathBuf,
+    /// Link sealed segments instead of copying them; corruption then affects both the log and the backup
+    #[arg(long)]
+    hard_links: bool,
+}
+
+pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
+    let log = Log::open_read_only(&arguments.dir)?;
+    let report = copy(&log, &arguments.target, BackupOptions::new().hard_links(arguments.hard_links))?;
+    let missing: Vec<_> = report.missing_partitions.iter().map(ToString::to_string).collect();
+    out.text(format_args!(
+        "backed up {} to {}: copied {} of {}",
+        plural(report.end_offsets.len(), "partition"),
+        arguments.target.display(),
+        ByteSize(report.copied_bytes),
+        ByteSize(report.size_bytes)
+    ))?;
+    out.json(&json!({
+        "partitions": report.end_offsets.len(),
+        "size_bytes": report.size_bytes,
+        "copied_bytes": report.copied_bytes,
+        "missing_partitions": missing,
+    }))?;
+    if log.is_cluster_node() {
+        note("note: this is one node of a cluster, so the backup is consistent only if all clients were paused");
+    }
+    if !missing.is_empty() {
+        note(format_args!("problem: this node has no replica of {}", missing.join(", ")));
+    }
+    Ok(exit_code(missing.is_empty()))
+}
+
+/// Backs up `log` with a progress bar. It counts partitions, because the size of the changes is not known in advance.
+pub(crate) fn copy(log: &ReadOnlyLog, target: &Path, options: BackupOptions) -> Result<BackupReport> {
+    let style = ProgressStyle::with_template("copying [{wide_bar}] {pos} of {len} partitions, {msg}")?;
+    let bar = progress_bar("").with_style(style.progress_chars("=> "));
+    let options = options.on_progress(move |progress| {
+        bar.set_length(progress.partitions as u64);
+        bar.set_position(bar.position().max(progress.partitions_done as u64));
+        bar.set_message(ByteSize(progress.copied_bytes).to_string());
+    });
+    Ok(log.backup_with(target, &options)?)
+}

@@ -1,0 +1,50 @@
+//! `taffrail create-topic`: creates a topic, and on request a log.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use serde_json::json;
+use taffrail::{Error, TopicConfig};
+
+use crate::Result;
+use crate::directory::{self, PausedLog};
+use crate::output::{Output, plural};
+use crate::settings::Settings;
+
+/// Create a topic
+///
+/// By default, the topic keeps records for 7 days.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Arguments {
+    /// The log's directory
+    dir: PathBuf,
+    /// The name of the topic
+    topic: String,
+    /// The number of partitions
+    #[arg(long, value_name = "COUNT", default_value_t = 1)]
+    partitions: u32,
+    #[command(flatten)]
+    settings: Settings,
+    /// Create the log if the directory is empty or does not exist
+    #[arg(long)]
+    create_log: bool,
+}
+
+pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
+    let Arguments { dir, topic, partitions, .. } = arguments;
+    let config = arguments.settings.apply(TopicConfig::new().partitions(*partitions))?;
+    let partitions = config.partitions;
+    if !directory::is_unused(dir) {
+        if directory::preview(dir)?.topic(topic).is_ok() {
+            return Err(Error::TopicExists { name: topic.clone() }.into());
+        }
+    } else if !arguments.create_log {
+        return Err(format!("{} contains no log; check the path, or add --create-log", dir.display()).into());
+    }
+    let paused = PausedLog::open(dir)?;
+    let id = paused.log.create_topic(topic, config)?;
+    paused.close()?;
+    out.text(format_args!("created topic {topic} with {}", plural(partitions, "partition")))?;
+    out.json(&json!({"topic": topic, "id": id.to_string(), "partitions": partitions}))?;
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,47 @@
+//! `taffrail delete-topic`: deletes a topic.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use bytesize::ByteSize;
+use serde_json::json;
+
+use crate::Result;
+use crate::directory::{self, PausedLog};
+use crate::output::{Output, note_dry_run, plural};
+
+/// Delete a topic with its records and committed offsets
+#[derive(Debug, clap::Args)]
+pub(crate) struct Arguments {
+    /// The log's directory
+    dir: PathBuf,
+    /// The topic to delete
+    topic: String,
+    /// Delete the topic
+    #[arg(long)]
+    write: bool,
+}
+
+pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
+    let Arguments { dir, topic, write } = arguments;
+    let log = directory::preview(dir)?;
+    let stored = log.topic(topic)?;
+    if stored.is_internal {
+        return Err(format!("cannot delete {topic}, because it is an internal topic").into());
+    }
+    // An unreadable partition must not prevent the deletion.
+    let statuses = stored.partitions.iter().filter_map(|index| log.partition(topic, *index).ok()?.status().ok());
+    let size_bytes = statuses.map(|status| status.size_bytes).sum();
+    if *write {
+        let paused = PausedLog::open(dir)?;
+        paused.log.delete_topic(topic)?;
+        paused.close()?;
+    }
+    let (action, partitions) = (if *write { "deleted" } else { "would delete" }, stored.partitions.len());
+    out.text(format_args!("{action} topic {topic}: {}, {}", plural(partitions, "partition"), ByteSize(size_bytes)))?;
+    out.json(&json!({"topic": topic, "partitions": partitions, "size_bytes": size_bytes}))?;
+    if !write {
+        note_dry_run();
+    }
+    Ok(ExitCode::SUCCESS)
+}

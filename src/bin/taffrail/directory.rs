@@ -1,0 +1,115 @@
+//! Opens the log directory that a command names.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use taffrail::admin::ReadOnlyLog;
+use taffrail::clock::{Clock as _, ManualClock, SystemClock};
+use taffrail::config::GroupConfig;
+use taffrail::{Log, LogBuilder};
+
+use crate::Result;
+use crate::output::{format_time, note};
+
+const METADATA_DIR: &str = "__taffrail_metadata-0";
+const RESERVE_FILE: &str = "reserve.taffrail";
+const DEFAULT_RESERVE_BYTES: u64 = 4 << 20;
+/// Shorter than the interval of retention, so that members can expire without anything being deleted.
+const SESSION_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// Opens a log for reading, and tells the user if it is a backup or only part of a cluster.
+pub(crate) fn open_read_only(directory: &Path) -> Result<ReadOnlyLog> {
+    let log = Log::open_read_only(directory)?;
+    if log.is_cluster_node() {
+        note("note: this is one node of a cluster; only its replicas are shown, up to about 10 seconds late");
+    }
+    note_backup(&log)?;
+    Ok(log)
+}
+
+/// Prints when the backup was made, if `log` is one.
+pub(crate) fn note_backup(log: &ReadOnlyLog) -> Result<()> {
+    if let Some(backup) = log.backup_info()? {
+        let later = if backup.was_interrupted { "; a later backup was interrupted or is still running" } else { "" };
+        note(format_args!("note: this is a backup from {}{later}", format_time(backup.created)));
+    }
+    Ok(())
+}
+
+/// Opens a log for reading, and checks that a command may change it. Commands validate their arguments against this
+/// view, so that a mistake leaves the directory untouched.
+///
+/// `Log::open` would create a log at a mistyped path, adopt a broker's partitions, and turn a backup into a log.
+pub(crate) fn preview(directory: &Path) -> Result<ReadOnlyLog> {
+    let log = Log::open_read_only(directory)?;
+    let reason = if log.is_cluster_node() {
+        "it belongs to a cluster, which only a running node can change; use the API on any node"
+    } else if log.backup_info()?.is_some() {
+        "it is a backup; make a log from it with `taffrail restore`"
+    } else if !directory.join(METADATA_DIR).is_dir() {
+        "it has no metadata log; check the path, or run `taffrail repair` if it is a damaged log"
+    } else {
+        return Ok(log);
+    };
+    Err(format!("cannot open {} for writing: {reason}", directory.display()).into())
+}
+
+/// Returns `true` if `directory` does not exist, or has no entries other than those of a new file system.
+pub(crate) fn is_unused(directory: &Path) -> bool {
+    match fs::read_dir(directory) {
+        Ok(mut entries) => entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == "lost+found")),
+        Err(error) => error.kind() == std::io::ErrorKind::NotFound,
+    }
+}
+
+/// Fails if root would write to another user's log, because that user could not open the new files.
+pub(crate) fn check_owner(directory: &Path) -> Result<()> {
+    match fs::metadata(directory.join(METADATA_DIR)).or_else(|_| fs::metadata(directory)).map(|entry| entry.uid()) {
+        Ok(owner) if owner != 0 && rustix::process::geteuid().is_root() => Err(format!(
+            "{} belongs to user {owner}, who could not use files that root creates; run this with `sudo -u '#{owner}'`",
+            directory.display()
+        )
+        .into()),
+        _ => Ok(()),
+    }
+}
+
+/// Returns a builder for opening the log for writing.
+pub(crate) fn builder(directory: &Path) -> Result<LogBuilder> {
+    check_owner(directory)?;
+    // The application may have configured a larger reserve, which the default would shrink.
+    let reserve_bytes = fs::metadata(directory.join(RESERVE_FILE)).map_or(0, |file| file.len());
+    Ok(Log::builder(directory).disk_reserve_bytes(reserve_bytes.max(DEFAULT_RESERVE_BYTES)))
+}
+
+/// A log that is open for one administrative change.
+///
+/// Its clock stands still, so retention, compaction and transaction timeouts do not run.
+pub(crate) struct PausedLog {
+    pub(crate) log: Log,
+    pub(crate) clock: Arc<ManualClock>,
+}
+
+impl PausedLog {
+    /// Locks the log, and recovers it if it was not closed cleanly. The caller must have checked the directory.
+    pub(crate) fn open(directory: &Path) -> Result<Self> {
+        let clock = Arc::new(ManualClock::at(SystemClock.wall()));
+        let groups = GroupConfig::new().session_timeout(SESSION_TIMEOUT).heartbeat_interval(SESSION_TIMEOUT / 2);
+        let log = builder(directory)?.clock(Arc::clone(&clock) as _).background_threads(false).groups(groups).open()?;
+        Ok(Self { log, clock })
+    }
+
+    /// Removes the group members that the last process left behind. None of them is running, because this process
+    /// holds the lock.
+    pub(crate) fn expire_members(&self) {
+        self.clock.advance(2 * SESSION_TIMEOUT);
+        self.log.tick();
+    }
+
+    pub(crate) fn close(self) -> Result<()> {
+        Ok(self.log.close()?)
+    }
+}

@@ -1,0 +1,174 @@
+//! `taffrail dump`: prints the files of a partition without locking, modifying or repairing them.
+//!
+//! [`scan`] makes one pass over the directory and emits [`Event`]s in offset order. The `text` and `json` modules format
+//! the events.
+
+mod directory;
+mod json;
+mod log_file;
+mod text;
+
+use std::io::{self, BufWriter, Write as _};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use taffrail::record::{Batch, BatchHeader};
+use taffrail::segment::{AbortedTransaction, IndexEntry, TimeIndex, TimeIndexEntry, TxnIndex};
+use taffrail::{Offset, OffsetIndex};
+
+use crate::output::{Output, exit_code, note};
+use crate::selection::Selector;
+use crate::{Result, verify};
+use directory::{PartitionFiles, SegmentFile};
+use log_file::{LogFile, Region};
+
+/// Print the segments, batches and index entries of a partition
+///
+/// The partition may be corrupt, or belong to a Kafka broker. With --json, each line is a batch with its records, whose
+/// keys and values are in hex. The exit status is 1 if a problem is found.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Arguments {
+    /// The directory of a partition, or of a log if a partition follows
+    dir: PathBuf,
+    /// The partition within the log
+    #[arg(value_name = "TOPIC:PARTITION", value_parser = parse_partition)]
+    partition: Option<String>,
+}
+
+/// Returns the name of the partition's directory.
+fn parse_partition(text: &str) -> Result<String> {
+    let Selector { topic, partition } = text.parse()?;
+    Ok(format!("{topic}-{}", partition.ok_or("expected TOPIC:PARTITION")?))
+}
+
+pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
+    let directory = arguments.partition.as_ref().map_or(arguments.dir.clone(), |name| arguments.dir.join(name));
+    if ["meta.properties", "backup.taffrail"].iter().any(|name| directory.join(name).exists()) {
+        return Err(format!("{} is not a partition; add TOPIC:PARTITION to select one", directory.display()).into());
+    }
+    let mut stdout = BufWriter::new(io::stdout().lock());
+    let mut summary = scan(&directory, &mut |event| match event {
+        _ if !out.json => text::write_event(&mut stdout, &event),
+        Event::Batch { segment, position, batch } => {
+            writeln!(stdout, "{}", json::batch_as_json(segment, position, &batch))
+        }
+        _ => Ok(()),
+    })?;
+    stdout.flush()?;
+    for mut problem in verify::verifier(&directory.canonicalize()?).decode_records(true).verify()?.problems {
+        problem.path = problem.path.file_name().unwrap_or_default().into();
+        summary.problems.push(problem.to_string());
+    }
+    if out.json {
+        summary.problems.iter().for_each(|problem| note(format_args!("problem: {problem}")));
+    }
+    text::print_summary(&summary, out)?;
+    Ok(exit_code(summary.problems.is_empty()))
+}
+
+/// An item found in a partition directory.
+#[derive(Debug)]
+enum Event<'a> {
+    /// The directory listing and metadata files.
+    Directory(&'a PartitionFiles),
+    /// The start of a segment.
+    Segment(&'a SegmentFile),
+    /// A valid batch.
+    Batch { segment: &'a SegmentFile, position: u64, batch: Batch<'a> },
+    /// A batch with a valid checksum whose records cannot be decoded.
+    Undecodable { position: u64, header: BatchHeader, reason: String },
+    /// Bytes that do not form a valid batch.
+    Corrupt { bytes: Range<u64>, reason: String },
+    /// Zero-filled preallocation at the end of the file.
+    Preallocated { bytes: Range<u64> },
+    /// The entries of the segment's indexes. An index that is missing or corrupt has none.
+    Indexes { offsets: Vec<IndexEntry>, times: Vec<TimeIndexEntry>, aborted: Vec<AbortedTransaction> },
+}
+
+/// Totals for the whole partition.
+#[derive(Debug, Default)]
+struct Summary {
+    segments: usize,
+    batches: u64,
+    records: u64,
+    /// The offset range that the batches span.
+    offsets: Option<Range<Offset>>,
+    /// One message per problem found.
+    problems: Vec<String>,
+}
+
+type OnEvent<'f> = dyn FnMut(Event<'_>) -> io::Result<()> + 'f;
+
+/// Scans a partition directory, calling `on_event` for each item.
+fn scan(directory: &Path, on_event: &mut OnEvent<'_>) -> Result<Summary> {
+    let files = PartitionFiles::read(directory)?;
+    let mut summary = Summary::default();
+    on_event(Event::Directory(&files))?;
+    for segment in &files.segments {
+        let Some(log) = unless_deleted(LogFile::open(&segment.path), &segment.path)? else { continue };
+        summary.segments += 1;
+        on_event(Event::Segment(segment))?;
+        scan_segment(segment, &log, &mut summary, on_event)?;
+        on_event(read_indexes(segment))?;
+    }
+    Ok(summary)
+}
+
+/// Returns `None` if reading `path` failed because a running log has deleted it since the directory was listed.
+fn unless_deleted<T>(result: taffrail::Result<T>, path: &Path) -> taffrail::Result<Option<T>> {
+    match result {
+        Err(_) if path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+fn read_indexes(segment: &SegmentFile) -> Event<'static> {
+    let read = |extension, entry_bytes: usize| {
+        let mut bytes = std::fs::read(segment.path.with_extension(extension)).unwrap_or_default();
+        // A broker preallocates its indexes with zeros.
+        bytes.truncate(
+            bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| (last + 1).next_multiple_of(entry_bytes)),
+        );
+        bytes
+    };
+    let base = segment.base;
+    Event::Indexes {
+        offsets: OffsetIndex::from_bytes(base, &read("index", 8)).map(|index| index.entries()).unwrap_or_default(),
+        times: TimeIndex::from_bytes(base, &read("timeindex", 12)).map(|index| index.entries()).unwrap_or_default(),
+        aborted: TxnIndex::from_bytes(base, &read("txnindex", 34)).map(|index| index.entries()).unwrap_or_default(),
+    }
+}
+
+fn scan_segment(segment: &SegmentFile, log: &LogFile, summary: &mut Summary, on_event: &mut OnEvent<'_>) -> Result<()> {
+    for region in log.regions() {
+        match region? {
+            Region::Batch { position, batches } => {
+                for batch in &batches {
+                    summary.add_batch(batch.header());
+                    on_event(Event::Batch { segment, position, batch })?;
+                }
+            }
+            Region::Undecodable { position, header, reason } => {
+                summary.add_batch(&header);
+                on_event(Event::Undecodable { position, header, reason })?;
+            }
+            Region::Corrupt { bytes, reason } => on_event(Event::Corrupt { bytes, reason })?,
+            Region::Preallocated { bytes } => on_event(Event::Preallocated { bytes })?,
+        }
+    }
+    Ok(())
+}
+
+impl Summary {
+    fn add_batch(&mut self, header: &BatchHeader) {
+        self.batches += 1;
+        self.records += u64::from(header.record_count());
+        let start = self.offsets.as_ref().map_or(header.base_offset(), |offsets| offsets.start);
+        self.offsets = Some(start..header.next_offset());
+    }
+}
+
+fn io_error(operation: &'static str, path: &Path, source: io::Error) -> taffrail::Error {
+    taffrail::Error::Io { operation, path: path.to_owned(), source: std::sync::Arc::new(source) }
+}

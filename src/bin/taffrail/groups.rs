@@ -1,0 +1,218 @@
+//! `taffrail groups`: shows the lag of consumer groups, and resets their offsets.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use taffrail::admin::{GroupDescription, OffsetResetTarget, ReadOnlyLog};
+use taffrail::consumer::PartitionSelector;
+use taffrail::lag::{GroupLag, InvalidOffset, PartitionLag};
+use taffrail::{Error, Offset, TopicPartition};
+
+use crate::Result;
+use crate::directory::{self, PausedLog};
+use crate::output::{Cell, Output, Row, describe_error, exit_code, note, note_dry_run};
+use crate::selection::{POSITION_HELP, Position, Selector};
+
+/// Show the lag of consumer groups, or reset a group's offsets
+///
+/// TIME LAG is the age of the next unread record, and TIME TO DELETION the time until retention can delete it. The
+/// exit status is 1 if unread records were deleted, or a committed offset is invalid.
+#[derive(Debug, clap::Args)]
+#[command(after_help = POSITION_HELP)]
+pub(crate) struct Arguments {
+    /// The log's directory
+    dir: PathBuf,
+    /// The group to show by partition, or to reset
+    group: Option<String>,
+    /// Measure rates for this long, such as 10s; needed for the time to catch up and for retention by size
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration, conflicts_with = "reset")]
+    measure: Option<Duration>,
+    /// Move the group to a position, or shift it by +N or -N offsets
+    #[arg(long, value_name = "POSITION", requires = "group", allow_negative_numbers = true, value_parser = parse_target)]
+    reset: Option<Target>,
+    /// Reset this topic or partition, instead of all that have a committed offset
+    #[arg(long, value_name = "TOPIC[:PARTITION]", requires = "reset")]
+    topic: Option<Selector>,
+    /// Apply the reset; this also removes the members that a stopped application left in any group
+    #[arg(long, requires = "reset")]
+    write: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Target {
+    Position(Position),
+    Shift(i64),
+}
+
+fn parse_target(text: &str) -> Result<Target> {
+    Ok(if text.starts_with(['+', '-']) { Target::Shift(text.parse()?) } else { Target::Position(text.parse()?) })
+}
+
+pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
+    match (&arguments.group, arguments.reset) {
+        (Some(group), Some(target)) => reset(arguments, group, target, out),
+        _ => show(arguments, out),
+    }
+}
+
+fn show(arguments: &Arguments, out: Output) -> Result<ExitCode> {
+    let log = directory::open_read_only(&arguments.dir)?;
+    let names = match &arguments.group {
+        Some(name) => vec![log.describe_group(name)?.name],
+        None => log.list_groups()?.into_iter().map(|group| group.name).collect(),
+    };
+    if let Some(duration) = arguments.measure {
+        measure_rates(&log, &names, duration);
+    }
+    let (mut rows, mut problems) = (Vec::new(), Vec::new());
+    for name in &names {
+        match log.describe_group(name).and_then(|group| Ok((group, log.lag(name)?))) {
+            Ok((group, lag)) => {
+                if arguments.group.is_some() {
+                    rows.extend(lag.partitions.iter().map(|partition| partition_row(&group, partition)));
+                } else {
+                    rows.push(group_row(&group, &lag));
+                }
+                problems.extend(lag.partitions.iter().filter_map(describe_problem).map(|problem| (name, problem)));
+            }
+            Err(error) => problems.push((name, describe_error(&error))),
+        }
+    }
+    if arguments.measure.is_none() {
+        for row in &mut rows {
+            row.retain(|(name, _)| *name != "time_to_catch_up_ms");
+        }
+    }
+    out.rows(&rows)?;
+    if rows.is_empty() && problems.is_empty() {
+        out.text(if arguments.group.is_some() { "no committed offsets" } else { "no groups" })?;
+    }
+    for (name, problem) in &problems {
+        note(format_args!("problem: group {name:?}: {problem}"));
+    }
+    Ok(exit_code(problems.is_empty()))
+}
+
+/// Queries the lag every second, which gives the log the samples for its rates.
+fn measure_rates(log: &ReadOnlyLog, groups: &[String], mut remaining: Duration) {
+    while !remaining.is_zero() {
+        for group in groups {
+            // The final query reports any error.
+            drop(log.lag(group));
+        }
+        let interval = remaining.min(Duration::from_secs(1));
+        std::thread::sleep(interval);
+        remaining -= interval;
+    }
+}
+
+fn group_row(group: &GroupDescription, lag: &GroupLag) -> Row {
+    vec![
+        ("group", Cell::text(&group.name)),
+        ("state", Cell::Text(format!("{:?}", group.state).to_lowercase())),
+        ("members", Cell::count(group.members.len())),
+        ("lag", Cell::Number(lag.total.records)),
+        ("lag_size_bytes", Cell::Bytes(lag.total.bytes)),
+        ("time_lag_ms", lag.total.time.into()),
+        ("time_to_catch_up_ms", lag.total.time_to_catch_up.into()),
+        ("time_to_deletion_ms", lag.total.time_to_deletion.into()),
+        ("lost", Cell::Number(lag.total.lost)),
+    ]
+}
+
+fn partition_row(group: &GroupDescription, lag: &PartitionLag) -> Row {
+    let member = group.members.iter().find(|member| member.assigned.contains(&lag.partition));
+    vec![
+        ("topic", Cell::text(&lag.partition.topic)),
+        ("partition", Cell::Number(lag.partition.partition.into())),
+        ("committed", lag.committed.into()),
+        ("end", lag.last_stable_offset.into()),
+        ("lag", Cell::Number(lag.records)),
+        ("lag_size_bytes", Cell::Bytes(lag.bytes)),
+        ("time_lag_ms", lag.time.into()),
+        ("time_to_catch_up_ms", lag.time_to_catch_up.into()),
+        ("time_to_deletion_ms", lag.time_to_deletion.into()),
+        ("lost", Cell::Number(lag.lost.as_ref().map_or(0, |lost| lost.end.0 - lost.start.0))),
+        ("member", member.map(|member| Cell::text(member.instance_id.as_ref().unwrap_or(&member.id))).into()),
+    ]
+}
+
+fn describe_problem(lag: &PartitionLag) -> Option<String> {
+    let problem = match (&lag.lost, lag.invalid_offset) {
+        (Some(lost), _) => format!("offsets {}..{} were deleted before they were read", lost.start, lost.end),
+        (_, Some(InvalidOffset::Truncated { end, .. })) => format!("the log was truncated to offset {end}"),
+        (_, Some(_)) => "the committed offset is beyond the end of the log".to_owned(),
+        (None, None) => return None,
+    };
+    Some(format!("{}: {problem}; move the group with --reset", lag.partition))
+}
+
+fn reset(arguments: &Arguments, group: &str, target: Target, out: Output) -> Result<ExitCode> {
+    let (log, selector) = (directory::preview(&arguments.dir)?, arguments.topic.as_ref());
+    let committed: BTreeMap<_, _> = match log.describe_group(group) {
+        Err(Error::UnknownGroup { .. }) if selector.is_some() => {
+            note(format_args!("note: the group {group:?} does not exist, so the reset creates it"));
+            BTreeMap::new()
+        }
+        found => found?.offsets.into_iter().map(|offset| (offset.partition, offset.committed.offset)).collect(),
+    };
+    let partitions = match selector {
+        Some(selector) => selector.open(&log)?,
+        None => committed.keys().map(|name| log.partition(&name.topic, name.partition)).collect::<Result<_, _>>()?,
+    };
+    let mut offsets = Vec::new();
+    for mut partition in partitions {
+        let (name, status) = (partition.name().clone(), partition.status()?);
+        let offset = match (target, committed.get(&name)) {
+            (Target::Position(position), _) => position.resolve(&mut partition)?,
+            (Target::Shift(delta), Some(current)) => Offset(current.0.saturating_add_signed(delta)),
+            (Target::Shift(_), None) => return Err(format!("{name} has no committed offset to shift").into()),
+        };
+        offsets.push((name, offset.min(status.last_stable_offset).max(status.log_start_offset)));
+    }
+    if arguments.write {
+        offsets = apply_reset(&arguments.dir, group, selector, target)?;
+    }
+    let row = |(name, offset): &(TopicPartition, Offset)| {
+        vec![
+            ("topic", Cell::text(&name.topic)),
+            ("partition", Cell::Number(name.partition.into())),
+            ("old_offset", committed.get(name).copied().into()),
+            ("new_offset", (*offset).into()),
+        ]
+    };
+    out.rows(&offsets.iter().map(row).collect::<Vec<_>>())?;
+    if !arguments.write {
+        note_dry_run();
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn apply_reset(
+    directory: &Path,
+    group: &str,
+    selector: Option<&Selector>,
+    target: Target,
+) -> Result<Vec<(TopicPartition, Offset)>> {
+    let selector = match selector {
+        None => PartitionSelector::All,
+        Some(Selector { topic, partition: None }) => PartitionSelector::Topic(topic),
+        Some(Selector { topic, partition: Some(index) }) => PartitionSelector::Partition(topic, *index),
+    };
+    let target = match target {
+        Target::Position(Position::Earliest) => OffsetResetTarget::Earliest,
+        Target::Position(Position::Latest) => OffsetResetTarget::Latest,
+        Target::Position(Position::Offset(offset)) => OffsetResetTarget::Offset(offset),
+        Target::Position(Position::Time(time)) => OffsetResetTarget::Time(time),
+        Target::Shift(delta) => OffsetResetTarget::Shift(delta),
+    };
+    let paused = PausedLog::open(directory)?;
+    if paused.log.describe_group(group).is_ok_and(|group| !group.members.is_empty()) {
+        paused.expire_members();
+    }
+    let offsets = paused.log.reset_group_offsets(group, selector, target)?;
+    paused.close()?;
+    Ok(offsets)
+}

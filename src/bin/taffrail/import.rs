@@ -1,0 +1,76 @@
+//! `taffrail import`: copies a Kafka broker's directory into a new log.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use bytesize::ByteSize;
+use serde_json::{Value, json};
+use taffrail::admin::{ImportedTopic, SkippedSetting};
+use taffrail::{Log, TopicPartition};
+
+use crate::output::{Output, exit_code, plural, progress_bar};
+use crate::{Result, directory, settings};
+
+/// Copy a stopped Kafka broker's directory into a new log
+///
+/// The log gets the broker's records, topic settings, committed offsets and transactions, but not the defaults in
+/// server.properties. The source is only read. The exit status is 1 if records may be missing from the new log.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Arguments {
+    /// The directory of the new log, which must be empty or not exist
+    dir: PathBuf,
+    /// The broker's log directory, which contains __cluster_metadata-0
+    #[arg(long, value_name = "BROKER_DIR")]
+    from: PathBuf,
+}
+
+pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
+    directory::check_owner(&arguments.dir)?;
+    let bar = progress_bar("copying");
+    let report = Log::builder(&arguments.dir).import_from_kafka(&arguments.from, move |progress| {
+        bar.set_length(progress.total_bytes);
+        bar.set_position(progress.copied_bytes);
+    })?;
+    let names = |partitions: &[TopicPartition]| partitions.iter().map(ToString::to_string).collect::<Vec<_>>();
+    let (absent, out_of_sync) = (names(&report.absent_partitions), names(&report.out_of_sync_partitions));
+    let corrupt: Vec<_> = report.recovery_problems.iter().map(|(name, _)| name.to_string()).collect();
+
+    let (topics, size) = (plural(report.topics.len(), "topic"), ByteSize(report.copied_bytes));
+    out.text(format_args!("imported {topics} ({size}) to {}", arguments.dir.display()))?;
+    if !report.clean_shutdown {
+        out.text("the broker was not shut down cleanly, so the copy was recovered as after a crash")?;
+    }
+    for SkippedSetting { topic, name, value, reason, .. } in &report.skipped_settings {
+        let value = value.as_ref().map_or(String::new(), |value| format!("={value}"));
+        out.text(format_args!("skipped setting: {topic}: {name}{value}: {reason}"))?;
+    }
+    for (problem, names) in [
+        ("absent partitions", &absent),
+        ("out-of-sync partitions", &out_of_sync),
+        ("skipped directories", &report.skipped_directories),
+        ("corrupt partitions", &corrupt),
+    ] {
+        if !names.is_empty() {
+            out.text(format_args!("problem: {problem}: {}", names.join(", ")))?;
+        }
+    }
+    let topic_to_json = |ImportedTopic { name, config, .. }: &ImportedTopic| {
+        let settings = settings::to_json(config);
+        json!({"topic": name, "partitions": config.partitions, "settings": settings})
+    };
+    let setting_to_json = |setting: &SkippedSetting| {
+        let SkippedSetting { topic, name, value, reason, .. } = setting;
+        json!({"topic": topic, "name": name, "value": value, "reason": reason})
+    };
+    out.json(&json!({
+        "topics": report.topics.iter().map(topic_to_json).collect::<Value>(),
+        "copied_bytes": report.copied_bytes,
+        "clean_shutdown": report.clean_shutdown,
+        "skipped_settings": report.skipped_settings.iter().map(setting_to_json).collect::<Value>(),
+        "absent_partitions": absent,
+        "out_of_sync_partitions": out_of_sync,
+        "skipped_directories": report.skipped_directories,
+        "corrupt_partitions": corrupt,
+    }))?;
+    Ok(exit_code(report.has_all_records()))
+}

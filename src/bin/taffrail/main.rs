@@ -1,0 +1,104 @@
+//! The `taffrail` command-line tool. It uses only the public API of the library.
+//!
+//! Each command has a module with its `Arguments` and a `run` function. The commands share these modules:
+//!
+//! - `directory` opens a log for reading or writing.
+//! - `selection` parses the arguments that select partitions and offsets.
+//! - `output` prints tables, JSON, errors and progress bars.
+//! - `interrupt` handles Ctrl-C.
+#![forbid(unsafe_code)]
+
+mod backup;
+mod capacity;
+mod configure;
+mod consume;
+mod create_topic;
+mod delete_records;
+mod delete_topic;
+mod directory;
+mod dump;
+mod export;
+mod groups;
+mod import;
+mod interrupt;
+mod output;
+mod produce;
+mod record_json;
+mod repair;
+mod restore;
+mod selection;
+mod settings;
+mod top;
+mod topics;
+mod verify;
+
+use std::process::ExitCode;
+
+use clap::{Parser, Subcommand};
+
+use output::Output;
+
+type Result<T, E = Box<dyn std::error::Error + Send + Sync>> = std::result::Result<T, E>;
+
+const AFTER_HELP: &str = "\
+Commands that only read work while the log is running. Commands that write need the log to be closed.
+Commands that can discard data or committed offsets are dry runs unless you pass --write.
+
+The exit status is 0 on success, 1 after an error or if a problem was found, and 2 for invalid arguments.";
+
+/// Inspects and maintains taffrail logs.
+#[derive(Debug, Parser)]
+#[command(name = "taffrail", version, max_term_width = 120, after_help = AFTER_HELP)]
+struct Cli {
+    /// Print one JSON object per line instead of text
+    #[arg(long, global = true, display_order = 100)]
+    json: bool,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    Topics(topics::Arguments),
+    Groups(groups::Arguments),
+    Top(top::Arguments),
+    Consume(consume::Arguments),
+    Produce(produce::Arguments),
+    CreateTopic(create_topic::Arguments),
+    Configure(configure::Arguments),
+    DeleteRecords(delete_records::Arguments),
+    DeleteTopic(delete_topic::Arguments),
+    Dump(dump::Arguments),
+    Verify(verify::Arguments),
+    Repair(repair::Arguments),
+    Backup(backup::Arguments),
+    Restore(restore::Arguments),
+    Import(import::Arguments),
+    Export(export::Arguments),
+    Capacity(capacity::Arguments),
+}
+
+fn main() -> ExitCode {
+    let Cli { json, command } = Cli::parse();
+    let out = Output { json };
+    let result = match &command {
+        Command::Topics(arguments) => topics::run(arguments, out),
+        Command::Groups(arguments) => groups::run(arguments, out),
+        Command::Top(arguments) => top::run(arguments, out),
+        Command::Consume(arguments) => consume::run(arguments, out),
+        Command::Produce(arguments) => produce::run(arguments, out),
+        Command::CreateTopic(arguments) => create_topic::run(arguments, out),
+        Command::Configure(arguments) => configure::run(arguments, out),
+        Command::DeleteRecords(arguments) => delete_records::run(arguments, out),
+        Command::DeleteTopic(arguments) => delete_topic::run(arguments, out),
+        Command::Dump(arguments) => dump::run(arguments, out),
+        Command::Verify(arguments) => verify::run(arguments, out),
+        Command::Repair(arguments) => repair::run(arguments, out),
+        Command::Backup(arguments) => backup::run(arguments, out),
+        Command::Restore(arguments) => restore::run(arguments, out),
+        Command::Import(arguments) => import::run(arguments, out),
+        Command::Export(arguments) => export::run(arguments, out),
+        Command::Capacity(arguments) => capacity::run(arguments, out),
+    };
+    result.unwrap_or_else(|error| output::report_error(&*error))
+}

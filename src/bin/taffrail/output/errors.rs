@@ -1,0 +1,49 @@
+//! Reports errors, with advice that names commands instead of library functions.
+
+use std::io;
+use std::process::ExitCode;
+
+use taffrail::Error;
+use taffrail::error::LogDirProblem;
+
+use super::note;
+use crate::interrupt::{self, Interrupted};
+
+/// Prints the error that ended a command. A closed pipe, as in `taffrail consume ... | head`, counts as success.
+pub(crate) fn report_error(error: &(dyn std::error::Error + 'static)) -> ExitCode {
+    if error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == io::ErrorKind::BrokenPipe) {
+        return ExitCode::SUCCESS;
+    }
+    note(format_args!("error: {}", describe_error(error)));
+    if error.is::<Interrupted>() { interrupt::EXIT_STATUS.into() } else { ExitCode::FAILURE }
+}
+
+pub(crate) fn describe_error(error: &(dyn std::error::Error + 'static)) -> String {
+    let Some(error) = error.downcast_ref::<Error>() else { return error.to_string() };
+    match error {
+        Error::InvalidLogDir { path, reason } => {
+            let reason = match reason {
+                LogDirProblem::IsPartition => "it is a partition directory; specify its parent",
+                LogDirProblem::UnfinishedRepair => "its repair was interrupted; run `taffrail repair --write` again",
+                LogDirProblem::KafkaBroker => {
+                    "it belongs to a Kafka broker; copy it into a new log with `taffrail import`"
+                }
+                _ => return error.to_string(),
+            };
+            format!("cannot use {}: {reason}", path.display())
+        }
+        Error::Locked { path, owner } => {
+            let owner = owner.map_or("another process".to_owned(), |id| format!("process {id}"));
+            let directory = path.parent().unwrap_or(path).display();
+            format!("{directory} is in use by {owner}; stop that process first, because this command writes")
+        }
+        Error::CorruptMetadataLog { path, offset, reason } => {
+            format!("metadata log in {} is corrupt at offset {offset}: {reason}; run `taffrail repair`", path.display())
+        }
+        Error::PartitionOffline { partition, cause } => {
+            format!("{partition} is offline because {cause}; restore the file from a backup, or run `taffrail repair`")
+        }
+        Error::Corrupt { .. } | Error::CorruptFile { .. } => format!("{error}; run `taffrail verify` for details"),
+        _ => error.to_string(),
+    }
+}

@@ -1,0 +1,119 @@
+//! Prints results to stdout, and notes, errors and progress bars to stderr.
+
+mod errors;
+mod table;
+
+use std::fmt::{Display, Write as _};
+use std::io::{self, Write as _};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use serde_json::Value;
+
+pub(crate) use errors::{describe_error, report_error};
+pub(crate) use table::{Cell, Row, json_object};
+
+/// Prints a command's result as text or as JSON.
+///
+/// A closed pipe is ignored, so that the command finishes its work and exits with its own status. Commands that stream
+/// their output write to stdout directly, and stop at a closed pipe.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Output {
+    pub(crate) json: bool,
+}
+
+impl Output {
+    /// Prints a line, unless the output is JSON.
+    pub(crate) fn text(self, line: impl Display) -> io::Result<()> {
+        if self.json { Ok(()) } else { print_line(line) }
+    }
+
+    /// Prints a value on one line, if the output is JSON.
+    pub(crate) fn json(self, value: &Value) -> io::Result<()> {
+        if self.json { print_line(value) } else { Ok(()) }
+    }
+
+    /// Prints rows as a table, or as one JSON object each.
+    pub(crate) fn rows(self, rows: &[Row]) -> io::Result<()> {
+        if self.json {
+            rows.iter().try_for_each(|row| print_line(json_object(row)))
+        } else if rows.is_empty() {
+            Ok(())
+        } else {
+            print_line(table::format(rows))
+        }
+    }
+}
+
+pub(crate) fn print_line(line: impl Display) -> io::Result<()> {
+    match writeln!(io::stdout(), "{line}") {
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+        result => result,
+    }
+}
+
+/// Prints a line to stderr. Unlike `eprintln!`, this does not panic if stderr is closed.
+pub(crate) fn note(line: impl Display) {
+    drop(writeln!(io::stderr(), "{line}"));
+}
+
+pub(crate) fn note_dry_run() {
+    note("dry run: nothing was changed; add --write to apply this");
+}
+
+pub(crate) fn exit_code(is_success: bool) -> ExitCode {
+    if is_success { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Returns a progress bar that counts bytes. It is hidden unless stderr is a terminal, and disappears when dropped.
+pub(crate) fn progress_bar(action: &'static str) -> ProgressBar {
+    let style = ProgressStyle::with_template("{msg} [{wide_bar}] {bytes} of {total_bytes}, {eta} left");
+    let style = style.expect("the template is valid").progress_chars("=> ");
+    ProgressBar::new(0).with_style(style).with_message(action).with_finish(ProgressFinish::AndClear)
+}
+
+/// Formats a count with a noun that has a regular plural.
+pub(crate) fn plural(count: impl Display, noun: &str) -> String {
+    let count = count.to_string();
+    format!("{count} {noun}{}", if count == "1" { "" } else { "s" })
+}
+
+/// Formats a duration with its two largest units, such as `6d 23h`.
+pub(crate) fn format_duration(duration: Duration) -> String {
+    let (major, major_unit, minor, minor_unit) = match duration.as_secs() {
+        0 if !duration.is_zero() => return format!("{}ms", duration.as_millis()),
+        seconds @ 0..60 => return format!("{seconds}s"),
+        seconds @ 60..3600 => (seconds / 60, 'm', seconds % 60, 's'),
+        seconds @ 3600..86_400 => (seconds / 3600, 'h', seconds / 60 % 60, 'm'),
+        seconds => (seconds / 86_400, 'd', seconds / 3600 % 24, 'h'),
+    };
+    if minor == 0 { format!("{major}{major_unit}") } else { format!("{major}{major_unit} {minor}{minor_unit}") }
+}
+
+/// Formats a timestamp as RFC 3339 in UTC, or as milliseconds if its year is not between 1970 and 9999.
+pub(crate) fn format_time(timestamp: taffrail::Timestamp) -> String {
+    const YEAR_10000_MILLIS: i64 = 253_402_300_800_000;
+    if !(0..YEAR_10000_MILLIS).contains(&timestamp.0) {
+        return timestamp.to_string();
+    }
+    let time = std::time::UNIX_EPOCH + Duration::from_millis(timestamp.0.unsigned_abs());
+    humantime::format_rfc3339_seconds(time).to_string()
+}
+
+/// Escapes backslashes, control characters and invalid UTF-8, so that the text fits on one line and cannot control a
+/// terminal.
+pub(crate) fn escape(bytes: &[u8]) -> String {
+    let mut text = String::with_capacity(bytes.len());
+    for chunk in bytes.utf8_chunks() {
+        for character in chunk.valid().chars() {
+            if character == '\\' || character.is_control() {
+                let _ = write!(text, "{}", character.encode_utf8(&mut [0; 4]).as_bytes().escape_ascii());
+            } else {
+                text.push(character);
+            }
+        }
+        let _ = write!(text, "{}", chunk.invalid().escape_ascii());
+    }
+    text
+}

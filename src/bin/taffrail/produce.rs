@@ -1,0 +1,176 @@
+//! `taffrail produce`: writes the lines of stdin as records.
+
+use std::collections::VecDeque;
+use std::io::{self, BufRead as _, Read as _};
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
+
+use clap::builder::NonEmptyStringValueParser;
+use serde_json::json;
+use taffrail::producer::Delivery;
+use taffrail::{Producer, Record};
+
+use crate::interrupt::{self, Interrupt, Interrupted};
+use crate::output::{Output, describe_error, plural};
+use crate::record_json::{self, InputRecord};
+use crate::selection::Selector;
+use crate::{Result, directory, settings};
+
+/// Leaves room for the hex form of the largest record that a producer accepts by default.
+const MAX_LINE_BYTES: u64 = 128 << 20;
+const MAX_QUEUED_LINES: usize = 64;
+
+/// Write each line of stdin as a record
+///
+/// The command opens the log as an application does, so retention and compaction run in the meantime. It stops at the
+/// end of the input, at the first error or on Ctrl-C, and then prints how many records were acknowledged.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Arguments {
+    /// The log's directory
+    dir: PathBuf,
+    /// The topic; without a partition, the key determines it as in Kafka
+    #[arg(value_name = "TOPIC[:PARTITION]")]
+    selector: Selector,
+    /// The key of all records
+    #[arg(long, group = "format")]
+    key: Option<String>,
+    /// Split each line into a key and a value at the first occurrence of this text
+    #[arg(long, value_name = "TEXT", group = "format", value_parser = NonEmptyStringValueParser::new())]
+    key_separator: Option<String>,
+    /// Write a tombstone for each line, with the line as its key
+    #[arg(long, group = "format")]
+    tombstones: bool,
+    /// Read records in the format of `consume --json`; only the value is required
+    #[arg(long, group = "format")]
+    json_input: bool,
+    /// A header for all records; can be repeated
+    #[arg(long, value_name = "NAME=VALUE", value_parser = settings::parse_pair)]
+    header: Vec<(String, String)>,
+}
+
+pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
+    arguments.selector.open(&directory::preview(&arguments.dir)?)?;
+    let interrupt = Interrupt::register()?;
+    let log = directory::builder(&arguments.dir)?.open()?;
+    let (producer, lines) = (log.producer().open()?, read_lines());
+    let (mut outcome, mut line_number) = (Outcome::default(), 0);
+    while outcome.first_failure.is_none() && !interrupt.is_requested() {
+        match lines.recv_timeout(interrupt::CHECK_INTERVAL) {
+            Ok(line) => {
+                line_number += 1;
+                match line.and_then(|line| send(&producer, arguments, &parse(arguments, line)?)) {
+                    Ok(delivery) => outcome.pending.push_back((line_number, delivery)),
+                    Err(error) => outcome.fail(line_number, &*error),
+                }
+            }
+            Err(RecvTimeoutError::Timeout) => {}
+            Err(RecvTimeoutError::Disconnected) => break,
+        }
+        outcome.collect(|delivery| delivery.try_wait().is_some());
+    }
+    outcome.collect(|_| true);
+    let closed = log.close();
+
+    let topic = &arguments.selector.topic;
+    out.text(format_args!("wrote {} to {topic}", plural(outcome.acknowledged, "record")))?;
+    out.json(&json!({"topic": topic, "records": outcome.acknowledged}))?;
+    if let Some((line_number, error)) = outcome.first_failure {
+        // Lines are sent without waiting for the earlier ones.
+        let later = outcome.acknowledged - (line_number - 1);
+        let later = if later > 0 { format!("; {} after it succeeded", plural(later, "line")) } else { String::new() };
+        return Err(format!("line {line_number}: {error}{later}").into());
+    }
+    closed?;
+    if interrupt.is_requested() { Err(Interrupted.into()) } else { Ok(ExitCode::SUCCESS) }
+}
+
+/// Reads stdin on another thread, because a blocked read cannot be interrupted.
+fn read_lines() -> Receiver<Result<Vec<u8>>> {
+    let (sender, receiver) = mpsc::sync_channel(MAX_QUEUED_LINES);
+    std::thread::spawn(move || {
+        let mut stdin = io::stdin().lock();
+        loop {
+            let mut line = Vec::new();
+            let line = match stdin.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut line) {
+                Ok(0) => return,
+                Ok(length) if length as u64 == MAX_LINE_BYTES => Err("the line is longer than 128 MiB".into()),
+                Ok(_) => {
+                    line.pop_if(|last| *last == b'\n');
+                    Ok(line)
+                }
+                Err(error) => Err(format!("cannot read stdin: {error}").into()),
+            };
+            if sender.send(line).is_err() {
+                return;
+            }
+        }
+    });
+    receiver
+}
+
+fn parse(arguments: &Arguments, mut line: Vec<u8>) -> Result<InputRecord> {
+    let (key, value) = if arguments.json_input {
+        return record_json::parse(&line);
+    } else if arguments.tombstones {
+        (Some(line), None)
+    } else if let Some(separator) = &arguments.key_separator {
+        let position = line.windows(separator.len()).position(|window| window == separator.as_bytes());
+        let position = position.ok_or_else(|| format!("the key separator {separator:?} is missing"))?;
+        let value = line.split_off(position + separator.len());
+        line.truncate(position);
+        (Some(line), Some(value))
+    } else {
+        (arguments.key.clone().map(String::into_bytes), Some(line))
+    };
+    Ok(InputRecord { key, value, ..InputRecord::default() })
+}
+
+fn send(producer: &Producer, arguments: &Arguments, input: &InputRecord) -> Result<Delivery> {
+    let mut record = input.value.as_ref().map_or(Record::null(), Record::new);
+    if let Some(key) = &input.key {
+        record = record.key(key);
+    }
+    if let Some(index) = arguments.selector.partition.or(input.partition) {
+        record = record.partition(index);
+    }
+    if let Some(timestamp) = input.timestamp {
+        record = record.timestamp(timestamp);
+    }
+    for (name, value) in &input.headers {
+        record = match value {
+            Some(value) => record.header(name, value),
+            None => record.null_header(name),
+        };
+    }
+    let record = arguments.header.iter().fold(record, |record, (name, value)| record.header(name, value));
+    Ok(producer.send(&arguments.selector.topic, record)?)
+}
+
+/// The results of the lines that have been sent.
+#[derive(Default)]
+struct Outcome {
+    /// The deliveries that have not been counted yet, with their line numbers.
+    pending: VecDeque<(u64, Delivery)>,
+    acknowledged: u64,
+    /// The lowest line number that failed, and its error.
+    first_failure: Option<(u64, String)>,
+}
+
+impl Outcome {
+    /// Waits for the oldest deliveries and counts them, as long as `should_wait` returns `true`.
+    fn collect(&mut self, should_wait: impl Fn(&Delivery) -> bool) {
+        while let Some((line_number, delivery)) = self.pending.pop_front_if(|(_, delivery)| should_wait(delivery)) {
+            match delivery.wait() {
+                Ok(_) => self.acknowledged += 1,
+                Err(error) => self.fail(line_number, &error),
+            }
+        }
+    }
+
+    fn fail(&mut self, line_number: u64, error: &(dyn std::error::Error + 'static)) {
+        if self.first_failure.as_ref().is_none_or(|(first, _)| line_number < *first) {
+            self.first_failure = Some((line_number, describe_error(error)));
+        }
+    }
+}

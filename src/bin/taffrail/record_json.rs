@@ -1,0 +1,78 @@
+//! The JSON form of a record, which `consume` writes and `produce` reads.
+//!
+//! A key or value is a string if it is valid UTF-8, `{"hex": "00ff"}` otherwise, or null. Headers are `[name, value]`
+//! pairs. The timestamp is in milliseconds since the Unix epoch.
+
+use serde_json::{Value, json};
+use taffrail::record::RecordView;
+use taffrail::{Timestamp, TopicPartition};
+
+use crate::Result;
+
+/// A record from the input of `produce`.
+#[derive(Debug, Default)]
+pub(crate) struct InputRecord {
+    pub(crate) key: Option<Vec<u8>>,
+    pub(crate) value: Option<Vec<u8>>,
+    pub(crate) headers: Vec<(String, Option<Vec<u8>>)>,
+    pub(crate) partition: Option<u32>,
+    pub(crate) timestamp: Option<Timestamp>,
+}
+
+pub(crate) fn format(partition: &TopicPartition, record: &RecordView<'_>) -> Value {
+    let headers =
+        record.headers().map(|header| json!([format_bytes(Some(header.name())), format_bytes(header.value())]));
+    json!({
+        "topic": partition.topic,
+        "partition": partition.partition,
+        "offset": record.offset().0,
+        "timestamp": record.timestamp().map(|timestamp| timestamp.0),
+        "key": format_bytes(record.key()),
+        "value": format_bytes(record.value()),
+        "headers": headers.collect::<Value>(),
+    })
+}
+
+fn format_bytes(bytes: Option<&[u8]>) -> Value {
+    let Some(bytes) = bytes else { return Value::Null };
+    str::from_utf8(bytes).map_or_else(|_| json!({"hex": hex::encode(bytes)}), Value::from)
+}
+
+/// Parses a record, and ignores its topic and offset. The value is required, so that a mistake cannot write a tombstone.
+pub(crate) fn parse(line: &[u8]) -> Result<InputRecord> {
+    let fields: serde_json::Map<_, _> = serde_json::from_slice(line).map_err(|_| "expected a JSON object")?;
+    let mut record = InputRecord::default();
+    for (name, value) in fields.iter().filter(|(_, value)| !value.is_null()) {
+        match name.as_str() {
+            "key" => record.key = parse_bytes(value)?,
+            "value" => record.value = parse_bytes(value)?,
+            "headers" => record.headers = parse_headers(value)?,
+            "partition" => {
+                let index = value.as_u64().and_then(|index| index.try_into().ok());
+                record.partition = Some(index.ok_or("the partition must be a number")?);
+            }
+            "timestamp" => record.timestamp = Some(Timestamp(value.as_i64().ok_or("the timestamp must be a number")?)),
+            "topic" | "offset" => {}
+            _ => return Err(format!("unknown field {name:?}").into()),
+        }
+    }
+    if fields.contains_key("value") { Ok(record) } else { Err("the value is missing; use null for a tombstone".into()) }
+}
+
+fn parse_bytes(value: &Value) -> Result<Option<Vec<u8>>> {
+    match (value, value.get("hex")) {
+        (Value::Null, _) => Ok(None),
+        (Value::String(text), _) => Ok(Some(text.as_bytes().to_vec())),
+        (_, Some(Value::String(digits))) => Ok(Some(hex::decode(digits)?)),
+        _ => Err("a key or value must be a string, null, or an object with the field \"hex\"".into()),
+    }
+}
+
+fn parse_headers(headers: &Value) -> Result<Vec<(String, Option<Vec<u8>>)>> {
+    const EXPECTED: &str = "the headers must be a list of [name, value] pairs";
+    let parse = |header: &Value| match header.as_array().map(Vec::as_slice) {
+        Some([Value::String(name), value]) => Ok((name.clone(), parse_bytes(value)?)),
+        _ => Err(EXPECTED.into()),
+    };
+    headers.as_array().ok_or(EXPECTED)?.iter().map(parse).collect()
+}

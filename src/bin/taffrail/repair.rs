@@ -1,0 +1,64 @@
+//! `taffrail repair`: makes a corrupt log usable again.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use serde_json::{Value, json};
+use taffrail::Log;
+use taffrail::verify::{LostSettings, RepairMode};
+
+use crate::output::{Output, exit_code, note, note_dry_run};
+use crate::verify::{problems_to_json, verifier};
+use crate::{Result, directory, settings};
+
+/// Make a corrupt log usable again, keeping every intact batch
+///
+/// The affected files are first copied to DIR/.repair.<n>. Readers skip the offsets that were lost. An interrupted
+/// repair can be repeated. The exit status is 1 if a problem remains, which after a dry run is any problem.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Arguments {
+    /// The directory of a log, or of a standalone partition
+    dir: PathBuf,
+    /// Apply the repair
+    #[arg(long)]
+    write: bool,
+}
+
+pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
+    let Arguments { dir, write } = arguments;
+    if *write {
+        directory::check_owner(dir)?;
+    }
+    let report = verifier(dir).repair(if *write { RepairMode::Write } else { RepairMode::DryRun })?;
+    for problem in &report.repaired {
+        out.text(format_args!("{}: {problem}", if *write { "repaired" } else { "would repair" }))?;
+    }
+    for problem in &report.remaining {
+        out.text(format_args!("cannot repair: {problem}"))?;
+    }
+    for lost in &report.lost_settings {
+        out.text(format_args!("warning: {lost}"))?;
+    }
+    if let Some(originals) = &report.originals {
+        out.text(format_args!("the original files are in {}", originals.display()))?;
+    }
+    if report.repaired.is_empty() && report.remaining.is_empty() {
+        out.text("no problems found")?;
+    }
+    let lost_to_json = |lost: &LostSettings| json!({"topic": lost.topic, "last_known": lost.last_known.as_ref().map(settings::to_json)});
+    out.json(&json!({
+        "dry_run": !write,
+        "repaired": problems_to_json(&report.repaired),
+        "remaining": problems_to_json(&report.remaining),
+        "lost_settings": report.lost_settings.iter().map(lost_to_json).collect::<Value>(),
+        "originals": report.originals.as_ref().map(|path| path.to_string_lossy()),
+    }))?;
+    if !report.remaining.is_empty() && Log::open_read_only(dir).is_ok_and(|log| log.is_cluster_node()) {
+        note("note: this is one node of a cluster, which restores its partitions from other replicas while it runs");
+    }
+    let is_pending = !write && !report.repaired.is_empty();
+    if is_pending {
+        note_dry_run();
+    }
+    Ok(exit_code(report.remaining.is_empty() && !is_pending))
+}

@@ -1,0 +1,99 @@
+//! The arguments that select partitions, and positions within them.
+
+use std::str::FromStr;
+use std::time::UNIX_EPOCH;
+
+use taffrail::admin::ReadOnlyLog;
+use taffrail::clock::{Clock as _, SystemClock};
+use taffrail::partition::ReadOnlyPartition;
+use taffrail::{Offset, Timestamp};
+
+use crate::Result;
+
+/// The help text for [`Position`].
+pub(crate) const POSITION_HELP: &str = "\
+A POSITION is one of:
+  earliest, latest       the start or end of the log
+  2000                   an offset
+  2024-05-01T12:00:00Z   the first record at or after this time in UTC; a date stands for its midnight
+  90m, 2h, 7d            the same for that long ago
+  @1714564800000         the same for a timestamp in milliseconds";
+
+/// A topic or one of its partitions, written as `TOPIC` or `TOPIC:PARTITION`.
+#[derive(Clone, Debug)]
+pub(crate) struct Selector {
+    pub(crate) topic: String,
+    pub(crate) partition: Option<u32>,
+}
+
+impl Selector {
+    /// Returns a reader for each selected partition that is in the directory.
+    pub(crate) fn open(&self, log: &ReadOnlyLog) -> Result<Vec<ReadOnlyPartition>> {
+        let indexes = match self.partition {
+            Some(index) => vec![index],
+            None => log.topic(&self.topic)?.partitions,
+        };
+        indexes.into_iter().map(|index| Ok(log.partition(&self.topic, index)?)).collect()
+    }
+}
+
+impl FromStr for Selector {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let Some((topic, index)) = text.split_once(':') else {
+            return Ok(Self { topic: text.to_owned(), partition: None });
+        };
+        let index = index.parse().map_err(|_| format!("the partition must be a number, got {index:?}"))?;
+        Ok(Self { topic: topic.to_owned(), partition: Some(index) })
+    }
+}
+
+/// A position in a partition. [`POSITION_HELP`] describes the syntax.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Position {
+    Earliest,
+    /// The last stable offset.
+    Latest,
+    Offset(Offset),
+    /// The first record at or after this time, or the last stable offset if there is none.
+    Time(Timestamp),
+}
+
+impl Position {
+    /// Returns the offset that this position refers to. An explicit offset may be outside the log.
+    pub(crate) fn resolve(self, partition: &mut ReadOnlyPartition) -> Result<Offset> {
+        let status = partition.status()?;
+        Ok(match self {
+            Self::Earliest => status.log_start_offset,
+            Self::Latest => status.last_stable_offset,
+            Self::Offset(offset) => offset,
+            Self::Time(time) => partition.offset_for_timestamp(time)?.unwrap_or(status.last_stable_offset),
+        })
+    }
+}
+
+impl FromStr for Position {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text {
+            "earliest" => Some(Self::Earliest),
+            "latest" => Some(Self::Latest),
+            _ if text.bytes().all(|byte| byte.is_ascii_digit()) => text.parse().ok().map(Offset).map(Self::Offset),
+            _ => parse_time(text).map(Self::Time),
+        }
+        .ok_or_else(|| "expected earliest, latest, an offset, a UTC time, or an age such as 2h".to_owned())
+    }
+}
+
+fn parse_time(text: &str) -> Option<Timestamp> {
+    if let Some(millis) = text.strip_prefix('@') {
+        return millis.parse().ok().map(Timestamp);
+    }
+    if let Ok(age) = humantime::parse_duration(text) {
+        return Some(Timestamp(SystemClock.wall().0.checked_sub(age.as_millis().try_into().ok()?)?));
+    }
+    let time = humantime::parse_rfc3339_weak(text).or_else(|_| humantime::parse_rfc3339(&format!("{text}T00:00:00Z")));
+    Some(Timestamp(time.ok()?.duration_since(UNIX_EPOCH).ok()?.as_millis().try_into().ok()?))
+}

@@ -1,0 +1,66 @@
+//! The flags that change the settings of a topic.
+
+use bytesize::ByteSize;
+use serde_json::Value;
+use taffrail::TopicConfig;
+
+use crate::Result;
+
+/// Kafka's value for unlimited retention.
+const UNLIMITED: &str = "-1";
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Settings {
+    /// How long records are kept, such as 12h, 7d or unlimited (retention.ms)
+    #[arg(long, value_name = "AGE", value_parser = parse_age)]
+    retention: Option<String>,
+    /// How much each partition keeps, such as 500MiB or unlimited (retention.bytes)
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    retention_size: Option<String>,
+    /// Any setting by its Kafka name, such as cleanup.policy=compact; can be repeated
+    #[arg(long, value_name = "NAME=VALUE", value_parser = parse_pair)]
+    set: Vec<(String, String)>,
+}
+
+impl Settings {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.pairs().next().is_none()
+    }
+
+    pub(crate) fn apply(&self, config: TopicConfig) -> Result<TopicConfig> {
+        Ok(config.set_all(self.pairs())?)
+    }
+
+    fn pairs(&self) -> impl Iterator<Item = (&str, &String)> {
+        let age = self.retention.iter().map(|millis| ("retention.ms", millis));
+        let size = self.retention_size.iter().map(|bytes| ("retention.bytes", bytes));
+        age.chain(size).chain(self.set.iter().map(|(name, value)| (name.as_str(), value)))
+    }
+}
+
+/// Returns the settings that differ from the defaults as a JSON object.
+pub(crate) fn to_json(config: &TopicConfig) -> Value {
+    config.settings().into_iter().collect()
+}
+
+pub(crate) fn parse_pair(text: &str) -> Result<(String, String)> {
+    let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
+    Ok((name.to_owned(), value.to_owned()))
+}
+
+fn parse_age(text: &str) -> Result<String> {
+    Ok(if text == "unlimited" {
+        UNLIMITED.to_owned()
+    } else {
+        humantime::parse_duration(text)?.as_millis().to_string()
+    })
+}
+
+fn parse_size(text: &str) -> Result<String> {
+    if text == "unlimited" {
+        return Ok(UNLIMITED.to_owned());
+    }
+    // The parser would turn a negative size into zero, which deletes every record.
+    let size = text.parse::<ByteSize>().ok().filter(|_| text.starts_with(|first: char| first.is_ascii_digit()));
+    Ok(size.ok_or("expected a size such as 500MiB, or unlimited")?.0.to_string())
+}

@@ -1,0 +1,99 @@
+//! `taffrail top`: shows throughput and lag while a log is running.
+
+mod sampler;
+mod screen;
+
+use std::io::{self, IsTerminal as _, Write as _};
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use ratatui::DefaultTerminal;
+use ratatui::crossterm::event::{self, Event, KeyCode, KeyModifiers};
+use serde_json::{Value, json};
+
+use crate::interrupt::{self, Interrupt};
+use crate::output::{Output, json_object};
+use crate::{Result, directory};
+use sampler::{Entry, Sampler};
+use screen::Screen;
+
+/// Show live graphs of throughput and consumer lag
+///
+/// Press q to quit. With --json, the command prints one line per interval instead.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Arguments {
+    /// The log's directory
+    dir: PathBuf,
+    /// The time between samples, from 10ms to 1h
+    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = parse_interval)]
+    interval: Duration,
+}
+
+fn parse_interval(text: &str) -> Result<Duration> {
+    let (interval, range) = (humantime::parse_duration(text)?, Duration::from_millis(10)..=Duration::from_secs(3600));
+    if range.contains(&interval) { Ok(interval) } else { Err("expected a duration from 10ms to 1h".into()) }
+}
+
+pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
+    let log = directory::open_read_only(&arguments.dir)?;
+    log.topics()?;
+    let scope = if log.is_cluster_node() { " (this node's replicas)" } else { "" };
+    let mut sampler = Sampler::new(log);
+    if out.json {
+        return print_samples(&mut sampler, arguments.interval);
+    }
+    if !io::stdout().is_terminal() {
+        return Err("top needs a terminal; add --json to print samples instead".into());
+    }
+    let screen = Screen::new(format!("{}{scope}", arguments.dir.display()), arguments.interval);
+    let result = match ratatui::try_init() {
+        Ok(mut terminal) => show(&mut terminal, screen, &mut sampler, arguments.interval),
+        Err(error) => Err(error),
+    };
+    let restored = ratatui::try_restore();
+    result.and(restored).map_err(|error| format!("cannot use the terminal: {error}"))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Prints samples until the process is killed or the pipe is closed.
+fn print_samples(sampler: &mut Sampler, interval: Duration) -> Result<ExitCode> {
+    let to_json = |entries: &[Entry]| entries.iter().map(|entry| json_object(&entry.row)).collect::<Value>();
+    // Rates need an earlier sample.
+    sampler.sample();
+    loop {
+        std::thread::sleep(interval);
+        let sample = sampler.sample();
+        let (topics, groups) = (to_json(&sample.topics), to_json(&sample.groups));
+        let line = json!({"timestamp": sample.time.0, "topics": topics, "groups": groups, "errors": sample.errors});
+        writeln!(io::stdout(), "{line}")?;
+    }
+}
+
+/// Updates the screen until the user quits.
+fn show(
+    terminal: &mut DefaultTerminal,
+    mut screen: Screen,
+    sampler: &mut Sampler,
+    interval: Duration,
+) -> io::Result<()> {
+    let interrupt = Interrupt::register()?;
+    let mut next_sample = Instant::now();
+    while !interrupt.is_requested() {
+        if Instant::now() >= next_sample {
+            screen.push(sampler.sample());
+            next_sample = Instant::now() + interval;
+            terminal.draw(|frame| screen.draw(frame))?;
+        }
+        if !event::poll(next_sample.saturating_duration_since(Instant::now()).min(interrupt::CHECK_INTERVAL))? {
+            continue;
+        }
+        match event::read()? {
+            Event::Key(key) if matches!(key.code, KeyCode::Char('q') | KeyCode::Esc) => break,
+            // In raw mode, Ctrl-C is a key and not a signal.
+            Event::Key(key) if key.code == KeyCode::Char('c') && key.modifiers == KeyModifiers::CONTROL => break,
+            _ => _ = terminal.draw(|frame| screen.draw(frame))?,
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,101 @@
+//! `taffrail topics`: lists the topics, or describes one.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use serde_json::{Value, json};
+use taffrail::admin::{ReadOnlyLog, StoredTopic};
+use taffrail::partition::PartitionStatus;
+
+use crate::output::{Cell, Output, Row, describe_error, exit_code, json_object, note, plural};
+use crate::{Result, directory, settings};
+
+/// List the topics, or show the settings and partitions of one
+///
+/// RECORDS counts offsets, so it includes transaction markers and records that compaction has removed.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Arguments {
+    /// The log's directory
+    dir: PathBuf,
+    /// The topic to describe
+    topic: Option<String>,
+    /// Also list the topics that store committed offsets and transactions
+    #[arg(long, conflicts_with = "topic")]
+    internal: bool,
+}
+
+pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
+    let log = directory::open_read_only(&arguments.dir)?;
+    if let Some(name) = &arguments.topic {
+        return describe(&log, &log.topic(name)?, out);
+    }
+    let (mut rows, mut is_complete) = (Vec::new(), true);
+    for topic in log.topics()?.iter().filter(|topic| arguments.internal || !topic.is_internal) {
+        match statuses(&log, topic) {
+            Ok(statuses) => rows.push(topic_row(topic, &statuses)),
+            Err(error) => {
+                note(format_args!("error: topic {}: {}", topic.name, describe_error(&*error)));
+                is_complete = false;
+            }
+        }
+    }
+    out.rows(&rows)?;
+    if rows.is_empty() && is_complete {
+        out.text("no topics")?;
+    }
+    Ok(exit_code(is_complete))
+}
+
+fn statuses(log: &ReadOnlyLog, topic: &StoredTopic) -> Result<Vec<PartitionStatus>> {
+    topic.partitions.iter().map(|index| Ok(log.partition(&topic.name, *index)?.status()?)).collect()
+}
+
+fn topic_row(topic: &StoredTopic, statuses: &[PartitionStatus]) -> Row {
+    let records = |status: &PartitionStatus| status.log_end_offset.0.saturating_sub(status.log_start_offset.0);
+    let retention = topic.config.partition_config().retention;
+    let policy = topic.config.settings().into_iter().find(|(name, _)| *name == "cleanup.policy");
+    vec![
+        ("topic", Cell::text(&topic.name)),
+        ("partitions", Cell::count(statuses.len())),
+        ("records", Cell::Number(statuses.iter().map(records).fold(0, u64::saturating_add))),
+        ("size_bytes", Cell::Bytes(statuses.iter().map(|status| status.size_bytes).sum())),
+        ("retention_ms", retention.age.into()),
+        ("retention_size_bytes", retention.bytes.map(Cell::Bytes).into()),
+        ("cleanup_policy", Cell::Text(policy.map_or("delete".to_owned(), |(_, policy)| policy))),
+    ]
+}
+
+fn describe(log: &ReadOnlyLog, topic: &StoredTopic, out: Output) -> Result<ExitCode> {
+    let partition_row = |(index, status): (&u32, PartitionStatus)| {
+        vec![
+            ("partition", Cell::Number((*index).into())),
+            ("log_start_offset", status.log_start_offset.into()),
+            ("last_stable_offset", status.last_stable_offset.into()),
+            ("log_end_offset", status.log_end_offset.into()),
+            ("segments", Cell::count(status.segments)),
+            ("size_bytes", Cell::Bytes(status.size_bytes)),
+        ]
+    };
+    let rows: Vec<Row> = topic.partitions.iter().zip(statuses(log, topic)?).map(partition_row).collect();
+    if out.json {
+        out.json(&json!({
+            "topic": topic.name,
+            "id": topic.id.to_string(),
+            "imported": topic.imported,
+            "settings": settings::to_json(&topic.config),
+            "partitions": rows.iter().map(json_object).collect::<Value>(),
+        }))?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    out.text(format_args!("topic {}, id {}, {}", topic.name, topic.id, plural(topic.config.partitions, "partition")))?;
+    if topic.imported {
+        out.text("this directory has no settings for the topic")?;
+    } else {
+        for (name, value) in topic.config.settings() {
+            out.text(format_args!("  {name}={value}"))?;
+        }
+    }
+    out.text("")?;
+    out.rows(&rows)?;
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,79 @@
+//! `taffrail verify`: checks the files of a log.
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use bytesize::ByteSize;
+use serde_json::{Value, json};
+use taffrail::Log;
+use taffrail::verify::{PartitionSummary, Problem, ProblemKind, Verifier};
+
+use crate::output::{Output, exit_code, plural, progress_bar};
+use crate::{Result, directory};
+
+/// Check every batch, index and checkpoint for corruption
+///
+/// The exit status is 1 if a problem is found.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Arguments {
+    /// The directory of a log, a backup, a Kafka broker or one partition
+    dir: PathBuf,
+    /// Also decompress and parse the records, which is slower
+    #[arg(long)]
+    decode: bool,
+}
+
+pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
+    let report = verifier(&arguments.dir).decode_records(arguments.decode).verify()?;
+    if let Ok(log) = Log::open_read_only(&arguments.dir) {
+        directory::note_backup(&log)?;
+    }
+    let total = |count: fn(&PartitionSummary) -> u64| report.partitions.iter().map(count).sum::<u64>();
+    let (partitions, records, bytes) = (report.partitions.len(), total(|one| one.records), total(|one| one.bytes));
+    out.text(format_args!(
+        "checked {} with {} ({}), including internal topics",
+        plural(partitions, "partition"),
+        plural(records, "record"),
+        ByteSize(bytes)
+    ))?;
+    for problem in &report.problems {
+        out.text(format_args!("problem: {problem}"))?;
+    }
+    match report.problems.len() {
+        0 => out.text("no problems found")?,
+        count => out.text(format_args!("problems found: {count}"))?,
+    }
+    let problems = problems_to_json(&report.problems);
+    out.json(&json!({"partitions": partitions, "records": records, "size_bytes": bytes, "problems": problems}))?;
+    Ok(exit_code(report.problems.is_empty()))
+}
+
+/// Returns a verifier that shows a progress bar.
+pub(crate) fn verifier(directory: &Path) -> Verifier<'static> {
+    let bar = progress_bar("checking");
+    Verifier::new(directory).on_progress(move |progress| {
+        bar.set_length(progress.bytes_total);
+        bar.set_position(progress.bytes_done);
+    })
+}
+
+pub(crate) fn problems_to_json(problems: &[Problem]) -> Value {
+    let to_json = |problem: &Problem| {
+        let kind = match problem.kind {
+            ProblemKind::Records => "records",
+            ProblemKind::Metadata => "metadata",
+            ProblemKind::DerivedFile => "derived_file",
+            ProblemKind::Directory => "directory",
+            ProblemKind::Unsupported => "unsupported",
+            _ => "other",
+        };
+        json!({
+            "kind": kind,
+            "path": problem.path.to_string_lossy(),
+            "position": problem.position,
+            "offsets": problem.offsets.as_ref().map(|offsets| json!({"start": offsets.start.0, "end": offsets.end.0})),
+            "description": problem.description,
+        })
+    };
+    problems.iter().map(to_json).collect()
+}
