@@ -595,6 +595,14 @@ pub enum Error {
         /// Why the group does not accept the consumer.
         reason: MembershipProblem,
     },
+    /// The group has no static member with this instance id.
+    #[error("group {} has no member with instance id {}", Abbreviated(group), Abbreviated(instance))]
+    UnknownInstanceId {
+        /// The group id.
+        group: String,
+        /// The instance id.
+        instance: String,
+    },
     /// The member's epoch is fenced, so its assignment is no longer valid. It must rejoin the group.
     #[error("member {member} of group {group:?} is fenced at epoch {epoch} and must rejoin")]
     #[doc(alias = "FENCED_MEMBER_EPOCH")]
@@ -1300,6 +1308,7 @@ impl Error {
             | Self::TransactionAborted
             | Self::CommitOutcomeUnknown { .. }
             | Self::UnknownMemberId { .. }
+            | Self::UnknownInstanceId { .. }
             | Self::FencedMemberEpoch { .. }
             | Self::RevokedBeforeCommit { .. }
             | Self::FencedInstanceId { .. }

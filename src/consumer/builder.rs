@@ -102,7 +102,7 @@ impl ConsumerBuilder {
     /// consumer with the same id receives them immediately. If the previous consumer is still active, it is replaced
     /// and fails with [`Error::FencedInstanceId`]. After the log is reopened, the reservation lasts for
     /// [`GroupConfig::session_timeout`](crate::config::GroupConfig::session_timeout()) even if the member had a shorter
-    /// timeout.
+    /// timeout. [`Log::remove_static_member`](crate::Log::remove_static_member) ends the reservation early.
     ///
     /// Default: none. Kafka: `group.instance.id`.
     #[doc(alias = "group.instance.id")]
@@ -225,13 +225,25 @@ impl ConsumerBuilder {
     /// Sets the maximum total size in bytes of the batches returned by one poll. The first batch is returned even if it
     /// is larger.
     ///
-    /// Default: 256 KiB. Kafka: `fetch.max.bytes` (50 MiB), `max.partition.fetch.bytes` (1 MiB) and `max.poll.records`
-    /// (500).
+    /// Default: 256 KiB. Kafka: `fetch.max.bytes` (50 MiB) and `max.partition.fetch.bytes` (1 MiB).
     #[doc(alias = "fetch.max.bytes")]
     #[doc(alias = "max.partition.fetch.bytes")]
-    #[doc(alias = "max.poll.records")]
     pub fn max_bytes(mut self, bytes: usize) -> Self {
         self.options.max_bytes = bytes;
+        self
+    }
+
+    /// Sets the maximum number of records that one poll returns. Must be at least 1.
+    ///
+    /// The position advances only past the returned records, even in the middle of a batch. The rest of the fetch stays
+    /// in memory, and the following polls return it before they move on to another partition. Until then, or until a
+    /// seek, it keeps its segment's files from being removed, like [`ConsumerRecords`](super::ConsumerRecords).
+    ///
+    /// Default: unlimited, so that only [`max_bytes`](Self::max_bytes) applies. Kafka: `max.poll.records` (default:
+    /// 500).
+    #[doc(alias = "max.poll.records")]
+    pub fn max_poll_records(mut self, count: usize) -> Self {
+        self.options.max_poll_records = Some(count);
         self
     }
 
@@ -247,12 +259,13 @@ impl ConsumerBuilder {
     ///
     /// - [`Error::InvalidName`] if the group id or a topic name is invalid, or the instance id or rack is empty.
     /// - [`Error::InvalidPattern`] if the pattern is empty or not a valid regular expression.
-    /// - [`Error::InvalidConfig`] if the consumer has both a subscription and a manual assignment or has neither, or if
-    ///   a timeout is not between 1 ms and 2^31 ms.
+    /// - [`Error::InvalidConfig`] if the consumer has both a subscription and a manual assignment or has neither, if a
+    ///   timeout is not between 1 ms and 2^31 ms, or if `max_poll_records` is 0.
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if a manually assigned partition does not exist.
     /// - [`Error::Closed`] if the log is closed.
     pub fn open(self) -> Result<Consumer> {
         self.node.check_open()?;
+        self.options.validate()?;
         check_group_id(&self.group)?;
         let mut fetcher = Fetcher::new(Arc::clone(&self.node), self.options);
         let settings = if self.partitions.is_empty() {

@@ -5,13 +5,13 @@
 //! Invariants:
 //!
 //! - Whatever the result of a fetch, the next one goes to the next partition. A busy or failing partition cannot starve
-//!   the others.
+//!   the others. A fetch that exceeds `max_poll_records` counts as one fetch, although several polls return it.
 //! - A position advances only past returned records or invisible offsets (transaction markers, aborted records, gaps).
 //!   Errors leave it unchanged. Only a seek or the offset reset policy moves it elsewhere.
 //! - A group member returns records and advances positions only during its lease: the period in which the coordinator
 //!   cannot have reassigned its partitions to another member.
-//! - A poll that finds no records is *idle*. It registers wake-up listeners, fetches once more and only then blocks, so
-//!   it cannot miss a wake-up. Listeners exist only during an idle poll (see `poll_waiter`).
+//! - A fetch tries only the partitions that may have changed since they were last found empty (see `ready_set`).
+//! - At most one partition has a remainder: records that were fetched but exceeded `max_poll_records`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,13 +20,14 @@ use super::consumer_records::ConsumerRecords;
 use super::membership::MembershipManager;
 use super::position::{FetchPosition, OffsetResetPolicy, Position, StartOffset};
 use super::prefetcher::Prefetcher;
+use super::ready_set::ReadySet;
 use super::subscription_state::{Buffered, PartitionSelector, SubscriptionState, TopicPartitionState};
 use super::waker::PollWaker;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
 use crate::group::PartitionSet;
 use crate::node::{Node, OffsetSpec, PartitionQuery, Replica, Target};
-use crate::partition::{FetchData, ReadOptions};
+use crate::partition::{FetchData, FetchSplitter, ReadOptions};
 use crate::sync::{self, Signal};
 use crate::types::{IsolationLevel, Offset, TopicId, TopicPartition};
 
@@ -37,6 +38,16 @@ pub(super) struct FetchOptions {
     pub(super) max_bytes: usize,
     /// A poll reads one partition, so the lower of the two limits applies.
     pub(super) max_partition_bytes: usize,
+    pub(super) max_poll_records: Option<usize>,
+}
+
+impl FetchOptions {
+    pub(super) fn validate(&self) -> Result<()> {
+        if self.max_poll_records == Some(0) {
+            return Err(Error::InvalidConfig { setting: "max_poll_records", reason: "must be at least 1".to_owned() });
+        }
+        Ok(())
+    }
 }
 
 impl Default for FetchOptions {
@@ -46,6 +57,7 @@ impl Default for FetchOptions {
             offset_reset_policy: OffsetResetPolicy::Error,
             max_bytes: 256 << 10,
             max_partition_bytes: usize::MAX,
+            max_poll_records: None,
         }
     }
 }
@@ -54,6 +66,12 @@ impl Default for FetchOptions {
 pub(super) struct Fetcher {
     node: Arc<Node>,
     assignment: SubscriptionState,
+    ready: ReadySet,
+    /// The last partition that was left with a remainder.
+    remainder_owner: Option<(Arc<str>, u32)>,
+    /// The number of times that a partition was tried.
+    #[cfg(test)]
+    pub(super) visit_count: usize,
     options: FetchOptions,
     waker: PollWaker,
     /// `None` in a standalone log.
@@ -84,6 +102,10 @@ impl Fetcher {
         Self {
             node,
             assignment,
+            ready: ReadySet::default(),
+            remainder_owner: None,
+            #[cfg(test)]
+            visit_count: 0,
             options,
             waker,
             prefetcher,
@@ -114,8 +136,8 @@ impl Fetcher {
         &mut self.assignment
     }
 
-    pub(super) fn set_membership(&mut self, membership: Arc<MembershipManager>) {
-        self.membership = Some(membership);
+    pub(super) fn set_membership(&mut self, membership: Option<Arc<MembershipManager>>) {
+        self.membership = membership;
     }
 
     /// Returns the subset of `partitions` that is assigned, in sorted order.
@@ -290,7 +312,9 @@ impl Fetcher {
         for index in self.select(selector)? {
             let state = self.assignment.state_mut(index);
             state.paused = paused;
-            state.prefetch.buffered.take_if(|_| paused);
+            // A remainder is kept, so that pausing between polls does not decompress its batch again.
+            state.prefetch.buffered.take_if(|buffered| paused && !matches!(buffered, Buffered::Remainder(_)));
+            state.listener.take_if(|_| paused);
         }
         self.assignment.bump_revision();
         Ok(())
@@ -325,7 +349,7 @@ impl Fetcher {
         self.skip_limits.clear();
     }
 
-    /// Tries each partition at most once, stopping at the first that is not idle.
+    /// Tries each ready partition at most once, stopping at the first that is not idle.
     pub(super) fn fetch(&mut self) -> Result<FetchOutcome> {
         self.last_error_partition = None;
         self.refresh_metadata()?;
@@ -345,9 +369,19 @@ impl Fetcher {
     }
 
     fn fetch_next(&mut self) -> Result<FetchOutcome> {
-        for _ in 0..self.assignment.len() {
-            let index = self.assignment.advance_round_robin();
-            match self.fetch_partition(index) {
+        self.ready.refresh(&self.assignment, self.waker.signal());
+        let mut start = self.assignment.next_fetch_index();
+        for _ in 0..self.ready.len() {
+            let Some(index) = self.ready.next_from(start) else { break };
+            start = index + 1;
+            let outcome = self.fetch_partition(index);
+            if !matches!(outcome, Ok(FetchOutcome::Idle)) {
+                let state = self.assignment.state_mut(index);
+                state.listener = None;
+                let has_remainder = outcome.is_ok() && matches!(state.prefetch.buffered, Some(Buffered::Remainder(_)));
+                self.assignment.set_next_fetch_index(if has_remainder { index } else { index + 1 });
+            }
+            match outcome {
                 Ok(FetchOutcome::Idle) => {}
                 Ok(outcome) => return Ok(outcome),
                 Err(error) => {
@@ -362,14 +396,48 @@ impl Fetcher {
         Ok(FetchOutcome::Idle)
     }
 
+    /// Fetches from one partition. If it is idle, makes sure that its next change raises the signal.
     fn fetch_partition(&mut self, index: usize) -> Result<FetchOutcome> {
+        #[cfg(test)]
+        {
+            self.visit_count += 1;
+        }
         let state = &self.assignment.states()[index];
         // A group member skips deleted partitions, because the group will revoke them.
         if state.paused
             || state.fetch_position == FetchPosition::Uninitialized
             || state.is_deleted() && self.membership.is_some()
         {
+            self.ready.remove(index);
             return Ok(FetchOutcome::Idle);
+        }
+        let outcome = self.try_fetch(index)?;
+        if !matches!(outcome, FetchOutcome::Idle) {
+            return Ok(outcome);
+        }
+        let state = self.assignment.state_mut(index);
+        match state.fetch_target() {
+            Target::Local(_) if state.listener.as_ref().is_some_and(|listener| listener.token() == index) => {}
+            Target::Local(replica) => {
+                // This drops any listener that reports an outdated index.
+                state.listener = Some(replica.partition().listen(self.waker.signal(), index));
+                // Changes from before the listener was registered are not reported.
+                return self.try_fetch(index);
+            }
+            Target::Remote(_) | Target::NoLeader => {
+                state.listener = None;
+                if !matches!(state.prefetch.buffered, Some(Buffered::Remainder(_))) {
+                    self.ready.remove(index);
+                }
+            }
+        }
+        Ok(FetchOutcome::Idle)
+    }
+
+    fn try_fetch(&mut self, index: usize) -> Result<FetchOutcome> {
+        let state = &self.assignment.states()[index];
+        if matches!(state.prefetch.buffered, Some(Buffered::Remainder(_))) && !state.is_deleted() {
+            return Ok(self.fetch_remainder(index));
         }
         let Some(result) = self.read(index).transpose() else { return Ok(FetchOutcome::Idle) };
         let is_empty = result.as_ref().is_ok_and(|fetched| fetched.next_offset() == fetched.fetch_offset());
@@ -379,7 +447,18 @@ impl Fetcher {
         }
         let state = self.assignment.state_mut(index);
         match result {
-            Ok(fetched) => Ok(self.advance_position(index, fetched)),
+            Ok(fetched) => {
+                // A local follower stays ready, because it reports no change when it stalls.
+                let has_listener = state.listener.as_ref().is_some_and(|listener| listener.token() == index);
+                if is_empty && has_listener && state.follower().is_none() {
+                    self.ready.remove(index);
+                }
+                let fetched = match self.options.max_poll_records {
+                    Some(max_records) if !is_empty => self.split(index, FetchSplitter::new(fetched), max_records),
+                    _ => fetched,
+                };
+                Ok(self.advance_position(index, fetched))
+            }
             Err(Error::OffsetOutOfRange { log_start_offset, .. })
                 if state.fetch_position == FetchPosition::Earliest =>
             {
@@ -390,6 +469,39 @@ impl Fetcher {
             Err(error @ Error::Closed { .. }) => self.handle_closed_partition(error),
             Err(error) => Err(error),
         }
+    }
+
+    /// Returns the next records from the partition's remainder.
+    fn fetch_remainder(&mut self, index: usize) -> FetchOutcome {
+        let has_valid_lease = self.has_valid_lease();
+        let buffered = self.assignment.state_mut(index).prefetch.buffered.take_if(|_| has_valid_lease);
+        let (Some(Buffered::Remainder(splitter)), Some(max_records)) = (buffered, self.options.max_poll_records) else {
+            return FetchOutcome::Idle;
+        };
+        let part = self.split(index, *splitter, max_records);
+        let state = &self.assignment.states()[index];
+        if state.prefetch.buffered.is_none() && matches!(state.fetch_target(), Target::Remote(_)) {
+            self.assignment.bump_revision();
+        }
+        self.advance_position(index, part)
+    }
+
+    /// Returns the first `max_records` records, and keeps the others as the partition's remainder.
+    fn split(&mut self, index: usize, splitter: FetchSplitter, max_records: usize) -> FetchData {
+        let (part, remainder) = splitter.split(max_records);
+        let Some(remainder) = remainder else { return part };
+        let state = &self.assignment.states()[index];
+        // Another partition can have a remainder after a pause. Discard it to bound the memory use.
+        if let Some((topic, partition)) =
+            self.remainder_owner.replace((Arc::clone(&state.topic), state.partition_index))
+            && let Some(owner) = self.assignment.index_of(&topic, partition)
+            && let buffered @ Some(Buffered::Remainder(_)) = &mut self.assignment.state_mut(owner).prefetch.buffered
+        {
+            *buffered = None;
+            self.assignment.bump_revision();
+        }
+        self.assignment.state_mut(index).prefetch.buffered = Some(Buffered::Remainder(Box::new(remainder)));
+        part
     }
 
     /// Retries if the partition may have been closed by a topic change, and fails with `error` otherwise.
@@ -495,8 +607,8 @@ fn read_local(replica: &Replica, position: FetchPosition, options: FetchOptions)
 
 #[cfg(all(test, not(loom)))]
 impl Fetcher {
-    /// Returns the number of listeners that can raise the signal.
+    /// Returns the number of listeners that can raise the signal. Each has two references to it.
     pub(super) fn listener_count(&self) -> usize {
-        sync::Arc::strong_count(self.signal()) - 1
+        (sync::Arc::strong_count(self.signal()) - 1).div_ceil(2)
     }
 }

@@ -56,14 +56,18 @@ impl GroupSession {
         self.subscription.as_ref()?.membership.as_ref()
     }
 
-    /// Returns the membership, joining the group on first use. Returns `None` if partitions are assigned manually.
+    /// Returns the membership, joining the group on first use. Returns `None` if partitions are assigned manually or the
+    /// consumer has unsubscribed.
     pub(super) fn ensure_joined(&mut self, fetcher: &mut Fetcher) -> Result<Option<Arc<MembershipManager>>> {
         let Some(subscription) = &mut self.subscription else { return Ok(None) };
         if let Some(membership) = &subscription.membership {
             return Ok(Some(Arc::clone(membership)));
         }
+        if subscription.settings.details.subscription == Subscription::default() {
+            return Ok(None);
+        }
         let membership = MembershipManager::join(fetcher.node(), subscription.settings.clone(), fetcher.signal())?;
-        fetcher.set_membership(Arc::clone(&membership));
+        fetcher.set_membership(Some(Arc::clone(&membership)));
         subscription.membership = Some(Arc::clone(&membership));
         Ok(Some(membership))
     }
@@ -119,6 +123,21 @@ impl GroupSession {
         }
         group_subscription.settings.details = details;
         Ok(())
+    }
+
+    /// Returns `true` if partitions are assigned manually.
+    pub(super) const fn is_manual(&self) -> bool {
+        self.subscription.is_none()
+    }
+
+    /// Clears the subscription and drops the membership, which must have left the group.
+    pub(super) fn unsubscribe(&mut self, fetcher: &mut Fetcher) {
+        if let Some(subscription) = &mut self.subscription {
+            subscription.settings.details.subscription = Subscription::default();
+            subscription.membership = None;
+            subscription.member_id.clear();
+            fetcher.set_membership(None);
+        }
     }
 
     /// Returns whether there are unresolved partitions and the metadata has changed since they were checked.

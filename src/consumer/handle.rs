@@ -14,9 +14,7 @@ use super::rebalance::{RebalanceListener, Rebalancer};
 use super::subscription_state::PartitionSelector;
 use super::waker::PollWaker;
 use crate::clock::MonotonicTime;
-#[cfg(doc)]
-use crate::error::Error;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::group::{Subscription, TransactionOffsets};
 use crate::types::{Timestamp, TopicPartition};
 
@@ -161,6 +159,10 @@ pub struct Consumer {
 /// Maximum time the first poll waits to join the group, in addition to its own timeout.
 const INITIAL_JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// A blocked poll wakes up for an automatic commit that is at least this far away even if there is nothing to commit,
+/// because finding that out requires a visit to every partition.
+const MIN_AUTO_COMMIT_WAIT: Duration = Duration::from_millis(100);
+
 /// Interval at which a blocked poll in a standalone log checks for completed asynchronous commits.
 const ASYNC_COMMIT_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -181,7 +183,8 @@ impl Consumer {
     ///
     /// Every poll applies assignment changes (see [`RebalanceListener`]) and then runs any scheduled
     /// [`auto_commit`](crate::consumer::ConsumerBuilder::auto_commit), including while it waits. It never returns
-    /// records from a partition that another member may own.
+    /// records from a partition that another member may own, unless
+    /// [`Log::remove_static_member`](crate::Log::remove_static_member) removed this consumer while it was running.
     ///
     /// In a cluster, the first poll also waits for the start offsets, but not for records from other nodes. Later polls
     /// keep to `timeout` even if the group's coordinator is unreachable. Automatic commits run in the background, and a
@@ -281,7 +284,10 @@ impl Pollable for Consumer {
         let keep_alive = session.max_poll_interval().map(|interval| now.after(interval / 2));
         let needs_check = commits.has_pending() && fetcher.node().groups().is_standalone();
         let commit_check = needs_check.then(|| now.after(ASYNC_COMMIT_CHECK_INTERVAL));
-        let auto_commit = commits.next_auto_commit().filter(|_| fetcher.assignment().has_uncommitted_offsets());
+        let auto_commit = commits.next_auto_commit().filter(|due| {
+            *due < deadline
+                && (*due > now.after(MIN_AUTO_COMMIT_WAIT) || fetcher.assignment().has_uncommitted_offsets())
+        });
         [keep_alive, commit_check, auto_commit, initializer.next_attempt()]
             .into_iter()
             .flatten()
@@ -580,7 +586,36 @@ impl Consumer {
 
     fn resubscribe(&mut self, subscription: Subscription) -> Result<()> {
         self.core.fetcher.node().check_open()?;
-        self.core.session.subscribe(subscription)
+        self.core.session.subscribe(subscription)?;
+        self.initial_join_done &= self.core.session.membership().is_some();
+        Ok(())
+    }
+
+    /// Leaves the group like [`Consumer::close`], but keeps the consumer usable.
+    ///
+    /// Afterwards, no partitions are assigned, polls return no records, and offsets cannot be committed. After
+    /// [`Consumer::subscribe`], the next poll joins the group again and resumes from the committed offsets.
+    ///
+    /// As in Kafka, a static member's partitions stay reserved for one session timeout. To release them earlier, call
+    /// [`Log::remove_static_member`](crate::Log::remove_static_member).
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::InvalidConfig`] if partitions are assigned manually, or [`Error::Closed`] if the log is closed.
+    ///   Nothing changes.
+    /// - Any error of [`Consumer::close`]. The consumer is unsubscribed regardless.
+    pub fn unsubscribe(&mut self) -> Result<()> {
+        self.core.fetcher.node().check_open()?;
+        if self.core.session.is_manual() {
+            let reason = "a consumer with manually assigned partitions has no subscription; pause or close it instead";
+            return Err(Error::InvalidConfig { setting: "unsubscribe", reason: reason.to_owned() });
+        }
+        self.core.wait_for_pending_commits();
+        let result = self.rebalancer.leave_group(&mut self.core);
+        self.core.unassign_all();
+        self.core.commits.end_revocation();
+        self.core.session.unsubscribe(&mut self.core.fetcher);
+        result
     }
 
     /// Returns the member id, or `None` if the consumer is not currently a group member.

@@ -38,6 +38,7 @@ mod position;
 mod position_initializer;
 mod prefetcher;
 mod reader;
+mod ready_set;
 mod rebalance;
 mod settings;
 mod subscription_state;

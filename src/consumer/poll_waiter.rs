@@ -1,7 +1,8 @@
 //! The poll loop shared by consumers and readers.
 //!
-//! A poll that finds no records is *idle*. It registers wake-up listeners and fetches once more before it blocks, so
-//! that it cannot miss a wake-up. It repeats both steps whenever the assignment changes.
+//! A poll that finds no records is *idle*. It registers a listener for topic changes and shutdown, and fetches once
+//! more before it blocks, so that it cannot miss a wake-up. It repeats both steps whenever the assignment changes. The
+//! listeners for new records belong to the fetcher (see `ready_set`).
 //!
 //! A poll whose timeout has expired still skips aborted records and transaction markers to reach the records after
 //! them. It skips only up to the first high watermark that it sees, so it returns even if aborted records keep
@@ -13,8 +14,7 @@ use super::consumer_records::ConsumerRecords;
 use super::fetcher::{FetchOutcome, Fetcher};
 use crate::clock::MonotonicTime;
 use crate::error::Result;
-use crate::node::{NodeListenerGuard, Target};
-use crate::partition::ListenerGuard;
+use crate::node::NodeListenerGuard;
 
 /// A client that the poll loop can drive.
 pub(super) trait Pollable {
@@ -84,7 +84,6 @@ struct Listeners {
     /// The assignment's change counter at the time of registration. The listeners are stale once it advances.
     revision: u64,
     _node: NodeListenerGuard,
-    _partitions: Vec<ListenerGuard>,
 }
 
 impl PollWaiter {
@@ -107,15 +106,6 @@ impl PollWaiter {
 
 impl Listeners {
     fn register(fetcher: &Fetcher) -> Self {
-        let unpaused = fetcher.assignment().states().iter().filter(|state| !state.paused);
-        let partitions = unpaused.filter_map(|state| match state.fetch_target() {
-            Target::Local(replica) => Some(replica.partition().listen(fetcher.signal())),
-            Target::Remote(_) | Target::NoLeader => None,
-        });
-        Self {
-            revision: fetcher.assignment().revision(),
-            _node: fetcher.node().scheduler().listen(fetcher.signal()),
-            _partitions: partitions.collect(),
-        }
+        Self { revision: fetcher.assignment().revision(), _node: fetcher.node().scheduler().listen(fetcher.signal()) }
     }
 }

@@ -103,11 +103,25 @@ impl ReaderBuilder {
         self
     }
 
+    /// Sets the maximum number of records that one poll returns. Must be at least 1.
+    ///
+    /// The position advances only past the returned records, even in the middle of a batch. The rest of the fetch stays
+    /// in memory, and the following polls return it before they move on to another partition. Until then, or until a
+    /// seek, it keeps its segment's files from being removed, like [`ConsumerRecords`](super::ConsumerRecords).
+    ///
+    /// Default: unlimited, so that only [`max_bytes`](Self::max_bytes) applies. Kafka: `max.poll.records` (default:
+    /// 500).
+    #[doc(alias = "max.poll.records")]
+    pub fn max_poll_records(mut self, count: usize) -> Self {
+        self.options.max_poll_records = Some(count);
+        self
+    }
+
     /// Opens the reader.
     ///
     /// # Errors
     ///
-    /// - [`Error::InvalidConfig`] if no topics or partitions were specified.
+    /// - [`Error::InvalidConfig`] if no topics or partitions were specified, or `max_poll_records` is 0.
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if one of them does not exist.
     /// - [`Error::Closed`] if the log is closed.
     /// - With [`StartOffset::Time`], any error of
@@ -115,6 +129,7 @@ impl ReaderBuilder {
     /// - In a cluster, the errors of [`Reader::seek_to_end`], unless the start offset is [`StartOffset::Earliest`].
     pub fn open(self) -> Result<Reader> {
         self.node.check_open()?;
+        self.options.validate()?;
         if self.topics.is_empty() && self.partitions.is_empty() {
             let reason = "specify at least one topic or partition to read".to_owned();
             return Err(Error::InvalidConfig { setting: "topics", reason });
@@ -382,6 +397,10 @@ impl fmt::Debug for Reader {
 
 #[cfg(all(test, not(loom)))]
 impl Reader {
+    pub(super) fn visit_count(&self) -> usize {
+        self.fetcher.visit_count
+    }
+
     pub(super) fn listener_count(&self) -> usize {
         self.fetcher.listener_count()
     }

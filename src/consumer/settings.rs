@@ -14,6 +14,7 @@ use crate::types::{IsolationLevel, Named};
 
 const FETCH_SETTERS: &[Setter<FetchOptions>] = &[
     ("isolation.level", |options, text| set(&mut options.isolation, parse_enum(IsolationLevel::NAMES, text))),
+    ("max.poll.records", |options, text| set(&mut options.max_poll_records, parse_number(text, "records").map(Some))),
     ("fetch.max.bytes", |options, text| set(&mut options.max_bytes, parse_number(text, "bytes"))),
     ("max.partition.fetch.bytes", |options, text| set(&mut options.max_partition_bytes, parse_number(text, "bytes"))),
 ];

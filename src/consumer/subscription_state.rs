@@ -22,7 +22,7 @@ use crate::error::{Error, Result};
 use crate::group::PartitionSet;
 use crate::mutants;
 use crate::node::{Route, Target, Topic, Topics};
-use crate::partition::RawFetch;
+use crate::partition::{FetchSplitter, ListenerGuard, RawFetch};
 use crate::types::{Offset, TopicId, TopicPartition};
 
 /// How long a partition is fetched from its leader after a follower has returned an error.
@@ -92,9 +92,11 @@ pub(super) struct TopicPartitionState {
     pub(super) committed: Option<Position>,
     pub(super) paused: bool,
     pub(super) prefetch: Prefetch,
+    /// Reports changes of the local replica while the partition has nothing to return. See `ready_set`.
+    pub(super) listener: Option<ListenerGuard>,
 }
 
-/// The state of a partition's background requests since its last seek. Unused in a standalone log.
+/// The state of a partition's background requests since its last seek. A standalone log uses only `buffered`.
 #[derive(Debug, Default)]
 pub(super) struct Prefetch {
     /// The result for the current position.
@@ -130,6 +132,8 @@ pub(super) enum Buffered {
     /// The leader reported that the position is beyond its log end or was truncated. The error is withheld until that
     /// node confirms that it is still the leader.
     UnconfirmedError(Error),
+    /// The records of a fetch that exceeded `max_poll_records`.
+    Remainder(Box<FetchSplitter>),
 }
 
 impl Buffered {
@@ -242,6 +246,7 @@ impl TopicPartitionState {
 
     /// Refreshes the route, and detects deletion or recreation of the topic.
     fn apply_metadata(&mut self, topics: &Topics) {
+        self.listener = None;
         let topic = topics.get(&self.topic);
         let current = topic.and_then(|topic| Some((topic, topic.route(self.partition_index).ok()?)));
         match (&self.source, topic, current) {
@@ -304,8 +309,8 @@ impl SubscriptionState {
         self.metadata_version
     }
 
-    /// Returns the change counter of the assignment. When it advances, a waiting poll must register its wake-up
-    /// listeners again.
+    /// Returns the change counter of the assignment. When it advances, the next fetch must try every partition
+    /// again.
     pub(super) fn revision(&self) -> u64 {
         self.revision
     }
@@ -406,7 +411,7 @@ impl SubscriptionState {
         self.states.iter().filter(|state| state.is_in(partitions))
     }
 
-    /// Makes the next poll renew its listeners and its background requests.
+    /// Makes the next fetch try every partition and renew its background requests.
     pub(super) fn bump_revision(&mut self) {
         self.revision += 1;
     }
@@ -472,6 +477,7 @@ impl SubscriptionState {
             committed: None,
             paused: false,
             prefetch: Prefetch::default(),
+            listener: None,
         };
         self.states.insert(index, state);
         self.bump_revision();
@@ -479,11 +485,13 @@ impl SubscriptionState {
         self.next_fetch_index += usize::from(index < self.next_fetch_index);
     }
 
-    /// Returns the index of the next entry to fetch from, and moves past it.
-    pub(super) fn advance_round_robin(&mut self) -> usize {
-        let index = self.next_fetch_index % self.states.len().max(1);
-        self.next_fetch_index = index + 1;
-        index
+    /// Returns the index at which the search for a partition to fetch from starts. It may be the number of entries.
+    pub(super) const fn next_fetch_index(&self) -> usize {
+        self.next_fetch_index
+    }
+
+    pub(super) fn set_next_fetch_index(&mut self, index: usize) {
+        self.next_fetch_index = index;
     }
 
     pub(super) fn index_of(&self, topic: &str, partition_index: u32) -> Option<usize> {

@@ -915,6 +915,25 @@ impl Log {
         self.node().groups().delete_offsets(name, partitions)
     }
 
+    /// Removes the static member with the given [`instance_id`](crate::consumer::ConsumerBuilder::instance_id) from a
+    /// group, so that its partitions are reassigned without waiting for its session to time out (KIP-345).
+    ///
+    /// Stop the member first. If it is still running, it can no longer commit, but it keeps reading until its next
+    /// heartbeat, while other members may already own its partitions. It then joins the group again.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::UnknownGroup`] if the group does not exist.
+    /// - [`Error::UnknownInstanceId`] if it has no member with this instance id.
+    ///
+    /// Also fails if the log is closed or `__consumer_offsets` cannot be written.
+    /// In a cluster, returns a retriable error if a node that the call needs stays unavailable for
+    /// [`ClusterConfig::api_timeout()`]. The outcome is then unknown.
+    #[doc(alias = "removeMembersFromConsumerGroup")]
+    pub fn remove_static_member(&self, group: &str, instance_id: &str) -> Result<()> {
+        self.node().groups().remove_static_member(group, instance_id)
+    }
+
     /// Deletes a group and its committed offsets.
     ///
     /// # Errors

@@ -122,13 +122,13 @@ impl Partition {
         self.inner.health.status() == Status::Open
     }
 
-    /// Notifies `signal` whenever records become readable or the health changes, until the guard is dropped. Earlier
-    /// changes are not signalled, so check the partition after this call.
-    pub(crate) fn listen(&self, signal: &Arc<Signal>) -> ListenerGuard {
+    /// Raises `signal` with `token` whenever records become readable or the health changes, until the guard is dropped.
+    /// Earlier changes are not signalled, so check the partition after this call.
+    pub(crate) fn listen(&self, signal: &Arc<Signal>, token: usize) -> ListenerGuard {
         let inner = std::sync::Arc::downgrade(&self.inner);
         let is_writer_idle = move || inner.upgrade().is_none_or(|inner| inner.writer.try_lock().is_some());
-        self.inner.published.changed().listen(is_writer_idle, signal);
-        ListenerGuard { partition: self.clone(), signal: Arc::clone(signal) }
+        self.inner.published.changed().listen_with_token(is_writer_idle, signal, Some(token));
+        ListenerGuard { partition: self.clone(), signal: Arc::clone(signal), token }
     }
 }
 
@@ -137,6 +137,14 @@ impl Partition {
 pub(crate) struct ListenerGuard {
     partition: Partition,
     signal: Arc<Signal>,
+    token: usize,
+}
+
+impl ListenerGuard {
+    /// Returns the token that the listener reports to its signal.
+    pub(crate) const fn token(&self) -> usize {
+        self.token
+    }
 }
 
 impl Drop for ListenerGuard {

@@ -122,6 +122,7 @@ pub(crate) use producer_state::{AppendOrigin, OpenTransaction};
 pub use published::ReadLimit;
 pub(crate) use quota::{QuotaShare, QuotaUsage};
 pub(crate) use raw_fetch::{AbortedRange, RawFetch};
+pub(crate) use read::FetchSplitter;
 pub use read::{FetchData, FetchedRecords, IntoFetchedRecords, OffsetAndTimestamp, ReadOptions};
 pub(crate) use read_only::{BatchLocation, LogSource, PartitionFiles, PartitionSource, Tail, Visibility};
 pub use read_only::{PartitionStatus, ReadOnlyPartition};

@@ -264,6 +264,50 @@ impl Iterator for IntoFetchedRecords {
     }
 }
 
+/// Splits a [`FetchData`] into parts with a limited number of records. The parts share its buffers.
+#[derive(Debug)]
+pub(crate) struct FetchSplitter {
+    /// Its `fetch_offset` is the offset at which the next part starts.
+    rest: FetchData,
+    /// The index of the first batch that may have records left.
+    next_batch: usize,
+}
+
+impl FetchSplitter {
+    pub(crate) const fn new(fetched: FetchData) -> Self {
+        Self { rest: fetched, next_batch: 0 }
+    }
+
+    /// Returns the next `max_records` visible records, and the splitter if any are left. The part's next offset and
+    /// leader epoch are those of a read that ended after its last record. Use only its records, not its batches.
+    pub(crate) fn split(mut self, max_records: usize) -> (FetchData, Option<Self>) {
+        let (batches, segment) = (self.rest.batches.empty_clone(), self.rest.segment.clone());
+        let mut part = FetchData { batches, aborted: Vec::new(), segment, ..self.rest };
+        let mut wanted = max_records;
+        while let Some(header) = self.rest.batches.get(self.next_batch).map(|batch| *batch.header()) {
+            if header.record_count() == 0
+                || header.is_control()
+                || self.rest.aborted.get(self.next_batch) == Some(&true)
+            {
+                self.next_batch += 1;
+            } else if wanted == 0 {
+                return (part, Some(self));
+            } else if let Some((count, last)) =
+                self.rest.batches.move_records(self.next_batch, part.fetch_offset, wanted, &mut part.batches)
+            {
+                wanted -= count;
+                self.rest.fetch_offset = last.plus(1);
+                (part.next_offset, part.leader_epoch) = (last.plus(1), header.leader_epoch());
+            } else {
+                self.next_batch += 1;
+            }
+        }
+        // The last part also covers the invisible offsets after its records.
+        (part.next_offset, part.leader_epoch) = (self.rest.next_offset, self.rest.leader_epoch);
+        (part, None)
+    }
+}
+
 #[derive(Clone, Debug)]
 struct VisibleBatches<'a> {
     batches: BatchIter<'a>,

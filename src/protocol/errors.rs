@@ -181,7 +181,7 @@ error_codes! {
     NOT_ENOUGH_REPLICAS = 19: NotEnoughReplicas { partition, in_sync, required };
     NOT_ENOUGH_REPLICAS_AFTER_APPEND = 20: NotEnoughReplicasAfterAppend { partition, in_sync, required };
     ILLEGAL_GENERATION = 22: RevokedBeforeCommit { group, partition };
-    UNKNOWN_MEMBER_ID = 25: UnknownMemberId { group, member, reason };
+    UNKNOWN_MEMBER_ID = 25: UnknownMemberId { group, member, reason }, UnknownInstanceId { group, instance };
     INVALID_TIMESTAMP = 32: InvalidTimestamp { timestamp, reason };
     UNSUPPORTED_VERSION = 35: UnsupportedProtocol { node, feature };
     TOPIC_ALREADY_EXISTS = 36: TopicExists { name }, DuplicateTopicId { name, id, existing };

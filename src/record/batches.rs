@@ -16,7 +16,7 @@ use crate::record::control::ControlRecord;
 use crate::record::decode::{self, Records};
 use crate::record::header::{BatchHeader, HEADER_BYTES, verify_checksum};
 use crate::record::owned::OwnedRecords;
-use crate::types::Compression;
+use crate::types::{Compression, Offset};
 
 /// Validated record batches in log order.
 ///
@@ -49,7 +49,7 @@ pub struct Batches {
 struct BatchEntry {
     header: BatchHeader,
     start: usize,
-    /// The decompressed records, if the batch is compressed.
+    /// The decompressed records, if the batch is compressed. Also set by [`Batches::move_records`].
     decompressed: Option<Bytes>,
 }
 
@@ -107,6 +107,39 @@ impl Batches {
         self.size_bytes += batch.len();
         self.entries.push(BatchEntry { header, start, decompressed: None });
         Ok(())
+    }
+
+    /// Moves up to `max_records` records from the front of the batch at `index` to a new batch in `target`, which must
+    /// share this buffer. Records below `from` are discarded. Returns the number of records moved, and the last one's
+    /// offset.
+    ///
+    /// Nothing is copied or decompressed. Afterwards, only the records of the two batches are meaningful, because their
+    /// headers no longer match their bytes.
+    pub(crate) fn move_records(
+        &mut self,
+        index: usize,
+        from: Offset,
+        max_records: usize,
+        target: &mut Self,
+    ) -> Option<(usize, Offset)> {
+        let entry = self.entries.get_mut(index)?;
+        let encoded = match entry.decompressed.take() {
+            Some(decompressed) => decompressed,
+            None => self.bytes.slice_ref(Batch { bytes: &self.bytes, entry }.bytes().get(HEADER_BYTES..)?),
+        };
+        let mut records = Records::new(&entry.header, &encoded);
+        let moved = records.by_ref().filter(|record| record.offset() >= from).take(max_records);
+        let outcome = moved.zip(1..).last().map(|(record, count)| (count, record.offset()));
+        let (split, remaining) = (encoded.len() - records.remaining_bytes(), u32::try_from(records.len()).ok()?);
+        let header = BatchHeader { record_count: entry.header.record_count - remaining, ..entry.header };
+        target.entries.push(BatchEntry { header, start: entry.start, decompressed: Some(encoded.slice(..split)) });
+        (entry.header.record_count, entry.decompressed) = (remaining, Some(encoded.slice(split..)));
+        outcome
+    }
+
+    /// Returns an empty sequence over the same buffer.
+    pub(crate) fn empty_clone(&self) -> Self {
+        Self::new(self.bytes.clone())
     }
 
     /// Returns the batches as stored. They must have been added consecutively from the start of the buffer.

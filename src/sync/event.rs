@@ -11,8 +11,10 @@
 //! waiter's timeout is honoured even if the publisher holds the lock during slow I/O.
 //!
 //! To wait for several events, register one [`Signal`] with each, check the state, and wait on the signal. Such a
-//! *listener* costs the publisher as much as a waiter.
+//! *listener* costs the publisher as much as a waiter. A listener can have a *token*, which tells the owner of the signal
+//! which of the events fired.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
@@ -22,11 +24,15 @@ use super::{Arc, Condvar, Mutex, MutexGuard, wait_for};
 /// The delay between attempts to acquire the publisher's lock.
 const HANDSHAKE_BACKOFF: Duration = Duration::from_millis(1);
 
+type Handshake = Box<dyn Fn() -> bool + Send + Sync>;
+
 /// An auto-resetting flag that one thread waits on and any thread can raise.
 pub(crate) struct Signal {
     raised: Mutex<bool>,
     /// The handshakes from [`Event::listen`] that have not succeeded yet.
-    pending_handshakes: Mutex<Vec<Box<dyn Fn() -> bool + Send + Sync>>>,
+    pending_handshakes: Mutex<Vec<(Handshake, Option<usize>)>>,
+    /// The tokens of the listeners whose events may have fired since the last [`Self::take_tokens`].
+    tokens: Mutex<BTreeSet<usize>>,
     changed: Condvar,
 }
 
@@ -38,7 +44,12 @@ impl fmt::Debug for Signal {
 
 impl Signal {
     pub(crate) fn new() -> Self {
-        Self { raised: Mutex::new(false), pending_handshakes: Mutex::new(Vec::new()), changed: Condvar::new() }
+        Self {
+            raised: Mutex::new(false),
+            pending_handshakes: Mutex::new(Vec::new()),
+            tokens: Mutex::new(BTreeSet::new()),
+            changed: Condvar::new(),
+        }
     }
 
     /// Wakes the waiting thread, or makes its next wait return immediately.
@@ -65,11 +76,27 @@ impl Signal {
         std::mem::take(&mut *raised)
     }
 
+    /// Returns the tokens of the events whose state must be checked again, and forgets them.
+    pub(crate) fn take_tokens(&self) -> BTreeSet<usize> {
+        self.retry_handshakes();
+        std::mem::take(&mut self.tokens.lock())
+    }
+
+    fn add_token(&self, token: Option<usize>) {
+        if let Some(token) = token {
+            self.tokens.lock().insert(token);
+        }
+    }
+
     /// Retries the pending handshakes. Returns whether there were any, and whether all have now succeeded.
     fn retry_handshakes(&self) -> (bool, bool) {
         let mut handshakes = self.pending_handshakes.lock();
         let had_pending = !handshakes.is_empty();
-        handshakes.retain(|try_handshake| !try_handshake());
+        handshakes.retain(|(try_handshake, token)| {
+            // Until its handshake has succeeded, a listener can miss a change.
+            self.add_token(*token);
+            !try_handshake()
+        });
         (had_pending, handshakes.is_empty())
     }
 }
@@ -79,8 +106,8 @@ impl Signal {
 pub(crate) struct Event {
     waiters: AtomicUsize,
     sequence: AtomicUsize,
-    /// The registered signals. This is also the mutex for `changed`.
-    listeners: Mutex<Vec<Arc<Signal>>>,
+    /// The registered signals and their tokens. This is also the mutex for `changed`.
+    listeners: Mutex<Vec<(Arc<Signal>, Option<usize>)>>,
     changed: Condvar,
 }
 
@@ -99,7 +126,10 @@ impl Event {
     pub(crate) fn notify(&self) {
         self.sequence.fetch_add(1, Ordering::AcqRel);
         if self.waiters.load(Ordering::Relaxed) > 0 {
-            self.listeners.lock().iter().for_each(|signal| signal.raise());
+            for (signal, token) in &*self.listeners.lock() {
+                signal.add_token(*token);
+                signal.raise();
+            }
             self.changed.notify_all();
         }
     }
@@ -116,19 +146,29 @@ impl Event {
     /// `try_handshake` returns `true` if it acquired the publisher's lock. Until it does, [`Signal::wait`] retries it
     /// and blocks only briefly.
     pub(crate) fn listen(&self, try_handshake: impl Fn() -> bool + Send + Sync + 'static, signal: &Arc<Signal>) {
+        self.listen_with_token(try_handshake, signal, None);
+    }
+
+    /// Like [`Self::listen`], but also reports `token` to [`Signal::take_tokens`].
+    pub(crate) fn listen_with_token(
+        &self,
+        try_handshake: impl Fn() -> bool + Send + Sync + 'static,
+        signal: &Arc<Signal>,
+        token: Option<usize>,
+    ) {
         self.waiters.fetch_add(1, Ordering::Relaxed);
         self.sequence.fetch_add(1, Ordering::AcqRel);
-        self.listeners.lock().push(Arc::clone(signal));
+        self.listeners.lock().push((Arc::clone(signal), token));
         if !try_handshake() {
-            signal.pending_handshakes.lock().push(Box::new(try_handshake));
+            signal.pending_handshakes.lock().push((Box::new(try_handshake), token));
         }
     }
 
-    /// Removes one registration of `signal`.
+    /// Removes the oldest registration of `signal`.
     pub(crate) fn unlisten(&self, signal: &Arc<Signal>) {
         let mut listeners = self.listeners.lock();
-        if let Some(index) = listeners.iter().position(|other| Arc::ptr_eq(other, signal)) {
-            listeners.swap_remove(index);
+        if let Some(index) = listeners.iter().position(|(other, _)| Arc::ptr_eq(other, signal)) {
+            listeners.remove(index);
             self.waiters.fetch_sub(1, Ordering::Relaxed);
         }
     }

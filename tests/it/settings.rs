@@ -45,7 +45,7 @@ const KAFKA_CONSUMER_KEYS: &str = "
     allow.auto.create.topics auto.commit.interval.ms auto.offset.reset check.crcs default.api.timeout.ms
     enable.auto.commit exclude.internal.topics fetch.max.bytes fetch.max.wait.ms fetch.min.bytes group.id
     group.instance.id group.protocol group.remote.assignor heartbeat.interval.ms isolation.level key.deserializer
-    max.partition.fetch.bytes max.poll.interval.ms partition.assignment.strategy session.timeout.ms
+    max.partition.fetch.bytes max.poll.interval.ms max.poll.records partition.assignment.strategy session.timeout.ms
     share.acknowledgement.mode share.acquire.mode value.deserializer";
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -170,7 +170,7 @@ fn producer_keys_match_the_typed_methods() {
 #[test]
 fn consumer_keys_match_the_typed_methods() {
     let log = memory_log();
-    let shared = "auto.offset.reset=latest isolation.level=read_uncommitted fetch.max.bytes=100";
+    let shared = "auto.offset.reset=latest isolation.level=read_uncommitted fetch.max.bytes=100 max.poll.records=7";
     let typed = (log.consumer("new").instance_id("i").assignor(Assignor::Range).client_id("c").rack("r"))
         .session_timeout(SECOND)
         .max_poll_interval(2 * SECOND)
@@ -178,7 +178,8 @@ fn consumer_keys_match_the_typed_methods() {
         .start_offset(StartOffset::Latest)
         .offset_reset_policy(OffsetResetPolicy::Latest)
         .isolation_level(IsolationLevel::ReadUncommitted)
-        .max_bytes(100);
+        .max_bytes(100)
+        .max_poll_records(7);
     let settings = "group.id=new group.instance.id=i group.remote.assignor=range client.id=c client.rack=r
         session.timeout.ms=1000 max.poll.interval.ms=2000 auto.commit.interval.ms=3000 enable.auto.commit=true";
     assert_same_builder(log.consumer("old").set_all(pairs(settings).chain(pairs(shared))), typed);
@@ -187,7 +188,8 @@ fn consumer_keys_match_the_typed_methods() {
 
     let typed = (log.reader().start_offset(StartOffset::Latest).offset_reset_policy(OffsetResetPolicy::Latest))
         .isolation_level(IsolationLevel::ReadUncommitted)
-        .max_bytes(100);
+        .max_bytes(100)
+        .max_poll_records(7);
     assert_same_builder(log.reader().set_all(pairs(shared)), typed);
 }
 

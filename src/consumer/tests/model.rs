@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 
 use super::{Fixture, append_at, append_transactional, end_transaction, is_out_of_range};
-use crate::consumer::{PartitionSelector, Reader};
+use crate::consumer::{PartitionSelector, Reader, ReaderBuilder};
 use crate::error::Error;
 use crate::partition::Partition;
 use crate::record::control::TransactionResult;
@@ -157,6 +157,7 @@ struct Model {
     fixture: Fixture,
     reader: Reader,
     isolation: IsolationLevel,
+    max_records: Option<usize>,
     partitions: Vec<PartitionModel>,
     /// Incremented for every batch, so that record timestamps are monotonic.
     time: u16,
@@ -164,13 +165,15 @@ struct Model {
 }
 
 impl Model {
-    fn new(isolation: IsolationLevel, max_bytes: usize) -> Self {
+    fn new(isolation: IsolationLevel, max_bytes: usize, max_records: Option<usize>) -> Self {
         let fixture = Fixture::new();
         fixture.ensure_topic("a", 1, 2);
         fixture.ensure_topic("b", 2, 1);
         let builder = fixture.reader().topics(["a"]).partitions([("b", 0)]);
+        let builder = max_records.into_iter().fold(builder, ReaderBuilder::max_poll_records);
         let reader = builder.isolation_level(isolation).max_bytes(max_bytes).open().unwrap();
-        let mut model = Self { fixture, reader, isolation, partitions: Vec::new(), time: 0, last_producer_id: 0 };
+        let mut model =
+            Self { fixture, reader, isolation, max_records, partitions: Vec::new(), time: 0, last_producer_id: 0 };
         for (topic, index) in [("a", 0), ("a", 1), ("b", 0)] {
             model.add_partition(topic, index);
         }
@@ -270,7 +273,13 @@ impl Model {
         // A fetch may already have resolved `Earliest` to an offset that is now deleted. `position` fails if the
         // partition is so new that the reader has not discovered it.
         match self.reader.position(model.topic, model.index) {
-            Ok(position) if position.offset.0 < model.start => model.position = ExpectedPosition::At(position.offset.0),
+            Ok(position) if position.offset.0 < model.start => {
+                model.position = ExpectedPosition::At(position.offset.0);
+                if self.max_records.is_some() {
+                    // Discard the records that were fetched before they were deleted.
+                    self.reader.seek(model.topic, model.index, position).unwrap();
+                }
+            }
             Ok(_) => {}
             Err(error) => {
                 assert!(matches!(error, Error::NotAssigned { .. }) && model.position == ExpectedPosition::Earliest);
@@ -345,7 +354,14 @@ impl Model {
                 let next = records.next_offset().0;
                 assert!(!model.paused && !model.is_out_of_range());
                 assert_eq!(offsets, model.visible_offsets(model.position(), next, self.isolation), "{model:?}");
-                assert_eq!(records.high_watermark().0, model.end());
+                match self.max_records {
+                    None => assert_eq!(records.high_watermark().0, model.end()),
+                    Some(max_records) => {
+                        assert!((1..=max_records).contains(&offsets.len()));
+                        // The records may come from an earlier fetch.
+                        assert!((next..=model.end()).contains(&records.high_watermark().0));
+                    }
+                }
                 model.position = ExpectedPosition::At(next);
                 true
             }
@@ -427,9 +443,10 @@ proptest! {
         steps in proptest::collection::vec(step(), 1..80),
         read_committed in any::<bool>(),
         max_bytes in prop_oneof![Just(1_usize), Just(400), Just(1 << 20)],
+        max_records in proptest::option::of(1..5_usize),
     ) {
         let isolation = if read_committed { IsolationLevel::ReadCommitted } else { IsolationLevel::ReadUncommitted };
-        let mut model = Model::new(isolation, max_bytes);
+        let mut model = Model::new(isolation, max_bytes, max_records);
         for step in &steps {
             model.apply(step);
         }

@@ -95,7 +95,7 @@ fn append_wakes_poll_at_any_point() {
             });
             let records = poll_expecting_wakeup(&mut reader).unwrap();
             assert_eq!((records.is_empty(), records.partition()), (false, index), "{inject_at}");
-            assert_eq!(reader.listener_count(), 0);
+            assert!(reader.listener_count() <= 2, "only the idle partitions keep their listeners");
         }
     }
 }
@@ -294,12 +294,55 @@ fn idle_poll_times_out_without_spinning() {
 }
 
 #[test]
-fn listeners_are_removed_after_poll() {
+fn each_idle_partition_keeps_one_listener_until_it_is_paused() {
     let fixture = system_clock_fixture();
     fixture.ensure_topic("t", 1, 3);
     let mut reader = fixture.reader().topics(["t"]).open().unwrap();
-    assert!(reader.poll(Duration::from_millis(1)).unwrap().is_empty());
+    for _ in 0..2 {
+        assert!(reader.poll(Duration::from_millis(1)).unwrap().is_empty());
+        assert_eq!(reader.listener_count(), 3);
+    }
+    reader.pause(PartitionSelector::All).unwrap();
     assert_eq!(reader.listener_count(), 0);
+}
+
+#[test]
+fn poll_visits_only_the_partitions_that_changed() {
+    let fixture = system_clock_fixture();
+    fixture.ensure_topic("t", 1, 100);
+    let mut reader = fixture.reader().topics(["t"]).open().unwrap();
+    assert!(reader.try_poll().unwrap().is_empty());
+    assert_eq!(reader.visit_count(), 100);
+    for timeout in [Duration::ZERO, Duration::from_millis(1)].repeat(10) {
+        assert!(reader.poll(timeout).unwrap().is_empty());
+    }
+    assert_eq!(reader.visit_count(), 100);
+
+    // One visit returns the record, and the next finds the partition idle again.
+    for index in [43, 17, 99, 0] {
+        fixture.append("t", index, 1);
+        assert_eq!(poll_expecting_wakeup(&mut reader).unwrap().partition(), index);
+        assert!(reader.try_poll().unwrap().is_empty());
+    }
+    assert_eq!(reader.visit_count(), 108);
+
+    let waker = reader.waker();
+    assert!(poll_concurrently(&mut reader, || waker.wake()).unwrap().is_empty());
+    assert_eq!(reader.visit_count(), 108);
+}
+
+#[test]
+fn idle_partition_is_woken_after_its_index_has_changed() {
+    let fixture = Fixture::new();
+    fixture.ensure_topic("a", 1, 1);
+    fixture.ensure_topic("b", 2, 2);
+    let mut reader = fixture.reader().topics(["a", "b"]).open().unwrap();
+    assert!(reader.try_poll().unwrap().is_empty());
+    fixture.ensure_topic("a", 1, 3);
+    assert!(reader.try_poll().unwrap().is_empty());
+    fixture.append("b", 1, 1);
+    let records = reader.try_poll().unwrap();
+    assert_eq!((records.topic(), records.partition()), ("b", 1));
 }
 
 #[test]

@@ -28,7 +28,7 @@ use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
 use crate::group::{
     Command, CommittedOffsets, GroupSnapshot, GroupSummary, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse,
-    MemberIdentity, OFFSETS_TOPIC, OffsetAndMetadata, Reply,
+    MemberIdentity, MemberReport, OFFSETS_TOPIC, OffsetAndMetadata, Reply,
 };
 use crate::state_machine::ProducerIdentity;
 use crate::sync::{self, Mutex, Notify, Signal};
@@ -312,6 +312,29 @@ impl GroupClient {
 
     pub(crate) fn delete_group(&self, group: &str) -> Result<()> {
         self.delete(group, Command::DeleteGroup { group: group.to_owned() })
+    }
+
+    /// Leaves the group on behalf of every member with the given instance id. Each request names a member id, so a
+    /// delayed or repeated one cannot remove a later member.
+    pub(crate) fn remove_static_member(&self, group: &str, instance_id: &str) -> Result<()> {
+        let mut members = self.describe(group)?.members;
+        members.retain(|member| {
+            member.details.as_ref().is_some_and(|details| details.instance_id.as_deref() == Some(instance_id))
+        });
+        if members.is_empty() {
+            return Err(Error::UnknownInstanceId { group: group.to_owned(), instance: instance_id.to_owned() });
+        }
+        // Replaced members go first, so that none of them becomes the owner of the instance id again.
+        members.sort_by_key(|member| !member.is_replaced);
+        members.into_iter().try_for_each(|member| {
+            self.leave(HeartbeatRequest {
+                group: group.to_owned(),
+                member_id: member.member_id,
+                intent: HeartbeatIntent::Leave,
+                details: member.details.unwrap_or_default(),
+                report: MemberReport::default(),
+            })
+        })
     }
 
     fn delete(&self, group: &str, command: Command) -> Result<()> {

@@ -480,3 +480,15 @@ fn groups_run_on_background_threads_and_are_freed_on_close() {
     }
     assert_eq!(Arc::strong_count(&clock), 1);
 }
+
+#[test]
+fn static_member_can_be_removed_from_any_node() {
+    let (cluster, _) = start();
+    for node in 0..=3 {
+        let instance = format!("instance-{node}");
+        join(subscriber(&cluster, 1).instance_id(&instance)).close().unwrap();
+        assert_eq!(cluster.log(node).describe_group(GROUP).unwrap().members.len(), 1);
+        cluster.log(node).remove_static_member(GROUP, &instance).unwrap();
+        assert_eq!(cluster.log(0).describe_group(GROUP).unwrap().state, GroupState::Empty);
+    }
+}

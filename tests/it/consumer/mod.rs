@@ -4,6 +4,8 @@ mod commit_order;
 mod committed_offsets;
 mod lag;
 mod leases;
+mod leaving;
+mod max_poll_records;
 mod membership;
 mod rebalance_listeners;
 mod stress;

@@ -1,0 +1,49 @@
+//! Tracks which assigned partitions may have something to return, so that a poll does not visit the others.
+//!
+//! A partition leaves the set when a fetch finds nothing, provided that one of these events will bring it back:
+//!
+//! - Its local replica changes. The partition's listener then adds its index to the signal.
+//! - The assignment's revision advances, which brings back all partitions. This covers seeks, pauses, rebalances,
+//!   metadata changes and responses from other nodes.
+//!
+//! A listener outlives the poll that registered it. It is dropped once its partition returns something, so that it does
+//! not slow down the appends to a busy partition.
+
+use std::collections::BTreeSet;
+
+use super::subscription_state::SubscriptionState;
+use crate::sync::Signal;
+
+/// The indexes of the partitions that the next fetch must try.
+#[derive(Debug, Default)]
+pub(super) struct ReadySet {
+    indexes: BTreeSet<usize>,
+    /// The revision of the assignment that the indexes refer to.
+    revision: Option<u64>,
+}
+
+impl ReadySet {
+    /// Adds the partitions that may have changed since the last call.
+    pub(super) fn refresh(&mut self, assignment: &SubscriptionState, signal: &Signal) {
+        let changed = signal.take_tokens();
+        if self.revision.replace(assignment.revision()) == Some(assignment.revision()) {
+            // A listener may have reported an index from an earlier revision.
+            self.indexes.extend(changed.into_iter().filter(|index| *index < assignment.len()));
+        } else {
+            self.indexes = (0..assignment.len()).collect();
+        }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.indexes.len()
+    }
+
+    /// Returns the first index at or after `start`, wrapping around.
+    pub(super) fn next_from(&self, start: usize) -> Option<usize> {
+        self.indexes.range(start..).next().or(self.indexes.first()).copied()
+    }
+
+    pub(super) fn remove(&mut self, index: usize) {
+        self.indexes.remove(&index);
+    }
+}

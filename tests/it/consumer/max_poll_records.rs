@@ -1,0 +1,207 @@
+//! Tests that positions and commits cover only the records that a poll limited by `max_poll_records` has returned.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use taffrail::consumer::ConsumerRecords;
+use taffrail::types::Compression;
+use taffrail::{Consumer, Error, Offset, Record};
+
+use crate::support::clients::{ClientFixture, Mode, Poll, local_and_remote};
+use crate::support::consumers::{RecordingListener, committed_offset};
+
+local_and_remote!(
+    polls_split_and_span_batches,
+    batch_is_decompressed_once,
+    fetch_is_finished_before_the_next_partition,
+    commit_covers_only_returned_records,
+    auto_commit_covers_only_returned_records,
+    transaction_covers_only_returned_records,
+    seek_discards_unreturned_records,
+    pause_withholds_unreturned_records,
+    new_owner_continues_inside_the_batch,
+    removed_member_returns_no_unreturned_records,
+    recreated_topic_discards_unreturned_records,
+    zero_is_rejected
+);
+
+/// Sends one batch of `count` records, each of which has its index as its value.
+fn send_batch(fixture: &ClientFixture, partition: u32, count: u64, compression: Compression) {
+    let producer = fixture.log.producer().linger(Duration::from_secs(60)).compression(compression).open().unwrap();
+    for index in 0..count {
+        producer.send("t", Record::new(&format!("{index:03}")).partition(partition)).unwrap();
+    }
+    producer.close().unwrap();
+}
+
+/// Creates the topic `t` with one batch of ten records in each partition.
+fn setup(mode: Mode, partitions: u32) -> ClientFixture {
+    let fixture = ClientFixture::with_topic(mode, "t", partitions);
+    (0..partitions).for_each(|partition| send_batch(&fixture, partition, 10, Compression::None));
+    fixture
+}
+
+fn member(fixture: &ClientFixture) -> Consumer {
+    fixture.member("t").max_poll_records(3).open().unwrap()
+}
+
+#[track_caller]
+fn expect_poll(fixture: &ClientFixture, client: &mut dyn Poll, expected: Range<u64>) -> ConsumerRecords {
+    let records = fixture.poll(client).unwrap();
+    let expected = Vec::from_iter(expected.map(Offset));
+    assert_eq!(Vec::from_iter(records.iter().map(|record| record.offset())), expected);
+    assert_eq!(Vec::from_iter(records.clone().into_iter().map(|record| record.offset())), expected);
+    records
+}
+
+fn polls_split_and_span_batches(mode: Mode) {
+    let fixture = setup(mode, 1);
+    send_batch(&fixture, 0, 1, Compression::None);
+    send_batch(&fixture, 0, 4, Compression::None);
+    let mut reader = fixture.log.reader().topics(["t"]).max_poll_records(4).open().unwrap();
+    for expected in [0..4, 4..8, 8..12, 12..15] {
+        let records = expect_poll(&fixture, &mut reader, expected.clone());
+        let position = reader.position("t", 0).unwrap();
+        assert_eq!((records.next_offset(), position.offset), (Offset(expected.end), Offset(expected.end)));
+        assert!(position.leader_epoch.is_some());
+    }
+    expect_poll(&fixture, &mut reader, 0..0);
+    send_batch(&fixture, 0, 4, Compression::None);
+    expect_poll(&fixture, &mut reader, 15..19);
+}
+
+/// The polls are kept alive, so a second decompression could not reuse the first one's buffer.
+fn batch_is_decompressed_once(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "t", 1);
+    send_batch(&fixture, 0, 60, if cfg!(feature = "lz4") { Compression::Lz4 } else { Compression::None });
+    let mut reader = fixture.log.reader().topics(["t"]).max_poll_records(1).open().unwrap();
+    let poll = |offset| {
+        let records = expect_poll(&fixture, &mut reader, offset..offset + 1);
+        reader.pause("t").unwrap();
+        reader.resume("t").unwrap();
+        records
+    };
+    let polls: Vec<_> = (0..60).map(poll).collect();
+    let values: Vec<_> = polls.iter().flatten().map(|record| record.value_str().unwrap()).collect();
+    assert_eq!((values[0], values[59]), ("000", "059"));
+    for pair in values.windows(2) {
+        assert!((3..20).contains(&pair[1].as_ptr().addr().wrapping_sub(pair[0].as_ptr().addr())), "{pair:?}");
+    }
+}
+
+fn fetch_is_finished_before_the_next_partition(mode: Mode) {
+    let fixture = setup(mode, 2);
+    let mut reader = fixture.log.reader().topics(["t"]).max_poll_records(6).open().unwrap();
+    let first = expect_poll(&fixture, &mut reader, 0..6).partition();
+    fixture.settle();
+    send_batch(&fixture, first, 1, Compression::None);
+    assert_eq!(expect_poll(&fixture, &mut reader, 6..10).partition(), first);
+    assert_eq!(expect_poll(&fixture, &mut reader, 0..6).partition(), 1 - first);
+    assert_eq!(fixture.drain(&mut reader).len(), 5);
+}
+
+fn commit_covers_only_returned_records(mode: Mode) {
+    let fixture = setup(mode, 1);
+    let mut consumer = member(&fixture);
+    expect_poll(&fixture, &mut consumer, 0..3);
+    consumer.commit().unwrap();
+    assert_eq!(committed_offset(&consumer, "t", 0), Some(3));
+    expect_poll(&fixture, &mut consumer, 3..6);
+    consumer.commit_async(Result::unwrap);
+    expect_poll(&fixture, &mut consumer, 6..9);
+    consumer.close().unwrap();
+    expect_poll(&fixture, &mut member(&fixture), 6..9);
+}
+
+fn auto_commit_covers_only_returned_records(mode: Mode) {
+    let fixture = setup(mode, 1);
+    let mut consumer = fixture.member("t").max_poll_records(3).auto_commit(Duration::from_secs(1)).open().unwrap();
+    expect_poll(&fixture, &mut consumer, 0..3);
+    fixture.advance(Duration::from_secs(2));
+    expect_poll(&fixture, &mut consumer, 3..6);
+    fixture.settle();
+    assert_eq!(committed_offset(&consumer, "t", 0), Some(3));
+    consumer.close().unwrap();
+    expect_poll(&fixture, &mut member(&fixture), 6..9);
+}
+
+fn transaction_covers_only_returned_records(mode: Mode) {
+    let fixture = setup(mode, 1);
+    let (mut consumer, mut producer) = (member(&fixture), fixture.log.transactional_producer("p").open().unwrap());
+    for (expected, commits) in [(0..3, true), (3..6, false)] {
+        expect_poll(&fixture, &mut consumer, expected);
+        let transaction = producer.begin().unwrap();
+        transaction.send_offsets(consumer.transaction_offsets()).unwrap();
+        if commits { transaction.commit() } else { transaction.abort() }.unwrap();
+        fixture.tick();
+        assert_eq!(committed_offset(&consumer, "t", 0), Some(3));
+    }
+    consumer.seek_to_committed("t").unwrap();
+    expect_poll(&fixture, &mut consumer, 3..6);
+}
+
+fn seek_discards_unreturned_records(mode: Mode) {
+    let fixture = setup(mode, 1);
+    let mut consumer = member(&fixture);
+    expect_poll(&fixture, &mut consumer, 0..3);
+    consumer.seek("t", 0, Offset(5)).unwrap();
+    expect_poll(&fixture, &mut consumer, 5..8);
+    consumer.seek_to_beginning("t").unwrap();
+    expect_poll(&fixture, &mut consumer, 0..3);
+    consumer.seek_to_end("t").unwrap();
+    expect_poll(&fixture, &mut consumer, 0..0);
+}
+
+fn pause_withholds_unreturned_records(mode: Mode) {
+    let fixture = setup(mode, 2);
+    let mut consumer = member(&fixture);
+    let first = expect_poll(&fixture, &mut consumer, 0..3).partition();
+    consumer.pause(("t", first)).unwrap();
+    let other = fixture.drain(&mut consumer);
+    assert_eq!(other, Vec::from_iter((0..10).map(|offset| (format!("t-{}", 1 - first), offset))));
+    assert_eq!(consumer.position("t", first).unwrap().offset, Offset(3));
+    consumer.resume("t").unwrap();
+    assert_eq!(expect_poll(&fixture, &mut consumer, 3..6).partition(), first);
+}
+
+fn new_owner_continues_inside_the_batch(mode: Mode) {
+    let fixture = setup(mode, 1);
+    fixture.create_topic("other", 1);
+    let listener = RecordingListener { should_commit: true, ..RecordingListener::default() };
+    let mut first = fixture.member("t").max_poll_records(3).rebalance_listener(listener).open().unwrap();
+    expect_poll(&fixture, &mut first, 0..3);
+    first.subscribe(["other"]).unwrap();
+    fixture.tick();
+    fixture.advance(Duration::from_secs(1));
+    let mut second = member(&fixture);
+    let received = fixture.poll_for(&mut [&mut first, &mut second], 12);
+    assert_eq!(received, [Vec::new(), Vec::from_iter((3..10).map(|offset| ("t-0".to_owned(), offset)))]);
+}
+
+fn removed_member_returns_no_unreturned_records(mode: Mode) {
+    let fixture = setup(mode, 1);
+    let mut stalled = fixture.member("t").max_poll_records(3).max_poll_interval(Duration::from_secs(5)).open().unwrap();
+    expect_poll(&fixture, &mut stalled, 0..3);
+    let mut other = member(&fixture);
+    assert_eq!(fixture.poll_for(&mut [&mut other], 20)[0].len(), 10);
+    expect_poll(&fixture, &mut stalled, 0..0);
+}
+
+fn recreated_topic_discards_unreturned_records(mode: Mode) {
+    let fixture = setup(mode, 1);
+    let mut reader = fixture.log.reader().topics(["t"]).max_poll_records(3).open().unwrap();
+    expect_poll(&fixture, &mut reader, 0..3);
+    fixture.log.delete_topic("t").unwrap();
+    fixture.create_topic("t", 1);
+    send_batch(&fixture, 0, 2, Compression::None);
+    assert!(matches!(fixture.poll(&mut reader), Err(Error::UnknownTopic { .. })));
+    expect_poll(&fixture, &mut reader, 0..2);
+}
+
+fn zero_is_rejected(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "t", 1);
+    let consumer = fixture.member("t").max_poll_records(0).open().map(drop);
+    for result in [consumer, fixture.log.reader().topics(["t"]).max_poll_records(0).open().map(drop)] {
+        assert!(matches!(result, Err(Error::InvalidConfig { setting: "max_poll_records", .. })));
+    }
+}
