@@ -31,7 +31,7 @@ impl MonotonicTime {
 }
 
 /// A reading of both clocks, passed to functions that take the current time as an argument.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct ClockReading {
     /// Wall-clock time, for timestamps and retention.
     pub wall: Timestamp,
@@ -106,19 +106,35 @@ pub trait Clock: Send + Sync + fmt::Debug + 'static {
 }
 
 /// The operating system's clocks.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct SystemClock;
 
 impl Clock for SystemClock {
     fn wall(&self) -> Timestamp {
-        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let seconds = i64::try_from(since_epoch.as_secs()).unwrap_or(i64::MAX);
-        Timestamp(seconds.saturating_mul(1_000).saturating_add(since_epoch.subsec_millis().into()))
+        Timestamp::from(SystemTime::now()).max(Timestamp(0))
     }
 
     fn monotonic(&self) -> MonotonicTime {
         static START: OnceLock<Instant> = OnceLock::new();
         MonotonicTime::default().after(START.get_or_init(Instant::now).elapsed())
+    }
+}
+
+/// Rounds down to a whole millisecond, and saturates if the time is out of range.
+impl From<SystemTime> for Timestamp {
+    fn from(time: SystemTime) -> Self {
+        match time.duration_since(UNIX_EPOCH) {
+            Ok(since_epoch) => Self(0) + since_epoch,
+            Err(error) => Self(0) - error.duration().saturating_add(Duration::from_nanos(999_999)),
+        }
+    }
+}
+
+impl From<Timestamp> for SystemTime {
+    fn from(timestamp: Timestamp) -> Self {
+        // On Unix, `SystemTime` has 64 bits of seconds, so this cannot overflow.
+        let distance = Duration::from_millis(timestamp.0.unsigned_abs());
+        if timestamp.0 < 0 { UNIX_EPOCH - distance } else { UNIX_EPOCH + distance }
     }
 }
 

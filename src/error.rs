@@ -123,7 +123,7 @@ pub enum Corruption {
 }
 
 /// The reason for an [`Error::InvalidLogDir`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 #[non_exhaustive]
 pub enum LogDirProblem {
     /// A file or a non-empty directory has the name of a partition that is being created.
@@ -224,7 +224,7 @@ pub enum LogDirProblem {
 }
 
 /// The reason for an [`Error::Closed`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 #[non_exhaustive]
 pub enum CloseReason {
     /// [`Log::close`](crate::Log::close) was called.
@@ -251,7 +251,7 @@ pub enum CloseReason {
 }
 
 /// The reason for an [`Error::UnknownMemberId`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 #[non_exhaustive]
 pub enum MembershipProblem {
     /// The consumer has not joined the group yet.
@@ -1189,6 +1189,62 @@ pub enum Error {
 impl From<ParseError> for Error {
     fn from(error: ParseError) -> Self {
         Self::InvalidName { name: error.input, reason: error.reason }
+    }
+}
+
+/// Wraps the error, which [`io::Error::downcast`] can recover.
+///
+/// An [`Error::Io`] keeps the kind of its source, unless that is `Interrupted`. Other errors get the closest kind, or
+/// [`io::ErrorKind::Other`].
+///
+/// ```
+/// use std::io;
+/// fn open(path: &std::path::Path) -> io::Result<taffrail::Log> {
+///     let log = taffrail::Log::open(path)?;
+///     log.describe_topic("orders")?;
+///     Ok(log)
+/// }
+/// # let directory = tempfile::tempdir()?;
+/// assert_eq!(open(directory.path()).unwrap_err().kind(), io::ErrorKind::NotFound);
+/// # Ok::<(), io::Error>(())
+/// ```
+impl From<Error> for io::Error {
+    fn from(error: Error) -> Self {
+        let kind = match &error {
+            // Callers such as `Write::write_all` repeat an interrupted call, which is not safe for every operation.
+            Error::Io { source, .. } if source.kind() == io::ErrorKind::Interrupted => io::ErrorKind::Other,
+            Error::Io { source, .. } => source.kind(),
+            _ if error.is_disk_full() => io::ErrorKind::StorageFull,
+            _ if error.kind() == ErrorKind::Corruption => io::ErrorKind::InvalidData,
+            Error::InvalidBatch { .. } | Error::DecompressedSizeExceeded { .. } => io::ErrorKind::InvalidData,
+            Error::UnknownTopic { .. }
+            | Error::UnknownPartition { .. }
+            | Error::UnknownGroup { .. }
+            | Error::UnknownInstanceId { .. } => io::ErrorKind::NotFound,
+            Error::TopicExists { .. } | Error::TopicNameCollision { .. } => io::ErrorKind::AlreadyExists,
+            Error::InvalidConfig { .. }
+            | Error::UnknownSetting { .. }
+            | Error::InvalidName { .. }
+            | Error::InvalidPattern { .. }
+            | Error::InvalidRecord(_)
+            | Error::InvalidTimestamp { .. }
+            | Error::NullKey { .. }
+            | Error::BatchTooLarge { .. }
+            | Error::RecordTooLarge { .. }
+            | Error::OffsetOutOfRange { .. } => io::ErrorKind::InvalidInput,
+            Error::TimedOut
+            | Error::WaitTimedOut { .. }
+            | Error::RequestTimedOut { .. }
+            | Error::DeliveryTimedOut { .. }
+            | Error::TransactionTimedOut { .. } => io::ErrorKind::TimedOut,
+            Error::CodecDisabled { .. }
+            | Error::LegacyFormat { .. }
+            | Error::UnsupportedVersion { .. }
+            | Error::UnsupportedProtocol { .. } => io::ErrorKind::Unsupported,
+            Error::Locked { .. } => io::ErrorKind::ResourceBusy,
+            _ => io::ErrorKind::Other,
+        };
+        Self::new(kind, error)
     }
 }
 

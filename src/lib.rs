@@ -64,6 +64,9 @@
 //! - `cli`: the `taffrail` [command-line tool](guide::cli).
 //! - `testkit`: in-memory storage with fault injection, and conformance suites for [`storage::Storage`], [`Transport`],
 //!   [`Replication`] and [`quorum::MetadataQuorum`].
+//!
+//! Only `zstd` and `tls` compile C code. To build without a C compiler, set `default-features = false` and choose from
+//! the other features, for example `features = ["gzip", "snappy", "lz4"]`.
 #![deny(unsafe_code)]
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "a failed unwrap fails the test"))]
 #![cfg_attr(docsrs, feature(doc_cfg))]
@@ -102,6 +105,8 @@ mod txn;
 pub mod types;
 pub mod verify;
 
+/// The `bytes` crate, whose `Bytes` type appears in this API.
+pub use bytes;
 pub use config::{PartitionConfig, TopicConfig};
 pub use consumer::{Consumer, Reader};
 pub use error::{Error, ErrorKind, Result};

@@ -4,7 +4,10 @@
 //! encoding and decoding.
 
 use std::fmt::{self, Write as _};
+use std::num::ParseIntError;
+use std::ops::{Add, AddAssign, Sub, SubAssign};
 use std::str::FromStr;
+use std::time::Duration;
 
 /// An enum whose variants can be parsed from, and displayed as, fixed strings.
 pub(crate) trait Named: Sized + 'static {
@@ -64,14 +67,49 @@ macro_rules! serde_as_text {
 }
 pub(crate) use serde_as_text;
 
+/// Implements `Display`, `FromStr` and conversions in both directions for a wrapper around an integer.
+macro_rules! integer_newtype {
+    ($type:ident($integer:ty)) => {
+        impl fmt::Display for $type {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                self.0.fmt(f)
+            }
+        }
+
+        impl FromStr for $type {
+            type Err = ParseIntError;
+
+            fn from_str(text: &str) -> Result<Self, ParseIntError> {
+                text.parse().map(Self)
+            }
+        }
+
+        impl From<$integer> for $type {
+            fn from(value: $integer) -> Self {
+                Self(value)
+            }
+        }
+
+        impl From<$type> for $integer {
+            fn from(value: $type) -> Self {
+                value.0
+            }
+        }
+    };
+}
+
 /// The logical position of a record in its partition. Offsets start at 0 and increase by one per record.
 ///
 /// Kafka stores offsets as non-negative `i64` values, so the largest valid offset is [`Offset::MAX`].
 ///
+/// The operators `+` and `-` panic if the result does not fit in a `u64`, also in release builds.
+///
 /// ```
 /// use taffrail::Offset;
-/// let last_read = Offset(41);
-/// assert_eq!(last_read.plus(1), Offset(42));
+/// let last_read = Offset::from(41);
+/// assert_eq!(last_read + 1, Offset(42));
+/// assert_eq!(Offset(50) - last_read, 9);
+/// assert_eq!(Offset::ZERO.checked_sub(1), None);
 /// assert_eq!(Offset::from_i64(-1), None);
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -86,8 +124,27 @@ impl Offset {
 
     /// Returns this offset advanced by `count`, saturating at `u64::MAX`.
     #[must_use]
+    #[doc(alias = "saturating_add")]
     pub const fn plus(self, count: u64) -> Self {
         Self(self.0.saturating_add(count))
+    }
+
+    /// Returns this offset advanced by `count`, or `None` if the result does not fit in a `u64`.
+    #[must_use]
+    pub fn checked_add(self, count: u64) -> Option<Self> {
+        self.0.checked_add(count).map(Self)
+    }
+
+    /// Returns this offset moved back by `count`, or `None` if the result would be negative.
+    #[must_use]
+    pub fn checked_sub(self, count: u64) -> Option<Self> {
+        self.0.checked_sub(count).map(Self)
+    }
+
+    /// Returns this offset moved back by `count`, saturating at zero.
+    #[must_use]
+    pub const fn saturating_sub(self, count: u64) -> Self {
+        Self(self.0.saturating_sub(count))
     }
 
     /// Converts from Kafka's `i64` representation. Returns `None` if `value` is negative.
@@ -103,18 +160,62 @@ impl Offset {
     }
 }
 
-impl fmt::Display for Offset {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
+integer_newtype!(Offset(u64));
+
+impl Add<u64> for Offset {
+    type Output = Self;
+
+    #[track_caller]
+    fn add(self, count: u64) -> Self {
+        self.checked_add(count).expect("overflow when adding to an offset")
+    }
+}
+
+impl Sub<u64> for Offset {
+    type Output = Self;
+
+    #[track_caller]
+    fn sub(self, count: u64) -> Self {
+        self.checked_sub(count).expect("overflow when subtracting from an offset")
+    }
+}
+
+/// Returns the number of offsets from `earlier` up to `self`.
+impl Sub for Offset {
+    type Output = u64;
+
+    #[track_caller]
+    fn sub(self, earlier: Self) -> u64 {
+        (self - earlier.0).0
+    }
+}
+
+impl AddAssign<u64> for Offset {
+    #[track_caller]
+    fn add_assign(&mut self, other: u64) {
+        *self = *self + other;
+    }
+}
+
+impl SubAssign<u64> for Offset {
+    #[track_caller]
+    fn sub_assign(&mut self, other: u64) {
+        *self = *self - other;
     }
 }
 
 /// Milliseconds since the Unix epoch.
 ///
+/// It converts to and from [`SystemTime`](std::time::SystemTime). Adding or subtracting a [`Duration`] ignores fractions
+/// of a millisecond, and saturates instead of overflowing.
+///
 /// ```
+/// use std::time::{Duration, SystemTime};
 /// use taffrail::{Record, Timestamp};
 /// let departure = Timestamp(1_357_035_300_000); // 2013-01-01 10:15 UTC
 /// let record = Record::new("departed").timestamp(departure);
+/// let an_hour_ago = Timestamp::from(SystemTime::now()) - Duration::from_secs(3600);
+/// assert!(SystemTime::from(an_hour_ago) < SystemTime::now());
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(transparent))]
@@ -134,9 +235,33 @@ impl Timestamp {
     }
 }
 
-impl fmt::Display for Timestamp {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
+integer_newtype!(Timestamp(i64));
+
+impl Add<Duration> for Timestamp {
+    type Output = Self;
+
+    fn add(self, duration: Duration) -> Self {
+        Self(self.0.saturating_add_unsigned(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)))
+    }
+}
+
+impl Sub<Duration> for Timestamp {
+    type Output = Self;
+
+    fn sub(self, duration: Duration) -> Self {
+        Self(self.0.saturating_sub_unsigned(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)))
+    }
+}
+
+impl AddAssign<Duration> for Timestamp {
+    fn add_assign(&mut self, other: Duration) {
+        *self = *self + other;
+    }
+}
+
+impl SubAssign<Duration> for Timestamp {
+    fn sub_assign(&mut self, other: Duration) {
+        *self = *self - other;
     }
 }
 
@@ -154,26 +279,28 @@ impl LeaderEpoch {
     }
 }
 
-impl fmt::Display for LeaderEpoch {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
+integer_newtype!(LeaderEpoch(i32));
 
 /// The id of an idempotent or transactional producer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(transparent))]
 pub struct ProducerId(pub i64);
 
+integer_newtype!(ProducerId(i64));
+
 /// The epoch of a producer id. A higher epoch fences all lower ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(transparent))]
 pub struct ProducerEpoch(pub i16);
 
+integer_newtype!(ProducerEpoch(i16));
+
 /// The sequence number of a record, counted per producer and partition, modulo 2^31.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(transparent))]
 pub struct Sequence(pub i32);
+
+integer_newtype!(Sequence(i32));
 
 impl Sequence {
     /// Returns this sequence advanced by `count`, wrapping from `i32::MAX` to 0.
@@ -254,10 +381,20 @@ impl fmt::Display for TopicPartition {
     }
 }
 
-/// The error returned when text is not a valid [`TopicId`], partition directory name or enum variant.
+/// Parses the output of `Display`, like [`TopicPartition::from_directory_name`].
+impl FromStr for TopicPartition {
+    type Err = ParseError;
+
+    fn from_str(text: &str) -> Result<Self, ParseError> {
+        Self::from_directory_name(text)
+    }
+}
+
+/// The error returned when text is not a valid [`TopicId`], [`TopicPartition`], [`Ratio`](crate::config::Ratio) or enum
+/// variant.
 ///
 /// The `?` operator converts it to [`Error::InvalidName`](crate::Error::InvalidName).
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 #[error("cannot parse {input:?}: {reason}")]
 #[non_exhaustive]
 pub struct ParseError {
@@ -372,14 +509,10 @@ const BASE64_URL: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuv
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(transparent))]
 pub struct NodeId(pub u32);
 
-impl fmt::Display for NodeId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
+integer_newtype!(NodeId(u32));
 
 /// The replicas and leader of a partition, as recorded by the controller.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct PartitionState {
     /// The nodes that store the partition. The first is the preferred leader.

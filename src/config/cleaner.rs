@@ -6,6 +6,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use crate::error::{Error, Result};
+use crate::types::ParseError;
 
 /// The size in bytes of one slot in the cleaner's offset map.
 pub(crate) const SLOT_BYTES: usize = 24;
@@ -22,7 +23,7 @@ const DEFAULT_IO_BUFFER_SIZE: usize = 256 << 10;
 /// # log.close()?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[must_use]
 #[non_exhaustive]
 pub struct CleanerConfig {
@@ -153,11 +154,11 @@ impl fmt::Display for Ratio {
 }
 
 impl FromStr for Ratio {
-    type Err = String;
+    type Err = ParseError;
 
-    fn from_str(text: &str) -> std::result::Result<Self, String> {
+    fn from_str(text: &str) -> std::result::Result<Self, ParseError> {
         let ratio = text.parse().map(Self::new).ok().filter(|ratio| ratio.is_valid());
-        ratio.ok_or_else(|| format!("expected a number between 0 and 1, got {text:?}"))
+        ratio.ok_or_else(|| ParseError { input: text.to_owned(), reason: "expected a number between 0 and 1" })
     }
 }
 

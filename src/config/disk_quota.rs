@@ -20,7 +20,7 @@ use crate::types::named_variants;
 /// let log = taffrail::Log::builder(&directory).disk_quota(quota).open()?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct DiskQuota {
     /// The limit in bytes.

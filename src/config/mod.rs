@@ -151,7 +151,7 @@ named_variants!(TimestampType { CreateTime = "CreateTime", LogAppendTime = "LogA
 ///     .retention(Retention::forever().age(Duration::from_secs(3600)).bytes(1 << 30));
 /// # let _ = config;
 /// ```
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[must_use]
 #[non_exhaustive]
 pub struct PartitionConfig {

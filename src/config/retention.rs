@@ -20,7 +20,7 @@ const MAX_BYTES: u64 = i64::MAX.cast_unsigned();
 /// let config = TopicConfig::new().retention(retention);
 /// # let _ = config;
 /// ```
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct Retention {
     /// Segments whose newest record is older than this are deleted (Kafka: `retention.ms`).

@@ -28,7 +28,7 @@ const UNLIMITED_MILLIS: u128 = i64::MAX as u128;
 /// let text = [("retention.ms", "-1".to_owned()), ("compression.type", "lz4".to_owned())];
 /// assert_eq!(config.settings(), text);
 /// ```
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[must_use]
 #[non_exhaustive]
 pub struct TopicConfig {

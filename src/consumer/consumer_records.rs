@@ -2,6 +2,7 @@
 //!
 //! A non-empty [`ConsumerRecords`] always contains at least one visible record.
 
+use std::iter::FusedIterator;
 use std::sync::Arc;
 
 use super::consumer_record::ConsumerRecord;
@@ -94,6 +95,7 @@ impl IntoIterator for ConsumerRecords {
 
 /// An owning iterator over [`ConsumerRecords`].
 #[derive(Clone, Debug)]
+#[must_use = "iterators are lazy and do nothing unless consumed"]
 pub struct IntoConsumerRecords {
     topic: Arc<str>,
     partition: u32,
@@ -108,3 +110,5 @@ impl Iterator for IntoConsumerRecords {
         Some(ConsumerRecord { topic: Arc::clone(&self.topic), partition: self.partition, record })
     }
 }
+
+impl FusedIterator for IntoConsumerRecords {}

@@ -123,7 +123,7 @@ pub struct PartitionLag {
 ///
 /// To recover, seek the consumer, or call [`Log::reset_group_offsets`](crate::Log::reset_group_offsets) if the group
 /// has no members.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum InvalidOffset {
     /// The offset is beyond the log end offset. As in Kafka, such an offset can be committed.

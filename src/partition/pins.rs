@@ -10,6 +10,7 @@ use crate::types::Offset;
 ///
 /// Created by [`Partition::pin`](crate::Partition::pin). A pin does not prevent truncation.
 #[derive(Debug)]
+#[must_use = "dropping the pin releases it"]
 pub struct RetentionPin {
     id: u64,
     offset: Offset,

@@ -24,7 +24,7 @@ pub struct Problem {
 }
 
 /// What a [`Problem`] affects, which determines how it is repaired.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ProblemKind {
     /// Records are corrupt or missing. A repair leaves a gap in the offsets, which readers skip.

@@ -97,7 +97,7 @@ impl LogSegments {
 }
 
 /// The offset at which a read stops.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ReadLimit {
     /// Stop at the high watermark, or at the last stable offset under

@@ -4,6 +4,7 @@
 //! last published. A read returns whole batches from one segment, without copying them, after validating their framing
 //! and checksums. The returned bytes never change.
 
+use std::iter::FusedIterator;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,7 +36,7 @@ use crate::types::{IsolationLevel, LeaderEpoch, Offset, ProducerId, Timestamp, T
 /// }
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[must_use]
 pub struct ReadOptions {
     pub(super) max_bytes: usize,
@@ -98,7 +99,7 @@ impl ReadOptions {
 }
 
 /// The record found by [`Partition::offset_for_timestamp`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct OffsetAndTimestamp {
     /// The record's timestamp, which is at or after the requested one.
@@ -241,6 +242,7 @@ impl IntoIterator for FetchData {
 
 /// An owning iterator over the records of a [`FetchData`].
 #[derive(Clone, Debug)]
+#[must_use = "iterators are lazy and do nothing unless consumed"]
 pub struct IntoFetchedRecords {
     fetched: FetchData,
     next_batch: usize,
@@ -263,6 +265,8 @@ impl Iterator for IntoFetchedRecords {
         }
     }
 }
+
+impl FusedIterator for IntoFetchedRecords {}
 
 /// Splits a [`FetchData`] into parts with a limited number of records. The parts share its buffers.
 #[derive(Debug)]
@@ -328,6 +332,7 @@ impl<'a> VisibleBatches<'a> {
 
 /// An iterator over the records of a [`FetchData`].
 #[derive(Clone, Debug)]
+#[must_use = "iterators are lazy and do nothing unless consumed"]
 pub struct FetchedRecords<'a> {
     visible: VisibleBatches<'a>,
     current: Records<'a>,
@@ -374,6 +379,8 @@ impl<'a> Iterator for FetchedRecords<'a> {
         }
     }
 }
+
+impl FusedIterator for FetchedRecords<'_> {}
 
 impl Partition {
     /// Reads batches starting at `offset`, waiting up to [`ReadOptions::max_wait`] if none are available.

@@ -79,7 +79,7 @@ pub(super) struct Writer {
 }
 
 /// Controls whether [`Partition::truncate_to`](crate::Partition::truncate_to) may remove committed records.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum TruncateMode {
     /// Reject truncation below the high watermark.

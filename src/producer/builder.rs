@@ -11,7 +11,7 @@ use crate::node::Node;
 use crate::types::{Acks, Compression};
 
 /// The behaviour of `send` when the producer's buffer memory is exhausted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum BufferFullPolicy {
     /// Frees memory by appending open batches, oldest first, and waits up to this long for batches in flight.
@@ -20,6 +20,12 @@ pub enum BufferFullPolicy {
     Block(Duration),
     /// Returns [`Error::BufferExhausted`] immediately.
     Fail,
+}
+
+impl Default for BufferFullPolicy {
+    fn default() -> Self {
+        Self::Block(Duration::from_secs(60))
+    }
 }
 
 /// Builder for a [`Producer`], created by [`Log::producer`](crate::Log::producer).
@@ -71,7 +77,7 @@ impl ProducerBuilder {
             delivery_timeout: Duration::from_secs(120),
             batch_size: 16 << 10,
             buffer_memory: 32 << 20,
-            buffer_full_policy: BufferFullPolicy::Block(Duration::from_secs(60)),
+            buffer_full_policy: BufferFullPolicy::default(),
             compression: None,
             partitioner: Arc::new(DefaultPartitioner),
             seed: node.env().next_seed(),

@@ -19,7 +19,7 @@ use crate::types::{Acks, Offset, Timestamp};
 
 /// The partition, offset and timestamp of an acknowledged record.
 #[doc(alias = "DeliveryReport")]
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct RecordMetadata {
     /// The zero-based partition index.

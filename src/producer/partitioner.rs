@@ -48,7 +48,7 @@ pub trait Partitioner: Send + Sync + fmt::Debug + 'static {
 }
 
 /// The record and topic information passed to a [`Partitioner`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct PartitionerContext<'a> {
     /// The topic name.
     pub topic: &'a str,
@@ -83,7 +83,7 @@ impl PartitionerContext<'_> {
 /// assert_eq!(DefaultPartitioner.partition(&context), 7);
 /// assert_eq!(DefaultPartitioner.partition(&PartitionerContext { key: None, ..context }), 3);
 /// ```
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct DefaultPartitioner;
 
 impl Partitioner for DefaultPartitioner {

@@ -80,7 +80,7 @@ impl VoterSet {
 }
 
 /// A request to [`MetadataQuorum::change_voters`](super::MetadataQuorum::change_voters).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum VoterChange {
     /// Adds a learner, which becomes a voter once it has caught up, even if the leader changes in between. It then
     /// replaces any voter with the same node id.
@@ -91,6 +91,7 @@ pub enum VoterChange {
 
 /// The reason that a [`VoterChange`] was not started.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum VoterChangeError {
     /// The request must be sent to the leader. A leader that is asked to remove itself resigns and returns this error.
     #[error(transparent)]

@@ -178,7 +178,6 @@ impl Batches {
     }
 
     /// Returns an iterator over the batches in log order.
-    #[must_use]
     pub fn iter(&self) -> BatchIter<'_> {
         BatchIter { bytes: &self.bytes, entries: self.entries.iter() }
     }
@@ -201,6 +200,7 @@ impl<'a> IntoIterator for &'a Batches {
 
 /// An iterator over the batches in a [`Batches`].
 #[derive(Clone, Debug)]
+#[must_use = "iterators are lazy and do nothing unless consumed"]
 pub struct BatchIter<'a> {
     bytes: &'a Bytes,
     entries: slice::Iter<'a, BatchEntry>,
@@ -268,7 +268,6 @@ impl<'a> Batch<'a> {
     /// Returns an iterator over the records. Control batches hold no application data; use [`control`](Self::control)
     /// to read them.
     #[inline]
-    #[must_use]
     pub fn records(&self) -> Records<'a> {
         let records = match &self.entry.decompressed {
             Some(decompressed) => decompressed,
@@ -278,7 +277,6 @@ impl<'a> Batch<'a> {
     }
 
     /// Returns the same records as [`records`](Self::records) in owned handles, without copying them.
-    #[must_use]
     pub fn owned_records(&self) -> OwnedRecords {
         let stored = || self.bytes.slice_ref(self.bytes().get(HEADER_BYTES..).unwrap_or_default());
         OwnedRecords::new(&self.entry.header, self.entry.decompressed.clone().unwrap_or_else(stored))

@@ -24,7 +24,7 @@ use crate::types::{Compression, LeaderEpoch, Offset, ProducerEpoch, ProducerId, 
 /// let tombstone = Record::tombstone("customer-7");
 /// # let _ = (record, tombstone);
 /// ```
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[must_use]
 pub struct Record<'a> {
     pub(crate) key: Option<&'a [u8]>,

@@ -16,7 +16,7 @@ const ABORT: i16 = 0;
 const COMMIT: i16 = 1;
 
 /// The content of a control batch (Kafka: `ControlRecordType`).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ControlRecord {
     /// The producer's open transaction was aborted.
@@ -83,7 +83,7 @@ fn parse_coordinator_epoch(value: Option<&[u8]>) -> Result<i32, &'static str> {
 }
 
 /// The result of a transaction.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum TransactionResult {
     /// The transaction committed. Its records are visible to `read_committed` consumers.
     Committed,
@@ -96,7 +96,7 @@ named_variants!(TransactionResult { Committed = "committed", Aborted = "aborted"
 /// The protocol version by which a partition validates a transaction marker (Kafka: `transaction.version`).
 ///
 /// The marker's encoding is the same in both versions.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum TransactionVersion {
     /// The marker carries the producer's current epoch, or a higher epoch that fences the producer.
@@ -118,7 +118,7 @@ impl TransactionVersion {
 }
 
 /// A marker that commits or aborts a transaction in a partition (Kafka: `EndTransactionMarker`).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct EndTxnMarker {
     /// Whether the transaction committed or aborted.
     pub result: TransactionResult,

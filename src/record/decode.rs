@@ -33,6 +33,7 @@ use crate::types::{Offset, Sequence, Timestamp};
 
 /// An iterator over the records of a batch. It cannot fail, because the batch has already been validated.
 #[derive(Clone)]
+#[must_use = "iterators are lazy and do nothing unless consumed"]
 pub struct Records<'a> {
     rest: &'a [u8],
     remaining: u32,
@@ -189,7 +190,6 @@ impl<'a> RecordView<'a> {
 
     /// Returns the headers in insertion order, including duplicates.
     #[inline]
-    #[must_use]
     pub const fn headers(&self) -> Headers<'a> {
         Headers { rest: self.raw.headers, remaining: self.raw.header_count }
     }
@@ -209,6 +209,7 @@ impl fmt::Debug for RecordView<'_> {
 
 /// An iterator over the headers of a record.
 #[derive(Clone)]
+#[must_use = "iterators are lazy and do nothing unless consumed"]
 pub struct Headers<'a> {
     rest: &'a [u8],
     remaining: u32,
@@ -244,7 +245,7 @@ impl fmt::Debug for Headers<'_> {
 }
 
 /// A record header: a name and an optional value.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Header<'a> {
     name: &'a [u8],
     value: Option<&'a [u8]>,

@@ -90,7 +90,6 @@ impl OwnedRecord {
     }
 
     /// Returns the headers in insertion order, including duplicates.
-    #[must_use]
     pub fn headers(&self) -> Headers<'_> {
         self.view().headers()
     }
@@ -116,6 +115,7 @@ impl fmt::Debug for OwnedRecord {
 
 /// An iterator over the records of a batch, returned by [`Batch::owned_records`](super::Batch::owned_records).
 #[derive(Clone)]
+#[must_use = "iterators are lazy and do nothing unless consumed"]
 pub struct OwnedRecords {
     header: BatchHeader,
     rest: Bytes,

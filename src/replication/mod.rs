@@ -209,7 +209,7 @@ pub struct IsrChange {
 }
 
 /// The outcome of an [`IsrChange`]. It implies nothing about earlier changes whose outcome is unknown.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum IsrOutcome {
     /// The controller made the change. The new state arrives through [`Replication::on_metadata`].
     Accepted,

@@ -11,7 +11,7 @@ use crate::types::{LeaderEpoch, Offset};
 /// let bounds = ReadBounds { up_to: Offset(100), ..ReadBounds::default() };
 /// assert_eq!(bounds.next_base_offset, None);
 /// ```
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadBounds<'a> {
     /// Exclusive upper limit. Only batches that are entirely below this offset are returned.
     pub up_to: Offset,

@@ -18,7 +18,7 @@ use crate::error::Corruption;
 use crate::types::Offset;
 
 /// An entry in an [`OffsetIndex`]: the batch that ends at `offset` starts at byte `position`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct IndexEntry {
     /// The last offset of the batch, or of a run of batches that Kafka appended together.
     pub offset: Offset,

@@ -18,7 +18,7 @@ use crate::error::Corruption;
 use crate::types::{Offset, Timestamp};
 
 /// An entry in a [`TimeIndex`]: no record up to `offset` has a timestamp after `timestamp`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct TimeIndexEntry {
     /// The largest timestamp in the segment up to `offset`.
     pub timestamp: Timestamp,

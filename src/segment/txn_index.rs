@@ -23,7 +23,7 @@ use crate::types::{Offset, ProducerId};
 pub(super) const ENTRY_BYTES: usize = 34;
 
 /// An aborted transaction that wrote records to the partition (Kafka: `AbortedTxn`).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct AbortedTransaction {
     /// The producer that owned the transaction.
     pub producer_id: ProducerId,

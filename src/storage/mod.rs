@@ -41,7 +41,7 @@ pub use self::memory::{Fault, MemoryStorage, Operation, OperationKind};
 use crate::types::Timestamp;
 
 /// A directory entry, returned by [`Storage::list`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct DirEntry {
     /// The file name, without the directory.
     pub name: String,
@@ -56,7 +56,7 @@ pub struct DirEntry {
 pub struct BootId(pub String);
 
 /// The kind of lock to acquire with [`Storage::lock`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum LockMode {
     /// Excludes all other holders.

@@ -9,6 +9,7 @@ mod backup;
 mod cluster;
 mod compaction;
 mod consumer;
+mod conventions;
 mod disk_full;
 mod error_messages;
 mod kafka_compat;

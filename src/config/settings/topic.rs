@@ -20,7 +20,7 @@ use super::{
 use crate::config::retention::{format_group_list, parse_group_list};
 use crate::config::{CleanupPolicy, Durability, HighWatermarkMode, TimestampType, TopicConfig};
 use crate::error::Result;
-use crate::types::{Compression, Named};
+use crate::types::{Compression, Named, ParseError};
 
 /// A stored setting's key, with functions to format and parse its value.
 pub(super) struct Setting {
@@ -93,7 +93,10 @@ pub(super) const SETTINGS: &[Setting] = &[
     Setting {
         name: "min.cleanable.dirty.ratio",
         format: |config| Some(config.partition.min_cleanable_dirty_ratio.to_string()),
-        apply: |config, text| set(&mut config.partition.min_cleanable_dirty_ratio, text.parse()),
+        apply: |config, text| {
+            let ratio = text.parse().map_err(|error: ParseError| format!("{}, got {text:?}", error.reason));
+            set(&mut config.partition.min_cleanable_dirty_ratio, ratio)
+        },
     },
     Setting {
         name: "min.compaction.lag.ms",
@@ -249,7 +252,7 @@ const COMPRESSION: &[(&str, Option<Compression>)] = &[
 ];
 
 /// A setting that differs between two topic configurations.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct ConfigDifference {
     /// The key, as in [`TopicConfig::settings`], or `replication.factor`.

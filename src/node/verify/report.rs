@@ -28,7 +28,8 @@ pub struct Progress {
 }
 
 /// Whether a repair changes any files.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub enum RepairMode {
     /// Only reports what a repair would do. This is the default.
     #[default]

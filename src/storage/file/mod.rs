@@ -40,7 +40,7 @@ use pool::DescriptorPool;
 ///
 /// A map is at most twice as large as its file, or 64 KiB. All storages together keep at most 32,768 maps, which take
 /// at most a quarter of the process's address space (`ulimit -v`). Beyond that, reads are buffered.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ReadMode {
     /// Uses mapped reads on known local file systems (detected only on Linux), and buffered reads otherwise. This is

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 /// A failure to inject into an operation of a [`MemoryStorage`](super::MemoryStorage).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Fault {
     /// The disk is full ([`io::ErrorKind::StorageFull`]). A prefix of a write may have been written.
