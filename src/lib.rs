@@ -41,6 +41,7 @@
 //! | Write to several partitions atomically | [`Log::transactional_producer`] |
 //! | Read in a consumer group | [`Consumer`] |
 //! | Read without a group | [`Reader`] |
+//! | Use futures or delivery callbacks | [Async services](guide::async_services) |
 //! | Monitor consumer lag | [`Log::lag`], [`Log::monitor`] |
 //! | Run a cluster | [`LogBuilder::cluster`], [`config::ClusterConfig`], [`Transport`] |
 //! | Replace the replication protocol | [`Replication`] |
@@ -55,6 +56,7 @@
 //! # Cargo features
 //!
 //! - `gzip`, `snappy`, `lz4`, `zstd` (default): compression codecs.
+//! - `async`: [futures and streams](guide::async_services) for producers and consumers, which work on any executor.
 //! - `raft`: several voters, so that a cluster survives the loss of its controller.
 //! - `tcp`: `transport::TcpTransport`, which connects nodes in different processes. `tls` adds mutual TLS to it.
 //! - `serde`: reads [`TopicConfig`] and `config::Settings` from configuration files, and serializes ids, offsets,

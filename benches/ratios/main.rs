@@ -33,6 +33,7 @@ mod producer;
 mod raw;
 mod raw_sync;
 mod rows;
+mod tasks;
 mod transactions;
 
 use std::process::ExitCode;
@@ -56,10 +57,14 @@ fn main() -> ExitCode {
             has_run_a_row = true;
             let is_compaction = row.name == compaction::NAME;
             let is_synced_transaction = row.name == transactions::SYNCED_ROW;
+            let is_async = row.name == tasks::ROW;
             let measurement = row.measure(&arguments);
             println!("{}", measurement.format_row(arguments.markdown));
             if is_compaction && !arguments.markdown {
                 println!("  {:.1} bytes of memory per key", compaction::bytes_per_key(100_000));
+            }
+            if is_async && !arguments.markdown {
+                println!("{}", tasks::thread_summary());
             }
             if is_synced_transaction && !arguments.markdown {
                 println!("{}", transactions::sync_summary(measurement.ratio()));

@@ -13,7 +13,7 @@ use crate::cluster::{self, ProducerNode};
 use crate::contention::{self, Background, Foreground};
 use crate::data::{AppendParams, SyncParams};
 use crate::measure::{Comparison, Row, Unit, Workload};
-use crate::{compaction, groups, partition, producer, raw, raw_sync, transactions};
+use crate::{compaction, groups, partition, producer, raw, raw_sync, tasks, transactions};
 
 /// Returns all rows in output order.
 pub(crate) fn all(arguments: &Arguments) -> Vec<Row> {
@@ -51,6 +51,7 @@ pub(crate) fn all(arguments: &Arguments) -> Vec<Row> {
         verify_row(log_bytes, noise),
         producer_row("producer 1 KiB batch 1", 1, arguments.full_or_quick(256 << 10, 64 << 10), noise),
         producer_row("producer 1 KiB 200 partitions", 200, arguments.full_or_quick(1 << 20, 256 << 10), noise),
+        tasks_row(arguments.full_or_quick(40, 10), noise),
         transactions_row(arguments.full_or_quick(200, 50), noise),
         synced_transactions_row(arguments.full_or_quick(512, 128), noise),
         idempotent_row("append idempotent vs plain 1 KiB batch 100", 1024, 100, append_bytes, noise),
@@ -138,6 +139,16 @@ fn in_temp_dir(make: impl FnOnce(PathBuf) -> Workload) -> Workload {
     let directory = temp_dir();
     let workload = make(directory.path().to_owned());
     with_directory(directory, workload)
+}
+
+fn tasks_row(records_per_task: usize, noise: bool) -> Row {
+    let prepare = move || {
+        let baseline = || in_temp_dir(|directory| tasks::baseline(&directory, records_per_task));
+        let subject = || in_temp_dir(|directory| tasks::subject(&directory, records_per_task));
+        let subject = if noise { baseline() } else { subject() };
+        Comparison { units: (tasks::TASKS * records_per_task) as u64, subject, baseline: baseline() }
+    };
+    Row { name: tasks::ROW, unit: Unit::Operations, prepare: Box::new(prepare), rounds: (11, 5) }
 }
 
 fn compaction_row(records: usize, noise: bool) -> Row {

@@ -41,7 +41,7 @@ use crate::types::IsolationLevel;
 /// ```
 #[must_use]
 pub struct ConsumerBuilder {
-    node: Arc<Node>,
+    pub(super) node: Arc<Node>,
     pub(super) group: String,
     pub(super) details: MemberDetails,
     pub(super) max_poll_interval: Duration,

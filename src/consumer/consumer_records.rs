@@ -6,6 +6,7 @@ use std::iter::FusedIterator;
 use std::sync::Arc;
 
 use super::consumer_record::ConsumerRecord;
+use super::position::Position;
 use crate::partition::{FetchData, FetchedRecords, IntoFetchedRecords};
 use crate::record::decode::RecordView;
 use crate::types::Offset;
@@ -24,13 +25,24 @@ use crate::types::Offset;
 pub struct ConsumerRecords {
     topic: Arc<str>,
     partition: u32,
+    /// The fetch position before the poll.
+    #[cfg_attr(not(feature = "async"), expect(dead_code, reason = "only async consumers rewind"))]
+    start: Position,
     fetched: FetchData,
 }
 
 impl ConsumerRecords {
     /// Wraps `fetched`, which must contain at least one visible record.
-    pub(super) fn new(topic: Arc<str>, partition: u32, fetched: FetchData) -> Self {
-        Self { topic, partition, fetched }
+    pub(super) fn new(topic: Arc<str>, partition: u32, start: Position, fetched: FetchData) -> Self {
+        Self { topic, partition, start, fetched }
+    }
+
+    /// Returns the fetch position after the record at `last_read`, or before all records if it is `None`.
+    #[cfg(feature = "async")]
+    pub(super) fn position_after(&self, last_read: Option<Offset>) -> Position {
+        let Some(offset) = last_read else { return self.start };
+        let batch = self.fetched.batches().iter().find(|batch| batch.header().last_offset() >= offset);
+        Position { offset: offset.plus(1), leader_epoch: batch.and_then(|batch| batch.header().leader_epoch()) }
     }
 
     /// Returns the topic name, or an empty string if there are no records.

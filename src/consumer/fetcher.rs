@@ -136,6 +136,11 @@ impl Fetcher {
         &mut self.assignment
     }
 
+    #[cfg(feature = "async")]
+    pub(super) fn membership(&self) -> Option<&Arc<MembershipManager>> {
+        self.membership.as_ref()
+    }
+
     pub(super) fn set_membership(&mut self, membership: Option<Arc<MembershipManager>>) {
         self.membership = membership;
     }
@@ -560,6 +565,10 @@ impl Fetcher {
     /// Advances the position past `fetched`. Even an empty fetch resolves `Earliest` to a fixed offset.
     fn advance_position(&mut self, index: usize, fetched: FetchData) -> FetchOutcome {
         let state = self.assignment.state_mut(index);
+        let start = match state.fetch_position {
+            FetchPosition::At(position) => position,
+            _ => fetched.fetch_offset().into(),
+        };
         let advanced = fetched.next_offset() > fetched.fetch_offset();
         if advanced {
             state.fetch_position =
@@ -570,7 +579,12 @@ impl Fetcher {
         match fetched.records().next() {
             Some(_) => {
                 state.has_returned_records = true;
-                FetchOutcome::Records(ConsumerRecords::new(Arc::clone(&state.topic), state.partition_index, fetched))
+                FetchOutcome::Records(ConsumerRecords::new(
+                    Arc::clone(&state.topic),
+                    state.partition_index,
+                    start,
+                    fetched,
+                ))
             }
             None if advanced => {
                 let limit = self

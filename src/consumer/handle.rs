@@ -640,6 +640,11 @@ impl Consumer {
     /// Returns the first error from the automatic commit, the listener or the leave request. The consumer leaves the
     /// group regardless, at the latest when its session expires.
     pub fn close(mut self) -> Result<()> {
+        self.close_in_place()
+    }
+
+    /// Like [`Self::close`]. The consumer must not be used afterwards.
+    pub(super) fn close_in_place(&mut self) -> Result<()> {
         // Commits are rejected once the member has left.
         self.core.wait_for_pending_commits();
         self.rebalancer.leave_group(&mut self.core)

@@ -17,12 +17,17 @@
 //! means only that no records have arrived yet.
 //!
 //! Both clients are used by one thread at a time. Another thread can interrupt a blocked poll with a [`PollWaker`].
+//! With the `async` feature, both also have a [counterpart with futures](crate::guide::async_services).
 
 // Both clients read through a `Fetcher` and block in `poll_waiter`. A consumer adds a `GroupSession`, a
 // `CommitManager`, a `PositionInitializer` and a `Rebalancer`. The consumer does not read a partition if another member
 // may own it or its position is not initialized yet. The scheduler sends the consumer's heartbeats, which report the
 // partitions owned at the last poll.
 
+#[cfg(feature = "async")]
+mod async_consumer;
+#[cfg(feature = "async")]
+mod async_poller;
 mod builder;
 mod commit_manager;
 mod committed_offset;
@@ -49,6 +54,8 @@ mod waker;
 mod tests;
 
 pub use crate::group::{Assignor, TransactionOffsets};
+#[cfg(feature = "async")]
+pub use async_consumer::{AsyncConsumer, AsyncReader};
 pub use builder::ConsumerBuilder;
 pub use committed_offset::CommittedOffset;
 pub use consumer_record::ConsumerRecord;

@@ -36,7 +36,7 @@ use crate::types::{IsolationLevel, Timestamp, TopicPartition};
 /// ```
 #[must_use]
 pub struct ReaderBuilder {
-    node: Arc<Node>,
+    pub(super) node: Arc<Node>,
     topics: Vec<String>,
     partitions: Vec<(String, u32)>,
     pub(super) start_offset: StartOffset,
@@ -200,7 +200,7 @@ impl fmt::Debug for ReaderBuilder {
 /// ```
 #[doc(alias = "KafkaConsumer")]
 pub struct Reader {
-    fetcher: Fetcher,
+    pub(super) fetcher: Fetcher,
 }
 
 impl Reader {

@@ -1,6 +1,7 @@
 //! The user guide. This module contains only documentation.
 //!
-//! 1. [Concepts](concepts): topics, producers, consumer groups, transactions and standalone partitions
+//! 1. [Concepts](concepts): topics, producers, consumer groups, transactions and standalone partitions;
+//!    [async services](async_services)
 //! 2. [Durability](durability): acknowledgements, the disk model, guarantees and recovery
 //! 3. [Clusters](clusters): replication, failures and unknown outcomes; [growing and shrinking](scaling)
 //! 4. [Deployment](deployment) over TCP and TLS, and [writing a transport](transports)
@@ -23,6 +24,9 @@ use crate::{config::*, consumer::*, lag::*, partition::*, producer::*, storage::
 /// [clusters]: clusters
 #[doc = include_str!("concepts.md")]
 pub mod concepts {}
+
+#[doc = include_str!("async_services.md")]
+pub mod async_services {}
 
 /// [clusters]: clusters
 #[doc = include_str!("durability.md")]

@@ -117,7 +117,7 @@ impl Environment {
     }
 
     /// Waits until [`Self::fail`] has been called.
-    pub(super) async fn failed(&self) {
+    pub(crate) async fn failed(&self) {
         self.failed.until(|| self.failure()).await;
     }
 

@@ -340,21 +340,21 @@ impl<T> fmt::Debug for Task<T> {
 }
 
 /// A task's output, and the waker of the future that waits for it.
-struct TaskOutput<T>(Mutex<(Option<T>, Option<Waker>)>);
+pub(super) struct TaskOutput<T>(Mutex<(Option<T>, Option<Waker>)>);
 
 impl<T> TaskOutput<T> {
-    fn new() -> Arc<Self> {
+    pub(super) fn new() -> Arc<Self> {
         Arc::new(Self(Mutex::new((None, None))))
     }
 
-    fn set(&self, value: T) {
+    pub(super) fn set(&self, value: T) {
         let (_, waker) = std::mem::replace(&mut *self.0.lock(), (Some(value), None));
         if let Some(waker) = waker {
             waker.wake();
         }
     }
 
-    fn poll(&self, context: &Context<'_>) -> Poll<T> {
+    pub(super) fn poll(&self, context: &Context<'_>) -> Poll<T> {
         let (value, _) = std::mem::replace(&mut *self.0.lock(), (None, Some(context.waker().clone())));
         value.map_or(Poll::Pending, Poll::Ready)
     }

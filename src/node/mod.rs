@@ -63,6 +63,7 @@ mod apis;
 mod backup;
 mod backup_dir;
 mod batch_file;
+mod client_thread;
 mod cluster;
 mod completion;
 mod controller;
@@ -145,6 +146,9 @@ pub(crate) use backup::backup;
 pub use backup::{BackupOptions, BackupProgress, BackupReport};
 pub use backup_dir::BackupInfo;
 pub(crate) use backup_dir::backup_info;
+pub(crate) use client_thread::ClientThread;
+#[cfg(feature = "async")]
+pub(crate) use client_thread::Reply;
 pub(crate) use cluster::{ClusterMember, MemberOptions, QuorumProtocol};
 pub(crate) use conversion::convert_to_cluster;
 pub(crate) use disk_reserve::DEFAULT_RESERVE_BYTES;
@@ -470,7 +474,13 @@ impl Node {
 
     /// Catches up with the controller's metadata, or gives up if the controller does not respond soon.
     pub(crate) fn sync_metadata(&self) {
-        drop(self.scheduler.block_on(self.controller.sync_metadata(self.env.request_deadline())));
+        drop(self.scheduler.block_on(self.sync_metadata_async()));
+    }
+
+    /// Like [`Self::sync_metadata`], but does not block the thread.
+    pub(crate) fn sync_metadata_async(&self) -> impl Future<Output = Result<()>> + use<> {
+        let (controller, deadline) = (Arc::clone(&self.controller), self.env.request_deadline());
+        async move { controller.sync_metadata(deadline).await }
     }
 
     /// Creates the client through which a producer reaches the leaders of a cluster.

@@ -190,6 +190,14 @@ impl Scheduler {
         if self.background_threads { self.start_threads(tasks).inspect_err(|_| self.stop_threads()) } else { Ok(()) }
     }
 
+    pub(super) const fn env(&self) -> &Arc<Environment> {
+        &self.env
+    }
+
+    pub(super) const fn has_background_threads(&self) -> bool {
+        self.background_threads
+    }
+
     pub(crate) const fn executor(&self) -> &Arc<Executor> {
         &self.executor
     }

@@ -3,6 +3,8 @@
 //! The accumulator is a [`ScheduledTask`]. The scheduler runs it to append batches whose linger time has expired.
 
 use std::sync::Arc;
+#[cfg(feature = "async")]
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::buffer_pool::Buffer;
 use super::builder::BufferFullPolicy;
@@ -20,12 +22,20 @@ use crate::sync::{self, Signal};
 pub(super) struct RecordAccumulator {
     pub(super) context: Arc<ProducerContext>,
     pub(super) linger_queue: Arc<LingerQueue<PartitionQueue>>,
+    /// Whether the producer's thread has a job queued that reclaims memory.
+    #[cfg(feature = "async")]
+    is_reclaim_queued: AtomicBool,
 }
 
 impl RecordAccumulator {
     pub(super) fn new(context: &Arc<ProducerContext>) -> Arc<Self> {
         let linger_queue = Arc::new(LingerQueue::new(context.config.linger));
-        Arc::new(Self { context: Arc::clone(context), linger_queue })
+        Arc::new(Self {
+            context: Arc::clone(context),
+            linger_queue,
+            #[cfg(feature = "async")]
+            is_reclaim_queued: AtomicBool::new(false),
+        })
     }
 
     /// Creates the queue for one partition of `topic`.
@@ -89,6 +99,25 @@ impl RecordAccumulator {
         }
     }
 
+    /// Waits until a batch for a record of `bytes` fits in memory. The producer's thread reclaims memory meanwhile.
+    #[cfg(feature = "async")]
+    pub(super) async fn memory_available(self: &Arc<Self>, bytes: usize) {
+        let (pool, batch_size) = (&self.context.buffer_pool, self.context.config.batch_size);
+        let check = || {
+            let is_available = bytes.max(batch_size) <= pool.limit() - pool.used();
+            if !is_available && !self.is_reclaim_queued.swap(true, Ordering::AcqRel) {
+                let accumulator = Arc::clone(self);
+                self.context.run_blocking(move || {
+                    accumulator.is_reclaim_queued.swap(false, Ordering::AcqRel);
+                    // Dropping the buffer wakes the waiters.
+                    drop(accumulator.reclaim_buffer(bytes, batch_size));
+                });
+            }
+            is_available.then_some(())
+        };
+        pool.freed_async.until(check).await;
+    }
+
     /// Flushes open batches, oldest first, until the allocation succeeds. Skips queues with a batch in flight.
     fn reclaim_buffer(&self, bytes: usize, batch_size: usize) -> Option<Buffer> {
         let mut last_tried = None;
@@ -133,11 +162,12 @@ impl RecordAccumulator {
         self.fail_unacknowledged(&Error::TransactionAborted);
     }
 
-    fn fail_unacknowledged(&self, error: &Error) {
+    /// Waits for the batches that other threads are appending or queueing, and fails those that a cluster has not
+    /// acknowledged.
+    pub(super) fn fail_unacknowledged(&self, error: &Error) {
         for queue in self.linger_queue.incomplete_queues() {
+            drop(queue.flush_batch(None));
             if let Some(sender) = queue.cluster_sender() {
-                // This waits for a thread that has taken a batch but not queued it yet.
-                drop(queue.flush_batch(None));
                 sender.fail_all(error);
             }
         }
@@ -162,7 +192,11 @@ impl ScheduledTask for RecordAccumulator {
 
     fn run(&self, now: ClockReading) {
         for (batch_id, queue) in self.linger_queue.expired(now.monotonic) {
-            log_if_failed(&queue, &queue.flush_expired(batch_id));
+            // The timer thread also ends an async send's wait for memory, so it must not block on that producer's disk.
+            if self.context.append_thread().is_some() {
+                self.linger_queue.mark_in_flight(batch_id);
+            }
+            self.context.run_blocking(move || log_if_failed(&queue, &queue.flush_expired(batch_id)));
         }
         self.linger_queue.refresh_deadline();
     }

@@ -24,6 +24,9 @@ pub(super) struct BufferPool {
     limit: usize,
     state: Mutex<State>,
     freed: Event,
+    /// Fires together with `freed`.
+    #[cfg(feature = "async")]
+    pub(super) freed_async: sync::Notify,
 }
 
 #[derive(Debug, Default)]
@@ -51,7 +54,13 @@ pub(super) struct Buffer {
 
 impl BufferPool {
     pub(super) fn new(limit: usize) -> Arc<Self> {
-        Arc::new(Self { limit, state: Mutex::default(), freed: Event::new() })
+        Arc::new(Self {
+            limit,
+            state: Mutex::default(),
+            freed: Event::new(),
+            #[cfg(feature = "async")]
+            freed_async: sync::Notify::default(),
+        })
     }
 
     /// Returns the memory limit in bytes.
@@ -60,7 +69,7 @@ impl BufferPool {
     }
 
     /// Returns the total capacity of the buffers in use.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "async"))]
     pub(super) fn used(&self) -> usize {
         self.state.lock().used
     }
@@ -95,6 +104,8 @@ impl BufferPool {
     /// Wakes waiting threads, because memory was released or can now be reclaimed.
     pub(super) fn notify(&self) {
         self.freed.notify();
+        #[cfg(feature = "async")]
+        self.freed_async.notify();
     }
 }
 

@@ -48,7 +48,7 @@ impl Default for BufferFullPolicy {
 /// ```
 #[must_use]
 pub struct ProducerBuilder {
-    node: Arc<Node>,
+    pub(super) node: Arc<Node>,
     pub(super) config: ProducerConfig,
 }
 

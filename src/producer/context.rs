@@ -1,13 +1,14 @@
 //! State shared by a producer's partition queues: configuration, identity, buffer pool and failures.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use super::buffer_pool::BufferPool;
 use super::builder::ProducerConfig;
 use super::transaction_manager::TransactionManager;
 use crate::error::{CloseReason, Error, Result};
-use crate::node::Node;
+use crate::node::executor::Task;
 use crate::node::produce::ProduceClient;
+use crate::node::{ClientThread, Node};
 use crate::sync::Mutex;
 use crate::types::{Acks, ProducerId};
 
@@ -20,7 +21,18 @@ pub(super) struct ProducerContext {
     /// Set if the producer is transactional.
     pub(super) txn_manager: Option<Arc<TransactionManager>>,
     pub(super) client: ProduceClient,
+    /// Set by the first send with a callback, or when an async producer is opened.
+    pub(super) thread: OnceLock<ProducerThread>,
     failures: Mutex<Failures>,
+}
+
+/// The thread that waits for syncs on behalf of delivery callbacks and futures, and then runs or wakes them.
+pub(super) struct ProducerThread {
+    pub(super) jobs: ClientThread<()>,
+    /// Whether the thread also does the blocking work of a send, because the caller is an async task.
+    pub(super) appends_batches: bool,
+    /// Fails the unacknowledged batches if the node fails, so that their callbacks run.
+    pub(super) _failure_watch: Task<()>,
 }
 
 /// Tracks failed batches so that `flush` can report them.
@@ -44,10 +56,25 @@ impl ProducerContext {
             node,
             txn_manager,
             buffer_pool: BufferPool::new(config.buffer_memory),
+            thread: OnceLock::new(),
             failures: Mutex::default(),
             producer_id,
             config,
         })
+    }
+
+    /// Returns the thread that appends batches if the producer is async.
+    #[inline]
+    pub(super) fn append_thread(&self) -> Option<&ClientThread<()>> {
+        self.thread.get().filter(|thread| thread.appends_batches).map(|thread| &thread.jobs)
+    }
+
+    /// Runs `work` on the calling thread, or queues it if the producer is async.
+    pub(super) fn run_blocking(&self, work: impl FnOnce() + Send + 'static) {
+        match self.append_thread() {
+            Some(thread) => thread.submit(|()| work()),
+            None => work(),
+        }
     }
 
     #[cold]

@@ -92,6 +92,18 @@ impl Delivery {
         Some(Ok(self.metadata(appended)))
     }
 
+    /// Passes a copy of this delivery to `callback` on the producer's thread, once [`Self::wait`] needs at most a sync.
+    pub(super) fn on_complete(&self, callback: impl FnOnce(Self) + Send + 'static) {
+        let delivery = Self::new(Arc::clone(&self.batch), self.index, self.timestamp);
+        self.batch.on_complete(Box::new(move || callback(delivery)));
+    }
+
+    /// Makes an async producer's thread flush the record's batch.
+    #[cfg(feature = "async")]
+    pub(super) fn request_flush(&self) -> Result<()> {
+        self.batch.request_flush()
+    }
+
     fn required_sync(&self, appended: BatchMetadata) -> Option<(&StandaloneSender, AppendTicket)> {
         let queue = &self.batch.queue;
         queue.standalone_sender().zip(appended.ticket).filter(|_| queue.acks() == Acks::All)

@@ -141,6 +141,10 @@ impl BatchId {
         self.0
     }
 
+    pub(super) const fn is_newer_than(self, other: Self) -> bool {
+        self.1 > other.1
+    }
+
     fn next(self) -> Self {
         Self(self.0, self.1 + 1)
     }

@@ -94,7 +94,7 @@ impl ProducerMetadata {
         drop(routes);
         self.evict_deleted();
         if let Some(previous) = previous.filter(|previous| previous.topic.id != route.topic.id) {
-            previous.fail_pending();
+            self.fail_pending(previous);
         }
         Ok(route)
     }
@@ -118,8 +118,13 @@ impl ProducerMetadata {
         self.eviction_version.store(version, Ordering::Release);
         drop(routes);
         for route in deleted {
-            route.fail_pending();
+            self.fail_pending(route);
         }
+    }
+
+    /// Fails the pending batches of a deleted topic.
+    fn fail_pending(&self, route: Arc<TopicRoute>) {
+        self.accumulator.context.run_blocking(move || route.queues.iter().for_each(|queue| queue.fail_pending()));
     }
 }
 
@@ -183,13 +188,6 @@ impl TopicRoute {
     ) -> bool {
         let partitions = partition_count(&self.queues);
         partitions > 1 && self.sticky.update(index, bytes, is_batch_ready, config.batch_size, partitions)
-    }
-
-    /// Fails the pending batches of a deleted topic.
-    fn fail_pending(&self) {
-        for queue in &self.queues {
-            queue.fail_pending();
-        }
     }
 }
 

@@ -8,9 +8,12 @@
 //! a [`Delivery`] before the record is durable. Call [`Delivery::wait`] or [`Producer::flush`] to wait for the
 //! acknowledgement that [`ProducerBuilder::acks`] selects.
 //!
-//! A producer starts no threads and can be shared between threads. A batch is appended by the thread that fills it,
-//! waits on one of its records, flushes, or needs its memory. If no thread does, the log appends it when its [linger
+//! A producer can be cloned and shared between threads. A batch is appended by the thread that fills it, waits on one
+//! of its records, flushes, or needs its memory. If no thread does, the log appends it when its [linger
 //! time](ProducerBuilder::linger) expires.
+//!
+//! A producer starts a thread only for [delivery callbacks](Producer::send_with_callback) and, with the `async`
+//! feature, for [futures](crate::guide::async_services).
 //!
 //! In a cluster, a producer on any node sends each batch to the leader of its partition. It follows leader changes and
 //! retries until the [delivery timeout](ProducerBuilder::delivery_timeout), without duplicating or reordering records.
@@ -28,6 +31,10 @@
 // - Incomplete batches never exceed the buffer memory limit.
 
 mod accumulator;
+#[cfg(feature = "async")]
+mod async_producer;
+#[cfg(feature = "async")]
+mod async_transaction;
 mod buffer_pool;
 mod builder;
 mod cluster_sender;
@@ -52,10 +59,14 @@ use std::fmt;
 use std::sync::{Arc, Weak};
 
 use crate::error::{Error, Result};
-use crate::node::{Node, ScheduledTask};
+use crate::node::{ClientThread, Node, ScheduledTask};
 use crate::record::builder::Record;
 use crate::types::{ProducerId, Timestamp};
 
+#[cfg(feature = "async")]
+pub use async_producer::{AsyncProducer, DeliveryFuture};
+#[cfg(feature = "async")]
+pub use async_transaction::{AsyncTransaction, AsyncTransactionalProducer};
 pub use builder::{BufferFullPolicy, ProducerBuilder};
 pub use delivery::{Delivery, RecordMetadata};
 pub use partitioner::{DefaultPartitioner, KeySpreadPartitioner, Partitioner, PartitionerContext, murmur2};
@@ -63,7 +74,7 @@ pub use transaction::{Transaction, TransactionalProducer, TransactionalProducerB
 
 use accumulator::RecordAccumulator;
 use builder::ProducerConfig;
-use context::ProducerContext;
+use context::{ProducerContext, ProducerThread};
 use metadata::{ProducerMetadata, TopicRoute};
 use partition_queue::{AcceptedRecord, PushResult};
 use standalone_sender::StandaloneSender;
@@ -75,9 +86,10 @@ use transaction_manager::TransactionManager;
 /// same holds for records with the same key, as long as the partition count does not change. A failed batch does not
 /// affect later batches.
 ///
-/// `send` takes `&self`, so threads can share a producer by reference. Dropping the producer appends its open batches
-/// without waiting for a sync, and only logs failures. Use [`Producer::close`] to wait and to receive errors. In a
-/// cluster, the batches are sent in the background for as long as the log is open.
+/// Threads can share a producer by reference or by cloning it. Clones share their batches, memory and producer id.
+/// Dropping the last clone appends the open batches without waiting for a sync, and only logs failures. Use
+/// [`Producer::close`] to wait and to receive errors. In a cluster, the batches are sent in the background for as long
+/// as the log is open.
 ///
 /// ```
 /// use taffrail::{Log, Record, TopicConfig};
@@ -101,11 +113,17 @@ use transaction_manager::TransactionManager;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[doc(alias = "KafkaProducer")]
+#[derive(Clone)]
 pub struct Producer {
     context: Arc<ProducerContext>,
     accumulator: Arc<RecordAccumulator>,
     metadata: Arc<ProducerMetadata>,
+    _close_guard: Arc<CloseGuard>,
 }
+
+/// The number of jobs waiting for the producer's thread at which a send with a callback blocks. A job runs the callbacks
+/// of at most one batch.
+const MAX_QUEUED_CALLBACK_JOBS: usize = 4096;
 
 impl Producer {
     fn new(
@@ -122,7 +140,25 @@ impl Producer {
         for task in tasks {
             context.node.scheduler().register(task);
         }
-        Self { context, accumulator, metadata }
+        Self { _close_guard: Arc::new(CloseGuard(Arc::clone(&accumulator))), context, accumulator, metadata }
+    }
+
+    fn start_thread(node: &Node) -> Result<ClientThread<()>> {
+        ClientThread::start(node.scheduler(), "taffrail-send", || Some(()))
+    }
+
+    /// Makes `jobs` the producer's thread, unless it already has one.
+    fn attach_thread(&self, jobs: ClientThread<()>, appends_batches: bool) -> &ProducerThread {
+        self.context.thread.get_or_init(|| {
+            let (node, accumulator) = (Arc::clone(&self.context.node), Arc::downgrade(&self.accumulator));
+            let watch = self.context.node.scheduler().executor().spawn(async move {
+                node.env().failed().await;
+                if let (Some(accumulator), Err(error)) = (accumulator.upgrade(), node.check_open()) {
+                    accumulator.fail_unacknowledged(&error);
+                }
+            });
+            ProducerThread { jobs, appends_batches, _failure_watch: watch }
+        })
     }
 
     /// Adds a record to its partition's open batch, and appends the batch if it is full.
@@ -173,7 +209,61 @@ impl Producer {
         self.send_with_policy(topic, record.borrow(), BufferFullPolicy::Fail)
     }
 
+    /// Sends a record like [`Self::send`], and passes the result of [`Delivery::wait`] to `callback` when it is known.
+    ///
+    /// The callback runs exactly once, even if the producer or the log is closed first. Unlike waiting, it does not
+    /// shorten the batch's [linger time](ProducerBuilder::linger).
+    ///
+    /// Callbacks run one at a time on a thread of this producer, which the first call starts. Those for the records
+    /// that one thread sent to one partition run in the same order. No lock is held, so a callback may send or flush. A
+    /// panic in a callback affects nothing else. If the callbacks fall thousands of batches behind, this call blocks
+    /// until they have caught up.
+    ///
+    /// Equivalent to Kafka's `send(record, callback)`.
+    ///
+    /// ```
+    /// use taffrail::{Log, Record, TopicConfig};
+    /// # let directory = tempfile::tempdir()?;
+    /// # let log = Log::open(directory.path())?;
+    /// # log.ensure_topic("orders", TopicConfig::new())?;
+    /// let producer = log.producer().open()?;
+    /// producer.send_with_callback("orders", Record::new("placed"), |result| match result {
+    ///     Ok(metadata) => println!("durable at offset {}", metadata.offset),
+    ///     Err(error) => eprintln!("failed to store the order: {error}"),
+    /// })?;
+    /// producer.flush()?; // The callback has run.
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// The record is not sent and the callback is not called if this returns an error:
+    ///
+    /// - [`Error::InvalidConfig`] if the log has no [background threads](crate::LogBuilder::background_threads). Use
+    ///   [`Delivery::try_wait`] instead.
+    /// - [`Error::Io`] if the thread cannot be started.
+    /// - Any error of [`Self::send`].
+    pub fn send_with_callback<'r>(
+        &self,
+        topic: &str,
+        record: impl Borrow<Record<'r>>,
+        callback: impl FnOnce(Result<RecordMetadata>) + Send + 'static,
+    ) -> Result<()> {
+        let ProducerThread { jobs, .. } = match self.context.thread.get() {
+            Some(thread) => thread,
+            None => self.attach_thread(Self::start_thread(&self.context.node)?, /* appends_batches */ false),
+        };
+        jobs.check_running()?;
+        if jobs.queued_jobs() >= MAX_QUEUED_CALLBACK_JOBS {
+            jobs.wait_for_jobs();
+        }
+        self.send(topic, record)?.on_complete(|delivery| callback(delivery.wait()));
+        Ok(())
+    }
+
     /// Blocks until every record sent so far has failed or is acknowledged according to [`Acks`](crate::Acks).
+    ///
+    /// It also waits until their [callbacks](Self::send_with_callback) have returned, unless it is called from one.
     ///
     /// # Errors
     ///
@@ -185,12 +275,20 @@ impl Producer {
     /// learn its result.
     pub fn flush(&self) -> Result<()> {
         let already_reported = self.context.reported_failure_count();
-        if self.is_in_cluster() {
+        let result = if self.is_in_cluster() {
             let scheduler = self.context.node.scheduler();
-            let completed =
-                scheduler.block_on(scheduler.executor().call_then_poll_tasks(|| self.accumulator.send_all()));
-            return self.context.report_failures(already_reported).and(completed);
+            scheduler.block_on(scheduler.executor().call_then_poll_tasks(|| self.accumulator.send_all()))
+        } else {
+            self.append_and_sync()
+        };
+        if let Some(thread) = self.context.thread.get() {
+            thread.jobs.wait_for_jobs();
         }
+        self.context.report_failures(already_reported).and(result)
+    }
+
+    /// In a standalone log, appends all batches and waits until they are durable. Returns only the errors of syncs.
+    fn append_and_sync(&self) -> Result<()> {
         self.accumulator.flush_open_batches();
         let queues = self.metadata.queues();
         for queue in &queues {
@@ -198,15 +296,14 @@ impl Producer {
             drop(queue.flush_batch(None));
         }
         let senders = queues.iter().filter_map(|queue| queue.standalone_sender());
-        let durable = senders.map(StandaloneSender::wait_all_durable).fold(Ok(()), Result::and);
-        self.context.report_failures(already_reported).and(durable)
+        senders.map(StandaloneSender::wait_all_durable).fold(Ok(()), Result::and)
     }
 
-    /// Flushes and closes the producer. Existing deliveries remain valid.
+    /// Flushes the producer, and closes it unless it has other clones. Existing deliveries remain valid.
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`Self::flush`]. The producer is closed regardless.
+    /// Returns the same errors as [`Self::flush`]. This handle is dropped regardless.
     pub fn close(self) -> Result<()> {
         self.flush()
     }
@@ -239,8 +336,7 @@ impl Producer {
                     let batch_size = queue.batch_size(route.compression);
                     buffer = Some(accumulator.allocate_buffer(record.batch_size_bytes(), batch_size, policy)?);
                 }
-                // A failure is reported through the batch's deliveries.
-                PushResult::BatchFull(batch_id) => drop(queue.flush_batch(Some(batch_id))),
+                PushResult::BatchFull(batch_id) => queue.flush_full_batch(batch_id),
                 PushResult::Accepted(_) => {}
             }
         }
@@ -265,9 +361,8 @@ impl Producer {
             self.context.node.scheduler().wake();
         }
         if let Some(batch_id) = full_batch {
-            // A failure is reported through the batch's deliveries.
-            drop(route.queue(partition)?.flush_batch(Some(batch_id)));
-            if let Some(error) = delivery.size_error() {
+            route.queue(partition)?.flush_full_batch(batch_id);
+            if let Some(error) = delivery.size_error().filter(|_| self.context.append_thread().is_none()) {
                 return Err(error);
             }
         }
@@ -275,18 +370,25 @@ impl Producer {
     }
 }
 
-impl Drop for Producer {
+/// Closes the producer when its last clone is dropped.
+struct CloseGuard(Arc<RecordAccumulator>);
+
+impl Drop for CloseGuard {
     fn drop(&mut self) {
-        self.accumulator.close();
-        if self.is_in_cluster() {
-            // Keep the accumulator registered, so that closing the log drains or fails the remaining batches.
-            let (accumulator, completion) = (Arc::clone(&self.accumulator), self.accumulator.send_all());
-            let keep_alive = async move {
-                completion.await;
-                drop(accumulator);
-            };
-            self.context.node.scheduler().executor().spawn(keep_alive).detach();
-        }
+        let accumulator = Arc::clone(&self.0);
+        self.0.context.run_blocking(move || {
+            accumulator.close();
+            let node = Arc::clone(&accumulator.context.node);
+            if node.env().cluster().is_some() {
+                // Keep the accumulator registered, so that closing the log drains or fails the remaining batches.
+                let completion = accumulator.send_all();
+                let keep_alive = async move {
+                    completion.await;
+                    drop(accumulator);
+                };
+                node.scheduler().executor().spawn(keep_alive).detach();
+            }
+        });
     }
 }
 

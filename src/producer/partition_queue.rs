@@ -4,17 +4,24 @@
 //!   send ──(fill lock)──▶ open batch ──(send lock)──▶ standalone sender or cluster sender
 //! ```
 //!
-//! The **fill lock** (`open_batch`) is held while one record is encoded. The **send lock** is held from taking a batch
+//! The **fill lock** (`batches`) is held while one record is encoded. The **send lock** is held from taking a batch
 //! until the sender has appended or queued it, but never while waiting for its acknowledgement. Batches are therefore
 //! sent in the order in which they were filled, by any thread, while `send` fills the next one. The lock order is send,
 //! then fill or cluster sender, then linger queue or buffer pool.
 //!
+//! An async producer's `send` must not take the send lock. It moves a full batch to a queue instead, which the
+//! producer's thread sends. Flushing a batch first sends the full batches before it.
+//!
 //! Invariants:
 //!
 //! - Records keep their push order, within a batch and across batches.
-//! - Every batch is open, owned by the holder of the send lock, queued in the cluster sender, or complete.
+//! - Every batch is open, full, owned by the holder of the send lock, queued in the cluster sender, or complete.
 
+use std::collections::VecDeque;
 use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+#[cfg(feature = "async")]
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use super::buffer_pool::Buffer;
@@ -41,8 +48,16 @@ pub(super) struct PartitionQueue {
     topic: Arc<str>,
     index: u32,
     limits: BatchLimits,
-    open_batch: Mutex<Option<ProducerBatch>>,
+    batches: Mutex<UnsentBatches>,
     sender: Sender,
+}
+
+/// The batches that no thread has taken yet.
+#[derive(Default)]
+struct UnsentBatches {
+    /// The batches before `open`, oldest first. Always empty unless the producer is async.
+    full: VecDeque<ProducerBatch>,
+    open: Option<ProducerBatch>,
 }
 
 enum Sender {
@@ -106,7 +121,7 @@ impl PartitionQueue {
             topic: Arc::clone(&topic.name),
             index,
             limits,
-            open_batch: Mutex::new(None),
+            batches: Mutex::default(),
             sender,
         })
     }
@@ -161,7 +176,7 @@ impl PartitionQueue {
         compression: Compression,
         buffer: &mut Option<Buffer>,
     ) -> Result<PushResult> {
-        let mut open_batch = self.open_batch.lock();
+        let open_batch = &mut self.batches.lock().open;
         let mut must_wake_scheduler = false;
         let batch = match &mut *open_batch {
             Some(batch) if !self.has_room(batch, record, timestamp) => {
@@ -179,13 +194,14 @@ impl PartitionQueue {
         let index = match batch.push(record, timestamp) {
             Ok(index) => index,
             Err(error) => {
-                self.discard_if_empty(&mut open_batch);
+                self.discard_if_empty(open_batch);
                 return Err(error);
             }
         };
         let size = batch.buffer.builder.size_bytes();
         let full_batch = (size >= self.fill_limit(batch)).then(|| batch.completion.id);
-        batch.filled_by_one_record = full_batch.is_some() && batch.buffer.builder.len() == 1;
+        batch.filled_by_one_record =
+            full_batch.is_some() && batch.buffer.builder.len() == 1 && self.context.append_thread().is_none();
         Ok(PushResult::Accepted(AcceptedRecord {
             batch: Arc::clone(&batch.completion),
             index,
@@ -235,13 +251,26 @@ impl PartitionQueue {
         }
     }
 
-    /// Waits for the send lock, then sends the open batch. If `batch_id` is given, only that batch is sent.
+    /// Flushes a batch that `send` found full. An async producer's thread does so in the background.
+    #[inline]
+    pub(super) fn flush_full_batch(self: &Arc<Self>, batch_id: BatchId) {
+        // A failure is reported through the batch's deliveries.
+        let Some(thread) = self.context.append_thread() else { return drop(self.flush_batch(Some(batch_id))) };
+        let mut batches = self.batches.lock();
+        let Some(batch) = batches.open.take_if(|batch| batch.completion.id == batch_id) else { return };
+        batches.full.push_back(batch);
+        drop(batches);
+        let queue = Arc::clone(self);
+        thread.submit(move |()| drop(queue.flush_batch(Some(batch_id))));
+    }
+
+    /// Waits for the send lock, then sends the unsent batches. If `batch_id` is given, later batches are not sent.
     ///
     /// An error is also reported through the batch's deliveries. In a cluster, most errors occur only later.
     pub(super) fn flush_batch(&self, batch_id: Option<BatchId>) -> Result<()> {
         let result = match &self.sender {
-            Sender::Standalone(sender) => self.append_batch(sender, &mut sender.send_state.lock(), batch_id),
-            Sender::Cluster { sender, send_lock } => self.send_batch(sender, &mut send_lock.lock(), batch_id),
+            Sender::Standalone(sender) => self.append_batches(sender, &mut sender.send_state.lock(), batch_id),
+            Sender::Cluster { sender, send_lock } => self.send_batches(sender, &mut send_lock.lock(), batch_id),
         };
         self.notify_unlocked();
         result
@@ -252,9 +281,9 @@ impl PartitionQueue {
     pub(super) fn try_flush_batch(&self, batch_id: BatchId) -> Option<Result<()>> {
         let batch_id = Some(batch_id);
         let result = match &self.sender {
-            Sender::Standalone(sender) => self.append_batch(sender, &mut *sender.send_state.try_lock()?, batch_id),
+            Sender::Standalone(sender) => self.append_batches(sender, &mut *sender.send_state.try_lock()?, batch_id),
             Sender::Cluster { sender, .. } if !sender.is_idle() => return None,
-            Sender::Cluster { sender, send_lock } => self.send_batch(sender, &mut *send_lock.try_lock()?, batch_id),
+            Sender::Cluster { sender, send_lock } => self.send_batches(sender, &mut *send_lock.try_lock()?, batch_id),
         };
         self.notify_unlocked();
         Some(result)
@@ -264,11 +293,8 @@ impl PartitionQueue {
     /// open instead, so that the buffer memory does not fill up with nearly empty batches.
     pub(super) fn flush_expired(self: &Arc<Self>, batch_id: BatchId) -> Result<()> {
         let Sender::Cluster { sender, send_lock } = &self.sender else { return self.flush_batch(Some(batch_id)) };
-        if !sender.has_backlog() {
-            return self.flush_batch(Some(batch_id));
-        }
         let mut deferred_flush = send_lock.lock();
-        if self.open_batch.lock().as_ref().is_some_and(|batch| batch.completion.id == batch_id) {
+        let result = if sender.has_backlog() && self.batches.lock().is_only_open_batch(batch_id) {
             self.linger_queue.mark_in_flight(batch_id);
             let (queue, sender) = (Arc::clone(self), Arc::clone(sender));
             *deferred_flush = Some(self.context.node.scheduler().executor().spawn(async move {
@@ -276,10 +302,13 @@ impl PartitionQueue {
                 // A failure is reported through the batch's deliveries.
                 drop(queue.flush_batch(Some(batch_id)));
             }));
-        }
+            Ok(())
+        } else {
+            self.send_batches(sender, &mut deferred_flush, Some(batch_id))
+        };
         drop(deferred_flush);
         self.notify_unlocked();
-        Ok(())
+        result
     }
 
     /// Wakes threads waiting for memory, which may have skipped this queue while its send lock was held.
@@ -287,8 +316,41 @@ impl PartitionQueue {
         self.context.buffer_pool.notify();
     }
 
-    fn append_batch(&self, sender: &StandaloneSender, state: &mut SendState, batch_id: Option<BatchId>) -> Result<()> {
-        let Some(batch) = self.take_batch(batch_id) else { return Ok(()) };
+    /// Takes the unsent batches one at a time, up to `last` or else the current newest, and passes them to `send`.
+    /// Returns the first error. The caller must hold the send lock.
+    fn take_batches(&self, mut last: Option<BatchId>, mut send: impl FnMut(ProducerBatch) -> Result<()>) -> Result<()> {
+        let mut result = Ok(());
+        loop {
+            let mut batches = self.batches.lock();
+            last = last.or_else(|| batches.newest());
+            let Some(batch) = last.and_then(|last| batches.pop_oldest(last)) else { return result };
+            drop(batches);
+            let is_last = last == Some(batch.completion.id);
+            result = result.and(send(batch));
+            if is_last {
+                return result;
+            }
+        }
+    }
+
+    fn append_batches(&self, sender: &StandaloneSender, state: &mut SendState, last: Option<BatchId>) -> Result<()> {
+        self.take_batches(last, |batch| self.append_batch(sender, state, batch))
+    }
+
+    fn send_batches(
+        &self,
+        sender: &Arc<ClusterSender>,
+        deferred_flush: &mut Option<Task<()>>,
+        last: Option<BatchId>,
+    ) -> Result<()> {
+        self.take_batches(last, |batch| {
+            // Only the oldest unsent batch is ever deferred.
+            *deferred_flush = None;
+            self.send_batch(sender, batch)
+        })
+    }
+
+    fn append_batch(&self, sender: &StandaloneSender, state: &mut SendState, batch: ProducerBatch) -> Result<()> {
         self.linger_queue.mark_in_flight(batch.completion.id);
         let mut in_flight =
             InFlightBatch { batch, result: Err(Error::Internal("a thread panicked while appending the batch")) };
@@ -305,22 +367,9 @@ impl PartitionQueue {
         result
     }
 
-    /// Takes the open batch, so that the next record starts a new one.
-    fn take_batch(&self, batch_id: Option<BatchId>) -> Option<ProducerBatch> {
-        let mut open_batch = self.open_batch.lock();
-        open_batch.take_if(|batch| batch_id.is_none_or(|id| id == batch.completion.id))
-    }
-
-    /// Compresses the open batch and passes it to `sender`.
-    fn send_batch(
-        &self,
-        sender: &Arc<ClusterSender>,
-        deferred_flush: &mut Option<Task<()>>,
-        batch_id: Option<BatchId>,
-    ) -> Result<()> {
-        let Some(batch) = self.take_batch(batch_id) else { return Ok(()) };
+    /// Compresses a batch and passes it to `sender`.
+    fn send_batch(&self, sender: &Arc<ClusterSender>, batch: ProducerBatch) -> Result<()> {
         let ProducerBatch { mut buffer, completion, compression, filled_by_one_record } = batch;
-        *deferred_flush = None;
         self.linger_queue.mark_in_flight(completion.id);
         if compression != Compression::None {
             buffer.attach_compression_buffer();
@@ -380,10 +429,10 @@ impl PartitionQueue {
         }
     }
 
-    /// Returns the partition if it has an open batch, and the producer has yet to add it to the transaction.
+    /// Returns the partition if it has an unsent batch, and the producer has yet to add it to the transaction.
     pub(super) fn pending_txn_partition(&self, producer: ProducerIdentity) -> Option<TxnPartition> {
         let sender = self.standalone_sender().filter(|sender| !sender.is_in_transaction(producer))?;
-        self.open_batch.lock().is_some().then(|| sender.txn_partition())
+        self.batches.lock().newest().map(|_| sender.txn_partition())
     }
 
     /// Fails all batches that are not acknowledged. Called after the topic is deleted.
@@ -406,6 +455,22 @@ impl PartitionQueue {
 impl fmt::Debug for PartitionQueue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("PartitionQueue").field("topic", &self.topic).field("index", &self.index).finish_non_exhaustive()
+    }
+}
+
+impl UnsentBatches {
+    fn newest(&self) -> Option<BatchId> {
+        self.open.as_ref().or(self.full.back()).map(|batch| batch.completion.id)
+    }
+
+    fn is_only_open_batch(&self, batch_id: BatchId) -> bool {
+        self.full.is_empty() && self.newest() == Some(batch_id)
+    }
+
+    /// Removes the oldest batch, unless it is newer than `last`.
+    fn pop_oldest(&mut self, last: BatchId) -> Option<ProducerBatch> {
+        let is_due = |batch: &mut ProducerBatch| !batch.completion.id.is_newer_than(last);
+        if self.full.is_empty() { self.open.take_if(is_due) } else { self.full.pop_front_if(is_due) }
     }
 }
 
@@ -434,11 +499,22 @@ pub(super) struct BatchCompletion {
     pub(super) queue: Arc<PartitionQueue>,
     id: BatchId,
     result: OnceLock<Result<BatchMetadata>>,
+    /// Run on the producer's thread once `result` is set.
+    callbacks: Mutex<Vec<Box<dyn FnOnce() + Send>>>,
+    #[cfg(feature = "async")]
+    is_flush_requested: AtomicBool,
 }
 
 impl BatchCompletion {
     fn new(queue: &Arc<PartitionQueue>, id: BatchId) -> Arc<Self> {
-        Arc::new(Self { queue: Arc::clone(queue), id, result: OnceLock::new() })
+        Arc::new(Self {
+            queue: Arc::clone(queue),
+            id,
+            result: OnceLock::new(),
+            callbacks: Mutex::default(),
+            #[cfg(feature = "async")]
+            is_flush_requested: AtomicBool::new(false),
+        })
     }
 
     /// Returns the append result, or `None` if the batch is open or in flight.
@@ -448,14 +524,52 @@ impl BatchCompletion {
 
     /// Sets the result, and records a failure for the next flush to report. If `send_returns_size_error` is set, a size
     /// error is not recorded, because `send` returns it directly.
-    fn complete(&self, result: Result<BatchMetadata>, send_returns_size_error: bool) {
+    fn complete(self: &Arc<Self>, result: Result<BatchMetadata>, send_returns_size_error: bool) {
         if let Err(error) = &result
             && !(send_returns_size_error && is_too_large(error))
         {
             self.queue.context.record_failure(error);
         }
         drop(self.result.set(result));
+        if self.queue.context.thread.get().is_some() && !self.callbacks.lock().is_empty() {
+            self.submit_callbacks();
+        }
         self.queue.linger_queue.remove(self.id);
+    }
+
+    /// Runs `callback` on the producer's thread, which must have been started, once the result is set.
+    pub(super) fn on_complete(self: &Arc<Self>, callback: Box<dyn FnOnce() + Send>) {
+        let mut callbacks = self.callbacks.lock();
+        callbacks.push(callback);
+        // If there are earlier callbacks, the job that runs them also runs this one.
+        if callbacks.len() == 1 && self.result.get().is_some() {
+            self.submit_callbacks();
+        }
+    }
+
+    fn submit_callbacks(self: &Arc<Self>) {
+        let (Some(thread), batch) = (self.queue.context.thread.get(), Arc::clone(self)) else { return };
+        thread.jobs.submit(move |()| {
+            let callbacks = std::mem::take(&mut *batch.callbacks.lock());
+            for callback in callbacks {
+                if catch_unwind(AssertUnwindSafe(callback)).is_err() {
+                    trace::warn(batch.queue.context.node.directory(), || "a delivery callback panicked");
+                }
+            }
+        });
+    }
+
+    /// Makes an async producer's thread flush the batch as if its linger time had expired.
+    #[cfg(feature = "async")]
+    pub(super) fn request_flush(&self) -> Result<()> {
+        let Some(thread) = self.queue.context.append_thread() else { return Ok(()) };
+        thread.check_running()?;
+        if self.result.get().is_none() && !self.is_flush_requested.swap(true, Ordering::Relaxed) {
+            let (queue, id) = (Arc::clone(&self.queue), self.id);
+            // A failure is stored in `self.result`.
+            thread.submit(move |()| drop(queue.flush_expired(id)));
+        }
+        Ok(())
     }
 
     /// Waits for the result, flushing the batch first if it is still open.

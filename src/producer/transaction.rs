@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::builder::ProducerBuilder;
-use super::delivery::Delivery;
+use super::delivery::{Delivery, RecordMetadata};
 use super::partitioner::Partitioner;
 use super::transaction_manager::{TransactionManager, TxnPartition, abortable_error};
 use super::{BufferFullPolicy, Producer};
@@ -38,7 +38,7 @@ use crate::types::{Compression, ProducerEpoch, ProducerId};
 /// consumers cannot see it earlier anyway.
 #[must_use]
 pub struct TransactionalProducerBuilder {
-    node: Arc<Node>,
+    pub(super) node: Arc<Node>,
     pub(super) id: String,
     pub(super) timeout: Duration,
     pub(super) producer: ProducerBuilder,
@@ -131,7 +131,13 @@ impl TransactionalProducerBuilder {
         let identity = node.txn_client().init_producer_id(&id, timeout)?;
         let txn_manager = TransactionManager::new(id, identity);
         let producer = Producer::new(node, config, None, Some(Arc::clone(&txn_manager)));
-        Ok(TransactionalProducer { producer, txn_manager, timeout, state: SessionState::Ready })
+        Ok(TransactionalProducer {
+            producer,
+            txn_manager,
+            timeout,
+            state: SessionState::Ready,
+            offset_statuses: Mutex::default(),
+        })
     }
 }
 
@@ -175,10 +181,12 @@ impl fmt::Debug for TransactionalProducerBuilder {
 /// ```
 #[doc(alias = "KafkaProducer")]
 pub struct TransactionalProducer {
-    producer: Producer,
-    txn_manager: Arc<TransactionManager>,
+    pub(super) producer: Producer,
+    pub(super) txn_manager: Arc<TransactionManager>,
     timeout: Duration,
     state: SessionState,
+    /// Notifies consumers when the offsets sent in the open transaction are committed.
+    offset_statuses: Mutex<Vec<TxnOffsetsStatus>>,
 }
 
 /// The state left by the previous transaction, which `begin` must resolve first.
@@ -235,7 +243,13 @@ impl TransactionalProducer {
         };
         self.state = SessionState::Ready;
         self.txn_manager.begin(identity);
-        Ok(Transaction { producer: self, is_ended: false, offset_statuses: Mutex::default() })
+        self.offset_statuses.lock().clear();
+        Ok(self.open_transaction())
+    }
+
+    /// Returns a handle to the transaction that [`Self::begin`] has started.
+    pub(super) const fn open_transaction(&mut self) -> Transaction<'_> {
+        Transaction { producer: self, is_ended: false }
     }
 
     /// Closes the producer. No records are buffered between transactions.
@@ -378,8 +392,10 @@ impl TransactionalProducer {
 
     /// Discards the unwritten records. Returns `true` if the coordinator has to abort the transaction.
     fn prepare_abort(&mut self) -> Result<bool> {
-        let may_be_registered = self.txn_manager.end();
+        self.txn_manager.end();
         self.producer.accumulator.abort_batches();
+        // Check only now, because an append that was running on another thread may have added its partition.
+        let may_be_registered = self.txn_manager.may_be_registered();
         self.producer.context.discard_failures();
         if let (false, _) | (true, SessionState::Fenced(_)) = (may_be_registered, &self.state) {
             return Ok(false);
@@ -438,8 +454,6 @@ impl fmt::Debug for TransactionalProducer {
 pub struct Transaction<'p> {
     producer: &'p mut TransactionalProducer,
     is_ended: bool,
-    /// Notifies consumers when the offsets sent in this transaction are committed.
-    offset_statuses: Mutex<Vec<TxnOffsetsStatus>>,
 }
 
 impl Transaction<'_> {
@@ -453,14 +467,28 @@ impl Transaction<'_> {
     /// Returns the same errors as [`Producer::send`], or [`Error::TransactionAbortable`] if the transaction has already
     /// failed. After any error, the transaction can only be aborted.
     pub fn send<'r>(&self, topic: &str, record: impl Borrow<Record<'r>>) -> Result<Delivery> {
-        let result = match self.producer.txn_manager.failure() {
-            Some(failure) => Err(abortable_error(&failure)),
-            None => self.producer.producer.send(topic, record),
-        };
-        if let Err(error) = &result {
-            self.producer.txn_manager.record_failure(error);
-        }
-        result
+        let TransactionalProducer { producer, txn_manager, .. } = &*self.producer;
+        txn_manager.check_not_failed()?;
+        producer.send(topic, record).inspect_err(|error| txn_manager.record_failure(error))
+    }
+
+    /// Sends a record as part of the transaction, like [`Producer::send_with_callback`].
+    ///
+    /// A successful result means that the record is written, not that the transaction has committed.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Self::send`] and [`Producer::send_with_callback`]. After any error, the transaction can
+    /// only be aborted.
+    pub fn send_with_callback<'r>(
+        &self,
+        topic: &str,
+        record: impl Borrow<Record<'r>>,
+        callback: impl FnOnce(Result<RecordMetadata>) + Send + 'static,
+    ) -> Result<()> {
+        let TransactionalProducer { producer, txn_manager, .. } = &*self.producer;
+        txn_manager.check_not_failed()?;
+        producer.send_with_callback(topic, record, callback).inspect_err(|error| txn_manager.record_failure(error))
     }
 
     /// Adds a consumer's offsets to the transaction, like Kafka's `sendOffsetsToTransaction`.
@@ -509,14 +537,12 @@ impl Transaction<'_> {
     #[doc(alias = "sendOffsetsToTransaction")]
     pub fn send_offsets(&self, txn_offsets: TransactionOffsets) -> Result<()> {
         let status = txn_offsets.status.clone();
-        let result = match self.producer.txn_manager.failure() {
-            Some(failure) => Err(abortable_error(&failure)),
-            None => self.producer.send_offsets(txn_offsets),
-        };
+        let result =
+            self.producer.txn_manager.check_not_failed().and_then(|()| self.producer.send_offsets(txn_offsets));
         match &result {
             Ok(()) => {
                 status.mark_accepted();
-                self.offset_statuses.lock().push(status);
+                self.producer.offset_statuses.lock().push(status);
             }
             Err(error) => {
                 status.mark_rejected();
@@ -558,7 +584,7 @@ impl Transaction<'_> {
         // If the commit failed, `drop` cleans up.
         self.is_ended = result.is_ok();
         if self.is_ended {
-            self.offset_statuses.lock().iter().for_each(TxnOffsetsStatus::mark_committed);
+            self.producer.offset_statuses.lock().iter().for_each(TxnOffsetsStatus::mark_committed);
         }
         result
     }

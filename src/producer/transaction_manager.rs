@@ -96,10 +96,14 @@ impl TransactionManager {
         };
     }
 
-    /// Rejects further batches. Returns `true` if the coordinator may have registered the transaction.
-    pub(super) fn end(&self) -> bool {
-        let mut state = self.state.lock();
-        state.phase = Phase::Idle;
+    /// Rejects further batches.
+    pub(super) fn end(&self) {
+        self.state.lock().phase = Phase::Idle;
+    }
+
+    /// Returns `true` if the coordinator may have registered the transaction.
+    pub(super) fn may_be_registered(&self) -> bool {
+        let state = self.state.lock();
         state.has_implicit_add || state.has_unconfirmed_partitions || !state.partitions.is_empty()
     }
 
@@ -127,6 +131,11 @@ impl TransactionManager {
     /// Returns the error that prevents the transaction from committing, if any.
     pub(super) fn failure(&self) -> Option<Error> {
         self.state.lock().failure.clone()
+    }
+
+    /// Returns [`Error::TransactionAbortable`] if the transaction has failed.
+    pub(super) fn check_not_failed(&self) -> Result<()> {
+        self.failure().map_or(Ok(()), |failure| Err(abortable_error(&failure)))
     }
 
     /// Adds a partition to the open transaction if necessary, and returns the transaction's producer id and epoch.

@@ -2,6 +2,7 @@
 
 mod batches;
 mod buffer_memory;
+mod callbacks;
 mod config;
 mod failures;
 mod fixture;

@@ -1,0 +1,294 @@
+//! A consumer and a reader for `async` code.
+
+use std::fmt;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures_core::Stream;
+
+use super::async_poller::{AsyncPoller, BlockingClient};
+use super::builder::ConsumerBuilder;
+use super::committed_offset::CommittedOffset;
+use super::consumer_record::ConsumerRecord;
+use super::consumer_records::ConsumerRecords;
+use super::fetcher::Fetcher;
+use super::handle::Consumer;
+use super::reader::{Reader, ReaderBuilder};
+#[cfg(doc)]
+use crate::error::Error;
+use crate::error::Result;
+use crate::group::TransactionOffsets;
+use crate::types::TopicPartition;
+
+impl ConsumerBuilder {
+    /// Opens a consumer for `async` code, and starts its thread.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidConfig`] if the log has no
+    /// [background threads](crate::LogBuilder::background_threads), [`Error::Io`] if the thread cannot be started, or
+    /// any error of [`Self::open`].
+    ///
+    /// # Cancellation safety
+    ///
+    /// Dropping the future has no effect on the group, because only the first poll joins it.
+    pub async fn open_async(self) -> Result<AsyncConsumer> {
+        Ok(AsyncConsumer { poller: AsyncPoller::open(Arc::clone(&self.node), || self.open()).await? })
+    }
+}
+
+/// A [`Consumer`] whose methods return futures, created by [`ConsumerBuilder::open_async`]. It is also a [`Stream`] of
+/// records, which ends after it has reported that the log is closed.
+///
+/// The futures work on any executor, and never wait for the disk or the network on its threads. The consumer has one
+/// thread of its own for that, which also runs the [`RebalanceListener`](super::RebalanceListener). If the listener
+/// panics, so does the future that was waiting for the poll.
+///
+/// A record counts as read only when a future or the stream returns it. Commits of the fetch positions, including
+/// automatic ones, never cover an unread record. Dropping the consumer leaves the group in the background, without
+/// committing. See [Async services](crate::guide::async_services).
+///
+/// ```
+/// use taffrail::{Log, Record, TopicConfig};
+/// # let directory = tempfile::tempdir()?;
+/// # let log = Log::open(directory.path())?;
+/// # log.ensure_topic("orders", TopicConfig::new())?;
+/// # log.producer().open()?.send("orders", Record::new("placed"))?.wait()?;
+/// # tokio::runtime::Builder::new_current_thread().build()?.block_on(async {
+/// let mut consumer = log.consumer("billing").subscribe(["orders"]).open_async().await?;
+/// for record in consumer.poll().await? {
+///     println!("{}-{} {:?}", record.topic(), record.partition(), record.value_str());
+/// }
+/// consumer.commit().await?;
+/// consumer.close().await
+/// # })?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+pub struct AsyncConsumer {
+    poller: AsyncPoller<Consumer>,
+}
+
+impl AsyncConsumer {
+    /// Waits for records from one partition, like [`Consumer::poll`] without a timeout. The result is never empty.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Consumer::poll`].
+    ///
+    /// # Cancellation safety
+    ///
+    /// If the future is dropped, the next call returns its records or its error, so it can be used with a timeout or in
+    /// a `select!` loop. Until then, the poll continues in the background and takes part in rebalances.
+    pub async fn poll(&mut self) -> Result<ConsumerRecords> {
+        self.poller.poll().await
+    }
+
+    /// Returns the next record, like the [`Stream`]. It polls only when the previous poll's records are used up, which
+    /// must happen within [`max_poll_interval`](ConsumerBuilder::max_poll_interval).
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Consumer::poll`].
+    ///
+    /// # Cancellation safety
+    ///
+    /// The same as for [`Self::poll`]: dropping the future loses no record.
+    pub async fn recv(&mut self) -> Result<ConsumerRecord> {
+        poll_fn(|context| self.poller.poll_record(context)).await
+    }
+
+    /// Commits the offsets after the records that were returned so far, like [`Consumer::commit`].
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Consumer::commit`].
+    ///
+    /// # Cancellation safety
+    ///
+    /// If the future is dropped, the commit may still happen, but does not cover records that are returned later. If it
+    /// does not happen or fails, the next commit includes its offsets.
+    pub async fn commit(&mut self) -> Result<()> {
+        self.poller.call_keeping_records(Consumer::commit).await
+    }
+
+    /// Commits explicit offsets, like [`Consumer::commit_offsets`].
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Consumer::commit_offsets`].
+    ///
+    /// # Cancellation safety
+    ///
+    /// If the future is dropped, the commit may still happen, but never after a later one.
+    pub async fn commit_offsets(
+        &mut self,
+        offsets: impl IntoIterator<Item = (impl Into<TopicPartition>, impl Into<CommittedOffset>)>,
+    ) -> Result<()> {
+        let offsets: Vec<(TopicPartition, CommittedOffset)> =
+            offsets.into_iter().map(|(partition, offset)| (partition.into(), offset.into())).collect();
+        self.poller.call_keeping_records(|consumer| consumer.commit_offsets(offsets)).await
+    }
+
+    /// Returns the offsets that [`Self::commit`] would commit, like [`Consumer::transaction_offsets`].
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Forked`] in a forked child process.
+    ///
+    /// # Cancellation safety
+    ///
+    /// Dropping the future is the same as dropping its result.
+    pub async fn transaction_offsets(&mut self) -> Result<TransactionOffsets> {
+        self.poller.call_keeping_records(|consumer| Ok(consumer.transaction_offsets())).await
+    }
+
+    /// Runs `operation` on the consumer's thread, where it can use any method of [`Consumer`] and may block.
+    ///
+    /// The fetch positions are those of the first unread records. Records that were fetched but not returned yet are
+    /// fetched again afterwards. If `operation` panics, so does the future.
+    ///
+    /// ```
+    /// # use taffrail::{Log, TopicConfig};
+    /// # let directory = tempfile::tempdir()?;
+    /// # let log = Log::open(directory.path())?;
+    /// # log.ensure_topic("orders", TopicConfig::new())?;
+    /// # tokio::runtime::Builder::new_current_thread().build()?.block_on(async {
+    /// let mut consumer = log.consumer("billing").assign([("orders", 0)]).open_async().await?;
+    /// consumer.call(|consumer| consumer.seek_to_end("orders")).await
+    /// # })?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of `operation`, or [`Error::Forked`] in a forked child process.
+    ///
+    /// # Cancellation safety
+    ///
+    /// If the future is dropped, `operation` runs either completely, before any later call, or not at all. Do not poll
+    /// in it, because those records would be lost with the future.
+    pub async fn call<R: Send + 'static>(
+        &mut self,
+        operation: impl FnOnce(&mut Consumer) -> Result<R> + Send + 'static,
+    ) -> Result<R> {
+        self.poller.call(operation).await
+    }
+
+    /// Closes the consumer and leaves the group, like [`Consumer::close`].
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Consumer::close`].
+    ///
+    /// # Cancellation safety
+    ///
+    /// If the future is dropped, the consumer still leaves the group, but may skip the automatic commit and the
+    /// listener.
+    pub async fn close(mut self) -> Result<()> {
+        self.poller.call(Consumer::close_in_place).await
+    }
+}
+
+impl Stream for AsyncConsumer {
+    type Item = Result<ConsumerRecord>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.poller.poll_stream(context)
+    }
+}
+
+impl fmt::Debug for AsyncConsumer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("AsyncConsumer").finish_non_exhaustive()
+    }
+}
+
+impl BlockingClient for Consumer {
+    fn fetcher(&mut self) -> &mut Fetcher {
+        &mut self.core.fetcher
+    }
+
+    fn poll_until_woken(&mut self) -> Result<ConsumerRecords> {
+        self.poll(Duration::MAX)
+    }
+}
+
+impl ReaderBuilder {
+    /// Opens a reader for `async` code, and starts its thread. The future can be dropped at any time.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidConfig`] if the log has no
+    /// [background threads](crate::LogBuilder::background_threads), [`Error::Io`] if the thread cannot be started, or
+    /// any error of [`Self::open`].
+    pub async fn open_async(self) -> Result<AsyncReader> {
+        Ok(AsyncReader { poller: AsyncPoller::open(Arc::clone(&self.node), || self.open()).await? })
+    }
+}
+
+/// A [`Reader`] whose methods return futures, created by [`ReaderBuilder::open_async`]. It is also a [`Stream`] of
+/// records, which ends after it has reported that the log is closed.
+///
+/// It has one thread of its own, and its methods have the same cancellation safety as those of [`AsyncConsumer`].
+pub struct AsyncReader {
+    poller: AsyncPoller<Reader>,
+}
+
+impl AsyncReader {
+    /// Waits for records from one partition, like [`AsyncConsumer::poll`]. Dropping the future loses no record.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Reader::poll`].
+    pub async fn poll(&mut self) -> Result<ConsumerRecords> {
+        self.poller.poll().await
+    }
+
+    /// Returns the next record, like the [`Stream`]. Dropping the future loses no record.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Reader::poll`].
+    pub async fn recv(&mut self) -> Result<ConsumerRecord> {
+        poll_fn(|context| self.poller.poll_record(context)).await
+    }
+
+    /// Runs `operation` on the reader's thread, like [`AsyncConsumer::call`].
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of `operation`, or [`Error::Forked`] in a forked child process.
+    pub async fn call<R: Send + 'static>(
+        &mut self,
+        operation: impl FnOnce(&mut Reader) -> Result<R> + Send + 'static,
+    ) -> Result<R> {
+        self.poller.call(operation).await
+    }
+}
+
+impl Stream for AsyncReader {
+    type Item = Result<ConsumerRecord>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.poller.poll_stream(context)
+    }
+}
+
+impl fmt::Debug for AsyncReader {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("AsyncReader").finish_non_exhaustive()
+    }
+}
+
+impl BlockingClient for Reader {
+    fn fetcher(&mut self) -> &mut Fetcher {
+        &mut self.fetcher
+    }
+
+    fn poll_until_woken(&mut self) -> Result<ConsumerRecords> {
+        self.poll(Duration::MAX)
+    }
+}

@@ -1,0 +1,254 @@
+//! Polls a consumer or reader on its own thread, on behalf of futures that can be dropped at any time.
+//!
+//! A poll advances the fetch position before the application has received the records. The [`AsyncPoller`] keeps the
+//! poll in progress and its *unread* records, so they outlive any future.
+//!
+//! Invariant: whenever the thread runs the client's code, the fetch position is at or before the first unread record.
+//! No commit can therefore include one, whether it is explicit, automatic or made by a rebalance listener.
+
+use std::future::poll_fn;
+use std::iter::Peekable;
+use std::pin::Pin;
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll, ready};
+
+use super::consumer_record::ConsumerRecord;
+use super::consumer_records::{ConsumerRecords, IntoConsumerRecords};
+use super::fetcher::Fetcher;
+use super::membership::MembershipManager;
+use super::position::{FetchPosition, Position};
+use super::waker::PollWaker;
+use crate::error::{Error, Result};
+use crate::node::{ClientThread, Node, Reply};
+use crate::types::{Offset, TopicId};
+
+/// A consumer or a reader.
+pub(super) trait BlockingClient: 'static {
+    fn fetcher(&mut self) -> &mut Fetcher;
+
+    /// Polls without a timeout. The result is empty only if the waker interrupts the poll.
+    fn poll_until_woken(&mut self) -> Result<ConsumerRecords>;
+}
+
+pub(super) struct AsyncPoller<C> {
+    node: Arc<Node>,
+    thread: ClientThread<C>,
+    waker: PollWaker,
+    state: State,
+    /// Set once the stream has returned the error of a closed log.
+    has_stream_ended: bool,
+}
+
+#[derive(Default)]
+enum State {
+    #[default]
+    Idle,
+    Polling(Reply<Option<Box<Unread>>>),
+    Fetched(Box<Unread>),
+    /// The error of a poll, which the application has not received yet.
+    Failed(Error),
+}
+
+impl<C: BlockingClient> AsyncPoller<C> {
+    pub(super) async fn open(node: Arc<Node>, open: impl FnOnce() -> Result<C> + Send + 'static) -> Result<Self> {
+        let thread = ClientThread::open(node.scheduler(), "taffrail-poll", open).await?;
+        let waker = thread.call(|client| Ok(client.fetcher().waker().clone())).await?;
+        Ok(Self { node, thread, waker, state: State::Idle, has_stream_ended: false })
+    }
+
+    /// Returns the records of one poll.
+    pub(super) async fn poll(&mut self) -> Result<ConsumerRecords> {
+        if matches!(&self.state, State::Fetched(unread) if unread.last_returned.is_some()) {
+            // Fetch the rest again, without the records that were returned one by one.
+            self.start_poll();
+        }
+        Ok(poll_fn(|context| self.poll_unread(context)).await?.records)
+    }
+
+    /// Returns the next record.
+    pub(super) fn poll_record(&mut self, context: &mut Context<'_>) -> Poll<Result<ConsumerRecord>> {
+        loop {
+            let mut unread = ready!(self.poll_unread(context))?;
+            let Some(record) = unread.remaining.next() else { continue };
+            unread.last_returned = Some(record.offset());
+            if unread.remaining.peek().is_some() {
+                self.state = State::Fetched(unread);
+            }
+            return Poll::Ready(Ok(record));
+        }
+    }
+
+    /// Like [`Self::poll_record`], but ends after it has reported that the log is closed.
+    pub(super) fn poll_stream(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<ConsumerRecord>>> {
+        if self.has_stream_ended {
+            return Poll::Ready(None);
+        }
+        let result = ready!(self.poll_record(context));
+        self.has_stream_ended = result.is_err() && self.node.check_open().is_err();
+        Poll::Ready(Some(result))
+    }
+
+    /// Runs `operation` with the fetch position at the first unread record. The unread records are discarded.
+    pub(super) async fn call<R: Send + 'static>(
+        &mut self,
+        operation: impl FnOnce(&mut C) -> Result<R> + Send + 'static,
+    ) -> Result<R> {
+        self.interrupt_poll().await;
+        let job = move |client: &mut C| {
+            client.fetcher().waker().take_wakeup();
+            operation(client)
+        };
+        self.rewind_and_run(job).await
+    }
+
+    /// Like [`Self::call`], but keeps the unread records. `operation` must not poll or seek.
+    pub(super) async fn call_keeping_records<R: Send + 'static>(
+        &mut self,
+        operation: impl FnOnce(&mut C) -> Result<R> + Send + 'static,
+    ) -> Result<R> {
+        self.interrupt_poll().await;
+        let rewind = if let State::Fetched(unread) = &self.state { Some(unread.rewind()) } else { None };
+        let job = move |client: &mut C| {
+            let Some(rewind) = rewind else { return operation(client) };
+            rewind.replace_position(client.fetcher(), rewind.from, rewind.to);
+            let result = operation(client);
+            rewind.replace_position(client.fetcher(), rewind.to, rewind.from);
+            result
+        };
+        self.thread.call(job).await
+    }
+
+    /// Takes the unread records, polling until there are some.
+    fn poll_unread(&mut self, context: &mut Context<'_>) -> Poll<Result<Box<Unread>>> {
+        loop {
+            ready!(self.poll_reply(context));
+            match std::mem::take(&mut self.state) {
+                State::Fetched(unread) if unread.has_valid_lease() => return Poll::Ready(Ok(unread)),
+                State::Failed(error) => return Poll::Ready(Err(error)),
+                state => self.state = state,
+            }
+            self.start_poll();
+        }
+    }
+
+    fn start_poll(&mut self) {
+        self.state = State::Polling(self.rewind_and_run(|client| {
+            let records = client.poll_until_woken()?;
+            Ok(Unread::new(records, client.fetcher()).map(Box::new))
+        }));
+    }
+
+    /// Waits for the poll in progress, if there is one, and stores its result.
+    fn poll_reply(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        // The state is `Idle` meanwhile, because the reply resumes a panic of the rebalance listener.
+        self.state = match std::mem::take(&mut self.state) {
+            State::Polling(mut reply) => match Pin::new(&mut reply).poll(context) {
+                Poll::Pending => State::Polling(reply),
+                Poll::Ready(Ok(unread)) => unread.map_or(State::Idle, State::Fetched),
+                Poll::Ready(Err(error)) => State::Failed(error),
+            },
+            state => state,
+        };
+        if matches!(self.state, State::Polling(_)) { Poll::Pending } else { Poll::Ready(()) }
+    }
+
+    async fn interrupt_poll(&mut self) {
+        if matches!(self.state, State::Polling(_)) {
+            self.waker.wake();
+            poll_fn(|context| self.poll_reply(context)).await;
+        }
+    }
+
+    /// Discards the unread records. Queues `job` to run after the position has moved back to the first of them.
+    fn rewind_and_run<R: Send + 'static>(
+        &mut self,
+        job: impl FnOnce(&mut C) -> Result<R> + Send + 'static,
+    ) -> Reply<R> {
+        if let State::Fetched(unread) = &self.state {
+            let rewind = unread.rewind();
+            self.thread.submit(move |client| rewind.apply(client.fetcher()));
+            self.state = State::Idle;
+        }
+        self.thread.call(job)
+    }
+}
+
+impl<C> Drop for AsyncPoller<C> {
+    fn drop(&mut self) {
+        // End any poll in progress, so that the thread drops the client.
+        self.waker.wake();
+    }
+}
+
+/// The result of a poll, of which at least one record has not been returned to the application.
+struct Unread {
+    records: ConsumerRecords,
+    remaining: Peekable<IntoConsumerRecords>,
+    last_returned: Option<Offset>,
+    topic_id: TopicId,
+    /// The fetch position after the poll.
+    end: Position,
+    membership: Option<Weak<MembershipManager>>,
+}
+
+impl Unread {
+    /// Returns `None` if `records` is empty.
+    fn new(records: ConsumerRecords, fetcher: &Fetcher) -> Option<Self> {
+        let index = fetcher.assignment().index_of(records.topic(), records.partition())?;
+        let state = &fetcher.assignment().states()[index];
+        let FetchPosition::At(end) = state.fetch_position else { return None };
+        let (remaining, membership) =
+            (records.clone().into_iter().peekable(), fetcher.membership().map(Arc::downgrade));
+        Some(Self { records, remaining, last_returned: None, topic_id: state.topic_id(), end, membership })
+    }
+
+    /// Returns `false` if another member may own the partition by now.
+    fn has_valid_lease(&self) -> bool {
+        self.membership.as_ref().is_none_or(|member| member.upgrade().is_some_and(|member| member.can_fetch()))
+    }
+
+    fn rewind(&self) -> Rewind {
+        let Self { records, topic_id, end, .. } = self;
+        let to = records.position_after(self.last_returned);
+        Rewind {
+            topic: records.topic().to_owned(),
+            topic_id: *topic_id,
+            partition: records.partition(),
+            from: *end,
+            to,
+        }
+    }
+}
+
+/// Moves a fetch position back to the first unread record.
+struct Rewind {
+    topic: String,
+    topic_id: TopicId,
+    partition: u32,
+    from: Position,
+    to: Position,
+}
+
+impl Rewind {
+    /// Rewinds, and discards what was prefetched for the old position.
+    fn apply(&self, fetcher: &mut Fetcher) {
+        if let Some(index) = self.index_if_at(fetcher, self.from) {
+            fetcher.assignment_mut().set_position(index, FetchPosition::At(self.to));
+        }
+    }
+
+    /// Changes nothing but the position, which must be restored before the next fetch.
+    fn replace_position(&self, fetcher: &mut Fetcher, old: Position, new: Position) {
+        if let Some(index) = self.index_if_at(fetcher, old) {
+            fetcher.assignment_mut().state_mut(index).fetch_position = FetchPosition::At(new);
+        }
+    }
+
+    /// Returns the partition's index in the assignment, unless its topic was recreated or it is not at `position`.
+    fn index_if_at(&self, fetcher: &Fetcher, position: Position) -> Option<usize> {
+        fetcher.assignment().index_of(&self.topic, self.partition).filter(|&index| {
+            let state = &fetcher.assignment().states()[index];
+            state.topic_id() == self.topic_id && state.fetch_position == FetchPosition::At(position)
+        })
+    }
+}

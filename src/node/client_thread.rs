@@ -1,0 +1,186 @@
+//! A thread that runs one client's blocking calls and callbacks, in the order in which they were submitted.
+//!
+//! Each client that needs such a thread has its own, so a slow callback or an unreachable coordinator delays no other
+//! client, and never a heartbeat. For the rest of the node, it is an application thread: it may block on the disk and
+//! on other nodes, and closing the log does not wait for it.
+
+use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::thread::ThreadId;
+
+use crossbeam_channel::{Sender, bounded, unbounded};
+
+use super::Scheduler;
+use super::environment::Environment;
+use crate::error::{Error, Result};
+
+#[cfg(feature = "async")]
+pub(crate) use futures::Reply;
+
+type Job<T> = Box<dyn FnOnce(&mut T) + Send>;
+
+/// A handle to a thread that owns a `T`. Once all handles are dropped, the thread finishes its jobs, drops the `T` and
+/// exits.
+pub(crate) struct ClientThread<T> {
+    env: Arc<Environment>,
+    jobs: Sender<Job<T>>,
+    id: ThreadId,
+}
+
+impl<T: 'static> ClientThread<T> {
+    /// Starts a thread that creates its state with `init`. It exits at once if that returns `None`.
+    pub(crate) fn start(
+        scheduler: &Scheduler,
+        name: &str,
+        init: impl FnOnce() -> Option<T> + Send + 'static,
+    ) -> Result<Self> {
+        let env = Arc::clone(scheduler.env());
+        env.check_open()?;
+        if !scheduler.has_background_threads() {
+            let reason = "must be enabled to use futures or delivery callbacks".to_owned();
+            return Err(Error::InvalidConfig { setting: "background_threads", reason });
+        }
+        let (jobs, receiver) = unbounded::<Job<T>>();
+        let thread = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+            let Some(mut state) = init() else { return };
+            for job in receiver {
+                // The panic hook has already reported a panic.
+                drop(catch_unwind(AssertUnwindSafe(|| job(&mut state))));
+            }
+        });
+        let id = thread.map_err(|error| Error::io("start a thread for", env.directory(), error))?.thread().id();
+        Ok(Self { env, jobs, id })
+    }
+
+    /// Fails in a forked child process, where the thread does not exist.
+    pub(crate) fn check_running(&self) -> Result<()> {
+        self.env.check_not_forked()
+    }
+
+    /// Queues `job` without blocking. A panic ends only that job.
+    pub(crate) fn submit(&self, job: impl FnOnce(&mut T) + Send + 'static) {
+        // The receiver lives as long as any handle.
+        drop(self.jobs.send(Box::new(job)));
+    }
+
+    pub(crate) fn queued_jobs(&self) -> usize {
+        self.jobs.len()
+    }
+
+    /// Blocks until the jobs submitted so far have run. Returns immediately if called by one of the jobs.
+    pub(crate) fn wait_for_jobs(&self) {
+        if std::thread::current().id() != self.id && self.check_running().is_ok() {
+            let (sender, receiver) = bounded::<()>(0);
+            self.submit(move |_| drop(sender));
+            receiver.iter().for_each(drop);
+        }
+    }
+}
+
+impl<T> Clone for ClientThread<T> {
+    fn clone(&self) -> Self {
+        Self { env: Arc::clone(&self.env), jobs: self.jobs.clone(), id: self.id }
+    }
+}
+
+impl<T> fmt::Debug for ClientThread<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ClientThread").field("id", &self.id).finish_non_exhaustive()
+    }
+}
+
+/// Passes results to the application's futures. Their wakers are never called under a lock.
+#[cfg(feature = "async")]
+mod futures {
+    use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+    use std::pin::Pin;
+    use std::sync::Arc;
+    use std::task::{Context, Poll};
+
+    use super::{ClientThread, Scheduler};
+    use crate::error::{CloseReason, Result};
+    use crate::node::executor::TaskOutput;
+
+    /// A future for the result of a job. It resumes the job's panic. Dropping it does not cancel the job.
+    pub(crate) struct Reply<R>(Arc<TaskOutput<std::thread::Result<Result<R>>>>);
+
+    impl<R> Reply<R> {
+        /// Returns a reply, and a second handle on which to call [`Self::complete_with`].
+        pub(crate) fn pair() -> (Self, Self) {
+            let output = TaskOutput::new();
+            (Self(Arc::clone(&output)), Self(output))
+        }
+
+        pub(crate) fn complete_with(self, job: impl FnOnce() -> Result<R>) {
+            self.0.set(catch_unwind(AssertUnwindSafe(job)));
+        }
+    }
+
+    impl<R> Future for Reply<R> {
+        type Output = Result<R>;
+
+        fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<R>> {
+            self.0.poll(context).map(|result| result.unwrap_or_else(|panic| resume_unwind(panic)))
+        }
+    }
+
+    impl<T: 'static> ClientThread<T> {
+        /// Starts a thread that creates its state with `open`, and waits for the result.
+        pub(crate) async fn open(
+            scheduler: &Scheduler,
+            name: &str,
+            open: impl FnOnce() -> Result<T> + Send + 'static,
+        ) -> Result<Self> {
+            let (reply, responder) = Reply::pair();
+            let thread = Self::start(scheduler, name, move || {
+                let mut state = None;
+                responder.complete_with(|| open().map(|opened| state = Some(opened)));
+                state
+            })?;
+            reply.await.map(|()| thread)
+        }
+
+        /// Queues `job`, and returns a future for its result.
+        pub(crate) fn call<R: Send + 'static>(
+            &self,
+            job: impl FnOnce(&mut T) -> Result<R> + Send + 'static,
+        ) -> Reply<R> {
+            let (reply, responder) = Reply::pair();
+            match self.check_running() {
+                Ok(()) => self.submit(move |state| responder.complete_with(|| job(state))),
+                Err(error) => responder.complete_with(|| Err(error)),
+            }
+            reply
+        }
+    }
+
+    impl Scheduler {
+        /// Runs `future` on the node's executor, and waits for it without blocking. This is the counterpart of
+        /// [`Self::block_on`], and also fails if the node closes first. Dropping the result cancels `future`.
+        pub(crate) async fn run_for_client<R: Send + 'static>(
+            &self,
+            future: impl Future<Output = R> + Send + 'static,
+        ) -> Result<R> {
+            /// Delivers the result when the task ends, even if the executor drops it at shutdown.
+            struct Guard<R>(Arc<TaskOutput<Option<R>>>, Option<R>);
+
+            impl<R> Drop for Guard<R> {
+                fn drop(&mut self) {
+                    self.0.set(self.1.take());
+                }
+            }
+
+            self.env().check_open()?;
+            let output = TaskOutput::new();
+            let guard = Guard(Arc::clone(&output), None);
+            let _task = self.executor().spawn(async move {
+                let mut guard = guard;
+                guard.1 = Some(future.await);
+                drop(guard);
+            });
+            let result = std::future::poll_fn(|context| output.poll(context)).await;
+            result.ok_or_else(|| self.env().client_closed_error(CloseReason::LogClosed))
+        }
+    }
+}

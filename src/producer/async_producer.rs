@@ -1,0 +1,223 @@
+//! A producer for `async` code.
+//!
+//! A send only encodes the record into memory. The producer's thread appends full and awaited batches, and syncs them.
+
+use std::fmt;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use super::Producer;
+use super::builder::{BufferFullPolicy, ProducerBuilder};
+use super::delivery::{Delivery, RecordMetadata};
+use crate::clock::MonotonicTime;
+use crate::error::{Error, Result};
+use crate::node::{ClientThread, Reply};
+use crate::record::builder::Record;
+
+impl ProducerBuilder {
+    /// Opens a producer for `async` code, and starts its thread.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidConfig`] if the log has no
+    /// [background threads](crate::LogBuilder::background_threads), [`Error::Io`] if the thread cannot be started, or
+    /// any error of [`Self::open`].
+    ///
+    /// # Cancellation safety
+    ///
+    /// If the future is dropped, the producer is closed in the background.
+    pub async fn open_async(self) -> Result<AsyncProducer> {
+        let thread = Producer::start_thread(&self.node)?;
+        let producer = thread.call(|()| self.open()).await?;
+        Ok(AsyncProducer::new(producer, thread))
+    }
+}
+
+/// A [`Producer`] whose methods return futures, created by [`ProducerBuilder::open_async`].
+///
+/// The futures work on any executor, and never wait for the disk or the network on its threads. The producer has one
+/// thread of its own for that, however many tasks use it. Clones share the thread and the batches.
+///
+/// Dropping the last clone does not block. The open batches are appended in the background, at the latest by
+/// [`Log::close`](crate::Log::close). See [Async services](crate::guide::async_services).
+///
+/// ```
+/// use taffrail::{Log, Record, TopicConfig};
+/// # let directory = tempfile::tempdir()?;
+/// # let log = Log::open(directory.path())?;
+/// # log.ensure_topic("orders", TopicConfig::new())?;
+/// # tokio::runtime::Builder::new_current_thread().build()?.block_on(async {
+/// let producer = log.producer().open_async().await?;
+/// let delivery = producer.send("orders", Record::new("placed").key("customer-7")).await?;
+/// println!("durable at offset {}", delivery.await?.offset);
+/// producer.close().await
+/// # })?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Clone, Debug)]
+pub struct AsyncProducer {
+    producer: Producer,
+    thread: ClientThread<()>,
+}
+
+impl AsyncProducer {
+    /// Wraps a producer that has not sent anything yet.
+    pub(super) fn new(producer: Producer, thread: ClientThread<()>) -> Self {
+        producer.attach_thread(thread.clone(), /* appends_batches */ true);
+        Self { producer, thread }
+    }
+
+    /// Adds a record to its partition's open batch, like [`Producer::send`], and returns a future for its
+    /// acknowledgement.
+    ///
+    /// The first poll normally completes the send. It waits only for [buffer memory](ProducerBuilder::buffer_memory),
+    /// as [`BufferFullPolicy`] allows, or for the latest metadata before it reports an unknown topic or partition in a
+    /// cluster. Records for the same partition are stored in the order in which these futures completed.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Producer::send`], except that the [`DeliveryFuture`] reports a record that is too
+    /// large after compression.
+    ///
+    /// # Cancellation safety
+    ///
+    /// The record is accepted by the poll that returns `Ok`. If the future is dropped earlier, it is not sent.
+    pub async fn send(&self, topic: &str, record: Record<'_>) -> Result<DeliveryFuture> {
+        let context = &self.producer.context;
+        let (mut has_latest_metadata, mut deadline) = (!self.producer.is_in_cluster(), None);
+        loop {
+            let error = match self.producer.try_send(topic, &record) {
+                Ok(delivery) => return Ok(DeliveryFuture::new(delivery)),
+                Err(error) => error,
+            };
+            match (&error, context.config.buffer_full_policy) {
+                (Error::UnknownTopic { .. } | Error::UnknownPartition { .. }, _) if !has_latest_metadata => {
+                    drop(context.node.scheduler().run_for_client(context.node.sync_metadata_async()).await?);
+                    has_latest_metadata = true;
+                }
+                (Error::BufferExhausted { .. }, BufferFullPolicy::Block(timeout)) => {
+                    let now = context.node.clock().monotonic();
+                    if deadline.is_some_and(|deadline| deadline <= now) {
+                        return Err(error);
+                    }
+                    self.wait_for_memory(&record, *deadline.get_or_insert(now.after(timeout))).await?;
+                }
+                _ => return Err(error),
+            }
+        }
+    }
+
+    /// Sends a record like [`Self::send`], but never waits for metadata or for buffer memory.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::BufferExhausted`] immediately if no memory is available. Otherwise fails like [`Self::send`].
+    #[expect(clippy::needless_pass_by_value, reason = "takes the same arguments as `send`")]
+    pub fn try_send(&self, topic: &str, record: Record<'_>) -> Result<DeliveryFuture> {
+        self.producer.try_send(topic, &record).map(DeliveryFuture::new)
+    }
+
+    /// Waits until there is memory for a batch with `record`, or until `deadline`. The memory is not reserved.
+    async fn wait_for_memory(&self, record: &Record<'_>, deadline: MonotonicTime) -> Result<()> {
+        let scheduler = self.producer.context.node.scheduler();
+        let (accumulator, executor) = (Arc::clone(&self.producer.accumulator), Arc::clone(scheduler.executor()));
+        let bytes = usize::try_from(record.batch_size_bytes()).unwrap_or(usize::MAX);
+        let wait = async move {
+            executor.timeout_at(deadline, accumulator.memory_available(bytes)).await;
+        };
+        scheduler.run_for_client(wait).await
+    }
+
+    /// Waits until every record sent before the first poll has failed or is acknowledged, like [`Producer::flush`].
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Producer::flush`].
+    ///
+    /// # Cancellation safety
+    ///
+    /// If the future is dropped, the records are still written, and the next flush reports any failure.
+    pub async fn flush(&self) -> Result<()> {
+        let (context, producer) = (&self.producer.context, self.producer.clone());
+        let already_reported = context.reported_failure_count();
+        let result = if producer.is_in_cluster() {
+            let completion = self.thread.call(move |()| Ok(producer.accumulator.send_all())).await?;
+            context.node.scheduler().run_for_client(completion).await
+        } else {
+            // Record the failure, because this future may be gone by then.
+            let flush = move |(): &mut ()| {
+                producer.append_and_sync().inspect_err(|error| producer.context.record_failure(error))
+            };
+            self.thread.call(flush).await
+        };
+        // The failures of a deleted topic are recorded by a job that may have been queued meanwhile.
+        self.thread.call(|()| Ok(())).await?;
+        context.report_failures(already_reported).and(result)
+    }
+
+    /// Flushes the producer and drops this handle. Other clones remain usable.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Self::flush`].
+    ///
+    /// # Cancellation safety
+    ///
+    /// Dropping the future is the same as dropping this handle: the records are still written.
+    pub async fn close(self) -> Result<()> {
+        self.flush().await
+    }
+}
+
+/// A future for the acknowledgement of a record, with the same result as [`Delivery::wait`].
+///
+/// The first poll flushes the record's batch without waiting for [`linger`](ProducerBuilder::linger). Concurrent
+/// futures share one sync.
+///
+/// # Cancellation safety
+///
+/// The record is sent whether or not this future is polled, so it can be dropped at any time.
+pub struct DeliveryFuture {
+    delivery: Delivery,
+    /// Set by the first poll that finds no result.
+    reply: Option<Reply<RecordMetadata>>,
+}
+
+impl DeliveryFuture {
+    const fn new(delivery: Delivery) -> Self {
+        Self { delivery, reply: None }
+    }
+
+    /// Returns the index of the partition that the record was sent to.
+    #[must_use]
+    pub fn partition(&self) -> u32 {
+        self.delivery.partition()
+    }
+}
+
+impl Future for DeliveryFuture {
+    type Output = Result<RecordMetadata>;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let Self { delivery, reply } = self.get_mut();
+        let reply = if let Some(reply) = reply {
+            reply
+        } else {
+            if let Some(result) = delivery.try_wait() {
+                return Poll::Ready(result);
+            }
+            delivery.request_flush()?;
+            let (receiver, responder) = Reply::pair();
+            delivery.on_complete(move |delivery| responder.complete_with(|| delivery.wait()));
+            reply.insert(receiver)
+        };
+        Pin::new(reply).poll(context)
+    }
+}
+
+impl fmt::Debug for DeliveryFuture {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("DeliveryFuture").field(&self.delivery).finish()
+    }
+}

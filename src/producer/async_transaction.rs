@@ -1,0 +1,171 @@
+//! A transactional producer for `async` code.
+//!
+//! Records go through an [`AsyncProducer`]. A second thread owns the [`TransactionalProducer`] and makes its blocking
+//! calls in order, so a transaction always ends before the next one begins, even if their futures are dropped.
+
+use std::mem::ManuallyDrop;
+use std::sync::Arc;
+
+use super::Producer;
+use super::async_producer::{AsyncProducer, DeliveryFuture};
+#[cfg(doc)]
+use super::transaction::Transaction;
+use super::transaction::{TransactionalProducer, TransactionalProducerBuilder};
+use super::transaction_manager::TransactionManager;
+#[cfg(doc)]
+use crate::error::Error;
+use crate::error::Result;
+use crate::group::TransactionOffsets;
+use crate::node::{ClientThread, Reply};
+use crate::record::builder::Record;
+
+impl TransactionalProducerBuilder {
+    /// Opens a transactional producer for `async` code, and starts its two threads.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidConfig`] if the log has no
+    /// [background threads](crate::LogBuilder::background_threads), [`Error::Io`] if a thread cannot be started, or
+    /// any error of [`Self::open`].
+    ///
+    /// # Cancellation safety
+    ///
+    /// Once polled, the call continues if the future is dropped. It then still fences the producer that has the
+    /// transactional id at that time.
+    pub async fn open_async(self) -> Result<AsyncTransactionalProducer> {
+        let node = Arc::clone(&self.node);
+        let producer_thread = Producer::start_thread(&node)?;
+        let thread = ClientThread::open(node.scheduler(), "taffrail-txn", || self.open()).await?;
+        let (producer, txn_manager) =
+            thread.call(|opened| Ok((opened.producer.clone(), Arc::clone(&opened.txn_manager)))).await?;
+        Ok(AsyncTransactionalProducer { producer: AsyncProducer::new(producer, producer_thread), txn_manager, thread })
+    }
+}
+
+/// A [`TransactionalProducer`] whose methods return futures, created by [`TransactionalProducerBuilder::open_async`].
+///
+/// The futures work on any executor, and never wait for the disk or the network on its threads. Dropping the producer
+/// closes it without blocking.
+///
+/// ```
+/// use taffrail::{Log, Record, TopicConfig};
+/// # let directory = tempfile::tempdir()?;
+/// # let log = Log::open(directory.path())?;
+/// # log.ensure_topic("orders", TopicConfig::new())?;
+/// # log.ensure_topic("invoices", TopicConfig::new())?;
+/// # tokio::runtime::Builder::new_current_thread().build()?.block_on(async {
+/// let mut producer = log.transactional_producer("billing-1").open_async().await?;
+/// let transaction = producer.begin().await?;
+/// transaction.send("orders", Record::new("placed")).await?;
+/// transaction.send("invoices", Record::new("12.50")).await?;
+/// transaction.commit().await
+/// # })?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Debug)]
+pub struct AsyncTransactionalProducer {
+    producer: AsyncProducer,
+    txn_manager: Arc<TransactionManager>,
+    thread: ClientThread<TransactionalProducer>,
+}
+
+impl AsyncTransactionalProducer {
+    /// Returns the transactional id.
+    #[must_use]
+    pub fn id(&self) -> &str {
+        &self.txn_manager.id
+    }
+
+    /// Begins a transaction, like [`TransactionalProducer::begin`], once the previous one has ended.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`TransactionalProducer::begin`].
+    ///
+    /// # Cancellation safety
+    ///
+    /// If the future is dropped, no transaction is left open. If the call was retrying a commit whose result was
+    /// unknown, that result is not reported.
+    pub async fn begin(&mut self) -> Result<AsyncTransaction<'_>> {
+        // The coordinator learns of a transaction only through its first write, so an unused one needs no abort.
+        self.thread.call(|producer| producer.begin().map(std::mem::forget)).await?;
+        Ok(AsyncTransaction { producer: self })
+    }
+}
+
+/// An open transaction. Dropping it aborts it in the background.
+#[derive(Debug)]
+#[must_use = "a transaction is aborted when dropped"]
+pub struct AsyncTransaction<'p> {
+    producer: &'p mut AsyncTransactionalProducer,
+}
+
+impl AsyncTransaction<'_> {
+    /// Sends a record as part of the transaction, like [`Transaction::send`].
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`AsyncProducer::send`], or [`Error::TransactionAbortable`] if the transaction has
+    /// already failed. After any error, the transaction can only be aborted.
+    ///
+    /// # Cancellation safety
+    ///
+    /// If the future is dropped before it completes, the record is not sent, and the transaction can still commit.
+    pub async fn send(&self, topic: &str, record: Record<'_>) -> Result<DeliveryFuture> {
+        let AsyncTransactionalProducer { producer, txn_manager, .. } = &*self.producer;
+        txn_manager.check_not_failed()?;
+        producer.send(topic, record).await.inspect_err(|error| txn_manager.record_failure(error))
+    }
+
+    /// Adds a consumer's offsets to the transaction, like [`Transaction::send_offsets`].
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Transaction::send_offsets`].
+    ///
+    /// # Cancellation safety
+    ///
+    /// Once polled, the call continues if the future is dropped. A later commit includes the offsets, or fails.
+    pub async fn send_offsets(&self, offsets: TransactionOffsets) -> Result<()> {
+        self.producer.thread.call(|producer| ManuallyDrop::new(producer.open_transaction()).send_offsets(offsets)).await
+    }
+
+    /// Commits the transaction, like [`Transaction::commit`].
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Transaction::commit`].
+    ///
+    /// # Cancellation safety
+    ///
+    /// Dropping the future before its first poll aborts the transaction. After that, the commit continues and is still
+    /// atomic, but its result is not reported. A consumer whose offsets it included must then
+    /// [seek to its committed offsets](crate::Consumer::seek_to_committed), once the next
+    /// [`begin`](AsyncTransactionalProducer::begin) has completed.
+    pub async fn commit(self) -> Result<()> {
+        self.end(|producer| producer.open_transaction().commit()).await
+    }
+
+    /// Aborts the transaction, like [`Transaction::abort`].
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Transaction::abort`].
+    ///
+    /// # Cancellation safety
+    ///
+    /// The transaction is also aborted if the future is dropped.
+    pub async fn abort(self) -> Result<()> {
+        self.end(|producer| producer.open_transaction().abort()).await
+    }
+
+    fn end(self, end: fn(&mut TransactionalProducer) -> Result<()>) -> Reply<()> {
+        ManuallyDrop::new(self).producer.thread.call(end)
+    }
+}
+
+impl Drop for AsyncTransaction<'_> {
+    fn drop(&mut self) {
+        self.producer.thread.submit(|producer| drop(producer.open_transaction()));
+    }
+}

@@ -1,0 +1,212 @@
+//! Drops each future after every possible number of polls.
+
+use std::time::Duration;
+
+use taffrail::consumer::{AsyncConsumer, ConsumerRecords};
+use taffrail::storage::{Fault, MemoryStorage, OperationKind};
+use taffrail::{Log, Offset, Record, TopicConfig};
+
+use super::executor::{DropPoint, block_on, for_each_drop_point, on_executor, run_until};
+use super::fixture::Fixture;
+use crate::support::wait_until;
+
+const HOUR: Duration = Duration::from_secs(3600);
+const RECORDS: u64 = 6;
+
+in_every_setup!(
+    dropped_producer_futures_lose_no_accepted_record,
+    dropped_consumer_futures_lose_no_record_and_commit_no_unread_offset,
+    dropped_close_commits_no_unread_offset,
+    dropped_transaction_futures_keep_transactions_atomic,
+    dropped_open_leaves_the_log_usable,
+);
+
+fn dropped_producer_futures_lose_no_accepted_record(fixture: &Fixture) {
+    for_each_drop_point(|point| {
+        // There is memory for only one batch, so a send to the other partition has to wait.
+        let builder = fixture.log.producer().linger(HOUR).batch_size(200).buffer_memory(200);
+        let (topic, producer) = (fixture.create_topic(2), block_on(builder.open_async()).unwrap());
+        let send = |value, partition| block_on(producer.send(&topic, Record::new(value).partition(partition))).unwrap();
+
+        send("other partition", 1);
+        let accepted = run_until(point, producer.send(&topic, Record::new("send").partition(0))).map(Result::unwrap);
+        let delivered = run_until(point, send("delivery", 0)).map(Result::unwrap);
+        send("flush", 0);
+        let flushed = run_until(point, producer.flush()).map(Result::unwrap);
+        send("close", 0);
+        let closed = run_until(point, producer.close()).map(Result::unwrap);
+
+        let expected = &["send", "delivery", "flush", "close"][usize::from(accepted.is_none())..];
+        wait_until("the last record is written", || fixture.values(&topic).last().is_some_and(|last| last == "close"));
+        assert_eq!(fixture.values(&topic), expected, "{point:?}");
+        accepted.is_some() && delivered.is_some() && flushed.is_some() && closed.is_some()
+    });
+}
+
+#[test]
+fn dropped_flush_loses_no_failure() {
+    for_each_drop_point(|point| {
+        let storage = MemoryStorage::new(1);
+        let log = Log::builder("/log").storage(storage.shared()).open().unwrap();
+        log.create_topic("t", TopicConfig::new()).unwrap();
+        let producer = block_on(log.producer().idempotent(false).open_async()).unwrap();
+        block_on(producer.try_send("t", Record::new("durable")).unwrap()).unwrap();
+        storage.fail_when(|operation| (operation.kind == OperationKind::Sync).then_some(Fault::SyncFailure));
+        producer.try_send("t", Record::new("lost")).unwrap();
+        let result = run_until(point, producer.flush());
+        let has_completed = result.is_some();
+        assert!(result.unwrap_or_else(|| block_on(producer.flush())).is_err(), "{point:?}");
+        has_completed
+    });
+}
+
+/// A consumer that commits at every opportunity, and the offsets that it has returned.
+struct Session {
+    consumer: AsyncConsumer,
+    group: String,
+    read: Vec<u64>,
+}
+
+/// What a consumer has fetched when the future under test starts.
+#[derive(Clone, Copy, Debug)]
+enum Start {
+    Nothing,
+    /// The future of an earlier poll was dropped.
+    AbandonedPoll,
+    /// One of several fetched records was returned.
+    PartlyRead,
+}
+
+const STARTS: [Start; 3] = [Start::Nothing, Start::AbandonedPoll, Start::PartlyRead];
+
+impl Session {
+    fn new(fixture: &Fixture, topic: &str, start: Start) -> Self {
+        let group = fixture.new_name();
+        let builder = fixture.log.consumer(&group).subscribe([topic]).auto_commit(Duration::ZERO);
+        let mut session = Self { consumer: block_on(builder.open_async()).unwrap(), group, read: Vec::new() };
+        match start {
+            Start::Nothing => {}
+            Start::AbandonedPoll => {
+                let records = run_until(DropPoint { polls: 1, after_wakeup: true }, session.consumer.poll());
+                session.read.extend(records.iter().flatten().flat_map(offsets));
+            }
+            Start::PartlyRead => session.receive(),
+        }
+        session
+    }
+
+    fn receive(&mut self) {
+        self.read.push(block_on(self.consumer.recv()).unwrap().offset().0);
+    }
+
+    fn read_count(&self) -> u64 {
+        self.read.len() as u64
+    }
+}
+
+fn offsets(records: &ConsumerRecords) -> impl Iterator<Item = u64> {
+    records.iter().map(|record| record.offset().0)
+}
+
+fn dropped_consumer_futures_lose_no_record_and_commit_no_unread_offset(fixture: &Fixture) {
+    /// Runs one future. Returns the offsets that it read, or `None` if it was dropped.
+    type Operation = fn(&mut AsyncConsumer, &str, DropPoint) -> Option<Vec<u64>>;
+    let operations: [Operation; 6] = [
+        |consumer, _, point| Some(offsets(&run_until(point, consumer.poll())?.unwrap()).collect()),
+        |consumer, _, point| Some(vec![run_until(point, consumer.recv())?.unwrap().offset().0]),
+        |consumer, _, point| run_until(point, consumer.commit()).map(|_| Vec::new()),
+        |consumer, topic, point| {
+            run_until(point, consumer.commit_offsets([((topic, 0), Offset(0))])).map(|_| Vec::new())
+        },
+        |consumer, _, point| run_until(point, consumer.transaction_offsets()).map(|_| Vec::new()),
+        |consumer, _, point| run_until(point, consumer.call(taffrail::Consumer::commit)).map(|_| Vec::new()),
+    ];
+    let topic = fixture.topic_with_records(RECORDS);
+    for (index, operation) in operations.into_iter().enumerate() {
+        for start in STARTS {
+            for_each_drop_point(|point| {
+                let context = format!("operation {index}, {start:?}, {point:?}");
+                let mut session = Session::new(fixture, &topic, start);
+                if session.read_count() == RECORDS {
+                    return false; // The earlier poll completed before it could be dropped.
+                }
+                let read = operation(&mut session.consumer, &topic, point);
+                session.read.extend(read.iter().flatten());
+                assert!(fixture.committed(&session.group, &topic) <= session.read_count(), "{context}");
+                block_on(session.consumer.commit()).unwrap();
+                assert_eq!(fixture.committed(&session.group, &topic), session.read_count(), "{context}");
+                while session.read.last() != Some(&(RECORDS - 1)) {
+                    session.receive();
+                }
+                assert_eq!(session.read, (0..RECORDS).collect::<Vec<_>>(), "{context}");
+                read.is_some()
+            });
+        }
+    }
+}
+
+fn dropped_close_commits_no_unread_offset(fixture: &Fixture) {
+    let topic = fixture.topic_with_records(RECORDS);
+    for start in [Start::AbandonedPoll, Start::PartlyRead] {
+        for_each_drop_point(|point| {
+            let Session { consumer, group, read } = Session::new(fixture, &topic, start);
+            let closed = run_until(point, consumer.close()).map(Result::unwrap);
+            wait_until("the member leaves", || fixture.log.describe_group(&group).unwrap().members.is_empty());
+            let (committed, read) = (fixture.committed(&group, &topic), read.len() as u64);
+            assert!(committed == read || (closed.is_none() && committed < read), "{start:?}, {point:?}");
+            closed.is_some()
+        });
+    }
+}
+
+fn dropped_transaction_futures_keep_transactions_atomic(fixture: &Fixture) {
+    let input = fixture.topic_with_records(RECORDS);
+    let mut producer = block_on(fixture.log.transactional_producer("id").open_async()).unwrap();
+    for commits in [true, false] {
+        for_each_drop_point(|point| {
+            let (outputs, group) = ([fixture.create_topic(1), fixture.create_topic(1)], fixture.new_name());
+            let mut consumer = block_on(fixture.log.consumer(&group).subscribe([&input]).open_async()).unwrap();
+            block_on(consumer.recv()).unwrap();
+
+            let has_begun = on_executor(|| run_until(point, producer.begin()).map(Result::unwrap).is_some());
+            let transaction = block_on(producer.begin()).unwrap();
+            for topic in &outputs {
+                run_until(point, block_on(transaction.send(topic, Record::new("a"))).unwrap()).transpose().unwrap();
+            }
+            let offsets = block_on(consumer.transaction_offsets()).unwrap();
+            let has_sent_offsets = run_until(point, transaction.send_offsets(offsets)).map(Result::unwrap).is_some();
+            let ended =
+                if commits { run_until(point, transaction.commit()) } else { run_until(point, transaction.abort()) };
+
+            // The next transaction includes nothing from this one.
+            let next = block_on(producer.begin()).unwrap();
+            block_on(next.send(&outputs[0], Record::new("next"))).unwrap();
+            block_on(next.commit()).unwrap();
+            let is_committed = commits && point.polls > 0;
+            assert_eq!(fixture.values(&outputs[0]), ["a", "next"][usize::from(!is_committed)..], "{point:?}");
+            assert_eq!(fixture.values(&outputs[1]).len(), usize::from(is_committed), "{point:?}");
+            let topic = input.clone();
+            block_on(consumer.call(move |consumer| consumer.seek_to_committed(topic.as_str()))).unwrap();
+            assert_eq!(block_on(consumer.recv()).unwrap().offset().0, u64::from(is_committed), "{point:?}");
+            has_begun && has_sent_offsets && ended.map(Result::unwrap).is_some()
+        });
+    }
+}
+
+fn dropped_open_leaves_the_log_usable(fixture: &Fixture) {
+    let (log, topic) = (&fixture.log, fixture.topic_with_records(1));
+    for_each_drop_point(|point| {
+        on_executor(|| {
+            let opened = [
+                run_until(point, log.producer().open_async()).map(|result| drop(result.unwrap())),
+                run_until(point, log.transactional_producer(fixture.new_name()).open_async())
+                    .map(|result| drop(result.unwrap())),
+                run_until(point, log.consumer("g").subscribe([&topic]).open_async())
+                    .map(|result| drop(result.unwrap())),
+                run_until(point, log.reader().topics([&topic]).open_async()).map(|result| drop(result.unwrap())),
+            ];
+            opened.iter().all(Option::is_some)
+        })
+    });
+    assert_eq!(fixture.values(&topic), ["0"]);
+}

@@ -1,0 +1,120 @@
+//! Streams, rebalances and panics.
+
+use std::future::poll_fn;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::Pin;
+use std::time::Duration;
+
+use futures_core::Stream;
+use taffrail::consumer::{RebalanceContext, RebalanceListener};
+use taffrail::{Error, Offset, Record, Result, TopicPartition};
+
+use super::executor::{IS_EXECUTOR, block_on, on_executor, poll_once};
+use super::fixture::Fixture;
+use crate::support::{WATCHDOG, wait_until};
+
+in_every_setup!(
+    stream_waits_for_records_and_ends_when_the_log_closes,
+    poll_and_seek_continue_after_the_last_returned_record,
+    dropping_an_idle_consumer_leaves_the_group,
+    rebalance_commits_only_returned_records,
+);
+
+fn next<S: Stream + Send + Unpin>(stream: &mut S) -> impl Future<Output = Option<S::Item>> + Send {
+    poll_fn(|context| Pin::new(&mut *stream).poll_next(context))
+}
+
+fn stream_waits_for_records_and_ends_when_the_log_closes(fixture: &Fixture) {
+    let (log, topic) = (&fixture.log, fixture.create_topic(2));
+    let mut reader = block_on(log.reader().topics([&topic]).open_async()).unwrap();
+    assert!(poll_once(next(&mut reader)).is_none());
+    log.producer().open().unwrap().send(&topic, Record::new("a").partition(1)).unwrap().wait().unwrap();
+    let record = block_on(next(&mut reader)).unwrap().unwrap();
+    assert_eq!((record.topic(), record.partition(), record.value_str()), (&*topic, 1, Some("a")));
+
+    assert!(poll_once(next(&mut reader)).is_none());
+    log.clone().close().unwrap();
+    assert!(matches!(block_on(next(&mut reader)), Some(Err(Error::Closed { .. }))));
+    assert!(block_on(next(&mut reader)).is_none());
+    assert_eq!(record.value_str(), Some("a"));
+}
+
+fn poll_and_seek_continue_after_the_last_returned_record(fixture: &Fixture) {
+    let topic = fixture.topic_with_records(5);
+    block_on(async {
+        let mut reader = fixture.log.reader().topics([&topic]).open_async().await.unwrap();
+        assert_eq!(reader.recv().await.unwrap().offset(), Offset(0));
+        assert_eq!(reader.poll().await.unwrap().iter().next().unwrap().offset(), Offset(1));
+        let name = topic.clone();
+        reader.call(move |reader| reader.seek(&name, 0, Offset(2))).await.unwrap();
+        assert_eq!(reader.recv().await.unwrap().offset(), Offset(2));
+        let position = reader.call(move |reader| reader.position(&topic, 0)).await.unwrap();
+        assert!(position.offset == Offset(3) && position.leader_epoch.is_some(), "{position:?}");
+        assert_eq!(reader.recv().await.unwrap().offset(), Offset(3));
+    });
+}
+
+fn dropping_an_idle_consumer_leaves_the_group(fixture: &Fixture) {
+    let topic = fixture.topic_with_records(1);
+    let mut consumer = block_on(fixture.log.consumer("g").subscribe([topic]).open_async()).unwrap();
+    block_on(consumer.poll()).unwrap();
+    assert!(poll_once(consumer.poll()).is_none());
+    on_executor(|| drop(consumer));
+    wait_until("the member leaves", || fixture.log.describe_group("g").unwrap().members.is_empty());
+}
+
+struct CommitOnRevoke;
+
+impl RebalanceListener for CommitOnRevoke {
+    fn on_partitions_revoked(&mut self, context: &mut RebalanceContext<'_>, _: &[TopicPartition]) -> Result<()> {
+        assert!(!IS_EXECUTOR.get());
+        context.commit()
+    }
+}
+
+fn rebalance_commits_only_returned_records(fixture: &Fixture) {
+    let (topic, other) = (fixture.topic_with_records(5), fixture.create_topic(1));
+    let builder = fixture.log.consumer("g").subscribe([&topic]).rebalance_listener(CommitOnRevoke);
+    let mut consumer = block_on(builder.open_async()).unwrap();
+    block_on(consumer.recv()).unwrap();
+    let name = topic.clone();
+    block_on(consumer.call(move |consumer| consumer.pause(name.as_str()).and(consumer.subscribe([other])))).unwrap();
+    assert!(poll_once(consumer.recv()).is_none());
+    wait_until("the listener commits", || fixture.committed("g", &topic) > 0);
+    assert_eq!(fixture.committed("g", &topic), 1);
+}
+
+#[test]
+fn fetched_records_are_withheld_once_another_member_owns_them() {
+    let fixture = Fixture::standalone();
+    let (log, topic) = (&fixture.log, fixture.topic_with_records(5));
+    let slow = log.consumer("g").subscribe([&topic]).max_poll_interval(Duration::from_millis(500));
+    let mut slow = block_on(slow.open_async()).unwrap();
+    block_on(slow.recv()).unwrap();
+    let mut successor = log.consumer("g").subscribe([&topic]).open().unwrap();
+    while successor.position(&topic, 0).map_or(true, |position| position.offset < Offset(5)) {
+        assert!(!successor.poll(WATCHDOG).unwrap().is_empty());
+    }
+    successor.commit().unwrap();
+    successor.close().unwrap();
+    log.producer().open().unwrap().send(&topic, Record::new("new")).unwrap().wait().unwrap();
+    assert_eq!(block_on(slow.recv()).unwrap().value_str(), Some("new"));
+}
+
+struct PanicOnAssign;
+
+impl RebalanceListener for PanicOnAssign {
+    fn on_partitions_assigned(&mut self, _: &mut RebalanceContext<'_>, _: &[TopicPartition]) -> Result<()> {
+        panic!("a bug in the listener");
+    }
+}
+
+#[test]
+fn listener_panic_reaches_the_task_and_the_consumer_continues() {
+    let fixture = Fixture::standalone();
+    let builder = fixture.log.consumer("g").subscribe([fixture.topic_with_records(1)]);
+    let mut consumer = block_on(builder.rebalance_listener(PanicOnAssign).open_async()).unwrap();
+    let panic = on_executor(|| catch_unwind(AssertUnwindSafe(|| block_on(consumer.recv())))).unwrap_err();
+    assert_eq!(panic.downcast_ref(), Some(&"a bug in the listener"));
+    assert_eq!(block_on(consumer.recv()).unwrap().offset(), Offset(0));
+}

@@ -1,0 +1,78 @@
+//! A minimal executor that can also drop a future after a chosen number of polls.
+
+use std::cell::Cell;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::mpsc::{Sender, channel};
+use std::task::{Context, Poll, Wake, Waker};
+
+use crate::support::WATCHDOG;
+
+thread_local! {
+    /// Whether this thread is running async code.
+    pub(super) static IS_EXECUTOR: Cell<bool> = const { Cell::new(false) };
+}
+
+/// The point at which a future is dropped.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct DropPoint {
+    pub(super) polls: usize,
+    /// Whether to wait until the last poll's waker is called, which means that the work it started has finished.
+    pub(super) after_wakeup: bool,
+}
+
+struct ChannelWaker(Sender<()>);
+
+impl Wake for ChannelWaker {
+    fn wake(self: Arc<Self>) {
+        // The future may be gone.
+        let _ = self.0.send(());
+    }
+}
+
+/// Runs `work` as if it were part of a task.
+pub(super) fn on_executor<T>(work: impl FnOnce() -> T) -> T {
+    let was_executor = IS_EXECUTOR.replace(true);
+    let output = work();
+    IS_EXECUTOR.set(was_executor);
+    output
+}
+
+/// Polls `future` until it completes or reaches `point`. Each poll uses a new waker, and waits for the previous one.
+pub(super) fn run_until<T>(point: DropPoint, future: impl Future<Output = T> + Send) -> Option<T> {
+    on_executor(move || {
+        let mut future = pin!(future);
+        for poll in 1..=point.polls {
+            let (sender, wakeups) = channel();
+            let waker = Waker::from(Arc::new(ChannelWaker(sender)));
+            if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
+                return Some(output);
+            }
+            if poll < point.polls || point.after_wakeup {
+                wakeups.recv_timeout(WATCHDOG).expect("the future was never woken");
+            }
+        }
+        None
+    })
+}
+
+pub(super) fn block_on<T>(future: impl Future<Output = T> + Send) -> T {
+    run_until(DropPoint { polls: usize::MAX, after_wakeup: true }, future).unwrap()
+}
+
+/// Polls `future` once, and drops it.
+pub(super) fn poll_once<T>(future: impl Future<Output = T> + Send) -> Option<T> {
+    run_until(DropPoint { polls: 1, after_wakeup: false }, future)
+}
+
+/// Calls `attempt` with every drop point, until it returns `true` to report that its future completed.
+pub(super) fn for_each_drop_point(mut attempt: impl FnMut(DropPoint) -> bool) {
+    // A future needs fewer polls if the client's thread happens to be fast, so do not stop at an early completion.
+    const MIN_POLLS: usize = 4;
+    for polls in 0.. {
+        let has_completed = [false, true].map(|after_wakeup| attempt(DropPoint { polls, after_wakeup }));
+        if polls >= MIN_POLLS && has_completed == [true; 2] {
+            return;
+        }
+    }
+}

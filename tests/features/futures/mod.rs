@@ -1,0 +1,34 @@
+//! The futures of the `async` feature, on a standalone log and in a cluster, under two executors.
+//!
+//! Every test also checks that no future accesses the storage on a thread of its executor.
+
+/// Declares the tests `name::standalone`, `name::local_leader` and `name::remote_leader` for each function
+/// `name(fixture: &Fixture)`.
+macro_rules! in_every_setup {
+    ($($name:ident),+ $(,)?) => {$(
+        mod $name {
+            use crate::futures::fixture::Fixture;
+
+            #[test]
+            fn standalone() {
+                super::$name(&Fixture::standalone());
+            }
+
+            #[test]
+            fn local_leader() {
+                super::$name(&Fixture::local_leader());
+            }
+
+            #[test]
+            fn remote_leader() {
+                super::$name(&Fixture::remote_leader());
+            }
+        }
+    )+};
+}
+
+mod cancellation;
+mod consumer;
+mod executor;
+mod fixture;
+mod producer;

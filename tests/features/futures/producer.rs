@@ -1,0 +1,271 @@
+//! Sending, back-pressure, transactions and shutdown.
+
+use std::time::Duration;
+
+use taffrail::producer::BufferFullPolicy;
+use taffrail::storage::{Fault, MemoryStorage, OperationKind};
+use taffrail::{Error, Log, Record, TopicConfig};
+
+use super::executor::{IS_EXECUTOR, block_on, on_executor, poll_once};
+use super::fixture::Fixture;
+use crate::support::wait_until;
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+in_every_setup!(
+    tokio_tasks_send_and_consume_in_order,
+    send_waits_for_memory_and_keeps_order,
+    unawaited_record_is_written_when_its_linger_time_expires,
+    lingering_batches_are_flushed_to_free_memory,
+    futures_do_not_block_while_the_disk_is_stalled,
+    aborted_batches_never_join_the_next_transaction,
+    transactions_copy_a_topic_exactly_once,
+    closing_the_log_completes_every_future,
+    send_follows_topic_changes,
+);
+
+#[test]
+fn futures_work_on_the_real_file_system() {
+    let fixture = Fixture::on_disk();
+    tokio_tasks_send_and_consume_in_order(&fixture);
+    transactions_copy_a_topic_exactly_once(&fixture);
+    futures_do_not_block_while_the_disk_is_stalled(&fixture);
+}
+
+#[test]
+fn fixture_detects_a_blocking_call_on_the_executor() {
+    let fixture = Fixture::on_disk();
+    let (topic, producer) = (fixture.create_topic(1), fixture.log.producer().linger(HOUR).open().unwrap());
+    block_on(async { producer.send(&topic, Record::new("a")).unwrap().wait().unwrap() });
+    assert!(fixture.take_violations().iter().any(|operation| operation.contains("Sync")));
+}
+
+fn tokio_tasks_send_and_consume_in_order(fixture: &Fixture) {
+    const TASKS: usize = 200;
+    const RECORDS_PER_TASK: usize = 3;
+    let (log, topic, group) = (fixture.log.clone(), fixture.create_topic(3), fixture.new_name());
+    let service = async move {
+        let producer = log.producer().batch_size(200).open_async().await.unwrap();
+        let publish = |task: usize| {
+            let (producer, topic) = (producer.clone(), topic.clone());
+            tokio::spawn(async move {
+                for index in 0..RECORDS_PER_TASK {
+                    let (key, value) = (task.to_string(), index.to_string());
+                    producer.send(&topic, Record::new(&value).key(&key)).await.unwrap().await.unwrap();
+                }
+            })
+        };
+        let tasks: Vec<_> = (0..TASKS).map(publish).collect();
+        let mut consumer = log.consumer(group).subscribe([topic]).open_async().await.unwrap();
+        let mut received = [0; TASKS];
+        for _ in 0..TASKS * RECORDS_PER_TASK {
+            let record = consumer.recv().await.unwrap();
+            let task: usize = str::from_utf8(record.key().unwrap()).unwrap().parse().unwrap();
+            assert_eq!(record.value_str().unwrap(), received[task].to_string());
+            received[task] += 1;
+        }
+        for task in tasks {
+            task.await.unwrap();
+        }
+        consumer.commit().await.unwrap();
+        consumer.close().await.unwrap();
+        producer.close().await.unwrap();
+    };
+    let mut runtime = tokio::runtime::Builder::new_multi_thread();
+    let runtime = runtime.worker_threads(2).on_thread_start(|| IS_EXECUTOR.set(true)).build().unwrap();
+    block_on(runtime.spawn(service)).unwrap();
+}
+
+fn send_waits_for_memory_and_keeps_order(fixture: &Fixture) {
+    let (topic, values) = (fixture.create_topic(1), (0..500).map(|index| index.to_string()).collect::<Vec<_>>());
+    block_on(async {
+        let producer = fixture.log.producer().batch_size(100).buffer_memory(800).open_async().await.unwrap();
+        let mut deliveries = Vec::new();
+        for value in &values {
+            deliveries.push(producer.send(&topic, Record::new(value)).await.unwrap());
+        }
+        for (index, delivery) in (0..).zip(deliveries) {
+            assert_eq!(delivery.await.unwrap().offset.0, index);
+        }
+    });
+    assert_eq!(fixture.values(&topic), values);
+}
+
+fn unawaited_record_is_written_when_its_linger_time_expires(fixture: &Fixture) {
+    let topic = fixture.create_topic(1);
+    block_on(async {
+        let producer = fixture.log.producer().linger(Duration::from_millis(1)).open_async().await.unwrap();
+        let mut reader = fixture.log.reader().topics([&topic]).open_async().await.unwrap();
+        producer.send(&topic, Record::new("a")).await.unwrap();
+        assert_eq!(reader.recv().await.unwrap().value_str(), Some("a"));
+    });
+}
+
+fn lingering_batches_are_flushed_to_free_memory(fixture: &Fixture) {
+    let topic = fixture.create_topic(4);
+    let builder = fixture.log.producer().linger(HOUR).batch_size(100).buffer_memory(200);
+    block_on(async {
+        let producer = builder.buffer_full_policy(BufferFullPolicy::Block(HOUR)).open_async().await.unwrap();
+        for index in 0..12 {
+            producer.send(&topic, Record::new("a").partition(index % 4)).await.unwrap();
+        }
+        producer.close().await.unwrap();
+    });
+    assert_eq!(fixture.values(&topic), ["a"; 3]);
+}
+
+/// The stalled syncs hold the send lock, the writer lock and the coordinators' locks. A future or a destructor that
+/// needed one of them would never return.
+fn futures_do_not_block_while_the_disk_is_stalled(fixture: &Fixture) {
+    let (log, topic, input) = (&fixture.log, fixture.create_topic(1), fixture.topic_with_records(2));
+    let producer = block_on(log.producer().batch_size(100).open_async()).unwrap();
+    let mut transactional = block_on(log.transactional_producer(fixture.new_name()).open_async()).unwrap();
+    let transaction = block_on(transactional.begin()).unwrap();
+    let mut member = block_on(log.consumer(fixture.new_name()).subscribe([&input]).open_async()).unwrap();
+    block_on(member.recv()).unwrap();
+    let joining = log.consumer(fixture.new_name()).subscribe([&input]).auto_commit(Duration::ZERO);
+    let mut joining = block_on(joining.open_async()).unwrap();
+
+    let (stall, syncs_before) = (fixture.stall_syncs(), fixture.started_syncs());
+    let mut first = producer.try_send(&topic, Record::new("a")).unwrap();
+    assert!(poll_once(&mut first).is_none());
+    wait_until("a sync stalls", || fixture.started_syncs() > syncs_before);
+    for _ in 1..100 {
+        poll_once(producer.send(&topic, Record::new("a"))).unwrap().unwrap();
+        poll_once(transaction.send(&input, Record::new(&[b'a'; 1000]))).unwrap().unwrap();
+    }
+    assert!(poll_once(producer.flush()).is_none());
+    drop(poll_once(transaction.commit()));
+    drop(poll_once(member.commit()));
+    drop(poll_once(joining.poll()));
+    drop(poll_once(log.producer().open_async()));
+    drop(poll_once(log.transactional_producer(fixture.new_name()).open_async()));
+    let mut last = producer.try_send(&topic, Record::new("a")).unwrap();
+    assert!(poll_once(&mut last).is_none());
+    on_executor(|| drop((producer, transactional, member, joining)));
+
+    drop(stall);
+    assert_eq!([first, last].map(|delivery| block_on(delivery).unwrap().offset.0), [0, 100]);
+}
+
+#[test]
+fn send_times_out_without_memory() {
+    check_send_timeout(&Fixture::standalone());
+    check_send_timeout(&Fixture::remote_leader());
+}
+
+fn check_send_timeout(fixture: &Fixture) {
+    let topic = fixture.create_topic(1);
+    for policy in [BufferFullPolicy::Fail, BufferFullPolicy::Block(Duration::from_millis(5))] {
+        let builder = fixture.log.producer().batch_size(100).buffer_memory(100).buffer_full_policy(policy);
+        let producer = block_on(builder.open_async()).unwrap();
+        let (stall, syncs_before) = (fixture.stall_syncs(), fixture.started_syncs());
+        assert!(poll_once(producer.try_send(&topic, Record::new("a")).unwrap()).is_none());
+        wait_until("a sync stalls", || fixture.started_syncs() > syncs_before);
+        // The stall reaches the appends at the latest when the segment is full.
+        let mut results = (0..1000).map(|_| block_on(producer.send(&topic, Record::new(&[b'a'; 30]))));
+        assert!(matches!(results.find_map(Result::err), Some(Error::BufferExhausted { .. })));
+        drop(stall);
+        block_on(producer.close()).unwrap();
+    }
+}
+
+/// The producer's thread is still appending the full batches when the transaction is dropped.
+fn aborted_batches_never_join_the_next_transaction(fixture: &Fixture) {
+    const ROUNDS: usize = 40;
+    let topic = fixture.create_topic(1);
+    block_on(async {
+        let builder = fixture.log.transactional_producer(fixture.new_name()).batch_size(1);
+        let mut producer = builder.open_async().await.unwrap();
+        for _ in 0..ROUNDS {
+            let transaction = producer.begin().await.unwrap();
+            transaction.send(&topic, Record::new("aborted")).await.unwrap();
+            drop(transaction);
+            let transaction = producer.begin().await.unwrap();
+            transaction.send(&topic, Record::new("committed")).await.unwrap();
+            transaction.commit().await.unwrap();
+        }
+    });
+    assert_eq!(fixture.values(&topic), ["committed"; ROUNDS]);
+}
+
+fn transactions_copy_a_topic_exactly_once(fixture: &Fixture) {
+    let (input, output, name) = (fixture.topic_with_records(6), fixture.create_topic(1), fixture.new_name());
+    block_on(async {
+        let mut consumer = fixture.log.consumer(&name).subscribe([&input]).open_async().await.unwrap();
+        let mut producer = fixture.log.transactional_producer(&name).open_async().await.unwrap();
+        for commits in [true, true, false, true, true, false, true, true] {
+            let record = consumer.recv().await.unwrap();
+            let transaction = producer.begin().await.unwrap();
+            transaction.send(&output, Record::new(record.value().unwrap())).await.unwrap().await.unwrap();
+            transaction.send_offsets(consumer.transaction_offsets().await.unwrap()).await.unwrap();
+            if commits {
+                transaction.commit().await.unwrap();
+            } else {
+                transaction.abort().await.unwrap();
+                let input = input.clone();
+                consumer.call(move |consumer| consumer.seek_to_committed(input.as_str())).await.unwrap();
+            }
+        }
+    });
+    assert_eq!(fixture.values(&output), fixture.values(&input));
+}
+
+fn closing_the_log_completes_every_future(fixture: &Fixture) {
+    let (log, topic) = (&fixture.log, fixture.create_topic(1));
+    let producer = block_on(log.producer().linger(HOUR).open_async()).unwrap();
+    let mut transactional = block_on(log.transactional_producer("id").open_async()).unwrap();
+    let delivery = producer.try_send(&topic, Record::new("a")).unwrap();
+    log.clone().close().unwrap();
+
+    block_on(delivery).unwrap();
+    assert!(matches!(block_on(producer.send(&topic, Record::new("b"))), Err(Error::Closed { .. })));
+    assert!(matches!(block_on(producer.flush()), Ok(()) | Err(Error::Closed { .. })));
+    assert!(matches!(block_on(transactional.begin()), Err(Error::Closed { .. })));
+    assert!(matches!(block_on(log.producer().open_async()), Err(Error::Closed { .. })));
+}
+
+fn send_follows_topic_changes(fixture: &Fixture) {
+    let (log, topic) = (&fixture.log, fixture.create_topic(1));
+    let producer = block_on(log.producer().linger(HOUR).open_async()).unwrap();
+    let lost = producer.try_send(&topic, Record::new("a")).unwrap();
+    log.delete_topic(&topic).unwrap();
+    assert!(matches!(block_on(producer.send(&topic, Record::new("b"))), Err(Error::UnknownTopic { .. })));
+    log.create_topic(&topic, TopicConfig::new()).unwrap();
+    block_on(producer.send(&topic, Record::new("c"))).unwrap();
+    assert!(matches!(block_on(lost), Err(Error::UnknownTopic { .. })));
+    assert!(matches!(block_on(producer.close()), Err(Error::UnknownTopic { .. })));
+    assert_eq!(fixture.values(&topic), ["c"]);
+}
+
+#[test]
+fn acknowledged_record_survives_power_loss_and_a_failed_sync_is_reported() {
+    let storage = MemoryStorage::new(1);
+    let log = Log::builder("/log").storage(storage.shared()).open().unwrap();
+    log.create_topic("t", TopicConfig::new()).unwrap();
+    let producer = block_on(log.producer().open_async()).unwrap();
+    block_on(producer.try_send("t", Record::new("a")).unwrap()).unwrap();
+    for seed in 0..10 {
+        let recovered = Log::builder("/log").storage(storage.crash(seed).shared()).open().unwrap();
+        assert_eq!(recovered.reader().topics(["t"]).open().unwrap().try_poll().unwrap().iter().count(), 1);
+    }
+    storage.fail_when(|operation| (operation.kind == OperationKind::Sync).then_some(Fault::SyncFailure));
+    assert!(block_on(producer.try_send("t", Record::new("b")).unwrap()).is_err());
+    assert!(block_on(producer.flush()).is_err());
+}
+
+#[test]
+fn opening_fails_without_background_threads() {
+    let log = Log::builder("/log").storage(MemoryStorage::new(1).shared()).background_threads(false).open().unwrap();
+    log.create_topic("t", TopicConfig::new()).unwrap();
+    let errors = [
+        poll_once(log.producer().open_async()).unwrap().unwrap_err(),
+        poll_once(log.transactional_producer("id").open_async()).unwrap().unwrap_err(),
+        poll_once(log.consumer("g").subscribe(["t"]).open_async()).unwrap().unwrap_err(),
+        poll_once(log.reader().topics(["t"]).open_async()).unwrap().unwrap_err(),
+    ];
+    for error in errors {
+        let expected = "invalid setting background_threads: must be enabled to use futures or delivery callbacks";
+        assert_eq!(error.to_string(), expected);
+    }
+}
