@@ -132,6 +132,9 @@ pub enum LogDirProblem {
     /// A partition directory was opened as a log directory.
     #[error("it is a partition directory; open its parent with `Log::open`, or open it with `Partition::open`")]
     IsPartition,
+    /// A log directory was opened as a partition directory.
+    #[error("it is a log directory; open it with `Log::open`, or open one of its partitions")]
+    IsLog,
     /// The log directory has a subdirectory that is not a partition. The field describes the rule that it violates.
     #[error("{0}; move it out of the log directory")]
     NotAPartition(&'static str),
@@ -469,8 +472,8 @@ pub enum Error {
         /// The limit in bytes.
         limit: u64,
     },
-    /// A record exceeds the limits of the record format or the producer's buffer memory, or an offset commit is too
-    /// large.
+    /// A record exceeds the limits of the record format or the producer's buffer memory, or an offset commit or a
+    /// partition's user metadata is too large.
     ///
     /// The format limits the size of a key, value or header, and the number of headers, to 2^31 − 1. In a producer, a
     /// batch containing only this record must fit in

@@ -361,6 +361,12 @@ impl TopicPartition {
         check_topic_name(topic).map_err(invalid)?;
         Ok(Self { topic: topic.to_owned(), partition })
     }
+
+    /// Returns the name of a standalone partition, whose directory can have any name.
+    pub(crate) fn of_standalone_directory(name: &str) -> Self {
+        let topic = if check_topic_name(name).is_ok() { name } else { "partition" };
+        Self::from_directory_name(name).unwrap_or_else(|_| (topic, 0).into())
+    }
 }
 
 impl<T: Into<String>> From<(T, u32)> for TopicPartition {

@@ -136,7 +136,7 @@ impl Model {
                     .iter()
                     .find(|batch| batch_end_offset(batch) > target)
                     .map_or(self.log_end_offset(), |batch| batch.0);
-                self.partition.truncate_to(Offset(target), TruncateMode::Force).map(|end| {
+                self.partition.truncate_as_follower(Offset(target), TruncateMode::Force).map(|end| {
                     assert_eq!(end.0, expected_end);
                     self.log.retain(|batch| batch.0 < expected_end);
                     self.log_start_offset = self.log_start_offset.min(expected_end);

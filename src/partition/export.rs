@@ -28,6 +28,7 @@ use super::pins::RetentionPin;
 use super::published::LogSegments;
 use super::snapshot_codec;
 use super::snapshot_files;
+use super::user_metadata;
 use super::writer::Writer;
 use crate::config::CorruptionPolicy;
 use crate::error::{Error, Result};
@@ -38,19 +39,19 @@ use crate::types::{LeaderEpoch, Offset};
 impl Partition {
     /// Exports the current contents of the partition and returns the export's log end offset.
     ///
-    /// `directory` must be named `<topic>-<partition>` and is created if missing. It must be on the same file system,
-    /// because sealed segments are hard-linked.
+    /// `directory` is created if missing. It must be on the same file system, because sealed segments are hard-linked.
+    /// Name it `<topic>-<partition>` if it is meant for a Kafka broker.
     ///
     /// A failed export is not cleaned up. Opening it returns [`Error::InvalidLogDir`], and the caller should delete
     /// it.
     ///
     /// # Errors
     ///
-    /// - [`Error::InvalidName`] if the directory name is not valid.
+    /// - [`Error::InvalidName`] if the path does not end in a name, or [`Error::InvalidLogDir`] if it holds a log.
     /// - [`Error::Locked`] if the directory is in use, or [`Error::PolicyViolation`] if it is not empty.
     /// - [`Error::LogChanged`] if the log is truncated or reopened during the export.
     /// - [`Error::Io`] if a file cannot be linked or written.
-    /// - Any error from [`Partition::sync`].
+    /// - Any error from [`Partition::sync`] or [`Partition::user_metadata`].
     pub fn export(&self, directory: impl AsRef<Path>) -> Result<Offset> {
         let inner = &*self.inner;
         inner.health.check_writable()?;
@@ -63,6 +64,8 @@ impl Partition {
             return Err(Error::PolicyViolation("the export directory must be empty"));
         }
         target.begin_export()?;
+        // Copy the value before the records, so that a checkpoint in it is not ahead of them.
+        self.user_metadata()?.map_or(Ok(()), |value| user_metadata::write(&target, &value))?;
         // Everything below the export's recovery point must be synced.
         inner.flusher.flush()?;
         let (source, _pin) = self.capture_export_source();

@@ -5,6 +5,8 @@
 //!   removed, and then the `.cleaned` file.
 //! - Remaining `.log.swap` files belong to a committed swap. They replace the segments that share a base offset with
 //!   them or start within their combined offset range.
+//! - A `.log.swap` file that follows all segments holds a shortened batch (see `batch_split.rs`). The original batch is
+//!   removed from the last segment.
 //! - An index named `.swap` is renamed only once its log has been renamed. If there is no matching `.log.swap`, the log
 //!   has been renamed already.
 //! - Indexes without a log are removed.
@@ -17,14 +19,19 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::Path;
 
+use super::batch_split;
 use super::partition_dir::{
     FLAGS_FILE, PartitionDir, SYNC_FAILED_FILE, file_base_offset, is_leftover, parse_base_offset,
 };
 use super::snapshot_files::SnapshotFiles;
 use crate::error::{Error, Result};
 use crate::record::header::{BatchHeader, HEADER_BYTES};
+use crate::segment::Segment;
 use crate::storage::{DirEntry, Storage};
 use crate::types::Offset;
+
+/// Opens the segment with the given base offset and file size.
+type OpenSegment<'a> = &'a dyn Fn(Offset, u64) -> Result<Segment>;
 
 /// The files that remain after the cleanup.
 #[derive(Debug)]
@@ -39,7 +46,11 @@ pub(super) struct DirectoryContents {
 /// Removes leftover files, completes any interrupted swap, and returns the remaining files.
 ///
 /// Adds the base offsets of the segments that it swaps in to `replaced`, even if it then fails.
-pub(super) fn clean_up_directory(dir: &PartitionDir, replaced: &mut BTreeSet<Offset>) -> Result<DirectoryContents> {
+pub(super) fn clean_up_directory(
+    dir: &PartitionDir,
+    replaced: &mut BTreeSet<Offset>,
+    open_segment: OpenSegment<'_>,
+) -> Result<DirectoryContents> {
     let entries = dir.take_listing()?;
     dir.check_no_unfinished_export(&entries)?;
     let is_compaction_file = |name: &str| {
@@ -52,14 +63,10 @@ pub(super) fn clean_up_directory(dir: &PartitionDir, replaced: &mut BTreeSet<Off
     }
     let mut changed = remove_leftovers(dir, &entries)?;
     let entries = if changed { dir.list()? } else { entries };
-    let swapped = complete_interrupted_swap(dir, &entries, replaced)?;
+    let swapped = complete_interrupted_swap(dir, &entries, replaced, open_segment)?;
     changed |= swapped;
     let entries = if swapped { dir.list()? } else { entries };
-    let segment_files: Vec<_> = entries
-        .iter()
-        .filter(|entry| !entry.is_directory)
-        .filter_map(|entry| Some((parse_base_offset(&entry.name, ".log")?, entry.len)))
-        .collect();
+    let segment_files: Vec<_> = entries.iter().filter_map(as_segment_file).collect();
     for entry in &entries {
         let index_base =
             [".index", ".timeindex", ".txnindex"].iter().find_map(|suffix| parse_base_offset(&entry.name, suffix));
@@ -79,6 +86,11 @@ pub(super) fn clean_up_directory(dir: &PartitionDir, replaced: &mut BTreeSet<Off
         has_failed_sync,
         snapshots: SnapshotFiles::from_entries(&entries),
     })
+}
+
+/// Returns the base offset and size of a `.log` file, or `None` for any other entry.
+fn as_segment_file(entry: &DirEntry) -> Option<(Offset, u64)> {
+    parse_base_offset(&entry.name, ".log").filter(|_| !entry.is_directory).map(|base| (base, entry.len))
 }
 
 /// Removes temporary files and uncommitted `.swap` files. Returns whether anything was removed.
@@ -110,6 +122,7 @@ fn complete_interrupted_swap(
     dir: &PartitionDir,
     entries: &[DirEntry],
     replaced: &mut BTreeSet<Offset>,
+    open_segment: OpenSegment<'_>,
 ) -> Result<bool> {
     let files = || entries.iter().filter(|entry| !entry.is_directory).map(|entry| entry.name.as_str());
     let swaps: Vec<(&str, Offset)> =
@@ -119,6 +132,12 @@ fn complete_interrupted_swap(
     }
     replaced.extend(swaps.iter().map(|(_, base)| *base));
     let log_bases: Vec<Offset> = swaps.iter().filter_map(|(name, _)| parse_base_offset(name, ".log.swap")).collect();
+    let last_segment = entries.iter().filter_map(as_segment_file).max();
+    if let (&[swap], Some((last, len))) = (log_bases.as_slice(), last_segment)
+        && last < swap
+    {
+        batch_split::remove_original(open_segment(last, len)?, swap)?;
+    }
     let mut range: Option<Range<Offset>> = None;
     for base in &log_bases {
         let next = read_next_offset(&*dir.storage, &dir.join(&format!("{:020}.log.swap", base.0)), *base)?;

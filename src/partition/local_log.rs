@@ -295,19 +295,51 @@ impl LocalLog {
         }
     }
 
-    /// Durably removes the data at and after `new_end`. Returns the remaining segments for the caller to publish.
-    pub(super) fn truncate(&mut self, view: &LogSegments, new_end: Offset) -> Result<Vec<Arc<SegmentReader>>> {
+    /// Durably removes the segments that start after `new_end`, and the batches from `boundary` onwards. The two differ
+    /// if `new_end` is inside a batch. Returns the remaining segments for the caller to publish.
+    pub(super) fn truncate(
+        &mut self,
+        view: &LogSegments,
+        new_end: Offset,
+        boundary: Offset,
+    ) -> Result<Vec<Arc<SegmentReader>>> {
         let retained_count = view.segments.partition_point(|segment| segment.base_offset() <= new_end);
         let (retained, deleted) = view.segments.split_at(retained_count);
         self.remove_stray_segments(view)?;
         self.delete_newest_first(deleted)?;
         match retained.last() {
             None => self.create_first_segment(new_end)?,
-            Some(new_active) => self.truncate_segment(new_active, new_end)?,
+            Some(new_active) => self.truncate_segment(new_active, boundary)?,
         }
         self.index_unloaded = false;
         let sealed = retained.iter().take(retained_count.saturating_sub(1));
         Ok(sealed.chain([self.active()]).cloned().collect())
+    }
+
+    /// Durably replaces the last batch of the log with the `.cleaned` segment `next`, which ends at `new_end`. Returns
+    /// the segments, which it has published. See [`batch_split`](super::batch_split) for the steps.
+    pub(super) fn replace_last_batch(&mut self, next: Segment, new_end: Offset) -> Result<Vec<Arc<SegmentReader>>> {
+        segment_swap::remove_stale_files(&self.dir, std::slice::from_ref(&next))?;
+        segment_swap::commit(&self.dir, std::slice::from_ref(&next))?;
+        let base = next.base_offset();
+        let mut previous = std::mem::replace(&mut self.files.active, next);
+        let mut segments = self.published.view().segments.clone();
+        segments.pop();
+        let keeps_previous = previous.base_offset() < base;
+        if keeps_previous {
+            previous.hide_from(base)?;
+            segments.push(Arc::clone(previous.reader()));
+        }
+        segments.push(Arc::clone(self.active()));
+        self.published.update_view_and_lower_all(new_end, |view| view.segments.clone_from(&segments));
+        if keeps_previous {
+            previous.seal()?;
+            previous.sync()?;
+        } else {
+            self.mark_segments_deleted(std::slice::from_ref(previous.reader()))?;
+        }
+        segment_swap::install(&self.dir, std::slice::from_ref(&self.files.active))?;
+        Ok(segments)
     }
 
     /// Removes the files of deleted segments whose rename failed, so that they cannot reappear after the new log end.

@@ -223,15 +223,23 @@ impl MetadataStore {
         let mut epochs = self.current.epochs.clone();
         epochs.truncate_from_end(new_end);
         let truncates_committed = new_end.max(self.published.view().log_start) < self.published.high_watermark();
-        if let Some(next) =
-            self.current.epoch.0.checked_add(1).filter(|_| truncates_committed && !self.high_watermark.is_manual())
-        {
-            epochs.assign(LeaderEpoch(next), new_end);
+        if truncates_committed { self.with_next_epoch(epochs, new_end) } else { epochs }
+    }
+
+    /// Returns the leader epochs for an empty log at `start`. With an automatic high watermark, it has a new epoch.
+    pub(super) fn epochs_after_restart(&self, start: Offset) -> LeaderEpochCache {
+        self.with_next_epoch(LeaderEpochCache::new(), start)
+    }
+
+    /// Adds a new epoch at `start`, unless the application manages epochs.
+    fn with_next_epoch(&self, mut epochs: LeaderEpochCache, start: Offset) -> LeaderEpochCache {
+        if let Some(next) = self.current.epoch.0.checked_add(1).filter(|_| !self.high_watermark.is_manual()) {
+            epochs.assign(LeaderEpoch(next), start);
         }
         epochs
     }
 
-    /// Persists and applies the result of [`Self::epochs_after_truncation`]. The caller publishes it.
+    /// Persists and applies the epochs for a truncated or restarted log. The caller publishes them.
     pub(super) fn set_truncated_epochs(&mut self, epochs: LeaderEpochCache) -> Result<()> {
         self.dir.write_epochs(epochs.entries())?;
         self.current.epoch = self.current.epoch.max(epochs.latest().unwrap_or_default());

@@ -10,6 +10,7 @@
 
 mod append;
 mod batch_limits;
+mod batch_split;
 mod cleanup_stall;
 mod clock_monitor;
 mod compact;
@@ -69,6 +70,7 @@ mod stored_state;
 mod transactions;
 mod truncate;
 mod txn_index_checksums;
+mod user_metadata;
 mod verifier;
 mod writer;
 
@@ -97,6 +99,7 @@ use published::PublishedState;
 use retention_manager::RetentionManager;
 use role::Role;
 use settings::AtomicSettings;
+use user_metadata::UserMetadata;
 use writer::Writer;
 
 pub use crate::epochs::LeaderEpochCache;
@@ -115,7 +118,7 @@ pub(crate) use offset_checkpoints::{CheckpointKind, OffsetCheckpoints};
 pub(crate) use offset_location::{AppendTotals, OffsetLocation};
 pub(crate) use open::LogContext;
 pub use open::PartitionBuilder;
-pub(crate) use partition_dir::SYNC_FAILED_FILE;
+pub(crate) use partition_dir::{SYNC_FAILED_FILE, enclosing_log};
 pub use pins::RetentionPin;
 pub(crate) use problem::{PartitionSummary, Problem, ProblemKind};
 pub(crate) use producer_state::{AppendOrigin, OpenTransaction};
@@ -149,7 +152,7 @@ pub use writer::TruncateMode;
 /// ```
 /// use taffrail::{BatchBuilder, Partition, PartitionConfig, ReadOptions, Record};
 /// # let directory = tempfile::tempdir()?;
-/// # let path = directory.path().join("wal-0");
+/// # let path = directory.path().join("wal");
 /// let partition = Partition::open(&path, PartitionConfig::default())?;
 /// let mut batch = BatchBuilder::new();
 /// batch.push(&Record::new("placed").key("customer-7"))?;
@@ -182,7 +185,8 @@ impl fmt::Debug for Partition {
 impl Partition {
     /// Opens the partition in `directory`, creating or recovering it as needed.
     ///
-    /// The directory must be named `<topic>-<partition>`, for example `orders-0`.
+    /// The directory can have any name, and should be used for nothing else. If it is named `<topic>-<partition>`, as
+    /// in a [`Log`](crate::Log) or a Kafka broker, it also respects the lock and the checkpoints of its parent.
     ///
     /// Each call creates a separate storage with its own limit on open files. To open many partitions, share one
     /// through [`PartitionBuilder::storage`] and use several threads, since opening is I/O-bound.
@@ -193,9 +197,10 @@ impl Partition {
     /// # Errors
     ///
     /// - [`Error::Locked`] if the partition or its enclosing log is already open.
-    /// - [`Error::InvalidConfig`] or [`Error::InvalidName`] if an argument is not valid.
+    /// - [`Error::InvalidConfig`] if `config` is not valid.
+    /// - [`Error::InvalidName`] if the path does not end in a name, such as `.`.
     /// - [`Error::LegacyFormat`] or [`Error::UnsupportedVersion`] if a file has an unsupported format.
-    /// - [`Error::InvalidLogDir`] if the directory holds an incomplete export.
+    /// - [`Error::InvalidLogDir`] if the directory holds a whole log or an incomplete export.
     /// - [`Error::Io`] if a file operation fails.
     pub fn open(directory: impl AsRef<Path>, config: PartitionConfig) -> Result<Self> {
         Self::builder(directory).config(config).open()
@@ -206,7 +211,10 @@ impl Partition {
         PartitionBuilder::new(directory.as_ref())
     }
 
-    /// Returns the topic and partition index, as given by the directory name.
+    /// Returns the topic and partition index, as given by a directory name such as `orders-3`.
+    ///
+    /// Any other directory is partition 0 of the topic with its name, or of `partition` if that is not a valid topic
+    /// name.
     #[must_use]
     pub fn name(&self) -> &TopicPartition {
         &self.inner.dir.name
@@ -318,6 +326,7 @@ struct Components {
     cleaner: Cleaner,
     recovery: Mutex<Arc<RecoveryReport>>,
     append_counter: Mutex<AppendCounter>,
+    user_metadata: Mutex<UserMetadata>,
 }
 
 impl Components {
@@ -347,6 +356,7 @@ impl Components {
             cleaner,
             recovery,
             append_counter,
+            user_metadata: Mutex::new(UserMetadata::Unknown),
         }
     }
 

@@ -7,7 +7,7 @@ use super::corruption_tracker::Handling;
 use super::findings::{FINDINGS_FILE, Findings};
 use super::manifest::ManifestWriter;
 use super::open::{LogContext, PartitionBuilder};
-use super::partition_dir::{PartitionDir, file_base_offset};
+use super::partition_dir::{PartitionDir, file_base_offset, parse_base_offset};
 use super::problem::{Problem, ProblemKind};
 use super::recovery_report::CorruptRange;
 use super::verifier::VerifiedPartition;
@@ -94,7 +94,11 @@ fn prepare_recovery(dir: &PartitionDir, verified: &VerifiedPartition) -> Result<
             dir.storage.open(path, 0).and_then(|file| file.sync()).map_err(|error| Error::io("sync", path, error))?;
         }
         dir.sync_directory()?;
-        ManifestWriter::new(&dir.storage, &dir.path).set_synced_offset(verified.summary.offsets.end)?;
+        // Recovery may still have to shorten the last batch, which the scan has counted in full.
+        let last_base = verified.segments.last().and_then(|path| base_offset(path));
+        let swaps = dir.list()?.into_iter().filter_map(|entry| parse_base_offset(&entry.name, ".log.swap"));
+        let end = swaps.filter(|base| Some(*base) >= last_base).fold(verified.summary.offsets.end, Offset::min);
+        ManifestWriter::new(&dir.storage, &dir.path).set_synced_offset(end)?;
     }
     dir.sync_directory()
 }

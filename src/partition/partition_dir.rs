@@ -1,6 +1,7 @@
 //! A partition's directory, with its lock, checkpoints and metadata files.
 //!
-//! A standalone partition keeps everything in its own directory, and falls back to the parent's files:
+//! A standalone partition keeps everything in its own directory. If that is named like a partition of a log, it falls
+//! back to the parent's files:
 //!
 //! ```text
 //! <parent>/
@@ -17,6 +18,7 @@
 //!     aborted.taffrail            transaction index checksums
 //!     segments.taffrail           segment sizes and the synced offset
 //!     corruption.taffrail         present until corruption is repaired or acknowledged
+//!     user-metadata.taffrail      the application's own value
 //!     sync-failed.taffrail        present after a failed fsync
 //!     export-unfinished.taffrail  present until an export completes; prevents opening
 //! ```
@@ -53,6 +55,7 @@
 //! the suspect page cache. It must not outlast a successful recovery: a replica that starts with this file reports that
 //! it may have lost records.
 
+use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -78,6 +81,7 @@ use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
 
 pub(super) const EPOCH_CHECKPOINT_FILE: &str = "leader-epoch-checkpoint";
 pub(super) const FLAGS_FILE: &str = "history.taffrail";
+pub(super) const USER_METADATA_FILE: &str = "user-metadata.taffrail";
 pub(crate) const SYNC_FAILED_FILE: &str = "sync-failed.taffrail";
 /// Exists in an export directory until all other files are durable.
 pub(super) const EXPORT_MARKER_FILE: &str = "export-unfinished.taffrail";
@@ -180,14 +184,21 @@ impl PartitionDir {
         directory: &Path,
         policy: CorruptionPolicy,
     ) -> Result<Self> {
-        let file_name = directory.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        let name = TopicPartition::from_directory_name(file_name)?;
+        // Without a name, it is unknown whether the directory belongs to a log.
+        let Some(file_name) = directory.file_name() else {
+            let reason = "the path must end in the name of the partition's directory";
+            return Err(Error::InvalidName { name: directory.display().to_string(), reason });
+        };
+        let name = TopicPartition::of_standalone_directory(&file_name.to_string_lossy());
         // Lock the parent first, so that nothing is created inside a log that is open elsewhere.
-        let parent_lock = parent_of(directory)
+        let parent_lock = enclosing_log(directory)
             .map(|parent| parent.join(LOCK_FILE_NAME))
             .filter(|lock| storage.modified(lock).is_ok());
         let parent_lock = parent_lock.map(|lock| acquire_lock(&*storage, &lock, LockMode::Shared)).transpose()?;
         let entries = list_or_create(&*storage, directory)?;
+        if entries.iter().any(|entry| entry.name == "meta.properties" || entry.name.starts_with("__taffrail_")) {
+            return Err(Error::InvalidLogDir { path: directory.to_owned(), reason: LogDirProblem::IsLog });
+        }
         let had_lock_file = entries.iter().any(|entry| entry.name == LOCK_FILE_NAME);
         if !had_lock_file {
             sync_ancestors(&*storage, directory)?;
@@ -491,10 +502,12 @@ impl PartitionDir {
             CheckpointStore::Standalone(_) => (Some(self.join(name)), self.parent_path(name)),
             CheckpointStore::Log { .. } => (Some(self.join(name)).filter(|_| self.had_lock_file), None),
         };
-        for path in local_path.into_iter().chain(parent_path) {
-            if let Some(offsets) = kind.read(&*self.storage, &path)? {
-                return Ok(offsets.get(&self.name).copied());
-            }
+        let read = |path: Option<PathBuf>| path.map_or(Ok(None), |path| kind.read(&*self.storage, &path));
+        if let Some(offsets) = read(local_path)? {
+            return Ok(local_entry(&offsets, &self.name));
+        }
+        if let Some(offsets) = read(parent_path)? {
+            return Ok(offsets.get(&self.name).copied());
         }
         match &self.store {
             CheckpointStore::Standalone(_) => Ok(None),
@@ -609,8 +622,18 @@ impl PartitionDir {
     }
 
     fn parent_path(&self, name: &str) -> Option<PathBuf> {
-        parent_of(&self.path).map(|parent| parent.join(name))
+        enclosing_log(&self.path).map(|parent| parent.join(name))
     }
+}
+
+/// Returns the parent of a partition's directory, unless the directory's name shows that it is not part of a log.
+pub(crate) fn enclosing_log(directory: &Path) -> Option<&Path> {
+    TopicPartition::from_directory_name(directory.file_name()?.to_str()?).ok().and(parent_of(directory))
+}
+
+/// Returns the entry in a partition's own checkpoint file. It has another name if the directory was renamed.
+pub(super) fn local_entry(entries: &BTreeMap<TopicPartition, Offset>, name: &TopicPartition) -> Option<Offset> {
+    if entries.len() == 1 { entries.values().next() } else { entries.get(name) }.copied()
 }
 
 /// Parses a file name that consists of a 20-digit offset followed by `suffix`.
@@ -646,6 +669,7 @@ pub(super) fn is_leftover(name: &str) -> bool {
     if let Some(rest) = name.strip_suffix(".tmp") {
         return [clean_shutdown_file::NAME, EPOCH_CHECKPOINT_FILE, partition_metadata::NAME, FLAGS_FILE, FINDINGS_FILE]
             .contains(&rest)
+            || rest == USER_METADATA_FILE
             || CheckpointKind::ALL.iter().any(|kind| kind.file_name() == rest)
             || parse_base_offset(rest, ".snapshot").is_some();
     }

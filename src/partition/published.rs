@@ -19,7 +19,7 @@ use crate::error::{Error, Result};
 use crate::segment::{ReadBounds, SegmentReader};
 use crate::sync::atomic::{AtomicU64, Ordering};
 use crate::sync::{self, ArcCell, Event};
-use crate::types::{LeaderEpoch, Offset, Timestamp};
+use crate::types::{LeaderEpoch, Offset, Timestamp, TopicPartition};
 
 /// An immutable view of a partition's segments, log start offset and leader epochs.
 #[derive(Clone, Debug, Default)]
@@ -38,6 +38,15 @@ impl LogSegments {
     /// Returns the index of the last segment whose base offset is at or below `offset`, or 0 if there is none.
     pub(super) fn segment_index(&self, offset: Offset) -> usize {
         self.segments.partition_point(|segment| segment.base_offset() <= offset).saturating_sub(1)
+    }
+
+    /// Fails if `offset` is below the log start offset.
+    pub(super) fn check_not_deleted(&self, partition: &TopicPartition, offset: Offset, log_end: Offset) -> Result<()> {
+        if offset < self.log_start {
+            let (partition, log_start_offset, log_end_offset) = (partition.clone(), self.log_start, log_end);
+            return Err(Error::OffsetOutOfRange { partition, requested: offset, log_start_offset, log_end_offset });
+        }
+        Ok(())
     }
 
     /// Returns the base offset of the segment after the one at `index`.
@@ -254,6 +263,16 @@ impl<V> PublishedState<V> {
         let mut next = V::clone(&self.view());
         change(&mut next);
         self.publish(next);
+    }
+
+    /// Combines [`Self::update_view`] and [`Self::lower_all`], so that no reader sees one change without the other.
+    pub(super) fn update_view_and_lower_all(&self, end: Offset, change: impl FnOnce(&mut V))
+    where
+        V: Clone,
+    {
+        let mut next = V::clone(&self.view());
+        change(&mut next);
+        self.view.store_with(sync::Arc::new(next), || self.lower_all(end));
     }
 
     /// Replaces the whole state after a reopen. Offsets are lowered before the view is published and advanced

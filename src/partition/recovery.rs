@@ -159,7 +159,10 @@ impl LogLoader<'_> {
     /// Removes leftover files. In a directory that is being imported, also splits segments whose offsets overflow.
     fn prepare_directory(&mut self) -> Result<DirectoryContents> {
         loop {
-            let mut contents = clean_up_directory(self.dir, self.replaced)?;
+            let mut replaced = BTreeSet::new();
+            let result = clean_up_directory(self.dir, &mut replaced, &|base, len| self.open_segment(base, len));
+            self.replaced.append(&mut replaced);
+            let mut contents = result?;
             let is_import = self.open_segments.is_empty() && !contents.has_flags;
             if !is_import || !segment_split::split_next(self.dir, &mut contents, self.segment_config)? {
                 return Ok(contents);

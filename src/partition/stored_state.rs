@@ -8,13 +8,14 @@ use super::findings::Findings;
 use super::manifest::Manifest;
 use super::offset_checkpoints::CheckpointKind;
 use super::partition_dir::{
-    EPOCH_CHECKPOINT_FILE, EXPORT_MARKER_FILE, FLAGS_FILE, FLAGS_VERSION, MAX_FLAGS_BYTES, PartitionFlags,
+    EPOCH_CHECKPOINT_FILE, EXPORT_MARKER_FILE, FLAGS_FILE, FLAGS_VERSION, MAX_FLAGS_BYTES, PartitionFlags, local_entry,
     parse_base_offset,
 };
 use super::problem::{Problem, ProblemKind};
 use super::snapshot_codec;
 use super::snapshot_files::MAX_SNAPSHOT_BYTES;
 use super::txn_index_checksums::TxnIndexChecksums;
+use super::user_metadata;
 use crate::epochs::LeaderEpochCache;
 use crate::error::{Error, Result};
 use crate::storage::checkpoint::{
@@ -88,10 +89,17 @@ impl StoredState {
             result => result.map_err(|error| Error::io("list", path, error))?,
         };
         let exists = |name: &str| entries.iter().any(|entry| entry.name == name);
-        let checkpoint = |kind: CheckpointKind| {
-            [&local, parent].iter().find_map(|stored| stored.by_kind[kind as usize].as_ref())?.get(name).copied()
+        let checkpoint = |kind: CheckpointKind| match &local.by_kind[kind as usize] {
+            Some(entries) => local_entry(entries, name),
+            None => parent.by_kind[kind as usize].as_ref()?.get(name).copied(),
         };
         let mut problems = local.problems.clone();
+        match user_metadata::read(storage, path) {
+            Err(Error::CorruptFile { path, reason }) => {
+                problems.push(Problem::new(ProblemKind::UserMetadata, &path, reason.to_string()));
+            }
+            other => drop(other?),
+        }
         if exists(EXPORT_MARKER_FILE) {
             let description = "an export into this directory was not finished";
             problems.push(Problem::new(ProblemKind::Directory, &path.join(EXPORT_MARKER_FILE), description));

@@ -1,4 +1,4 @@
-//! The API for removing records from the end of the log.
+//! The API for removing records from the end of the log, and for restarting it at another offset.
 
 use super::Partition;
 use super::writer::TruncateMode;
@@ -12,21 +12,45 @@ use crate::types::Offset;
 impl Partition {
     /// Durably removes the records at and after `offset`, and returns the new log end offset.
     ///
-    /// Whole batches are removed, including the one that contains `offset`. The log then ends after the last remaining
-    /// record, which can be below `offset`. If that batch is corrupt, the log ends after the last valid batch before
-    /// it. A replica can therefore be repaired by truncating to the offset in [`Error::Corrupt`] and fetching again.
+    /// All records below `offset` are kept, even across a crash during the call, and the log start offset does not
+    /// change. A batch that contains `offset` is rewritten without the removed records, and starts a new segment. It
+    /// keeps its compression, its leader epoch and its producer, whose sequence numbers continue after the last
+    /// remaining record.
     ///
-    /// An offset at or beyond the log end removes no records. Under [`HighWatermarkMode::Manual`] it still removes a
-    /// trailing leader epoch that has no records, as a follower requires before its next fetch. That epoch is not
-    /// reused.
+    /// The log then ends at `offset`, with three exceptions:
+    ///
+    /// - An offset at or beyond the log end removes no records.
+    /// - If there is a gap in the offsets before `offset`, the log ends after the last remaining batch.
+    /// - If the batch at `offset` is corrupt, the log ends after the last valid batch before it.
     ///
     /// Under [`HighWatermarkMode::Automatic`], forced truncation below the high watermark starts a new leader epoch, so
-    /// that consumers that read the removed records get [`Error::LogTruncation`].
+    /// that consumers that read the removed records get [`Error::LogTruncation`]. Under [`HighWatermarkMode::Manual`],
+    /// a trailing leader epoch that has no records is removed, and is not reused.
+    ///
+    /// Records that were already read stay valid. If any of them borrows the memory map of the segment that is
+    /// truncated, that segment may have to be copied, so drop them first. The call waits for a running step of
+    /// compaction.
+    ///
+    /// ```
+    /// use taffrail::partition::TruncateMode;
+    /// use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, Record};
+    /// # let directory = tempfile::tempdir()?;
+    /// # let partition = Partition::open(directory.path().join("wal-0"), PartitionConfig::new())?;
+    /// let mut batch = BatchBuilder::new();
+    /// for _ in 0..10 {
+    ///     batch.push(&Record::new("entry"))?;
+    /// }
+    /// partition.append(&mut batch)?.wait()?;
+    /// assert_eq!(partition.truncate_to(Offset(7), TruncateMode::Force)?, Offset(7));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     ///
     /// # Errors
     ///
+    /// - [`Error::OffsetOutOfRange`] if `offset` is below the log start offset. Use [`Partition::reset_to`] instead.
     /// - [`Error::BelowHighWatermark`] if the log would end below the high watermark and `mode` is not
     ///   [`TruncateMode::Force`].
+    /// - [`Error::CodecDisabled`] or [`Error::DecompressedSizeExceeded`] if the batch to rewrite cannot be decoded.
     /// - [`Error::PolicyViolation`] if the partition is part of a cluster.
     /// - [`Error::Io`] if a file operation fails before truncation starts.
     /// - [`Error::Poisoned`] if truncation fails partway or the partition was already poisoned. Reopening recovers a
@@ -34,14 +58,61 @@ impl Partition {
     /// - [`Error::Closed`] or [`Error::Forked`] if the partition can no longer be used.
     pub fn truncate_to(&self, offset: Offset, mode: TruncateMode) -> Result<Offset> {
         self.check_not_replicated()?;
-        self.truncate_as_follower(offset, mode)
-    }
-
-    /// Implements [`Self::truncate_to`]. A replicated partition must be a follower, and keeps its log start offset
-    /// unless `offset` is below it.
-    pub(crate) fn truncate_as_follower(&self, offset: Offset, mode: TruncateMode) -> Result<Offset> {
-        self.inner.lock_writer()?.truncate_to(offset, mode)?;
+        self.inner.health.check_writable()?;
+        let mut cleaner = self.inner.cleaner.pause();
+        self.inner.lock_writer()?.truncate_exactly(offset, mode, || cleaner.reset())?;
+        drop(cleaner);
         self.inner.published.notify();
         Ok(self.log_end_offset())
+    }
+
+    /// Durably removes the batch that contains `offset` and all later ones, as a Kafka follower does. Returns the new
+    /// log end offset.
+    ///
+    /// Use this with [`Partition::append_as_follower`], so that every batch stays identical to the leader's. Unlike
+    /// with [`Partition::truncate_to`], records below `offset` can be removed too, and the log start offset moves back
+    /// if the log would end below it. A replica can be repaired by truncating to the offset in [`Error::Corrupt`] and
+    /// fetching again.
+    ///
+    /// Gaps, corrupt batches and leader epochs are handled as in [`Partition::truncate_to`].
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Partition::truncate_to`], except that any offset is accepted and no codec is needed to rewrite a
+    /// batch.
+    pub fn truncate_as_follower(&self, offset: Offset, mode: TruncateMode) -> Result<Offset> {
+        self.check_not_replicated()?;
+        self.truncate_whole_batches(offset, mode)
+    }
+
+    /// Implements [`Self::truncate_as_follower`]. A replicated partition must be a follower, and keeps its log start
+    /// offset unless `offset` is below it.
+    pub(crate) fn truncate_whole_batches(&self, offset: Offset, mode: TruncateMode) -> Result<Offset> {
+        self.inner.lock_writer()?.truncate_whole_batches(offset, mode)?;
+        self.inner.published.notify();
+        Ok(self.log_end_offset())
+    }
+
+    /// Durably discards all records, and continues with an empty log that starts and ends at `offset`.
+    ///
+    /// `offset` can be below, within or beyond the current log. Use this to start a new partition at an offset other
+    /// than zero, or after installing a snapshot. Committed and [pinned](Partition::pin) records are discarded too, and
+    /// so is the state of idempotent producers. Under [`HighWatermarkMode::Automatic`], a new leader epoch starts.
+    ///
+    /// A crash during the call leaves either the empty log or a prefix of the old one, which may also be empty. Store
+    /// the snapshot first, and repeat the call after a restart if the log does not start at `offset`.
+    ///
+    /// Equivalent to Kafka's `truncateFullyAndStartAt`.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::InvalidRecord`] if `offset` is above [`Offset::MAX`].
+    /// - [`Error::PolicyViolation`] if the partition is part of a cluster.
+    /// - [`Error::Poisoned`] if a file operation fails or the partition was already poisoned.
+    /// - [`Error::Closed`] or [`Error::Forked`] if the partition can no longer be used.
+    #[doc(alias = "truncateFullyAndStartAt")]
+    pub fn reset_to(&self, offset: Offset) -> Result<()> {
+        self.check_not_replicated()?;
+        self.truncate_fully_and_start_at(offset)
     }
 }

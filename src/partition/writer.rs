@@ -22,6 +22,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
+use super::batch_split::BatchSplit;
 use super::flush_state::{FlushState, PendingSync};
 use super::handles::Handles;
 use super::health::Health;
@@ -490,29 +491,63 @@ impl Writer {
 
     // Removing records
 
-    /// Implements [`Partition::truncate_to`](crate::Partition::truncate_to).
-    pub(super) fn truncate_to(&mut self, offset: Offset, mode: TruncateMode) -> Result<()> {
+    /// Implements [`Partition::truncate_to`](crate::Partition::truncate_to). `abort_compaction` must delete any
+    /// unfinished compaction output, which would make recovery discard the replacement of a split batch.
+    pub(super) fn truncate_exactly(
+        &mut self,
+        offset: Offset,
+        mode: TruncateMode,
+        abort_compaction: impl FnOnce(),
+    ) -> Result<()> {
+        let (view, end) = (self.published.view(), self.published.log_end());
+        view.check_not_deleted(&self.dir.name, offset, end)?;
+        if offset >= end || !BatchSplit::is_needed(&view, offset)? {
+            return self.truncate_to_boundary(offset, mode, /* keeps_log_start */ true);
+        }
+        let _suspended = self.high_watermark.suspend_requests();
+        self.check_truncation(offset, mode)?;
+        abort_compaction();
+        let split = BatchSplit::prepare(&self.dir, &view, offset, &SegmentConfig::from(&self.config))?;
+        self.truncate(&view, offset, Some(split)).map_err(|error| self.health.poison(error))?;
+        trace::info(&self.dir.path, || format!("truncated log from offset {end} to {offset}, inside a batch"));
+        Ok(())
+    }
+
+    /// Implements [`Partition::truncate_whole_batches`](crate::Partition::truncate_whole_batches).
+    pub(super) fn truncate_whole_batches(&mut self, offset: Offset, mode: TruncateMode) -> Result<()> {
         self.check_follower()?;
+        // The first segment can start below the log start offset. A replica must not fetch those records again.
+        self.truncate_to_boundary(offset, mode, /* keeps_log_start */ self.role.is_some())
+    }
+
+    /// Removes the batch that contains `offset` and all later ones. If `keeps_log_start` is set, the log start offset
+    /// moves back only if `offset` is below it.
+    fn truncate_to_boundary(&mut self, offset: Offset, mode: TruncateMode, keeps_log_start: bool) -> Result<()> {
         let end = self.published.log_end();
         if offset >= end {
             return self.metadata.remove_empty_epoch(end);
         }
         let _suspended = self.high_watermark.suspend_requests();
-        // An in-flight sync could otherwise advance the high watermark after the check below and acknowledge its
-        // waiters.
-        self.flush.group_commit().invalidate_in_flight(end.0);
-        let high_watermark = self.published.high_watermark();
         let view = self.published.view();
         let boundary = self.log.truncation_point(&view, offset)?;
-        // The first segment can start below the log start offset. A replica must not fetch those records again.
-        let new_end = if self.role.is_some() { boundary.max(view.log_start.min(offset)) } else { boundary };
+        let new_end = if keeps_log_start { boundary.max(view.log_start.min(offset)) } else { boundary };
+        self.check_truncation(new_end, mode)?;
+        let removes_all = keeps_log_start && boundary < view.log_start;
+        let result = if removes_all { self.restart(&view, new_end) } else { self.truncate(&view, new_end, None) };
+        result.map_err(|error| self.health.poison(error))?;
+        trace::info(&self.dir.path, || format!("truncated log from offset {end} to {new_end}"));
+        Ok(())
+    }
+
+    /// Fails if `mode` does not allow the log to end at `new_end`. Requests to advance the high watermark must be
+    /// suspended.
+    fn check_truncation(&self, new_end: Offset, mode: TruncateMode) -> Result<()> {
+        // An in-flight sync could otherwise advance the high watermark after the check and acknowledge its waiters.
+        self.flush.group_commit().invalidate_in_flight(self.published.log_end().0);
+        let high_watermark = self.published.high_watermark();
         if new_end < high_watermark && mode == TruncateMode::UncommittedOnly {
             return Err(Error::BelowHighWatermark { requested: new_end, high_watermark });
         }
-        let removes_all = self.role.is_some() && boundary < view.log_start;
-        let result = if removes_all { self.restart(&view, new_end) } else { self.truncate(&view, new_end) };
-        result.map_err(|error| self.health.poison(error))?;
-        trace::info(&self.dir.path, || format!("truncated log from offset {end} to {new_end}"));
         Ok(())
     }
 
@@ -549,17 +584,17 @@ impl Writer {
         self.log.delete_newest_first(&view.segments)?;
         self.forget_corruption_from(Offset::ZERO)?;
         self.producers.clear()?;
-        self.metadata.set_truncated_epochs(LeaderEpochCache::new())?;
+        self.metadata.set_truncated_epochs(self.metadata.epochs_after_restart(start))?;
         self.dir.write_checkpoint(CheckpointKind::LogStart, start)?;
         self.log.create_first_segment(start)?;
-        let segments = vec![Arc::clone(self.log.active())];
-        let view = LogSegments { segments, log_start: start, epochs: Vec::new(), contiguous: view.contiguous };
+        let (segments, epochs) = (vec![Arc::clone(self.log.active())], self.metadata().epochs.entries().to_vec());
+        let view = LogSegments { segments, log_start: start, epochs, contiguous: view.contiguous };
         self.published.replace(view, LogOffsets { log_end: start, high_watermark: start, last_stable: start });
         self.producers.record_txn_index_checksum(self.metadata.flags());
         self.sync_after_truncation(start)
     }
 
-    /// Truncates the log to `new_end`, which must be a batch or segment boundary.
+    /// Truncates the log to `new_end`, which must be a batch or segment boundary, or inside the batch of `split`.
     ///
     /// The order of the steps ensures that a crash leaves a prefix of the log:
     ///
@@ -568,23 +603,37 @@ impl Writer {
     /// 3. Delete whole segments from newest to oldest, each durably before the next.
     /// 4. Truncate and sync the segment that contains the new end.
     /// 5. Publish the new view. Bytes that readers already hold do not change.
-    fn truncate(&mut self, view: &LogSegments, new_end: Offset) -> Result<()> {
+    ///
+    /// A split batch is kept whole by steps 2 to 4, and then replaced (see `batch_split.rs`).
+    fn truncate(&mut self, view: &LogSegments, new_end: Offset, split: Option<BatchSplit>) -> Result<()> {
         self.rewind_count += 1;
+        let Range { start: unchanged_end, end: boundary } =
+            split.as_ref().map_or(new_end..new_end, |split| split.original.clone());
         let epochs = self.metadata.epochs_after_truncation(new_end);
         self.metadata.persist_highest_epoch(&epochs)?;
-        self.dir.write_checkpoint(CheckpointKind::RecoveryPoint, self.flush.recovery_point().min(new_end))?;
-        self.metadata.truncate_cleaner_checkpoint(view, new_end)?;
+        self.dir.write_checkpoint(CheckpointKind::RecoveryPoint, self.flush.recovery_point().min(unchanged_end))?;
+        self.metadata.truncate_cleaner_checkpoint(view, unchanged_end)?;
         self.flush.truncate(new_end);
         self.retract_from(new_end)?;
         self.high_watermark.lower_requested(new_end);
-        self.producers.truncate(self.metadata.flags(), new_end)?;
-        self.published.lower_all(new_end);
+        self.producers.truncate(self.metadata.flags(), boundary)?;
+        self.published.lower_all(boundary);
         if self.high_watermark.is_manual() {
-            self.dir.write_checkpoint(CheckpointKind::HighWatermark, self.published.high_watermark())?;
+            self.dir.write_checkpoint(CheckpointKind::HighWatermark, self.published.high_watermark().min(new_end))?;
         }
         // The checkpoint can be ahead of the view if an earlier segment deletion failed partway.
         self.dir.write_checkpoint(CheckpointKind::LogStart, view.log_start.min(new_end))?;
-        let segments = self.log.truncate(view, new_end)?;
+        let mut segments = self.log.truncate(view, new_end, boundary)?;
+        if let Some(split) = split {
+            self.published.update_view(|view| view.segments = segments);
+            self.producers.record_txn_index_checksum(self.metadata.flags());
+            if self.metadata.flags().has_producers {
+                // The earlier segments may now be entirely below the log start offset, and recovery deletes those.
+                self.producers.ensure_durable_snapshot(unchanged_end)?;
+            }
+            segments = self.log.replace_last_batch(split.segment, new_end)?;
+            self.producers.truncate(self.metadata.flags(), new_end)?;
+        }
         self.producers.remove_snapshots_above(new_end)?;
         self.forget_corruption_from(new_end)?;
         self.metadata.set_truncated_epochs(epochs)?;
@@ -600,6 +649,8 @@ impl Writer {
     /// Updates the synced offset and high watermark. The truncated segment is already synced. If the partition requires
     /// syncs, earlier segments are synced here, because there may be no waiter left to trigger a sync.
     fn sync_after_truncation(&mut self, new_end: Offset) -> Result<()> {
+        // A `RecordRange` that was created during the truncation may have returned removed records.
+        self.flush.group_commit().invalidate_in_flight(new_end.0);
         self.flush_flags()?;
         if self.settings.requires_sync() {
             self.log.sync_sealed()?;

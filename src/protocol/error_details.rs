@@ -136,6 +136,7 @@ variants! {
         PendingBackup,
         UnfinishedRepair,
         NoPartitions,
+        IsLog,
     }
 }
 

@@ -268,6 +268,12 @@ impl BatchHeader {
         self.attributes & (LOG_APPEND_TIME | DELETE_HORIZON) != 0
     }
 
+    /// Returns the header with its offsets ending before `end`, which must be inside the batch.
+    pub(crate) fn with_next_offset(mut self, end: Offset) -> Self {
+        self.last_offset_delta = u32::try_from(end.0 - 1 - self.base_offset).unwrap_or(self.last_offset_delta);
+        self
+    }
+
     /// Returns the header that results from applying [`set_base_offset`] and [`set_leader_epoch`] to the encoded batch.
     #[inline]
     pub(crate) const fn with_offset_and_epoch(

@@ -450,11 +450,23 @@ impl Segment {
     /// Returns [`Error::Io`] if a file cannot be read or truncated, or [`Error::CorruptFile`] if the transaction index
     /// is corrupt.
     pub(crate) fn truncate_bytes(&mut self, size: u64) -> Result<()> {
+        self.shrink(size, /* file_len */ size)
+    }
+
+    /// Removes the batch that contains `offset` and all later batches from a new reader, but leaves them in the file
+    /// until the segment is sealed. The previous reader can still read them until then.
+    pub(crate) fn hide_from(&mut self, offset: Offset) -> Result<()> {
+        let position = self.reader.position_of(offset, &ReadBounds::default())?;
+        position.map_or(Ok(()), |position| self.shrink(position, self.file_len))
+    }
+
+    /// Reduces the data to `size` bytes and the file to `file_len` bytes.
+    fn shrink(&mut self, size: u64, file_len: u64) -> Result<()> {
         let validator = BatchValidator::new(self.base_offset());
         let (offset_index, time_index) = (self.reader.offset_index(&validator)?, self.reader.time_index(&validator)?);
         let txn_index = self.reader.txn_index()?;
         let end_offset = self.reader.end_offset_at(size, &offset_index, &validator)?;
-        self.truncate_file(size).map_err(|e| self.files().io_error("truncate", FileKind::Log, e))?;
+        self.truncate_file(file_len).map_err(|e| self.files().io_error("truncate", FileKind::Log, e))?;
         let offset_index =
             OffsetIndex(offset_index.0.truncated(|entry| entry.position < size && entry.offset < end_offset));
         let time_index = TimeIndex(time_index.0.truncated(|entry| entry.offset < end_offset));
@@ -469,7 +481,7 @@ impl Segment {
         let entries_removed = retained.len() < txn_index.len();
         reader.txn_cache.replace(Some(Arc::new(retained)));
         self.reader = Arc::new(reader);
-        self.file_len = size;
+        self.file_len = file_len;
         self.active_indexes = None;
         self.was_truncated = true;
         if entries_removed { self.trim_txn_index_file() } else { Ok(()) }

@@ -27,7 +27,14 @@ impl<T> ArcCell<T> {
 
     /// Replaces the value and returns the previous one.
     pub(crate) fn store(&self, value: Arc<T>) -> Arc<T> {
-        std::mem::replace(&mut *self.0.write(), value)
+        self.store_with(value, || ())
+    }
+
+    /// Like [`Self::store`], but also runs `write` while the value cannot be loaded. `write` must not block.
+    pub(crate) fn store_with(&self, value: Arc<T>, write: impl FnOnce()) -> Arc<T> {
+        let mut current = self.0.write();
+        write();
+        std::mem::replace(&mut *current, value)
     }
 }
 

@@ -326,7 +326,7 @@ impl ReplicaLoader {
             // Recovery leaves gaps in place of lost and corrupt segments. Truncate the log so that this replica fetches
             // the missing records from the leader.
             if let Some(first) = report.first_corrupt_offset() {
-                partition.truncate_as_follower(first.max(partition.log_start_offset()), TruncateMode::Force)?;
+                partition.truncate_whole_batches(first.max(partition.log_start_offset()), TruncateMode::Force)?;
             } else if partition.log_start_offset() == partition.log_end_offset() {
                 partition.truncate_fully_and_start_at(Offset::ZERO)?;
             }

@@ -260,7 +260,8 @@ impl ClusterReplica {
         if (should_discard && has_leader) || self.partition.is_discarding_log() {
             self.partition.discard_log()?;
         } else if let Some(offset) = corrupt_offset.filter(|_| has_leader) {
-            self.partition.truncate_as_follower(offset.max(self.partition.log_start_offset()), TruncateMode::Force)?;
+            self.partition
+                .truncate_whole_batches(offset.max(self.partition.log_start_offset()), TruncateMode::Force)?;
         }
         self.partition.repair_remaining_ranges();
         let mut state = self.state.lock();

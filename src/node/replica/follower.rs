@@ -213,7 +213,7 @@ impl Follower {
 
 fn truncate(partition: &Partition, offset: Offset) -> Result<()> {
     let high_watermark = partition.high_watermark();
-    let end = partition.truncate_as_follower(offset, TruncateMode::Force)?;
+    let end = partition.truncate_whole_batches(offset, TruncateMode::Force)?;
     if end < high_watermark {
         trace::warn(partition.path(), || {
             format!("removed the committed offsets {end}..{high_watermark} to match the leader's log")

@@ -91,8 +91,9 @@ struct Plan {
 
 impl Plan {
     fn new(mut verified: VerifiedDirectory, layout: Layout) -> Result<Self> {
-        let is_repairable =
-            |problem: &Problem| !matches!(problem.kind, ProblemKind::Directory | ProblemKind::Unsupported);
+        let is_repairable = |problem: &Problem| {
+            !matches!(problem.kind, ProblemKind::Directory | ProblemKind::Unsupported | ProblemKind::UserMetadata)
+        };
         let mut plan = Self::default();
         (plan.invalid_files, plan.report.remaining) = verified
             .problems

@@ -16,7 +16,7 @@ use crate::node::log_dir::{
     parse_partition_dir,
 };
 use crate::node::metadata_log::METADATA_TOPIC_ID;
-use crate::partition::{PartitionVerifier, Problem, ProblemKind, StoredCheckpoints, VerifiedPartition};
+use crate::partition::{PartitionVerifier, Problem, ProblemKind, StoredCheckpoints, VerifiedPartition, enclosing_log};
 use crate::storage::checkpoint::{partition_metadata, properties};
 use crate::storage::directory::{list, parent_of};
 use crate::storage::{DirEntry, Storage};
@@ -99,8 +99,9 @@ impl<'a> Scanner<'a> {
         let mut result = VerifiedDirectory { metadata: self.check_metadata()?, ..VerifiedDirectory::default() };
         let metadata =
             result.metadata.as_ref().map(|(_, metadata)| metadata).filter(|_| self.layout == Layout::StandaloneLog);
-        let root = parent_of(&self.path).filter(|_| self.layout == Layout::Partition).unwrap_or(&self.path).to_owned();
-        self.checkpoints = StoredCheckpoints::read(self.storage, &root)?;
+        let root = if self.layout == Layout::Partition { enclosing_log(&self.path) } else { Some(&*self.path) };
+        self.checkpoints =
+            root.map(|root| StoredCheckpoints::read(self.storage, root)).transpose()?.unwrap_or_default();
         result.problems.clone_from(&self.checkpoints.problems);
         result.problems.extend(self.check_meta_properties(metadata)?);
         let sizes = self.list_partitions(metadata)?;
@@ -115,7 +116,8 @@ impl<'a> Scanner<'a> {
                     on_progress(progress);
                 }
             };
-            let path = if self.layout == Layout::Partition { self.path.clone() } else { root.join(name.to_string()) };
+            let path =
+                if self.layout == Layout::Partition { self.path.clone() } else { self.path.join(name.to_string()) };
             // A running log may have recreated the topic since the metadata was read. After a `Directory` problem, such
             // as a wrong topic id, read the metadata again and repeat the check.
             let mut topic_id = expected_topic_id(metadata, &name);
@@ -127,7 +129,7 @@ impl<'a> Scanner<'a> {
                 && topic_id.is_some()
             {
                 topic_id = expected_topic_id(self.check_metadata()?.as_ref().map(|(_, metadata)| metadata), &name);
-                self.checkpoints = StoredCheckpoints::read(self.storage, &root)?;
+                self.checkpoints = StoredCheckpoints::read(self.storage, &self.path)?;
                 checked = self.check_partition(&path, &name, topic_id, &mut on_bytes);
             }
             match checked {
@@ -147,7 +149,7 @@ impl<'a> Scanner<'a> {
         let entries = list(self.storage, &self.path)?;
         if self.layout == Layout::Partition {
             let name =
-                TopicPartition::from_directory_name(&self.path.file_name().unwrap_or_default().to_string_lossy())?;
+                TopicPartition::of_standalone_directory(&self.path.file_name().unwrap_or_default().to_string_lossy());
             return Ok([(name, size(&entries))].into());
         }
         let expected = self.checkpoints.partitions().filter(|_| self.layout != Layout::Partitions);

@@ -156,7 +156,10 @@ impl PartitionFiles {
                 Ok(_) => return Ok(None),
                 Err(reason) => reason,
             };
-            let is_gap = reason == Corruption::Missing
+            // A batch that is being split remains in this segment for a while after the next one has replaced it.
+            let is_replaced =
+                matches!(reason, Corruption::UnexpectedBaseOffset { found, .. } if found == required_end.to_i64());
+            let is_gap = (reason == Corruption::Missing || is_replaced)
                 && self.flags.has_gaps
                 && next_base_offset.is_some()
                 && !self.missing.iter().any(|missing| missing.start < required_end && next < missing.end);

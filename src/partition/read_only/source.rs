@@ -89,7 +89,9 @@ impl PartitionSource {
             let result = operation(&files);
             let later = self.list()?;
             let has_shrunk = later.log_start != files.log_start || later.durable_end < files.durable_end;
-            if files.is_continued_by(&later) && (result.is_ok() || !has_shrunk) {
+            // What looks like a roll may have moved the last batch to the new segment (see `batch_split.rs`).
+            let has_rolled = later.active_base_offset() != files.active_base_offset();
+            if files.is_continued_by(&later) && (result.is_ok() || !has_shrunk && !has_rolled) {
                 return result;
             }
             files = later;

@@ -119,7 +119,7 @@ fn truncating_batch_that_spans_log_start_does_not_move_it() {
     let partition = follower(PartitionConfig::new());
     partition.truncate_fully_and_start_at(Offset(5)).unwrap();
     replicate(&partition, &encoded_at(batch(10), 0, 0)).unwrap();
-    assert_eq!(partition.truncate_as_follower(Offset(7), TruncateMode::UncommittedOnly).unwrap(), Offset(5));
+    assert_eq!(partition.truncate_whole_batches(Offset(7), TruncateMode::UncommittedOnly).unwrap(), Offset(5));
     assert_eq!((log_start_and_end(&partition), partition.log_state().epochs().last()), ((5, 5), None));
     replicate(&partition, &encoded_at(batch(1), 8, 1)).unwrap();
     assert_eq!((log_start_and_end(&partition), read_offsets(&partition, TO_LOG_END)), ((5, 9), vec![8]));

@@ -40,12 +40,14 @@ fn public_handle_and_leader_reject_follower_operations() {
     let bytes = encoded_at(batch(1), 0, 0);
     for result in [
         follower.truncate_to(Offset(0), TruncateMode::Force).map(drop),
+        follower.truncate_as_follower(Offset(0), TruncateMode::Force).map(drop),
+        follower.reset_to(Offset(0)),
         follower.append_as_follower(&bytes, LeaderEpoch(0)).map(drop),
         follower.advance_high_watermark(Offset(0)),
         follower.begin_leader_epoch(LeaderEpoch(1)),
         follower.reopen(),
         replicate(&leader, &bytes),
-        leader.truncate_as_follower(Offset(0), TruncateMode::Force).map(drop),
+        leader.truncate_whole_batches(Offset(0), TruncateMode::Force).map(drop),
         leader.truncate_fully_and_start_at(Offset(5)),
         leader.follow_log_start_offset(Offset(0)),
     ] {
@@ -104,7 +106,7 @@ fn high_watermark_of_later_leader_does_not_commit_append() {
     let (committed, replaced) = (append(&partition, batch(1)), append(&partition, batch(1)));
     partition.update_high_watermark(Offset(1));
     partition.become_follower();
-    partition.truncate_as_follower(Offset(1), TruncateMode::UncommittedOnly).unwrap();
+    partition.truncate_whole_batches(Offset(1), TruncateMode::UncommittedOnly).unwrap();
     replicate(&partition, &encoded_at(batch(1), 1, 1)).unwrap();
     partition.update_high_watermark(Offset(2));
     let as_follower = partition.log_end_ticket();

@@ -347,6 +347,11 @@ impl Model {
         let end = self.partition.truncate_to(Offset(to), TruncateMode::Force).unwrap().0;
         self.records.retain(|offset, _| *offset < end);
         self.events.retain(|offset, _| *offset < end);
+        for event in self.events.values_mut() {
+            if let TxnEvent::Data { last_offset, .. } = event {
+                *last_offset = (*last_offset).min(end - 1);
+            }
+        }
     }
 
     /// Returns the aborted data batches, the batches that have no marker yet ("undecided"), and the marker offset of

@@ -264,7 +264,7 @@ fn rejects_invalid_config() {
 
 #[test]
 fn rejects_invalid_directory_names() {
-    for name in ["wal", "wal-", "wal-x", "-0", "wa l-0", "wal-99999999999"] {
+    for name in ["", ".", "..", "wal/..", "/"] {
         let storage = MemoryStorage::new(1);
         let error = Partition::builder(name).storage(storage.shared()).open().expect_err(name);
         assert!(matches!(error, Error::InvalidName { .. }), "{name}: {error}");

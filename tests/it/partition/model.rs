@@ -20,6 +20,9 @@ enum Step {
     FindTimestamp { timestamp: i16 },
     Roll,
     Truncate { offsets_back: u8, force: bool },
+    TruncateAsFollower { offsets_back: u8, force: bool },
+    Reset { offsets_forward: i8 },
+    SetUserMetadata { value: Vec<u8> },
     AdvanceLogStart { offsets_forward: u8 },
     DeleteRecords { offsets_forward: u8 },
     Pin { offsets_forward: u8 },
@@ -42,7 +45,11 @@ fn step() -> impl Strategy<Value = Step> {
         6 => (any::<u16>(), any::<u16>()).prop_map(|(offset, max_bytes)| Step::Read { offset, max_bytes }),
         2 => any::<i16>().prop_map(|timestamp| Step::FindTimestamp { timestamp }),
         1 => Just(Step::Roll),
-        1 => (any::<u8>(), any::<bool>()).prop_map(|(offsets_back, force)| Step::Truncate { offsets_back, force }),
+        3 => (any::<u8>(), any::<bool>()).prop_map(|(offsets_back, force)| Step::Truncate { offsets_back, force }),
+        1 => (any::<u8>(), any::<bool>())
+            .prop_map(|(offsets_back, force)| Step::TruncateAsFollower { offsets_back, force }),
+        1 => any::<i8>().prop_map(|offsets_forward| Step::Reset { offsets_forward }),
+        1 => prop::collection::vec(any::<u8>(), 0..20).prop_map(|value| Step::SetUserMetadata { value }),
         1 => any::<u8>().prop_map(|offsets_forward| Step::AdvanceLogStart { offsets_forward }),
         1 => any::<u8>().prop_map(|offsets_forward| Step::DeleteRecords { offsets_forward }),
         1 => any::<u8>().prop_map(|offsets_forward| Step::Pin { offsets_forward }),
@@ -80,6 +87,7 @@ struct Model {
     high_watermark: u64,
     pin: Option<taffrail::partition::RetentionPin>,
     next_value: u64,
+    user_metadata: Option<Vec<u8>>,
 }
 
 fn open(storage: &MemoryStorage, clock: &Arc<ManualClock>, durability: Durability) -> Partition {
@@ -91,7 +99,7 @@ fn open(storage: &MemoryStorage, clock: &Arc<ManualClock>, durability: Durabilit
         .index_idle_timeout(Duration::from_secs(3))
         .retention(Retention::forever().bytes(6_000));
     let clock: Arc<ManualClock> = Arc::clone(clock);
-    Partition::builder("data/wal-0").config(config).storage(storage.shared()).clock(clock).open().unwrap()
+    Partition::builder("data/wal").config(config).storage(storage.shared()).clock(clock).open().unwrap()
 }
 
 impl Model {
@@ -109,6 +117,7 @@ impl Model {
             high_watermark: 0,
             pin: None,
             next_value: 0,
+            user_metadata: None,
         }
     }
 
@@ -157,6 +166,17 @@ impl Model {
             Step::FindTimestamp { timestamp } => self.find_timestamp(1_000_000 + i64::from(timestamp)),
             Step::Roll => self.partition.roll().unwrap(),
             Step::Truncate { offsets_back, force } => self.truncate(offsets_back, force),
+            Step::TruncateAsFollower { offsets_back, force } => self.truncate_as_follower(offsets_back, force),
+            Step::Reset { offsets_forward } => {
+                self.start = self.end().saturating_add_signed(offsets_forward.into());
+                self.partition.reset_to(Offset(self.start)).unwrap();
+                self.log.clear();
+                self.high_watermark = self.start;
+            }
+            Step::SetUserMetadata { ref value } => {
+                self.partition.set_user_metadata(value).unwrap();
+                self.user_metadata = Some(value.clone());
+            }
             Step::AdvanceLogStart { offsets_forward } => self.advance_log_start(offsets_forward),
             Step::DeleteRecords { offsets_forward } => self.delete_records(offsets_forward),
             Step::Pin { offsets_forward } => {
@@ -189,6 +209,7 @@ impl Model {
             }
         }
         self.check_offsets();
+        assert_eq!(self.partition.user_metadata().unwrap().as_deref(), self.user_metadata.as_deref());
     }
 
     fn append_at(&mut self, offsets_past_end: u8) {
@@ -244,10 +265,29 @@ impl Model {
     }
 
     fn truncate(&mut self, offsets_back: u8, force: bool) {
+        let offset = self.end().saturating_sub(u64::from(offsets_back % 12)).max(self.start.saturating_sub(1));
+        let mode = if force { TruncateMode::Force } else { TruncateMode::UncommittedOnly };
+        match self.partition.truncate_to(Offset(offset), mode) {
+            Ok(end) => {
+                assert!(offset >= self.start && (force || offset >= self.high_watermark));
+                assert_eq!(end.0, offset);
+                self.log.retain(|batch| batch.base < offset);
+                if let Some(last) = self.log.last_mut() {
+                    last.records.truncate(usize::try_from(offset - last.base).unwrap());
+                }
+                self.high_watermark = self.high_watermark.min(offset);
+            }
+            Err(Error::OffsetOutOfRange { .. }) => assert!(offset < self.start),
+            Err(Error::BelowHighWatermark { .. }) => assert!(!force && offset < self.high_watermark),
+            Err(error) => panic!("{error}"),
+        }
+    }
+
+    fn truncate_as_follower(&mut self, offsets_back: u8, force: bool) {
         let offset = self.end().saturating_sub(u64::from(offsets_back % 12)).max(self.start);
         let new_end = self.log.iter().find(|batch| batch.end() > offset).map_or(self.end(), |batch| batch.base);
         let mode = if force { TruncateMode::Force } else { TruncateMode::UncommittedOnly };
-        match self.partition.truncate_to(Offset(offset), mode) {
+        match self.partition.truncate_as_follower(Offset(offset), mode) {
             Ok(end) => {
                 assert!(force || new_end >= self.high_watermark || offset >= self.end());
                 self.log.retain(|batch| batch.base < new_end);

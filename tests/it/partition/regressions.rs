@@ -189,7 +189,7 @@ fn truncation_after_failed_deletion_is_consistent() {
         storage.fail_at(storage.operation_count() + fault_point, Fault::Io);
         let failed = partition.advance_log_start_offset(Offset(40)).is_err();
         storage.clear_faults();
-        partition.truncate_to(Offset(20), TruncateMode::Force).unwrap();
+        partition.truncate_as_follower(Offset(20), TruncateMode::Force).unwrap();
         let offset = append(&partition, 1, "after");
         let before = read_content(&partition);
         let partition = open(&storage.kill());

@@ -133,7 +133,7 @@ fn truncation_below_high_watermark_requires_force() {
     assert!(matches!(error, Error::BelowHighWatermark { high_watermark: Offset(18), .. }), "{error}");
     assert_eq!(partition.log_end_offset(), Offset(18));
     // Offset 4 is in the batch 3..6, which is removed entirely.
-    assert_eq!(partition.truncate_to(Offset(4), TruncateMode::Force).unwrap(), Offset(3));
+    assert_eq!(partition.truncate_as_follower(Offset(4), TruncateMode::Force).unwrap(), Offset(3));
     assert_eq!((partition.log_end_offset(), partition.high_watermark()), (Offset(3), Offset(3)));
     assert_eq!(append(&partition, 1, 10), Offset(3));
     assert_eq!(partition.truncate_to(Offset(100), TruncateMode::UncommittedOnly).unwrap(), Offset(4));
@@ -164,7 +164,7 @@ fn epoch_end_offsets_follow_truncation() {
         .map(|batch| batch.header().leader_epoch().unwrap().0)
         .collect();
     assert_eq!(epochs, [0, 3, 5]);
-    partition.truncate_to(Offset(3), TruncateMode::UncommittedOnly).unwrap();
+    partition.truncate_as_follower(Offset(3), TruncateMode::UncommittedOnly).unwrap();
     assert_eq!((end_of(0), end_of(3)), (Some((0, 2)), None), "offset 3 was in the first batch of epoch 3");
     // In manual mode the application assigns epochs, so recovery does not start a new one.
     let partition = open_on(&storage.kill(), config);

@@ -485,8 +485,15 @@ impl Model {
         if new_end < self.start || offset == self.end() {
             return;
         }
-        let end = self.partition.truncate_to(Offset(offset), TruncateMode::Force).unwrap();
-        assert_eq!(end.0, new_end);
+        if self.rng.one_in(2) {
+            assert_eq!(self.partition.truncate_as_follower(Offset(offset), TruncateMode::Force).unwrap().0, new_end);
+        } else {
+            assert_eq!(self.partition.truncate_to(Offset(offset), TruncateMode::Force).unwrap().0, offset);
+            self.log.retain(|entry| entry.base < offset);
+            if let Some(Entry { base, request: Request::Data { values, .. } }) = self.log.last_mut() {
+                values.truncate(usize::try_from(offset - *base).unwrap());
+            }
+        }
         self.on_reload();
     }
 

@@ -85,7 +85,7 @@ fn run_workload(storage: &MemoryStorage, durability: Durability, oracle: &mut Or
             // before the target may be removed too.
             let target = recovery_point - 2;
             oracle.forget_from(target - 2);
-            oracle.record_truncation(partition.truncate_to(taffrail::Offset(target), TruncateMode::Force)?);
+            oracle.record_truncation(partition.truncate_as_follower(taffrail::Offset(target), TruncateMode::Force)?);
             for bytes in [60, 150, 90, 60] {
                 append(&partition, oracle, 1, bytes, false)?;
             }

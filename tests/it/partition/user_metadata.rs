@@ -1,0 +1,97 @@
+//! The value that an application stores with a partition.
+
+use taffrail::partition::TruncateMode;
+use taffrail::storage::{Fault, MemoryStorage};
+use taffrail::verify::{ProblemKind, RepairMode, Verifier};
+use taffrail::{Error, Offset, Partition, PartitionConfig};
+
+use crate::support::clients::ClientFixture;
+use crate::support::wal::{append, config, open};
+
+fn value(partition: &Partition) -> Option<String> {
+    partition.user_metadata().unwrap().map(|value| String::from_utf8(value.to_vec()).unwrap())
+}
+
+#[test]
+fn value_is_independent_of_the_records_and_is_exported() {
+    let root = tempfile::tempdir().unwrap();
+    let open = |name| Partition::open(root.path().join(name), PartitionConfig::new()).unwrap();
+    let partition = open("wal");
+    assert_eq!(value(&partition), None);
+    partition.set_user_metadata(b"").unwrap();
+    assert_eq!(value(&partition).unwrap(), "");
+    partition.set_user_metadata(b"vote").unwrap();
+    append(&partition, 3, "v");
+    partition.truncate_to(Offset(1), TruncateMode::Force).unwrap();
+    partition.reset_to(Offset(9)).unwrap();
+    partition.export(root.path().join("copy")).unwrap();
+    partition.clone().close().unwrap();
+    assert!(matches!(partition.user_metadata(), Err(Error::Closed { .. })));
+    assert!(matches!(partition.set_user_metadata(b"late"), Err(Error::Closed { .. })));
+    assert_eq!([value(&open("wal")).unwrap(), value(&open("copy")).unwrap()], ["vote"; 2]);
+}
+
+#[test]
+fn oversized_value_is_rejected_and_keeps_the_old_one() {
+    let storage = MemoryStorage::new(1);
+    let partition = open(&storage, config());
+    let largest = "v".repeat(Partition::MAX_USER_METADATA_BYTES);
+    partition.set_user_metadata(largest.as_bytes()).unwrap();
+    let error = partition.set_user_metadata(&vec![0; largest.len() + 1]).unwrap_err();
+    assert_eq!(error.to_string(), "cannot write 65537 bytes: a partition's user metadata is limited to 65536 bytes");
+    assert_eq!(value(&open(&storage.crash(1), config())), Some(largest));
+}
+
+#[test]
+fn replacement_survives_a_crash_at_every_operation() {
+    for (old, seed) in (0..8).flat_map(|seed| [(None, seed), (Some("old"), seed)]) {
+        for step in 0.. {
+            let start = || {
+                let storage = MemoryStorage::new(seed);
+                let partition = open(&storage, config());
+                old.into_iter().for_each(|old| partition.set_user_metadata(old.as_bytes()).unwrap());
+                let step = storage.operation_count() + step;
+                (storage, partition, step)
+            };
+            let (storage, partition, at) = start();
+            storage.crash_at(at);
+            let is_complete = partition.set_user_metadata(b"new").is_ok();
+            let storage = storage.crash(seed);
+            let found = value(&open(&storage, config()));
+            assert!(found.as_deref() == Some("new") || !is_complete && found.as_deref() == old, "step {step}");
+            assert!(!storage.paths().iter().any(|path| path.to_string_lossy().ends_with(".tmp")));
+            if is_complete {
+                break;
+            }
+
+            // A value that is read after a failed write must not be lost later.
+            let (storage, partition, at) = start();
+            storage.fail_at(at, Fault::Io);
+            drop(partition.set_user_metadata(b"new"));
+            let found = value(&partition);
+            assert_eq!(value(&open(&storage.crash(seed), config())), found, "step {step}");
+        }
+    }
+}
+
+#[test]
+fn corrupt_value_is_reported_until_it_is_replaced() {
+    let directory = tempfile::tempdir().unwrap();
+    let open = || Partition::open(directory.path(), PartitionConfig::new()).unwrap();
+    open().set_user_metadata(b"vote").unwrap();
+    std::fs::write(directory.path().join("user-metadata.taffrail"), "corrupt content").unwrap();
+    let report = Verifier::new(directory.path()).repair(RepairMode::Write).unwrap();
+    assert_eq!(report.remaining.iter().map(|problem| problem.kind).collect::<Vec<_>>(), [ProblemKind::UserMetadata]);
+    let partition = open();
+    assert!(matches!(partition.user_metadata(), Err(Error::CorruptFile { .. })));
+    partition.set_user_metadata(b"new").unwrap();
+    assert_eq!(value(&partition).unwrap(), "new");
+}
+
+#[test]
+fn partition_of_a_log_has_no_value() {
+    let fixture = ClientFixture::standalone(MemoryStorage::new(1));
+    fixture.create_topic("t", 1);
+    assert!(matches!(fixture.partition("t", 0).set_user_metadata(b"v"), Err(Error::PolicyViolation(_))));
+    assert_eq!(value(&fixture.partition("t", 0)), None);
+}
