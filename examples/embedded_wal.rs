@@ -19,8 +19,8 @@ use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
 
 use program::AppResult;
-use taffrail::partition::RetentionPin;
-use taffrail::{BatchBuilder, Partition, PartitionConfig, ReadOptions, Record};
+use taffrail::config::Retention;
+use taffrail::{BatchBuilder, Partition, PartitionConfig, Record};
 
 const USAGE: &str = "\
 usage: embedded_wal [--rounds N]
@@ -34,25 +34,19 @@ struct Store {
     map: Map,
     log: Partition,
     batch: BatchBuilder,
-    /// Prevents retention from deleting the records needed to rebuild the map.
-    pin: RetentionPin,
 }
 
 impl Store {
     /// Opens the log and replays it. Segments are small so that checkpoints can delete some.
     fn open(directory: &Path) -> taffrail::Result<Self> {
-        let log = Partition::open(directory, PartitionConfig::new().segment_bytes(64 << 10))?;
-        let (mut map, mut offset) = (Map::new(), log.log_start_offset());
-        while offset < log.log_end_offset() {
-            let fetched = log.read(offset, ReadOptions::new())?;
-            let to_string = |bytes: Option<&[u8]>| bytes.map(|bytes| String::from_utf8_lossy(bytes).into_owned());
-            for record in &fetched {
-                apply(&mut map, &to_string(record.key()).unwrap_or_default(), to_string(record.value()));
-            }
-            offset = fetched.next_offset();
+        let config = PartitionConfig::new().segment_bytes(64 << 10).retention(Retention::forever());
+        let (log, mut map) = (Partition::open(directory, config)?, Map::new());
+        for record in log.range(..) {
+            let record = record?;
+            let key = String::from_utf8_lossy(record.key().unwrap_or_default());
+            apply(&mut map, &key, record.value_str().map(str::to_owned));
         }
-        let pin = log.pin(log.log_start_offset())?;
-        Ok(Self { map, log, batch: BatchBuilder::new(), pin })
+        Ok(Self { map, log, batch: BatchBuilder::new() })
     }
 
     fn put(&mut self, key: &str, value: &str) -> taffrail::Result<()> {
@@ -66,8 +60,7 @@ impl Store {
     /// Makes a change durable in the log, then applies it to the map.
     fn write(&mut self, key: &str, value: Option<&str>) -> taffrail::Result<()> {
         self.batch.push(&value.map_or(Record::tombstone(key), |value| Record::new(value).key(key)))?;
-        let end = self.log.append(&mut self.batch)?.offsets.end;
-        self.log.sync_to(end)?;
+        self.log.append(&mut self.batch)?.wait()?;
         apply(&mut self.map, key, value.map(str::to_owned));
         Ok(())
     }
@@ -82,9 +75,7 @@ impl Store {
         if self.batch.is_empty() {
             return Ok(());
         }
-        let end = self.log.append(&mut self.batch)?.offsets.end;
-        self.log.sync_to(end)?;
-        self.pin = self.log.pin(checkpoint_offset)?;
+        self.log.append(&mut self.batch)?.wait()?;
         self.log.advance_log_start_offset(checkpoint_offset)?;
         Ok(())
     }
@@ -140,7 +131,7 @@ fn run_and_kill(directory: &Path, first: u64) -> AppResult<u64> {
 
 fn run_crash_test(rounds: u32) -> AppResult<()> {
     let temp_dir = tempfile::tempdir()?;
-    let directory = temp_dir.path().join("map-0");
+    let directory = temp_dir.path().join("wal");
     let (mut expected, mut next) = (Map::new(), 0);
     let (mut recovered_in_flight, mut out) = (0, io::stdout());
     for round in 1..=rounds {
@@ -163,9 +154,8 @@ fn run_crash_test(rounds: u32) -> AppResult<()> {
             )
             .into());
         }
-        let (log, pinned_offset) = (&store.log, store.pin.offset());
-        let (keys, end) = (store.map.len(), log.log_end_offset());
-        writeln!(out, "round {round}: killed after change {last}, {keys} keys, offsets {pinned_offset} to {end}")?;
+        let (keys, start, end) = (store.map.len(), store.log.log_start_offset(), store.log.log_end_offset());
+        writeln!(out, "round {round}: killed after change {last}, {keys} keys, offsets {start} to {end}")?;
     }
     writeln!(
         out,

@@ -1,7 +1,8 @@
 //! The user guide. This module contains only documentation.
 //!
 //! 1. [Concepts](concepts): topics, producers, consumer groups, transactions and standalone partitions;
-//!    [async services](async_services)
+//!    [async services](async_services);
+//!    [write-ahead logs](write_ahead_logs) for databases and Raft
 //! 2. [Durability](durability): acknowledgements, the disk model, guarantees and recovery
 //! 3. [Clusters](clusters): replication, failures and unknown outcomes; [growing and shrinking](scaling)
 //! 4. [Deployment](deployment) over TCP and TLS, and [writing a transport](transports)
@@ -22,11 +23,15 @@ use crate::{config::*, consumer::*, lag::*, partition::*, producer::*, storage::
 /// [durability]: durability
 /// [configuration]: configuration
 /// [clusters]: clusters
+/// [write-ahead logs]: write_ahead_logs
 #[doc = include_str!("concepts.md")]
 pub mod concepts {}
 
 #[doc = include_str!("async_services.md")]
 pub mod async_services {}
+
+#[doc = include_str!("write_ahead_logs.md")]
+pub mod write_ahead_logs {}
 
 /// [clusters]: clusters
 #[doc = include_str!("durability.md")]

@@ -174,7 +174,8 @@ fn complete_interrupted_swap(
 
 fn remove_swap_suffix(dir: &PartitionDir, name: &str) -> Result<()> {
     let (from, to) = (dir.join(name), dir.join(name.strip_suffix(".swap").unwrap_or(name)));
-    dir.storage.rename(&from, &to).map_err(|error| Error::io("rename", from, error))
+    // Rename through a handle, because readers may have the file open after a failed truncation.
+    dir.storage.open(&from, 0).and_then(|file| file.rename(&to)).map_err(|error| Error::io("rename", from, error))
 }
 
 /// Returns the offset after the last batch in a `.log.swap` file.

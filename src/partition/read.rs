@@ -539,7 +539,7 @@ impl Partition {
 }
 
 /// Reads and decodes batches for a reader in this process.
-fn read_view(
+pub(super) fn read_view(
     partition: &TopicPartition,
     view: &LogSegments,
     offsets: LogOffsets,

@@ -35,7 +35,7 @@ impl Partition {
     /// use taffrail::partition::TruncateMode;
     /// use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, Record};
     /// # let directory = tempfile::tempdir()?;
-    /// # let partition = Partition::open(directory.path().join("wal-0"), PartitionConfig::new())?;
+    /// # let partition = Partition::open(directory.path().join("wal"), PartitionConfig::new())?;
     /// let mut batch = BatchBuilder::new();
     /// for _ in 0..10 {
     ///     batch.push(&Record::new("entry"))?;

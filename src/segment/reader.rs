@@ -282,6 +282,14 @@ impl SegmentReader {
         Ok(self.offset_index(&BatchValidator::new(self.log.base_offset))?.lookup(offset).position.min(self.size()))
     }
 
+    /// Returns the first offset of a batch that starts roughly `bytes` before the batch that contains `offset`. The
+    /// result comes from the index, so it is only a hint.
+    pub(crate) fn offset_before(&self, offset: Offset, bytes: u64) -> Result<Offset> {
+        let index = self.offset_index(&BatchValidator::new(self.log.base_offset))?;
+        let position = index.lookup(offset).position.saturating_sub(bytes);
+        Ok(index.last_before_position(position + 1).map_or(self.log.base_offset, |entry| entry.offset.plus(1)))
+    }
+
     /// Returns the end offset that truncating to `offset` would leave: the offset after the last batch entirely below
     /// `offset`, or the base offset if there is no such batch. Skips corrupt data, as truncation does.
     pub(crate) fn end_offset_before(&self, offset: Offset) -> Result<Offset> {

@@ -148,6 +148,15 @@ impl GroupCommit {
         (resets <= MAX_RESET_HISTORY as u64).then(|| self.state.lock().min_retained_end(resets))
     }
 
+    /// Returns the current generation if the log is known to be unchanged below `end` since `generation`.
+    pub(crate) fn check_retained(&self, end: u64, generation: u64) -> Option<u64> {
+        if self.generation() == generation {
+            return Some(generation);
+        }
+        let (state, current) = (self.state.lock(), self.generation());
+        (state.min_retained_end(current.saturating_sub(generation)) >= end).then_some(current)
+    }
+
     /// Returns the result of [`Self::sync_to`] if it is known without syncing or waiting.
     pub(crate) fn try_result(&self, target: u64, generation: u64) -> Option<Result<()>> {
         if self.synced_offset() >= target && self.generation() == generation {

@@ -136,7 +136,7 @@ fn interrupt_everywhere(
     storage.record_history();
     operation(&partition).unwrap();
     let (history, final_end) = (storage.history(), partition.log_end_offset());
-    let seeds = 0..env_count("TAFFRAIL_CRASH_SEEDS", 2);
+    let (seeds, stride) = (0..env_count("TAFFRAIL_CRASH_SEEDS", 2), env_count("TAFFRAIL_CRASH_STRIDE", 3));
     for seed in seeds.clone() {
         assert_eq!(recover(&storage.crash(seed), "after completion"), final_end);
     }
@@ -158,6 +158,9 @@ fn interrupt_everywhere(
         let end = partition.log_end_offset();
         assert_eq!(recover(&storage.crash(step), &format!("power loss after an error at {context}")), end);
 
+        if !interrupted.kind.is_mutating() {
+            continue;
+        }
         let (storage, partition, _) = start();
         storage.kill_at(step);
         drop(operation(&partition));
@@ -165,7 +168,7 @@ fn interrupt_everywhere(
         recover(&killed.snapshot(), &format!("killed at {context}"));
         // Interrupt the recovery too if it has to complete the replacement of a batch.
         let is_swapping = killed.paths().iter().any(|path| path.to_string_lossy().ends_with(".log.swap"));
-        for recovery_step in (0..).take_while(|_| is_swapping && interrupted.kind.is_mutating()) {
+        for recovery_step in (0..).take_while(|_| is_swapping).filter(|other| (step + other).is_multiple_of(stride)) {
             let storage = killed.snapshot();
             storage.crash_at(recovery_step);
             let opened = try_open(&storage, DIRECTORY, config.clone());

@@ -16,6 +16,7 @@ mod leader_epochs;
 mod linked_segments;
 mod model;
 mod read_races;
+mod record_range;
 mod regressions;
 mod retention_callbacks;
 mod size_retention;

@@ -1,6 +1,7 @@
 //! Model-based tests that compare a partition with a plain list of batches under random operations, reopens and
 //! crashes.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,6 +9,7 @@ use proptest::prelude::*;
 use taffrail::clock::{Clock, ManualClock};
 use taffrail::config::{Durability, Retention};
 use taffrail::partition::{ReadLimit, TruncateMode};
+use taffrail::record::OwnedRecord;
 use taffrail::storage::MemoryStorage;
 use taffrail::types::{Compression, IsolationLevel};
 use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, ReadOptions, Record, Timestamp};
@@ -17,6 +19,7 @@ enum Step {
     Append { records: u8, bytes: u16, compression: u8, time_shift: i16 },
     AppendAt { offsets_past_end: u8 },
     Read { offset: u16, max_bytes: u16 },
+    Range { start: u16, len: u8, sides: u32 },
     FindTimestamp { timestamp: i16 },
     Roll,
     Truncate { offsets_back: u8, force: bool },
@@ -43,6 +46,7 @@ fn step() -> impl Strategy<Value = Step> {
             }),
         1 => (0..3_u8).prop_map(|offsets_past_end| Step::AppendAt { offsets_past_end }),
         6 => (any::<u16>(), any::<u16>()).prop_map(|(offset, max_bytes)| Step::Read { offset, max_bytes }),
+        3 => any::<(u16, u8, u32)>().prop_map(|(start, len, sides)| Step::Range { start, len, sides }),
         2 => any::<i16>().prop_map(|timestamp| Step::FindTimestamp { timestamp }),
         1 => Just(Step::Roll),
         3 => (any::<u8>(), any::<bool>()).prop_map(|(offsets_back, force)| Step::Truncate { offsets_back, force }),
@@ -163,6 +167,7 @@ impl Model {
             }
             Step::AppendAt { offsets_past_end } => self.append_at(offsets_past_end),
             Step::Read { offset, max_bytes } => self.read(offset, max_bytes),
+            Step::Range { start, len, sides } => self.range(start, len, sides),
             Step::FindTimestamp { timestamp } => self.find_timestamp(1_000_000 + i64::from(timestamp)),
             Step::Roll => self.partition.roll().unwrap(),
             Step::Truncate { offsets_back, force } => self.truncate(offsets_back, force),
@@ -253,6 +258,29 @@ impl Model {
         assert_eq!(actual, expected);
         assert_eq!(actual.is_empty(), from == self.end());
         assert_eq!(fetched.next_offset().0, actual.last().map_or(from, |(offset, ..)| offset + 1));
+    }
+
+    /// Checks `first`, `last`, `get` and `range`. The bits of `sides` choose the end of the range to read next.
+    fn range(&self, start: u16, len: u8, mut sides: u32) {
+        let start = self.start + u64::from(start) % (self.end() - self.start + 2);
+        let end = start + u64::from(len);
+        let records = || self.log.iter().flat_map(records_of).filter(|(offset, ..)| *offset >= self.start);
+        let fields =
+            |record: OwnedRecord| (record.offset().0, record.timestamp().unwrap().0, record.value().unwrap().to_vec());
+        assert_eq!(self.partition.first().unwrap().map(fields), records().next());
+        assert_eq!(self.partition.last().unwrap().map(fields), records().last());
+        assert_eq!(self.partition.get(Offset(start)).unwrap().map(fields), records().find(|record| record.0 == start));
+        let mut expected: VecDeque<_> = records().filter(|(offset, ..)| (start..end).contains(offset)).collect();
+        let mut range = self.partition.range(Offset(start)..Offset(end));
+        for _ in 0..=expected.len() {
+            sides = sides.rotate_left(1);
+            let (found, expected) = if sides & 1 == 0 {
+                (range.next(), expected.pop_front())
+            } else {
+                (range.next_back(), expected.pop_back())
+            };
+            assert_eq!(found.transpose().unwrap().map(fields), expected);
+        }
     }
 
     fn find_timestamp(&self, timestamp: i64) {

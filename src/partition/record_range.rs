@@ -1,0 +1,294 @@
+//! Reads single records and ranges of records by offset, in either direction.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::iter::FusedIterator;
+use std::ops::{Bound, Range, RangeBounds};
+
+use super::Partition;
+use super::published::{LogOffsets, LogSegments};
+use super::read::{FetchData, ReadOptions, read_view};
+use crate::error::{Error, Result};
+use crate::record::OwnedRecord;
+use crate::types::Offset;
+
+/// A range first fetches one batch, so that reading a few records is cheap. Later fetches grow between these sizes.
+const MIN_FETCH_BYTES: usize = 16 << 10;
+const MAX_FETCH_BYTES: usize = 256 << 10;
+
+impl Partition {
+    /// Returns the record at `offset`, or `None` if there is none.
+    ///
+    /// This method, [`first`](Self::first), [`last`](Self::last) and [`range`](Self::range) are for the application
+    /// that writes the partition. Unlike [`read`](Self::read), they see a record as soon as it is appended, before it is
+    /// durable or committed. They skip transaction markers and the records of aborted transactions.
+    ///
+    /// The result is `None` for such a record, for one that compaction has removed, and at or beyond the log end offset.
+    /// The whole batch that contains `offset` is verified and decompressed, so use `range` for consecutive records.
+    ///
+    /// ```
+    /// use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, Record};
+    /// # let directory = tempfile::tempdir()?;
+    /// let partition = Partition::open(directory.path().join("wal"), PartitionConfig::new())?;
+    /// let mut batch = BatchBuilder::new();
+    /// batch.push(&Record::new("placed"))?;
+    /// partition.append(&mut batch)?.wait()?;
+    /// assert_eq!(partition.get(Offset(0))?.unwrap().value_str(), Some("placed"));
+    /// assert_eq!(partition.get(Offset(1))?, None);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::OffsetOutOfRange`] if `offset` is below the log start offset, so that a deleted record is not
+    /// mistaken for one that was never written. Fails like [`Partition::read`] if the batch is unreadable or the
+    /// partition can no longer be used.
+    pub fn get(&self, offset: Offset) -> Result<Option<OwnedRecord>> {
+        let fetched = self.with_view(|view, offsets| {
+            self.read_below(view, offsets, offset.min(offsets.log_end)..offsets.log_end, 0)
+        })?;
+        Ok(records_in(&fetched, offset..Offset(offset.0.saturating_add(1))).next())
+    }
+
+    /// Returns the oldest record, or `None` if there is none. See [`Partition::get`] for which records are visible.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Partition::read`] if a batch is unreadable or the partition can no longer be used.
+    pub fn first(&self) -> Result<Option<OwnedRecord>> {
+        retry_if_changed(|| self.range(..).next())
+    }
+
+    /// Returns the newest record, or `None` if there is none. See [`Partition::get`] for which records are visible.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Partition::read`] if a batch is unreadable or the partition can no longer be used.
+    pub fn last(&self) -> Result<Option<OwnedRecord>> {
+        retry_if_changed(|| self.range(..).next_back())
+    }
+
+    /// Returns a double-ended iterator over the records whose offsets are in `offsets`.
+    ///
+    /// The range ends no later than the current log end offset, so it excludes later appends. See [`Partition::get`] for
+    /// which records are visible. To read only committed records, end the range at [`Partition::last_stable_offset`].
+    ///
+    /// ```
+    /// use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, Record};
+    /// # let directory = tempfile::tempdir()?;
+    /// let partition = Partition::open(directory.path().join("wal"), PartitionConfig::new())?;
+    /// let mut batch = BatchBuilder::new();
+    /// for value in ["a", "b", "c"] {
+    ///     batch.push(&Record::new(value))?;
+    /// }
+    /// partition.append(&mut batch)?.wait()?;
+    /// for record in partition.range(Offset(1)..).rev() {
+    ///     println!("{:?}", record?.value_str()); // "c", then "b"
+    /// }
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// The iterator ends after returning an error:
+    ///
+    /// - [`Error::OffsetOutOfRange`] if records that it has yet to read are below the log start offset. A range without
+    ///   a lower bound follows the log start offset until it is first read from the front.
+    /// - [`Error::LogChanged`] if a truncation, reset or reopen may have removed part of the range. The iterator
+    ///   therefore never returns both removed records and the ones that replaced them.
+    /// - The errors of [`Partition::read`] if a batch is unreadable or the partition can no longer be used.
+    pub fn range(&self, offsets: impl RangeBounds<Offset>) -> RecordRange<'_> {
+        let after = |offset: &Offset| Offset(offset.0.saturating_add(1));
+        let start = match offsets.start_bound() {
+            Bound::Included(start) => Some(*start),
+            Bound::Excluded(start) => Some(after(start)),
+            Bound::Unbounded => None,
+        };
+        let end = match offsets.end_bound() {
+            Bound::Included(end) => after(end),
+            Bound::Excluded(end) => *end,
+            Bound::Unbounded => Offset::MAX,
+        };
+        let generation = self.inner.flusher.state().generation();
+        let end = end.min(self.log_end_offset());
+        let (front, back) = (VecDeque::new(), VecDeque::new());
+        RecordRange { partition: self, front, start, end, back, fetch_bytes: 0, generation, original_end: end }
+    }
+
+    /// Reads the batches from `range.start` that are entirely below `range.end`. If there are none, reads the batch that
+    /// spans `range.end`.
+    fn read_below(
+        &self,
+        view: &LogSegments,
+        offsets: LogOffsets,
+        range: Range<Offset>,
+        max_bytes: usize,
+    ) -> Result<FetchData> {
+        // Under the default options, a read skips aborted records and stops at the last stable offset.
+        let read = |last_stable, max_bytes| {
+            let options = ReadOptions::new().max_bytes(max_bytes);
+            read_view(self.name(), view, LogOffsets { last_stable, ..offsets }, range.start, options)
+        };
+        let fetched = read(range.end, max_bytes)?;
+        if fetched.next_offset() > range.start { Ok(fetched) } else { read(offsets.log_end, 0) }
+    }
+}
+
+fn retry_if_changed(read: impl Fn() -> Option<Result<OwnedRecord>>) -> Result<Option<OwnedRecord>> {
+    loop {
+        match read() {
+            Some(Err(Error::LogChanged { .. })) => {}
+            result => return result.transpose(),
+        }
+    }
+}
+
+/// Returns the visible records of `fetched` whose offsets are in `range`.
+fn records_in(fetched: &FetchData, range: Range<Offset>) -> impl Iterator<Item = OwnedRecord> {
+    let batches = fetched.non_aborted_batches().filter(|batch| !batch.header().is_control());
+    let records = batches.flat_map(move |batch| {
+        let mut records = batch.owned_records();
+        std::iter::from_fn(move || records.next_from(range.start))
+    });
+    records.take_while(move |record| record.offset() < range.end)
+}
+
+/// A double-ended iterator over records, returned by [`Partition::range`].
+///
+/// It fetches up to 256 KiB at a time, or one batch if that is larger. It does not keep records from being deleted; use
+/// [`Partition::pin`] for that.
+#[must_use = "iterators are lazy and do nothing unless consumed"]
+pub struct RecordRange<'a> {
+    partition: &'a Partition,
+    /// The fetched records below `start`.
+    front: VecDeque<OwnedRecord>,
+    /// The start of the offsets that have not been fetched. `None` stands for the log start offset.
+    start: Option<Offset>,
+    /// The end of the offsets that have not been fetched.
+    end: Offset,
+    /// The fetched records at and after `end`.
+    back: VecDeque<OwnedRecord>,
+    fetch_bytes: usize,
+    /// The flusher's generation in which the log was last known to be unchanged below `original_end`.
+    generation: u64,
+    original_end: Offset,
+}
+
+/// The end of a range to fetch from.
+#[derive(Clone, Copy)]
+enum Side {
+    Front,
+    Back,
+}
+
+impl RecordRange<'_> {
+    /// Fetches until the buffer on `side` has a record, or the whole range is fetched.
+    #[inline(never)]
+    fn fill(&mut self, side: Side) -> Result<()> {
+        while self.start.is_none_or(|start| start < self.end) && self.buffer(side).is_empty() {
+            if let Err(error) = self.fetch(side) {
+                (self.start, self.front, self.back) = (Some(self.end), VecDeque::new(), VecDeque::new());
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
+    fn buffer(&mut self, side: Side) -> &mut VecDeque<OwnedRecord> {
+        match side {
+            Side::Front => &mut self.front,
+            Side::Back => &mut self.back,
+        }
+    }
+
+    fn fetch(&mut self, side: Side) -> Result<()> {
+        let result = self.partition.with_view(|view, offsets| self.read(view, offsets, side));
+        self.check_unchanged()?;
+        let Some((fetched, covered)) = result? else {
+            self.start = Some(self.end);
+            return Ok(());
+        };
+        match side {
+            Side::Front => self.start = Some(covered.end),
+            Side::Back => self.end = covered.start,
+        }
+        self.buffer(side).extend(records_in(&fetched, covered));
+        self.fetch_bytes = (self.fetch_bytes * 4).clamp(MIN_FETCH_BYTES, MAX_FETCH_BYTES);
+        Ok(())
+    }
+
+    /// Reads batches at one side of the remaining offsets. Returns them with the offsets that they cover, or `None` if
+    /// nothing remains.
+    fn read(&self, view: &LogSegments, offsets: LogOffsets, side: Side) -> Result<Option<(FetchData, Range<Offset>)>> {
+        let (start, end) = (self.start.unwrap_or(view.log_start), self.end.min(offsets.log_end));
+        view.check_not_deleted(self.partition.name(), start, offsets.log_end)?;
+        if start >= end {
+            return Ok(None);
+        }
+        let read = |from| self.partition.read_below(view, offsets, from..end, self.fetch_bytes);
+        if matches!(side, Side::Front) {
+            let fetched = read(start)?;
+            let next = fetched.next_offset().min(end);
+            return Ok((next > start).then_some((fetched, start..next)));
+        }
+        // Batches can only be read forwards. Start early enough that one read usually reaches the end.
+        let last = Offset(end.0 - 1);
+        let segment = view.segments.get(view.segment_index(last)).filter(|_| self.fetch_bytes > 0);
+        let from = segment.map_or(Ok(last), |segment| segment.offset_before(last, self.fetch_bytes as u64 / 2))?;
+        let mut from = from.clamp(start, last);
+        loop {
+            from = match read(from) {
+                Ok(fetched) if (from.plus(1)..end).contains(&fetched.next_offset()) => fetched.next_offset(),
+                Ok(fetched) => {
+                    let first = fetched.batches().iter().next().map_or(from, |batch| batch.header().base_offset());
+                    return Ok(Some((fetched, first.clamp(start, from)..end)));
+                }
+                // Return the records after the corruption first.
+                Err(Error::Corrupt { offsets, .. }) if (from.plus(1)..end).contains(&offsets.end) => offsets.end,
+                Err(error) => return Err(error),
+            };
+        }
+    }
+
+    /// Fails if part of the range may have been removed since it was created.
+    fn check_unchanged(&mut self) -> Result<()> {
+        let group_commit = self.partition.inner.flusher.state().group_commit();
+        let generation = group_commit.check_retained(self.original_end.0, self.generation);
+        self.generation = generation.ok_or(Error::LogChanged { offset: self.original_end })?;
+        Ok(())
+    }
+}
+
+impl Iterator for RecordRange<'_> {
+    type Item = Result<OwnedRecord>;
+
+    #[inline]
+    fn next(&mut self) -> Option<Self::Item> {
+        if self.front.is_empty()
+            && let Err(error) = self.fill(Side::Front)
+        {
+            return Some(Err(error));
+        }
+        self.front.pop_front().or_else(|| self.back.pop_front()).map(Ok)
+    }
+}
+
+impl DoubleEndedIterator for RecordRange<'_> {
+    #[inline]
+    fn next_back(&mut self) -> Option<Self::Item> {
+        if self.back.is_empty()
+            && let Err(error) = self.fill(Side::Back)
+        {
+            return Some(Err(error));
+        }
+        self.back.pop_back().or_else(|| self.front.pop_back()).map(Ok)
+    }
+}
+
+impl FusedIterator for RecordRange<'_> {}
+
+impl fmt::Debug for RecordRange<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RecordRange").field("partition", self.partition.name()).finish_non_exhaustive()
+    }
+}

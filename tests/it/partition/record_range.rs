@@ -1,0 +1,130 @@
+//! `get`, `first`, `last` and `range`. The model tests cover them under random operations.
+
+use std::ops::Bound;
+
+use taffrail::partition::TruncateMode;
+use taffrail::record::{OwnedRecord, TransactionResult};
+use taffrail::storage::MemoryStorage;
+use taffrail::{Error, Offset, Partition, PartitionConfig, Result};
+
+use crate::support::compacted::{append_marker, put_from_producer};
+use crate::support::wal::{DIRECTORY, append, append_as_follower, append_unsynced, config, leader_batch, open};
+
+fn offsets(records: impl Iterator<Item = Result<OwnedRecord>>) -> Vec<u64> {
+    records.map(|record| record.unwrap().offset().0).collect()
+}
+
+fn offset(record: Result<Option<OwnedRecord>>) -> Option<u64> {
+    record.unwrap().map(|record| record.offset().0)
+}
+
+/// Returns a partition with 30 batches of one record.
+fn thirty_records(storage: &MemoryStorage) -> Partition {
+    let partition = open(storage, config());
+    (0..30).for_each(|_| append_unsynced(&partition, 1, "v"));
+    partition
+}
+
+#[test]
+fn long_ranges_meet_in_the_middle_on_disk() {
+    let directory = tempfile::tempdir().unwrap();
+    let partition = Partition::open(directory.path(), PartitionConfig::new().segment_bytes(700_000)).unwrap();
+    for round in 0..600 {
+        let value_bytes = if round % 200 == 150 { 40_000 } else { round };
+        append_unsynced(&partition, round as u64 % 10 + 1, &"v".repeat(value_bytes));
+    }
+    let end = partition.log_end_offset().0;
+    assert!(partition.stats().segments > 1 && partition.high_watermark().0 < end);
+    assert_eq!(offsets(partition.range(..)), Vec::from_iter(0..end));
+    assert_eq!(offsets(partition.range(..).rev()), Vec::from_iter((0..end).rev()));
+    let mut range = partition.range(Offset(2)..Offset(end - 2));
+    for distance in 2..end / 2 {
+        assert_eq!(offsets([range.next(), range.next_back()].into_iter().flatten()), [distance, end - 1 - distance]);
+    }
+    assert!(range.next().is_none() && range.next_back().is_none());
+}
+
+#[test]
+fn offsets_outside_the_log() {
+    let partition = open(&MemoryStorage::new(1), config());
+    assert_eq!([partition.first(), partition.last(), partition.get(Offset(0))].map(offset), [None; 3]);
+    append(&partition, 10, "v");
+    partition.advance_log_start_offset(Offset(3)).unwrap();
+    assert_eq!([partition.first(), partition.last()].map(offset), [Some(3), Some(9)]);
+    assert_eq!([10, 11, u64::MAX].map(|at| offset(partition.get(Offset(at)))), [None; 3]);
+    assert_eq!(offsets(partition.range((Bound::Excluded(Offset(7)), Bound::Included(Offset(u64::MAX))))), [8, 9]);
+    for (start, end) in [(10, 20), (11, 20), (7, 5), (1, 1)] {
+        assert!(partition.range(Offset(start)..Offset(end)).next().is_none(), "{start}..{end}");
+    }
+    assert!(partition.range(..Offset(2)).next_back().is_none());
+
+    let mut range = partition.range(Offset(2)..);
+    let backwards = partition.range(Offset(2)..).next_back().transpose();
+    for result in [partition.get(Offset(2)), range.next().transpose(), backwards] {
+        let error = result.unwrap_err();
+        assert!(matches!(error, Error::OffsetOutOfRange { requested: Offset(2), log_start_offset: Offset(3), .. }));
+    }
+    assert!(range.next().is_none(), "an error ends the range");
+
+    partition.clone().close().unwrap();
+    for result in [partition.get(Offset(10)), partition.first(), partition.last()] {
+        assert!(matches!(result, Err(Error::Closed { .. })));
+    }
+}
+
+#[test]
+fn gaps_markers_and_aborted_records_are_skipped() {
+    let partition = open(&MemoryStorage::new(1), config());
+    let rows = [(Some("k"), Some("v"), 1); 2];
+    for (producer, result) in [(1, TransactionResult::Aborted), (2, TransactionResult::Committed)] {
+        put_from_producer(&partition, producer, 0, true, &rows);
+        append_marker(&partition, producer, result, 1);
+    }
+    partition.roll().unwrap();
+    append_as_follower(&partition, &leader_batch(1000, "v", 0)).unwrap();
+    put_from_producer(&partition, 3, 0, true, &rows);
+    assert_eq!(offset(partition.last()), Some(1002), "an open transaction is visible");
+    assert_eq!(offsets(partition.range(..partition.last_stable_offset())), [3, 4, 1000]);
+    append_marker(&partition, 3, TransactionResult::Aborted, 1);
+    assert_eq!(offsets(partition.range(..).rev()), [1000, 4, 3]);
+    assert_eq!(offsets(partition.range(..Offset(500)).rev()), [4, 3]);
+    assert_eq!([partition.first(), partition.last()].map(offset), [Some(3), Some(1000)]);
+    assert_eq!(Vec::from_iter((0..1005).filter_map(|at| offset(partition.get(Offset(at))))), [3, 4, 1000]);
+}
+
+#[test]
+fn range_fails_only_if_its_own_records_are_truncated() {
+    let partition = thirty_records(&MemoryStorage::new(1));
+    let (mut below, mut across) = (partition.range(..Offset(20)), partition.range(..Offset(21)));
+    assert_eq!(offsets([below.next(), across.next()].into_iter().flatten()), [0, 0]);
+    partition.truncate_to(Offset(20), TruncateMode::Force).unwrap();
+    append(&partition, 5, "new");
+    assert_eq!(offsets(below), Vec::from_iter(1..20));
+    assert!(matches!(across.collect::<Vec<_>>()[..], [Err(Error::LogChanged { .. })]));
+}
+
+#[test]
+fn range_reports_records_that_are_deleted_before_it_reads_them() {
+    let partition = thirty_records(&MemoryStorage::new(1));
+    let (mut forwards, mut backwards) = (partition.range(..), partition.range(..).rev());
+    assert_eq!(offsets([forwards.next(), backwards.next()].into_iter().flatten()), [0, 29]);
+    append(&partition, 1, "later");
+    partition.advance_log_start_offset(Offset(27)).unwrap();
+    assert!(matches!(forwards.next(), Some(Err(Error::OffsetOutOfRange { requested: Offset(1), .. }))));
+    assert_eq!(offsets(backwards), [28, 27]);
+}
+
+#[test]
+fn range_returns_the_records_on_its_side_of_a_corrupt_batch() {
+    for reverse in [false, true] {
+        let storage = MemoryStorage::new(1);
+        let partition = thirty_records(&storage);
+        let batch_bytes = partition.stats().bytes / 30;
+        storage.flip_bit(format!("{DIRECTORY}/{:020}.log", 0), 11 * batch_bytes - 2, 0).unwrap();
+        let mut found: Vec<_> =
+            if reverse { partition.range(..).rev().collect() } else { partition.range(..).collect() };
+        assert!(matches!(found.pop(), Some(Err(Error::Corrupt { .. }))));
+        let expected: Vec<_> = if reverse { (11..30).rev().collect() } else { (0..10).collect() };
+        assert_eq!(offsets(found.into_iter()), expected);
+    }
+}
