@@ -1,0 +1,158 @@
+//! An openraft log store on a standalone partition.
+//!
+//! Each entry is a record whose offset is the entry's index, and each append is one batch. The vote and the id of the
+//! last purged entry are the partition's user metadata.
+//!
+//! For brevity, the calls block. An application would wait for syncs on another thread.
+
+use std::fmt::Debug;
+use std::ops::{Bound, RangeBounds};
+use std::path::Path;
+
+use openraft::storage::{LogFlushed, RaftLogStorage};
+use openraft::{Entry, LogId, LogState, RaftLogReader, StorageError, StorageIOError, Vote};
+use serde::{Deserialize, Serialize};
+use taffrail::config::Retention;
+use taffrail::partition::TruncateMode;
+use taffrail::record::OwnedRecord;
+use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, Record};
+
+use crate::Types;
+
+type AnyResult<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
+type StorageResult<T> = Result<T, StorageError<u64>>;
+
+#[derive(Clone, Debug)]
+pub(crate) struct LogStore {
+    pub(crate) partition: Partition,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct Metadata {
+    vote: Option<Vote<u64>>,
+    last_purged: Option<LogId<u64>>,
+}
+
+impl LogStore {
+    pub(crate) fn open(directory: &Path) -> AnyResult<Self> {
+        let config = PartitionConfig::new().retention(Retention::forever());
+        let store = Self { partition: Partition::open(directory, config)? };
+        // A crash may have interrupted a purge.
+        store.delete_purged_entries()?;
+        Ok(store)
+    }
+
+    fn metadata(&self) -> AnyResult<Metadata> {
+        let value = self.partition.user_metadata()?;
+        Ok(value.map(|value| serde_json::from_slice(&value)).transpose()?.unwrap_or_default())
+    }
+
+    fn update_metadata(&self, change: impl FnOnce(&mut Metadata)) -> AnyResult<()> {
+        let mut metadata = self.metadata()?;
+        change(&mut metadata);
+        Ok(self.partition.set_user_metadata(&serde_json::to_vec(&metadata)?)?)
+    }
+
+    fn delete_purged_entries(&self) -> AnyResult<()> {
+        let start = Offset(self.metadata()?.last_purged.map_or(0, |id| id.index + 1));
+        if start > self.partition.log_end_offset() {
+            // A snapshot has replaced the whole log.
+            self.partition.reset_to(start)?;
+        } else {
+            self.partition.advance_log_start_offset(start)?;
+        }
+        Ok(())
+    }
+
+    fn read(&self, indexes: &impl RangeBounds<u64>) -> AnyResult<Vec<Entry<Types>>> {
+        let start = match indexes.start_bound() {
+            Bound::Included(index) => *index,
+            Bound::Excluded(index) => index + 1,
+            Bound::Unbounded => 0,
+        };
+        // openraft expects purged entries to be left out, and not to cause an error.
+        let start = Bound::Included(Offset(start).max(self.partition.log_start_offset()));
+        let end = indexes.end_bound().map(|index| Offset(*index));
+        self.partition.range((start, end)).map(|record| decode(&record?)).collect()
+    }
+
+    fn write(&self, entries: impl IntoIterator<Item = Entry<Types>>) -> AnyResult<()> {
+        let mut entries = entries.into_iter().peekable();
+        let Some(first) = entries.peek().map(|entry| Offset(entry.log_id.index)) else { return Ok(()) };
+        // Raft never skips an index. The test suite does, as if a snapshot covered the earlier entries.
+        if first > self.partition.log_end_offset() {
+            self.partition.reset_to(first)?;
+        }
+        let mut batch = BatchBuilder::new();
+        for entry in entries {
+            batch.push(&Record::new(&serde_json::to_vec(&entry)?))?;
+        }
+        Ok(self.partition.append_at(first, &mut batch)?.wait()?)
+    }
+
+    fn log_state(&self) -> AnyResult<LogState<Types>> {
+        let last_purged_log_id = self.metadata()?.last_purged;
+        let last = self.partition.last()?.as_ref().map(decode).transpose()?;
+        Ok(LogState { last_purged_log_id, last_log_id: last.map(|entry| entry.log_id).or(last_purged_log_id) })
+    }
+}
+
+fn decode(record: &OwnedRecord) -> AnyResult<Entry<Types>> {
+    Ok(serde_json::from_slice(record.value().unwrap_or_default())?)
+}
+
+fn read_error(error: impl ToString) -> StorageError<u64> {
+    StorageIOError::read(openraft::AnyError::error(error)).into()
+}
+
+fn write_error(error: impl ToString) -> StorageError<u64> {
+    StorageIOError::write(openraft::AnyError::error(error)).into()
+}
+
+impl RaftLogReader<Types> for LogStore {
+    async fn try_get_log_entries<R>(&mut self, range: R) -> StorageResult<Vec<Entry<Types>>>
+    where
+        R: RangeBounds<u64> + Clone + Debug + Send,
+    {
+        self.read(&range).map_err(read_error)
+    }
+}
+
+impl RaftLogStorage<Types> for LogStore {
+    type LogReader = Self;
+
+    async fn get_log_state(&mut self) -> StorageResult<LogState<Types>> {
+        self.log_state().map_err(read_error)
+    }
+
+    async fn get_log_reader(&mut self) -> Self {
+        self.clone()
+    }
+
+    async fn save_vote(&mut self, vote: &Vote<u64>) -> StorageResult<()> {
+        self.update_metadata(|metadata| metadata.vote = Some(*vote)).map_err(write_error)
+    }
+
+    async fn read_vote(&mut self) -> StorageResult<Option<Vote<u64>>> {
+        Ok(self.metadata().map_err(read_error)?.vote)
+    }
+
+    async fn append<I>(&mut self, entries: I, callback: LogFlushed<Types>) -> StorageResult<()>
+    where
+        I: IntoIterator<Item = Entry<Types>> + Send,
+    {
+        self.write(entries).map_err(write_error)?;
+        callback.log_io_completed(Ok(()));
+        Ok(())
+    }
+
+    async fn truncate(&mut self, first_removed: LogId<u64>) -> StorageResult<()> {
+        // The partition counts every synced record as committed, but only Raft knows which entries are.
+        self.partition.truncate_to(Offset(first_removed.index), TruncateMode::Force).map(drop).map_err(write_error)
+    }
+
+    async fn purge(&mut self, last_removed: LogId<u64>) -> StorageResult<()> {
+        self.update_metadata(|metadata| metadata.last_purged = Some(last_removed)).map_err(write_error)?;
+        self.delete_purged_entries().map_err(write_error)
+    }
+}
