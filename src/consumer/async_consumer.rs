@@ -43,9 +43,9 @@ impl ConsumerBuilder {
 /// A [`Consumer`] whose methods return futures, created by [`ConsumerBuilder::open_async`]. It is also a [`Stream`] of
 /// records, which ends after it has reported that the log is closed.
 ///
-/// The futures work on any executor, and never wait for the disk or the network on its threads. The consumer has one
-/// thread of its own for that, which also runs the [`RebalanceListener`](super::RebalanceListener). If the listener
-/// panics, so does the future that was waiting for the poll.
+/// The futures work on any executor, and never block its threads on disk or network I/O. The consumer does that I/O on
+/// a thread of its own, which also runs the [`RebalanceListener`](super::RebalanceListener). If the listener panics, so
+/// does the future that was waiting for the poll.
 ///
 /// A record counts as read only when a future or the stream returns it. Commits of the fetch positions, including
 /// automatic ones, never cover an unread record. Dropping the consumer leaves the group in the background, without
@@ -80,8 +80,9 @@ impl AsyncConsumer {
     ///
     /// # Cancellation safety
     ///
-    /// If the future is dropped, the next call returns its records or its error, so it can be used with a timeout or in
-    /// a `select!` loop. Until then, the poll continues in the background and takes part in rebalances.
+    /// This method can be used with a timeout or in a `select!` loop. If the future is dropped, the poll continues in
+    /// the background, and takes part in rebalances until it has records or an error. The next call returns that
+    /// result.
     pub async fn poll(&mut self) -> Result<ConsumerRecords> {
         self.poller.poll().await
     }
@@ -147,8 +148,8 @@ impl AsyncConsumer {
 
     /// Runs `operation` on the consumer's thread, where it can use any method of [`Consumer`] and may block.
     ///
-    /// The fetch positions are those of the first unread records. Records that were fetched but not returned yet are
-    /// fetched again afterwards. If `operation` panics, so does the future.
+    /// If records were fetched but not returned yet, the fetch position first moves back to them, and a later poll
+    /// fetches them again. If `operation` panics, so does the future.
     ///
     /// ```
     /// # use taffrail::{Log, TopicConfig};
@@ -169,7 +170,7 @@ impl AsyncConsumer {
     /// # Cancellation safety
     ///
     /// If the future is dropped, `operation` runs either completely, before any later call, or not at all. Do not poll
-    /// in it, because those records would be lost with the future.
+    /// in `operation`, because dropping the future would lose the records of that poll.
     pub async fn call<R: Send + 'static>(
         &mut self,
         operation: impl FnOnce(&mut Consumer) -> Result<R> + Send + 'static,

@@ -1,10 +1,12 @@
 //! Polls a consumer or reader on its own thread, on behalf of futures that can be dropped at any time.
 //!
-//! A poll advances the fetch position before the application has received the records. The [`AsyncPoller`] keeps the
-//! poll in progress and its *unread* records, so they outlive any future.
+//! A poll advances the fetch position before the application has received the records. The [`AsyncPoller`] owns the
+//! poll in progress and the *unread* records: those that were fetched but not yet returned to the application. Both
+//! therefore outlive any future.
 //!
-//! Invariant: whenever the thread runs the client's code, the fetch position is at or before the first unread record.
-//! No commit can therefore include one, whether it is explicit, automatic or made by a rebalance listener.
+//! Invariant: whenever the thread calls a method of the consumer or reader, the fetch position is at or before the
+//! first unread record. Therefore no commit, whether explicit, automatic or made by a rebalance listener, can cover an
+//! unread record.
 
 use std::future::poll_fn;
 use std::iter::Peekable;
@@ -59,7 +61,7 @@ impl<C: BlockingClient> AsyncPoller<C> {
     /// Returns the records of one poll.
     pub(super) async fn poll(&mut self) -> Result<ConsumerRecords> {
         if matches!(&self.state, State::Fetched(unread) if unread.last_returned.is_some()) {
-            // Fetch the rest again, without the records that were returned one by one.
+            // `poll_record` has already returned some of these records, so rewind and fetch only the others.
             self.start_poll();
         }
         Ok(poll_fn(|context| self.poll_unread(context)).await?.records)
@@ -140,7 +142,8 @@ impl<C: BlockingClient> AsyncPoller<C> {
 
     /// Waits for the poll in progress, if there is one, and stores its result.
     fn poll_reply(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        // The state is `Idle` meanwhile, because the reply resumes a panic of the rebalance listener.
+        // Polling the reply resumes any panic of the rebalance listener. Take the state first, so that such a panic
+        // leaves it `Idle`.
         self.state = match std::mem::take(&mut self.state) {
             State::Polling(mut reply) => match Pin::new(&mut reply).poll(context) {
                 Poll::Pending => State::Polling(reply),
@@ -237,7 +240,8 @@ impl Rewind {
         }
     }
 
-    /// Changes nothing but the position, which must be restored before the next fetch.
+    /// Moves the position from `old` to `new`, and keeps what was prefetched. The caller must restore the position
+    /// before the next fetch.
     fn replace_position(&self, fetcher: &mut Fetcher, old: Position, new: Position) {
         if let Some(index) = self.index_if_at(fetcher, old) {
             fetcher.assignment_mut().state_mut(index).fetch_position = FetchPosition::At(new);

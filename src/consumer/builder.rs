@@ -145,8 +145,8 @@ impl ConsumerBuilder {
     /// The log's background threads send at least three heartbeats per timeout, so this detects crashed or stalled
     /// processes. With a short timeout, a brief stall under load can get the consumer removed.
     ///
-    /// A new coordinator learns this timeout from the next heartbeat. If the consumer and its coordinator fail together,
-    /// the coordinator's own session timeout applies instead.
+    /// A new coordinator learns this timeout from the next heartbeat. If the consumer and its coordinator fail
+    /// together, the coordinator's own session timeout applies instead.
     ///
     /// Default and maximum: the coordinator's session timeout (45 seconds unless configured). Kafka:
     /// `session.timeout.ms`.
@@ -236,8 +236,9 @@ impl ConsumerBuilder {
     /// Sets the maximum number of records that one poll returns. Must be at least 1.
     ///
     /// The position advances only past the returned records, even in the middle of a batch. The rest of the fetch stays
-    /// in memory, and the following polls return it before they move on to another partition. Until then, or until a
-    /// seek, it keeps its segment's files from being removed, like [`ConsumerRecords`](super::ConsumerRecords).
+    /// in memory, and the following polls return it before they move on to another partition. Until those records are
+    /// returned or a seek discards them, they keep their segment's files from being removed, like
+    /// [`ConsumerRecords`](super::ConsumerRecords).
     ///
     /// Default: unlimited, so that only [`max_bytes`](Self::max_bytes) applies. Kafka: `max.poll.records` (default:
     /// 500).

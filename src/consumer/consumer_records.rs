@@ -16,8 +16,8 @@ use crate::types::Offset;
 /// This value keeps the underlying bytes and segment files alive, so later changes to the log do not affect it. The
 /// records are already validated, so iteration cannot fail.
 ///
-/// Iterating by reference borrows the records. Iterating by value returns [`ConsumerRecord`]s, which can be sent to other
-/// threads. Neither copies any data.
+/// Iterating by reference borrows the records. Iterating by value returns [`ConsumerRecord`]s, which can be sent to
+/// other threads. Neither copies any data.
 ///
 /// The value is [empty](Self::is_empty) if the poll found no records.
 #[derive(Clone, Debug, Default)]

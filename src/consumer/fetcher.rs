@@ -7,7 +7,7 @@
 //! - Whatever the result of a fetch, the next one goes to the next partition. A busy or failing partition cannot starve
 //!   the others. A fetch that exceeds `max_poll_records` counts as one fetch, although several polls return it.
 //! - A position advances only past returned records or invisible offsets (transaction markers, aborted records, gaps).
-//!   Errors leave it unchanged. Only a seek or the offset reset policy moves it elsewhere.
+//!   Errors leave it unchanged. Only a seek, the offset reset policy or a rewind by `async_poller` moves it elsewhere.
 //! - A group member returns records and advances positions only during its lease: the period in which the coordinator
 //!   cannot have reassigned its partitions to another member.
 //! - A fetch tries only the partitions that may have changed since they were last found empty (see `ready_set`).
@@ -36,7 +36,7 @@ pub(super) struct FetchOptions {
     pub(super) isolation: IsolationLevel,
     pub(super) offset_reset_policy: OffsetResetPolicy,
     pub(super) max_bytes: usize,
-    /// A poll reads one partition, so the lower of the two limits applies.
+    /// A poll reads one partition, so the lower of this limit and `max_bytes` applies.
     pub(super) max_partition_bytes: usize,
     pub(super) max_poll_records: Option<usize>,
 }
@@ -67,7 +67,7 @@ pub(super) struct Fetcher {
     node: Arc<Node>,
     assignment: SubscriptionState,
     ready: ReadySet,
-    /// The last partition that was left with a remainder.
+    /// The partition that most recently had a remainder. That remainder may have been returned or discarded since.
     remainder_owner: Option<(Arc<str>, u32)>,
     /// The number of times that a partition was tried.
     #[cfg(test)]
@@ -426,7 +426,7 @@ impl Fetcher {
             Target::Local(replica) => {
                 // This drops any listener that reports an outdated index.
                 state.listener = Some(replica.partition().listen(self.waker.signal(), index));
-                // Changes from before the listener was registered are not reported.
+                // Fetch again, because the listener does not report changes from before it was registered.
                 return self.try_fetch(index);
             }
             Target::Remote(_) | Target::NoLeader => {
@@ -453,7 +453,8 @@ impl Fetcher {
         let state = self.assignment.state_mut(index);
         match result {
             Ok(fetched) => {
-                // A local follower stays ready, because it reports no change when it stalls.
+                // A partition read from a local follower stays in the ready set, because its listener is not notified
+                // if the follower stops replicating.
                 let has_listener = state.listener.as_ref().is_some_and(|listener| listener.token() == index);
                 if is_empty && has_listener && state.follower().is_none() {
                     self.ready.remove(index);
@@ -496,7 +497,7 @@ impl Fetcher {
         let (part, remainder) = splitter.split(max_records);
         let Some(remainder) = remainder else { return part };
         let state = &self.assignment.states()[index];
-        // Another partition can have a remainder after a pause. Discard it to bound the memory use.
+        // Another partition can still have a remainder if it was paused. Discard that one to bound memory use.
         if let Some((topic, partition)) =
             self.remainder_owner.replace((Arc::clone(&state.topic), state.partition_index))
             && let Some(owner) = self.assignment.index_of(&topic, partition)
@@ -621,7 +622,7 @@ fn read_local(replica: &Replica, position: FetchPosition, options: FetchOptions)
 
 #[cfg(all(test, not(loom)))]
 impl Fetcher {
-    /// Returns the number of listeners that can raise the signal. Each has two references to it.
+    /// Returns the number of listeners that can raise the signal. Each listener holds two references to the signal.
     pub(super) fn listener_count(&self) -> usize {
         (sync::Arc::strong_count(self.signal()) - 1).div_ceil(2)
     }

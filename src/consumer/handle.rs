@@ -159,8 +159,8 @@ pub struct Consumer {
 /// Maximum time the first poll waits to join the group, in addition to its own timeout.
 const INITIAL_JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A blocked poll wakes up for an automatic commit that is at least this far away even if there is nothing to commit,
-/// because finding that out requires a visit to every partition.
+/// If the next automatic commit is due within this time, a blocked poll wakes up for it only if there are offsets to
+/// commit. For a later commit it always wakes up, which saves checking every partition for such offsets.
 const MIN_AUTO_COMMIT_WAIT: Duration = Duration::from_millis(100);
 
 /// Interval at which a blocked poll in a standalone log checks for completed asynchronous commits.
@@ -187,7 +187,7 @@ impl Consumer {
     /// [`Log::remove_static_member`](crate::Log::remove_static_member) removed this consumer while it was running.
     ///
     /// In a cluster, the first poll also waits for the start offsets, but not for records from other nodes. Later polls
-    /// keep to `timeout` even if the group's coordinator is unreachable. Automatic commits run in the background, and a
+    /// respect `timeout` even if the group's coordinator is unreachable. Automatic commits run in the background, and a
     /// later poll returns their errors. No records are returned while a revocation waits for a commit, or once the
     /// session has expired.
     ///

@@ -82,7 +82,7 @@ impl MembershipManager {
         self.member.lock().pending_changes(now)
     }
 
-    /// Returns `true` if the member's partitions cannot have been reassigned to another member.
+    /// Returns `false` if another member may own this member's partitions by now.
     pub(crate) fn can_fetch(&self) -> bool {
         self.member.lock().readable(self.now()).is_some()
     }

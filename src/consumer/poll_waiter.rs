@@ -93,7 +93,8 @@ impl PollWaiter {
         let revision = fetcher.assignment().revision();
         match &self.listeners {
             Some(listeners) if listeners.revision == revision => {
-                // A local follower raises no signal when it stalls, so wake up every `max_fetch_wait` to check it.
+                // A local follower raises no signal if it stops replicating, so wake up every `max_fetch_wait` to check
+                // it.
                 let cluster = fetcher.node().env().cluster().filter(|cluster| cluster.fetch_from_followers);
                 let deadline =
                     cluster.map_or(deadline, |cluster| deadline.min(fetcher.now().after(cluster.max_fetch_wait)));

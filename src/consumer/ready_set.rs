@@ -2,12 +2,13 @@
 //!
 //! A partition leaves the set when a fetch finds nothing, provided that one of these events will bring it back:
 //!
-//! - Its local replica changes. The partition's listener then adds its index to the signal.
-//! - The assignment's revision advances, which brings back all partitions. This covers seeks, pauses, rebalances,
-//!   metadata changes and responses from other nodes.
+//! - Its local replica changes. The partition's listener then raises the poll's signal, passing the partition's index
+//!   in the assignment as a token.
+//! - The assignment's revision (change counter) advances, which brings back all partitions. This covers seeks, pauses,
+//!   rebalances, metadata changes and responses from other nodes.
 //!
-//! A listener outlives the poll that registered it. It is dropped once its partition returns something, so that it does
-//! not slow down the appends to a busy partition.
+//! A listener outlives the poll that registered it. It is dropped once its partition is no longer idle, so that it does
+//! not slow down appends to a busy partition.
 
 use std::collections::BTreeSet;
 

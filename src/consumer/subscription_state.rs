@@ -99,7 +99,7 @@ pub(super) struct TopicPartitionState {
 /// The state of a partition's background requests since its last seek. A standalone log uses only `buffered`.
 #[derive(Debug, Default)]
 pub(super) struct Prefetch {
-    /// The result for the current position.
+    /// The fetch result for the current position.
     pub(super) buffered: Option<Buffered>,
     /// The log start offset that the leader last reported. [`FetchPosition::Earliest`] fetches from here.
     pub(super) log_start_offset: Offset,
@@ -485,7 +485,8 @@ impl SubscriptionState {
         self.next_fetch_index += usize::from(index < self.next_fetch_index);
     }
 
-    /// Returns the index at which the search for a partition to fetch from starts. It may be the number of entries.
+    /// Returns the index of the first partition that the next fetch tries. If it equals the number of entries, the
+    /// fetch wraps around.
     pub(super) const fn next_fetch_index(&self) -> usize {
         self.next_fetch_index
     }

@@ -1,8 +1,8 @@
 //! A thread that runs one client's blocking calls and callbacks, in the order in which they were submitted.
 //!
 //! Each client that needs such a thread has its own, so a slow callback or an unreachable coordinator delays no other
-//! client, and never a heartbeat. For the rest of the node, it is an application thread: it may block on the disk and
-//! on other nodes, and closing the log does not wait for it.
+//! client, and never a heartbeat. The node treats the thread like one of the application's: it may block on the disk
+//! and on other nodes, and closing the log does not wait for it.
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -29,7 +29,7 @@ pub(crate) struct ClientThread<T> {
 }
 
 impl<T: 'static> ClientThread<T> {
-    /// Starts a thread that creates its state with `init`. It exits at once if that returns `None`.
+    /// Starts a thread that creates its state with `init`. The thread exits immediately if `init` returns `None`.
     pub(crate) fn start(
         scheduler: &Scheduler,
         name: &str,
@@ -45,7 +45,7 @@ impl<T: 'static> ClientThread<T> {
         let thread = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
             let Some(mut state) = init() else { return };
             for job in receiver {
-                // The panic hook has already reported a panic.
+                // Ignore a panic, which the panic hook has already reported.
                 drop(catch_unwind(AssertUnwindSafe(|| job(&mut state))));
             }
         });
@@ -60,7 +60,7 @@ impl<T: 'static> ClientThread<T> {
 
     /// Queues `job` without blocking. A panic ends only that job.
     pub(crate) fn submit(&self, job: impl FnOnce(&mut T) + Send + 'static) {
-        // The receiver lives as long as any handle.
+        // The send cannot fail, because the thread keeps receiving while any handle exists.
         drop(self.jobs.send(Box::new(job)));
     }
 
@@ -102,7 +102,8 @@ mod futures {
     use crate::error::{CloseReason, Result};
     use crate::node::executor::TaskOutput;
 
-    /// A future for the result of a job. It resumes the job's panic. Dropping it does not cancel the job.
+    /// A future for the result of a job. If the job panicked, polling resumes that panic. Dropping the future does not
+    /// cancel the job.
     pub(crate) struct Reply<R>(Arc<TaskOutput<std::thread::Result<Result<R>>>>);
 
     impl<R> Reply<R> {
@@ -157,7 +158,7 @@ mod futures {
 
     impl Scheduler {
         /// Runs `future` on the node's executor, and waits for it without blocking. This is the counterpart of
-        /// [`Self::block_on`], and also fails if the node closes first. Dropping the result cancels `future`.
+        /// [`Self::block_on`], and also fails if the node closes first. Dropping the returned future cancels `future`.
         pub(crate) async fn run_for_client<R: Send + 'static>(
             &self,
             future: impl Future<Output = R> + Send + 'static,

@@ -192,7 +192,8 @@ impl ScheduledTask for RecordAccumulator {
 
     fn run(&self, now: ClockReading) {
         for (batch_id, queue) in self.linger_queue.expired(now.monotonic) {
-            // The timer thread also ends an async send's wait for memory, so it must not block on that producer's disk.
+            // An async producer appends on its own thread, because the timer thread must stay free to time out sends
+            // that wait for memory. Mark the batch now, so that it does not expire again meanwhile.
             if self.context.append_thread().is_some() {
                 self.linger_queue.mark_in_flight(batch_id);
             }

@@ -36,8 +36,8 @@ impl ProducerBuilder {
 
 /// A [`Producer`] whose methods return futures, created by [`ProducerBuilder::open_async`].
 ///
-/// The futures work on any executor, and never wait for the disk or the network on its threads. The producer has one
-/// thread of its own for that, however many tasks use it. Clones share the thread and the batches.
+/// The futures work on any executor, and never block its threads on disk or network I/O. The producer does that I/O on
+/// one thread of its own, however many tasks use it. Clones share the thread and the batches.
 ///
 /// Dropping the last clone does not block. The open batches are appended in the background, at the latest by
 /// [`Log::close`](crate::Log::close). See [Async services](crate::guide::async_services).
@@ -71,9 +71,10 @@ impl AsyncProducer {
     /// Adds a record to its partition's open batch, like [`Producer::send`], and returns a future for its
     /// acknowledgement.
     ///
-    /// The first poll normally completes the send. It waits only for [buffer memory](ProducerBuilder::buffer_memory),
-    /// as [`BufferFullPolicy`] allows, or for the latest metadata before it reports an unknown topic or partition in a
-    /// cluster. Records for the same partition are stored in the order in which these futures completed.
+    /// The future normally completes on its first poll. It waits only for [buffer
+    /// memory](ProducerBuilder::buffer_memory), as [`BufferFullPolicy`] allows, or for the latest metadata before it
+    /// reports an unknown topic or partition in a cluster. Records for the same partition are stored in the order in
+    /// which these futures completed.
     ///
     /// # Errors
     ///
@@ -82,7 +83,7 @@ impl AsyncProducer {
     ///
     /// # Cancellation safety
     ///
-    /// The record is accepted by the poll that returns `Ok`. If the future is dropped earlier, it is not sent.
+    /// The record is accepted by the poll that returns `Ok`. If the future is dropped earlier, the record is not sent.
     pub async fn send(&self, topic: &str, record: Record<'_>) -> Result<DeliveryFuture> {
         let context = &self.producer.context;
         let (mut has_latest_metadata, mut deadline) = (!self.producer.is_in_cluster(), None);
@@ -145,13 +146,13 @@ impl AsyncProducer {
             let completion = self.thread.call(move |()| Ok(producer.accumulator.send_all())).await?;
             context.node.scheduler().run_for_client(completion).await
         } else {
-            // Record the failure, because this future may be gone by then.
+            // Record any failure for the next flush, because this future may be dropped before the job finishes.
             let flush = move |(): &mut ()| {
                 producer.append_and_sync().inspect_err(|error| producer.context.record_failure(error))
             };
             self.thread.call(flush).await
         };
-        // The failures of a deleted topic are recorded by a job that may have been queued meanwhile.
+        // Wait for the jobs that were queued meanwhile, because one may record the failures of a deleted topic.
         self.thread.call(|()| Ok(())).await?;
         context.report_failures(already_reported).and(result)
     }

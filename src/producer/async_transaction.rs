@@ -1,7 +1,8 @@
 //! A transactional producer for `async` code.
 //!
-//! Records go through an [`AsyncProducer`]. A second thread owns the [`TransactionalProducer`] and makes its blocking
-//! calls in order, so a transaction always ends before the next one begins, even if their futures are dropped.
+//! Records go through an [`AsyncProducer`]. Besides that producer's thread, a second thread owns the
+//! [`TransactionalProducer`] and makes its blocking calls in order, so a transaction always ends before the next one
+//! begins, even if their futures are dropped.
 
 use std::mem::ManuallyDrop;
 use std::sync::Arc;
@@ -44,8 +45,8 @@ impl TransactionalProducerBuilder {
 
 /// A [`TransactionalProducer`] whose methods return futures, created by [`TransactionalProducerBuilder::open_async`].
 ///
-/// The futures work on any executor, and never wait for the disk or the network on its threads. Dropping the producer
-/// closes it without blocking.
+/// The futures work on any executor, and never block its threads on disk or network I/O. Dropping the producer closes
+/// it without blocking.
 ///
 /// ```
 /// use taffrail::{Log, Record, TopicConfig};

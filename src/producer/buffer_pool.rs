@@ -24,7 +24,7 @@ pub(super) struct BufferPool {
     limit: usize,
     state: Mutex<State>,
     freed: Event,
-    /// Fires together with `freed`.
+    /// Notified together with `freed`, to wake async sends that wait for memory.
     #[cfg(feature = "async")]
     pub(super) freed_async: sync::Notify,
 }

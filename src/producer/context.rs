@@ -26,7 +26,8 @@ pub(super) struct ProducerContext {
     failures: Mutex<Failures>,
 }
 
-/// The thread that waits for syncs on behalf of delivery callbacks and futures, and then runs or wakes them.
+/// The thread that waits for syncs on behalf of delivery callbacks and futures, and then runs the callbacks and wakes
+/// the futures.
 pub(super) struct ProducerThread {
     pub(super) jobs: ClientThread<()>,
     /// Whether the thread also does the blocking work of a send, because the caller is an async task.
@@ -63,13 +64,13 @@ impl ProducerContext {
         })
     }
 
-    /// Returns the thread that appends batches if the producer is async.
+    /// Returns the thread that appends an async producer's batches, or `None` if the producer is not async.
     #[inline]
     pub(super) fn append_thread(&self) -> Option<&ClientThread<()>> {
         self.thread.get().filter(|thread| thread.appends_batches).map(|thread| &thread.jobs)
     }
 
-    /// Runs `work` on the calling thread, or queues it if the producer is async.
+    /// Runs `work` on the calling thread, or queues it for the producer's thread if the producer is async.
     pub(super) fn run_blocking(&self, work: impl FnOnce() + Send + 'static) {
         match self.append_thread() {
             Some(thread) => thread.submit(|()| work()),

@@ -92,7 +92,8 @@ impl Delivery {
         Some(Ok(self.metadata(appended)))
     }
 
-    /// Passes a copy of this delivery to `callback` on the producer's thread, once [`Self::wait`] needs at most a sync.
+    /// Passes a copy of this delivery to `callback` on the producer's thread, once the batch has a result.
+    /// [`Self::wait`] can then block only for a sync.
     pub(super) fn on_complete(&self, callback: impl FnOnce(Self) + Send + 'static) {
         let delivery = Self::new(Arc::clone(&self.batch), self.index, self.timestamp);
         self.batch.on_complete(Box::new(move || callback(delivery)));

@@ -26,7 +26,7 @@ use crate::record::builder::Record;
 use crate::sync::RwLock;
 use crate::types::Compression;
 
-/// The routes of all topics that a producer has sent to.
+/// The [`TopicRoute`] of each topic that a producer has sent to.
 pub(super) struct ProducerMetadata {
     accumulator: Arc<RecordAccumulator>,
     routes: RwLock<BTreeMap<Arc<str>, Arc<TopicRoute>>>,

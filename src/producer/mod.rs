@@ -121,8 +121,8 @@ pub struct Producer {
     _close_guard: Arc<CloseGuard>,
 }
 
-/// The number of jobs waiting for the producer's thread at which a send with a callback blocks. A job runs the callbacks
-/// of at most one batch.
+/// A send with a callback blocks if this many jobs are queued for the producer's thread. A job runs the callbacks of at
+/// most one batch.
 const MAX_QUEUED_CALLBACK_JOBS: usize = 4096;
 
 impl Producer {
@@ -214,10 +214,10 @@ impl Producer {
     /// The callback runs exactly once, even if the producer or the log is closed first. Unlike waiting, it does not
     /// shorten the batch's [linger time](ProducerBuilder::linger).
     ///
-    /// Callbacks run one at a time on a thread of this producer, which the first call starts. Those for the records
-    /// that one thread sent to one partition run in the same order. No lock is held, so a callback may send or flush. A
-    /// panic in a callback affects nothing else. If the callbacks fall thousands of batches behind, this call blocks
-    /// until they have caught up.
+    /// Callbacks run one at a time on a thread of this producer, which the first call starts. For the records that one
+    /// thread sent to one partition, they run in the order of the sends. No lock is held, so a callback may send or
+    /// flush. A panic in a callback affects nothing else. If the callbacks fall thousands of batches behind, this call
+    /// blocks until they have caught up.
     ///
     /// Equivalent to Kafka's `send(record, callback)`.
     ///

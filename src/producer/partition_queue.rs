@@ -55,7 +55,7 @@ pub(super) struct PartitionQueue {
 /// The batches that no thread has taken yet.
 #[derive(Default)]
 struct UnsentBatches {
-    /// The batches before `open`, oldest first. Always empty unless the producer is async.
+    /// The full batches that wait for the producer's thread, oldest first. Always empty unless the producer is async.
     full: VecDeque<ProducerBatch>,
     open: Option<ProducerBatch>,
 }
@@ -75,7 +75,8 @@ struct ProducerBatch {
     buffer: Buffer,
     completion: Arc<BatchCompletion>,
     compression: Compression,
-    /// If set, `send` returns a size error directly, so `flush` must not report it again.
+    /// Set if a single record filled the batch and the producer is not async. `send` then returns any size error
+    /// directly, so `flush` must not report it again.
     filled_by_one_record: bool,
 }
 
@@ -316,8 +317,8 @@ impl PartitionQueue {
         self.context.buffer_pool.notify();
     }
 
-    /// Takes the unsent batches one at a time, up to `last` or else the current newest, and passes them to `send`.
-    /// Returns the first error. The caller must hold the send lock.
+    /// Passes the unsent batches to `send`, oldest first. Stops after `last`, which defaults to the batch that is
+    /// newest now. Returns the first error. The caller must hold the send lock.
     fn take_batches(&self, mut last: Option<BatchId>, mut send: impl FnMut(ProducerBatch) -> Result<()>) -> Result<()> {
         let mut result = Ok(());
         loop {
@@ -344,7 +345,7 @@ impl PartitionQueue {
         last: Option<BatchId>,
     ) -> Result<()> {
         self.take_batches(last, |batch| {
-            // Only the oldest unsent batch is ever deferred.
+            // Cancel any deferred flush. It can only be for the oldest unsent batch, which is this one.
             *deferred_flush = None;
             self.send_batch(sender, batch)
         })
@@ -499,7 +500,7 @@ pub(super) struct BatchCompletion {
     pub(super) queue: Arc<PartitionQueue>,
     id: BatchId,
     result: OnceLock<Result<BatchMetadata>>,
-    /// Run on the producer's thread once `result` is set.
+    /// The callbacks to run on the producer's thread once `result` is set.
     callbacks: Mutex<Vec<Box<dyn FnOnce() + Send>>>,
     #[cfg(feature = "async")]
     is_flush_requested: AtomicBool,

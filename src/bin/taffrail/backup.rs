@@ -15,7 +15,8 @@ use crate::output::{Output, exit_code, note, plural, progress_bar};
 /// Make a consistent copy of a log, or update an earlier one
 ///
 /// An update copies only the changes, and removes the records and topics that the log has deleted. If it is
-/// interrupted, the earlier backup stays usable. The exit status is 1 if a cluster's node lacks some partitions.
+/// interrupted, the earlier backup stays usable. The exit status is 1 if DIR belongs to a cluster node that lacks some
+/// partitions.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Arguments {
     /// The log's directory
@@ -53,7 +54,8 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     Ok(exit_code(missing.is_empty()))
 }
 
-/// Backs up `log` with a progress bar. It counts partitions, because the size of the changes is not known in advance.
+/// Backs up `log` with a progress bar. The bar counts partitions, because the size of the changes is not known in
+/// advance.
 pub(crate) fn copy(log: &ReadOnlyLog, target: &Path, options: BackupOptions) -> Result<BackupReport> {
     let style = ProgressStyle::with_template("copying [{wide_bar}] {pos} of {len} partitions, {msg}")?;
     let bar = progress_bar("").with_style(style.progress_chars("=> "));

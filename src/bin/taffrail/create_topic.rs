@@ -1,4 +1,4 @@
-//! `taffrail create-topic`: creates a topic, and on request a log.
+//! `taffrail create-topic`: creates a topic, and with `--create-log` also the log.
 
 use std::path::PathBuf;
 use std::process::ExitCode;

@@ -17,7 +17,8 @@ use crate::output::{format_time, note};
 const METADATA_DIR: &str = "__taffrail_metadata-0";
 const RESERVE_FILE: &str = "reserve.taffrail";
 const DEFAULT_RESERVE_BYTES: u64 = 4 << 20;
-/// Shorter than the interval of retention, so that members can expire without anything being deleted.
+/// The group session timeout of a [`PausedLog`]. It is shorter than the retention check interval, so that advancing the
+/// clock expires members without deleting records.
 const SESSION_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Opens a log for reading, and tells the user if it is a backup or only part of a cluster.
@@ -42,7 +43,8 @@ pub(crate) fn note_backup(log: &ReadOnlyLog) -> Result<()> {
 /// Opens a log for reading, and checks that a command may change it. Commands validate their arguments against this
 /// view, so that a mistake leaves the directory untouched.
 ///
-/// `Log::open` would create a log at a mistyped path, adopt a broker's partitions, and turn a backup into a log.
+/// Without these checks, `Log::open` would create a log at a mistyped path, adopt a broker's partitions, and turn a
+/// backup into a log.
 pub(crate) fn preview(directory: &Path) -> Result<ReadOnlyLog> {
     let log = Log::open_read_only(directory)?;
     let reason = if log.is_cluster_node() {
@@ -80,7 +82,7 @@ pub(crate) fn check_owner(directory: &Path) -> Result<()> {
 /// Returns a builder for opening the log for writing.
 pub(crate) fn builder(directory: &Path) -> Result<LogBuilder> {
     check_owner(directory)?;
-    // The application may have configured a larger reserve, which the default would shrink.
+    // The application may have configured a larger disk reserve, which the default would shrink.
     let reserve_bytes = fs::metadata(directory.join(RESERVE_FILE)).map_or(0, |file| file.len());
     Ok(Log::builder(directory).disk_reserve_bytes(reserve_bytes.max(DEFAULT_RESERVE_BYTES)))
 }

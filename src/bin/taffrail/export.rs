@@ -31,7 +31,7 @@ This is not a complete migration:
 const STAGING_DIR: &str = ".taffrail-export";
 const METADATA_FILE: &str = "partition.metadata";
 const CLEAN_SHUTDOWN_FILE: &str = ".kafka_cleanshutdown";
-/// The amount that is copied between two checks for Ctrl-C.
+/// The number of bytes copied between two checks for Ctrl-C.
 const CHUNK_BYTES: u64 = 8 << 20;
 
 /// Copy the records to a Kafka broker's directory, without settings or committed offsets
@@ -143,7 +143,7 @@ fn export(partitions: &[Partition], source: &Path, target: &Path) -> Result<(u64
         }
     }
     let mut notes = Vec::new();
-    // This file would make the broker trust its checkpoints, which describe the empty partitions.
+    // This file would make the broker trust its checkpoints, which still describe the partitions as empty.
     let marker = target.join(CLEAN_SHUTDOWN_FILE);
     if marker.exists() {
         fs::remove_file(&marker).map_err(failed("remove", &marker))?;
@@ -194,7 +194,8 @@ fn install(staged: &Path, target: &Path) -> Result<()> {
     sync_directory(target)
 }
 
-/// Returns a note if the first exported segment starts below the log start offset, which the broker does not know.
+/// Returns a note if the first exported segment starts below the log start offset. That offset is not exported, so the
+/// broker would serve the deleted records.
 fn describe_deleted_records(partition: &Partition, target: &Path) -> Option<String> {
     let (name, start) = (partition.name().to_string(), partition.log_start_offset());
     let base_offset = |path: &PathBuf| path.file_name()?.to_str()?.strip_suffix(".log")?.parse::<u64>().ok();

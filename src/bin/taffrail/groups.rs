@@ -26,7 +26,7 @@ pub(crate) struct Arguments {
     dir: PathBuf,
     /// The group to show by partition, or to reset
     group: Option<String>,
-    /// Measure rates for this long, such as 10s; needed for the time to catch up and for retention by size
+    /// Measure rates for this long, such as 10s; needed to estimate TIME TO CATCH UP, and TIME TO DELETION by size
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration, conflicts_with = "reset")]
     measure: Option<Duration>,
     /// Move the group to a position, or shift it by +N or -N offsets
@@ -95,7 +95,7 @@ fn show(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     Ok(exit_code(problems.is_empty()))
 }
 
-/// Queries the lag every second, which gives the log the samples for its rates.
+/// Queries the lag once per second for `remaining`, because `ReadOnlyLog::lag` derives rates from earlier queries.
 fn measure_rates(log: &ReadOnlyLog, groups: &[String], mut remaining: Duration) {
     while !remaining.is_zero() {
         for group in groups {

@@ -17,7 +17,7 @@ use crate::record_json::{self, InputRecord};
 use crate::selection::Selector;
 use crate::{Result, directory, settings};
 
-/// Leaves room for the hex form of the largest record that a producer accepts by default.
+/// The limit for one input line. It fits the hex form of the largest record that a producer accepts by default.
 const MAX_LINE_BYTES: u64 = 128 << 20;
 const MAX_QUEUED_LINES: usize = 64;
 
@@ -29,7 +29,7 @@ const MAX_QUEUED_LINES: usize = 64;
 pub(crate) struct Arguments {
     /// The log's directory
     dir: PathBuf,
-    /// The topic; without a partition, the key determines it as in Kafka
+    /// The topic or partition; for a topic, each record's key determines its partition, as in Kafka
     #[arg(value_name = "TOPIC[:PARTITION]")]
     selector: Selector,
     /// The key of all records
@@ -76,7 +76,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     out.text(format_args!("wrote {} to {topic}", plural(outcome.acknowledged, "record")))?;
     out.json(&json!({"topic": topic, "records": outcome.acknowledged}))?;
     if let Some((line_number, error)) = outcome.first_failure {
-        // Lines are sent without waiting for the earlier ones.
+        // Lines are sent without waiting for earlier ones, so some lines after the failed one may have succeeded.
         let later = outcome.acknowledged - (line_number - 1);
         let later = if later > 0 { format!("; {} after it succeeded", plural(later, "line")) } else { String::new() };
         return Err(format!("line {line_number}: {error}{later}").into());

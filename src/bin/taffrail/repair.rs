@@ -14,7 +14,7 @@ use crate::{Result, directory, settings};
 /// Make a corrupt log usable again, keeping every intact batch
 ///
 /// The affected files are first copied to DIR/.repair.<n>. Readers skip the offsets that were lost. An interrupted
-/// repair can be repeated. The exit status is 1 if a problem remains, which after a dry run is any problem.
+/// repair can be repeated. The exit status is 1 if a problem remains, or if a dry run finds any problem.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Arguments {
     /// The directory of a log, or of a standalone partition

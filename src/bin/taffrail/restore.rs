@@ -58,7 +58,8 @@ fn check_is_backup(log: &ReadOnlyLog, path: &Path) -> Result<()> {
     directory::note_backup(log)
 }
 
-/// Copies the backup by backing it up, so that an interrupted copy cannot be mistaken for a log.
+/// Copies the backup in `source` by making another backup of it, so that an interrupted copy cannot be mistaken for a
+/// log.
 fn copy(source: &Path, target: &Path) -> Result<()> {
     let log = Log::open_read_only(source)?;
     check_is_backup(&log, source)?;

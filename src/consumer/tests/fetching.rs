@@ -13,7 +13,7 @@ use crate::record::control::TransactionResult;
 use crate::types::{Offset, ProducerEpoch, ProducerId, Sequence, Timestamp};
 
 #[test]
-fn expired_poll_returns_the_record_after_large_aborted_transactions() {
+fn zero_timeout_poll_skips_large_aborted_transactions() {
     let fixture = Fixture::new();
     let builder = Partition::builder("data/t-0").storage(fixture.storage.shared());
     let partition = builder.config(PartitionConfig::new().durability(Durability::Os)).open().unwrap();

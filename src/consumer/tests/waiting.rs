@@ -332,7 +332,7 @@ fn poll_visits_only_the_partitions_that_changed() {
 }
 
 #[test]
-fn idle_partition_is_woken_after_its_index_has_changed() {
+fn append_is_noticed_after_new_partitions_shift_assignment_indexes() {
     let fixture = Fixture::new();
     fixture.ensure_topic("a", 1, 1);
     fixture.ensure_topic("b", 2, 2);

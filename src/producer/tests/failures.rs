@@ -166,7 +166,7 @@ fn incompressible_oversized_record_is_reported_once() {
 }
 
 #[test]
-fn reopen_leaves_no_tickets_unless_acks_is_all() {
+fn appends_before_a_reopen_are_not_tracked_without_acks_all() {
     for acks in [Acks::Leader, Acks::None] {
         let fixture = Fixture::unsynced(1);
         let producer = fixture.builder().acks(acks).open().unwrap();

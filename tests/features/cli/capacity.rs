@@ -24,7 +24,7 @@ fn assert_plan(arguments: &str, expected: &Value) {
 }
 
 #[test]
-fn reference_values_match() {
+fn printed_plan_matches_reference_values() {
     let bandwidth_limited = "--events-per-second 500000 --consumers 10 --consumer-mb-per-second 50";
     for (arguments, label, expected) in [
         ("", "per day", "86.4 billion events, 86.4 TB, 259.2 TB replicated"),

@@ -196,7 +196,7 @@ fn corrupt_index_or_metadata_is_reported() {
 }
 
 #[test]
-fn corrupt_topic_id_and_flags_are_reported() {
+fn corrupt_partition_metadata_and_history_files_are_reported() {
     let temp_dir = tempfile::tempdir().unwrap();
     let log = Log::open(temp_dir.path()).unwrap();
     log.create_topic("orders", TopicConfig::new()).unwrap();

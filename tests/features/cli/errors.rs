@@ -1,4 +1,4 @@
-//! Mistakes give a short message and change nothing.
+//! An invalid command prints a short error message and changes nothing.
 
 use std::fs;
 
@@ -144,7 +144,7 @@ fn backups_cluster_nodes_and_brokers_are_not_opened_for_writing() {
 #[test]
 fn root_does_not_write_to_the_log_of_another_user() {
     let workspace = Workspace::with_orders(2);
-    // Only root can give a directory away.
+    // Only root can change a directory's owner, so the test does nothing for other users.
     if std::os::unix::fs::chown(workspace.path("data/__taffrail_metadata-0"), Some(54_321), None).is_ok() {
         for line in WRITING.iter().chain(&["repair DIR --write"]) {
             workspace.fails(&line.replace("DIR", "data"), "belongs to user 54321");

@@ -41,7 +41,7 @@ fn commands_in_the_guide_have_valid_arguments() {
 }
 
 #[test]
-fn space_is_freed_in_three_ways() {
+fn configure_delete_records_and_delete_topic_free_space() {
     let workspace = Workspace::with_orders(10);
     let report = workspace.run("configure data orders --retention-size 300 --write --json").json();
     assert_eq!(report["freed_bytes"], 5 * BATCH_BYTES);

@@ -25,12 +25,12 @@ struct ChannelWaker(Sender<()>);
 
 impl Wake for ChannelWaker {
     fn wake(self: Arc<Self>) {
-        // The future may be gone.
+        // The send fails if the future has been dropped.
         let _ = self.0.send(());
     }
 }
 
-/// Runs `work` as if it were part of a task.
+/// Runs `work` with `IS_EXECUTOR` set, as if it were part of an async task.
 pub(super) fn on_executor<T>(work: impl FnOnce() -> T) -> T {
     let was_executor = IS_EXECUTOR.replace(true);
     let output = work();
@@ -38,7 +38,8 @@ pub(super) fn on_executor<T>(work: impl FnOnce() -> T) -> T {
     output
 }
 
-/// Polls `future` until it completes or reaches `point`. Each poll uses a new waker, and waits for the previous one.
+/// Polls `future` until it completes or reaches `point`. Each poll uses a new waker, and happens only after the
+/// previous poll's waker was called. Returns `None` if the future was dropped.
 pub(super) fn run_until<T>(point: DropPoint, future: impl Future<Output = T> + Send) -> Option<T> {
     on_executor(move || {
         let mut future = pin!(future);

@@ -1,4 +1,4 @@
-//! Logs with real threads, whose storage detects access from an executor and can stall.
+//! Logs with background threads. Their storage detects access from an executor's thread, and can stall syncs.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
@@ -15,11 +15,11 @@ use super::executor::IS_EXECUTOR;
 use crate::support::WATCHDOG;
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
 
-/// Marks the end of a topic.
+/// The value of the record that `Fixture::values` appends to find the end of a partition.
 const END: &str = "end";
 
 pub(super) struct Fixture {
-    /// The log of the clients.
+    /// The log on which the tests open their clients.
     pub(super) log: Log,
     _other_node: Option<Log>,
     observer: Arc<Observer>,
@@ -59,7 +59,7 @@ impl Observer {
         Log::builder(directory).storage(storage.shared())
     }
 
-    /// Also observes writes and directory operations.
+    /// Like `builder`, but also observes writes and directory operations.
     fn in_memory(self: &Arc<Self>, storage: &MemoryStorage) -> LogBuilder {
         let observer = Arc::clone(self);
         storage.fail_when(move |operation| {

@@ -162,7 +162,7 @@ fn check_send_timeout(fixture: &Fixture) {
         let (stall, syncs_before) = (fixture.stall_syncs(), fixture.started_syncs());
         assert!(poll_once(producer.try_send(&topic, Record::new("a")).unwrap()).is_none());
         wait_until("a sync stalls", || fixture.started_syncs() > syncs_before);
-        // The stall reaches the appends at the latest when the segment is full.
+        // Appends block on the stalled sync at the latest when the segment rolls. Memory then runs out.
         let mut results = (0..1000).map(|_| block_on(producer.send(&topic, Record::new(&[b'a'; 30]))));
         assert!(matches!(results.find_map(Result::err), Some(Error::BufferExhausted { .. })));
         drop(stall);

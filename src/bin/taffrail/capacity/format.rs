@@ -1,6 +1,6 @@
 //! Formats the numbers of a capacity plan, which can exceed 64 bits. Units are decimal.
 
-/// Formats seconds, followed by minutes or hours for longer durations.
+/// Formats a duration in seconds, adding the equivalent in minutes or hours if it is a minute or longer.
 pub(super) fn format_duration(seconds: u128) -> String {
     let text = format!("{} s", format_count(seconds));
     match seconds {

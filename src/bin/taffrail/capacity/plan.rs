@@ -28,7 +28,7 @@ pub(super) struct Workload {
     /// Consumers per group
     #[arg(long, value_name = "N", default_value_t = 200, value_parser = up_to::<1_000_000_000>)]
     pub(super) consumers: u64,
-    /// Throughput per consumer in events/s; 30000 if neither limit is given
+    /// Throughput per consumer in events/s; defaults to 30000 unless --consumer-mb-per-second is given
     #[arg(long, value_name = "N", value_parser = up_to::<1_000_000_000_000>)]
     pub(super) consumer_events_per_second: Option<u64>,
     /// Throughput per consumer in MB/s

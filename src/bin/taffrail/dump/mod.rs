@@ -29,7 +29,7 @@ use log_file::{LogFile, Region};
 /// keys and values are in hex. The exit status is 1 if a problem is found.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Arguments {
-    /// The directory of a partition, or of a log if a partition follows
+    /// The directory of a partition, or of a log if TOPIC:PARTITION is given
     dir: PathBuf,
     /// The partition within the log
     #[arg(value_name = "TOPIC:PARTITION", value_parser = parse_partition)]

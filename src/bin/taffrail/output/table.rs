@@ -13,7 +13,7 @@ use super::{escape, format_duration};
 /// Cells with their JSON field names. The headers of a table are derived from the names.
 pub(crate) type Row = Vec<(&'static str, Cell)>;
 
-/// A value with a unit, which JSON has as a plain number.
+/// One value in a row. A table shows sizes and durations with their units, and JSON shows them as plain numbers.
 #[derive(Clone, Debug)]
 pub(crate) enum Cell {
     Text(String),

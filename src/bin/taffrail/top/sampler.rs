@@ -35,7 +35,7 @@ type Readers = BTreeMap<u32, (ReadOnlyPartition, PartitionStatus)>;
 
 pub(super) struct Sampler {
     log: ReadOnlyLog,
-    /// The time of each topic's previous sample, and its readers. A recreated topic has another id.
+    /// The time of each topic's previous sample, and its readers. The id in the key distinguishes a recreated topic.
     topics: BTreeMap<(String, TopicId), (Instant, Readers)>,
 }
 

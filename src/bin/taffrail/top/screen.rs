@@ -15,7 +15,7 @@ use crate::output::{Cell, format_duration, format_time};
 
 /// The number of intervals that a graph spans.
 const INTERVALS: u32 = 60;
-/// The colors of the lines. A graph has one line for each of the first rows of its table.
+/// The colors of the lines. A graph has one line per color, for the first rows of its table.
 const COLORS: [Color; 6] = [Color::Cyan, Color::Yellow, Color::Green, Color::Magenta, Color::Blue, Color::Red];
 
 pub(super) struct Screen {

@@ -147,7 +147,8 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn truncate(&mut self, first_removed: LogId<u64>) -> StorageResult<()> {
-        // The partition counts every synced record as committed, but only Raft knows which entries are.
+        // `Force` is needed because the partition treats every synced record as committed, even if Raft has not
+        // committed it.
         self.partition.truncate_to(Offset(first_removed.index), TruncateMode::Force).map(drop).map_err(write_error)
     }
 

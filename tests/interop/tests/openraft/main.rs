@@ -32,7 +32,7 @@ fn log_store_passes_the_storage_suite() {
     Suite::test_all(OnDisk).unwrap();
 }
 
-/// The suite never restarts a store, and never truncates inside an append.
+/// Covers what the suite does not: reopening the store, and truncating in the middle of a batch.
 #[test]
 fn vote_and_entries_survive_a_conflict_and_a_restart() {
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
