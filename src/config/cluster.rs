@@ -126,7 +126,7 @@ impl ClusterConfig {
         self
     }
 
-    /// Sets how long a leader may hold a fetch from this node while it has no new records.
+    /// Sets how long a leader without new records may delay its response to a fetch from this node.
     /// Default: 500 ms. Kafka: `replica.fetch.wait.max.ms`.
     #[doc(alias = "replica.fetch.wait.max.ms")]
     pub const fn max_fetch_wait(mut self, duration: Duration) -> Self {

@@ -12,7 +12,7 @@
 //!
 //! Start from the defaults and chain setters. Each setter documents its default and the equivalent Kafka property.
 //! [`TopicConfig::set`] accepts Kafka's property names and values as text, and so do the builders of producers,
-//! consumers and readers. With the `serde` feature, they can come from a file; see `Settings`.
+//! consumers and readers. With the `serde` feature, the properties can come from a file; see `Settings`.
 //!
 //! A configuration is validated as a whole by the call that uses it, such as
 //! [`Log::create_topic`](crate::Log::create_topic). That call returns [`Error::InvalidConfig`] if a value is out of
@@ -48,7 +48,7 @@ pub use topic::TopicConfig;
 #[non_exhaustive]
 pub enum Durability {
     /// Behaves as [`Durability::Os`] while the ISR has two or more replicas, and as [`Durability::Sync`] otherwise.
-    /// This is decided for each acknowledgement. A standalone partition always syncs.
+    /// The ISR size is checked for each acknowledgement. A standalone partition always syncs.
     #[default]
     Auto,
     /// Records are synced to disk before they are acknowledged, so they survive power loss.

@@ -64,7 +64,7 @@ impl Retention {
     /// is reported by [`DeletionReason::HoldExceeded`](crate::partition::DeletionReason::HoldExceeded),
     /// [`LagAlert::HoldExceeded`](crate::lag::LagAlert::HoldExceeded) and a logged warning.
     ///
-    /// The whole partition is held, up to `max_bytes`, if a group does not exist or has no committed offset for the
+    /// The whole partition is retained, up to `max_bytes`, if a group does not exist or has no committed offset for the
     /// partition. The same applies while the group's offsets are unavailable. Note that the offsets of an inactive
     /// group expire.
     ///

@@ -102,7 +102,7 @@ impl TopicConfig {
     }
 
     /// Sets the minimum ISR size for writes with [`Acks::All`](crate::Acks::All) (Kafka: `min.insync.replicas`).
-    /// While the ISR is smaller, no new records become visible, whichever acknowledgement they use.
+    /// While the ISR is smaller, no new records become visible, regardless of the producer's `acks` setting.
     ///
     /// Default: 2 with three or more replicas, and 1 otherwise. A standalone log rejects values above 1.
     #[doc(alias = "min.insync.replicas")]
@@ -142,8 +142,9 @@ impl TopicConfig {
     }
 
     /// Returns the effective configuration of each partition. As in Kafka, the default 7-day retention does not apply
-    /// under [`CleanupPolicy::Compact`], nor the default limit on timestamps under [`TimestampType::LogAppendTime`].
-    /// The result also reflects `flush.ms` and `flush.messages`; see [`set`](Self::set).
+    /// under [`CleanupPolicy::Compact`], and the default limit on future timestamps does not apply under
+    /// [`TimestampType::LogAppendTime`]. The result also reflects `flush.ms` and `flush.messages`; see
+    /// [`set`](Self::set).
     pub fn partition_config(&self) -> PartitionConfig {
         let mut config = self.partition.clone().durability(self.effective_durability());
         config.flush_interval = config.flush_interval.min(self.max_unsynced_age.unwrap_or(Duration::MAX));
@@ -158,7 +159,8 @@ impl TopicConfig {
         config
     }
 
-    /// Returns the durability of each partition. Syncing before every acknowledgement meets any flush limit.
+    /// Returns the durability of each partition. A limit in `flush.ms` or `flush.messages` selects `Durability::Sync`,
+    /// which satisfies any such limit.
     pub(crate) fn effective_durability(&self) -> Durability {
         if self.flush_limit_key().is_some() { Durability::Sync } else { self.partition.durability }
     }

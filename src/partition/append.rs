@@ -1,4 +1,5 @@
-//! The leader's append API. Batches are validated and sealed here, before the writer lock is taken.
+//! The leader's append API. Batches are validated and sealed (encoded, compressed and checksummed) here, before the
+//! writer lock is taken.
 
 use std::ops::Range;
 
@@ -27,7 +28,8 @@ pub struct AppendInfo<'p> {
     /// batch.
     pub duplicate: bool,
     pub(super) partition: &'p Partition,
-    /// The flusher's generation when the offsets were assigned. It changes when the log is truncated or reopened.
+    /// The group commit generation in which the offsets were assigned. The generation changes when the log is truncated
+    /// or reopened.
     pub(super) generation: u64,
     pub(super) leadership: Option<LeadershipId>,
     /// The timestamp of all records, if the partition uses `LogAppendTime`.
@@ -38,7 +40,7 @@ pub struct AppendInfo<'p> {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct AppendPreconditions {
     pub(super) log_end: Option<Offset>,
-    /// Ignored unless the partition is replicated.
+    /// The epoch in which this replica must be the leader. Ignored unless the partition is replicated.
     pub(super) leader_epoch: Option<LeaderEpoch>,
 }
 
@@ -107,7 +109,8 @@ impl Partition {
 
     /// Appends like [`Partition::append`], but leaves the records in the builder so that they can be sent again.
     ///
-    /// If `leader_epoch` is given, a replicated partition fails with [`Error::NotLeader`] unless it leads in that epoch.
+    /// If `leader_epoch` is given, a replicated partition fails with [`Error::NotLeader`] unless it leads in that
+    /// epoch.
     pub(crate) fn append_sealed(
         &self,
         batch: &mut BatchBuilder,
@@ -192,7 +195,8 @@ impl Partition {
         let generation = inner.flusher.state().generation();
         let has_waiters = inner.published.changed().has_waiters();
         drop(writer);
-        // Wake readers even if the append failed. It may have rolled the segment, which syncs earlier records.
+        // Wake readers even if the append failed, because it may still have rolled the segment, which syncs earlier
+        // records.
         if has_waiters && !duplicate {
             inner.published.changed().notify();
         }

@@ -48,7 +48,7 @@ impl BatchLimits {
     }
 
     /// Validates a record before it is batched. Rejects a missing key if the partition is compacted, and a negative or
-    /// out-of-bounds timestamp. A missing timestamp stands for the current time and is accepted.
+    /// out-of-bounds timestamp. A record without a timestamp is accepted, because it will get the current time.
     #[inline]
     pub(crate) fn check_record(&self, has_key: bool, timestamp: Option<Timestamp>, clock: &dyn Clock) -> Result<()> {
         if !has_key && self.requires_keys() {

@@ -1,8 +1,8 @@
 //! Truncates the log in the middle of a batch.
 //!
-//! Overwriting the batch in place could lose its remaining records in a crash. They are written to a new segment
-//! instead, which takes the batch's place through the same file states as compaction output (see `segment_swap.rs`).
-//! The cost therefore depends on the size of the batch, and not on that of its segment.
+//! Overwriting the batch in place could lose its remaining records in a crash. Those records are instead written to a
+//! new segment, which replaces the batch through the same renames as compaction output (see `segment_swap.rs`). The
+//! cost therefore depends on the size of the batch, and not on the size of its segment.
 //!
 //! ```text
 //!  before   0.log  | 0..20 | 20..30 | 30..40 |

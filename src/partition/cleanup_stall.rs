@@ -8,7 +8,7 @@ use crate::sync::Mutex;
 use crate::trace;
 use crate::types::{Offset, Timestamp};
 
-/// A segment is reported as a stall if its largest timestamp is further in the future than this.
+/// A segment is reported as a stall if its largest timestamp is more than this many milliseconds in the future.
 const MAX_AHEAD_MS: i64 = 3_600_000;
 
 /// The reason that retention or compaction cannot make progress, returned by

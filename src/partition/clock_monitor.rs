@@ -1,4 +1,4 @@
-//! Keeps jumps of the wall clock from deleting segments, tombstones and producer state.
+//! Prevents a jump of the wall clock from expiring segments, tombstones and producer state too early.
 
 use std::path::{Path, PathBuf};
 

@@ -15,7 +15,7 @@ use crate::{metrics, trace};
 /// The response to corruption in durable data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Handling {
-    /// Opening fails. Such a partition persists neither its list of segments nor the corruption it finds.
+    /// Opening fails. In this mode, the partition writes neither the manifest nor the findings file.
     Fail,
     /// The node restores the data from another replica.
     Repair,
@@ -23,8 +23,8 @@ pub(super) enum Handling {
     Report(CorruptionPolicy),
 }
 
-/// Holds the *findings*: the corruption and data loss that have been neither repaired nor acknowledged. Its lock is
-/// never held during I/O.
+/// Holds the *findings*: the corruption and data loss that have been neither repaired nor acknowledged. The tracker's
+/// lock is never held during I/O.
 #[derive(Debug)]
 pub(super) struct CorruptionTracker {
     handling: Handling,

@@ -64,7 +64,7 @@ impl Partition {
             return Err(Error::PolicyViolation("the export directory must be empty"));
         }
         target.begin_export()?;
-        // Copy the value before the records, so that a checkpoint in it is not ahead of them.
+        // Copy the user metadata first. It may refer to offsets in the log, and the export must contain those records.
         self.user_metadata()?.map_or(Ok(()), |value| user_metadata::write(&target, &value))?;
         // Everything below the export's recovery point must be synced.
         inner.flusher.flush()?;

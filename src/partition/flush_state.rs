@@ -152,8 +152,8 @@ impl FlushState {
         self.clear_timer();
     }
 
-    /// Starts a new generation for a recovered log. Waiting for an earlier append succeeds only if it was already
-    /// synced.
+    /// Starts a new generation for a recovered log. A wait for an append from an earlier generation succeeds only if
+    /// that append was already synced.
     pub(super) fn reset(&self, synced_offset: Offset, log_end: Offset) {
         self.clear_timer();
         self.group_commit.reset(synced_offset.0, self.synced_offset().min(log_end).0);

@@ -4,8 +4,9 @@
 //! and, if needed, the directory. The high watermark advances afterwards. The recovery point never passes the synced
 //! offset.
 //!
-//! Each truncation or reopen starts a new *generation* of the group commit. Offsets can be reused afterwards, so a
-//! request to sync names both an offset and the generation in which that offset was observed.
+//! The *group commit* lets concurrent waiters share one fsync. Each truncation or reopen starts a new *generation* of
+//! it. Offsets can be reused afterwards, so a request to sync names both an offset and the generation in which that
+//! offset was observed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -89,8 +90,8 @@ impl Flusher {
         self.state.group_commit().sync_to(offset.0, generation, || self.run_sync(), publish, || self.writer.lock())
     }
 
-    /// Writes pending changes to the `PartitionFlags`. This happens before the sync, because a failure during the sync
-    /// would poison the partition even if the disk is merely full.
+    /// Writes pending changes to the `PartitionFlags`. This happens before the sync, because any failure during the
+    /// sync poisons the partition, and a full disk should not.
     fn flush_flags_before_sync(&self) -> Result<()> {
         let writer = self.writer.lock();
         if self.health.check_writable().is_err() {

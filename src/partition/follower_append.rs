@@ -18,8 +18,8 @@ impl Partition {
     /// partial batch at the end is ignored. `epoch` is the leader epoch used for the fetch: the first batch with a
     /// newer epoch and everything after it are ignored too.
     ///
-    /// An empty log also accepts a first batch that contains its log start offset, which does not change. Size limits do
-    /// not apply, and records are not decompressed.
+    /// An empty log also accepts a first batch that contains the log start offset, and keeps that start offset. Size
+    /// limits do not apply, and records are not decompressed.
     ///
     /// # Errors
     ///

@@ -54,7 +54,8 @@ impl HighWatermark {
         }
     }
 
-    /// Returns whether the application manages the high watermark and the leader epochs.
+    /// Returns whether the high watermark and the leader epochs are set by the application or, in a cluster, by the
+    /// node.
     pub(super) fn is_manual(&self) -> bool {
         self.mode == HighWatermarkMode::Manual
     }
@@ -94,7 +95,7 @@ impl HighWatermark {
     }
 
     /// Advances the high watermark and last stable offset now that everything below `end` is durable. In manual mode,
-    /// the high watermark is capped at the offset that the application requested.
+    /// the high watermark is capped at the requested offset.
     pub(super) fn mark_durable(&self, end: Offset) {
         if self.is_manual() {
             let request = self.request.lock();
@@ -104,9 +105,9 @@ impl HighWatermark {
         }
     }
 
-    /// Returns whether the high watermark moved. The caller must hold the lock on the request. The durable offset is
-    /// read under that lock. A value read earlier could be too high, because a change to the config or the ISR can make
-    /// unsynced records stop counting as durable.
+    /// Advances the high watermark to `offset` or the durable offset, whichever is lower. Returns whether it moved. The
+    /// caller must hold the `request` lock. The durable offset is read under that lock. A value read earlier could be
+    /// too high, because a change to the config or the ISR can make unsynced records stop counting as durable.
     fn advance_if_durable(&self, offset: Offset) -> bool {
         let offset = offset.min(self.flush.durable_offset());
         let moves = offset > self.published.high_watermark();

@@ -24,7 +24,7 @@ pub(super) struct IndexVerifier {
     times: VecDeque<TimeIndexEntry>,
     aborted: VecDeque<AbortedTransaction>,
     /// Whether the transaction index matches its stored checksum. If so, an entry without an abort marker is not
-    /// reported, because the marker was lost and the index is correct.
+    /// reported, because the index is known to be correct and the marker must have been lost.
     is_txn_index_confirmed: bool,
     /// Whether an index file ends in zero-filled entries.
     is_preallocated: bool,

@@ -19,7 +19,8 @@ impl Partition {
     /// Returns whether reads and appends fail with [`Error::PartitionOffline`] because durable data is corrupt or
     /// missing. [`Partition::recovery`] lists the affected offsets.
     ///
-    /// Always `false` in a cluster, and under [`CorruptionPolicy::Tolerate`](crate::config::CorruptionPolicy::Tolerate).
+    /// Always `false` in a cluster, and under
+    /// [`CorruptionPolicy::Tolerate`](crate::config::CorruptionPolicy::Tolerate).
     #[must_use]
     pub fn is_offline(&self) -> bool {
         !self.is_replicated() && self.inner.dir.corruption.rejects_clients()
@@ -161,8 +162,8 @@ impl Partition {
         self.inner.dir.corruption.findings().is_discarding
     }
 
-    /// Returns whether this is a compacted log whose end was lost although it had been synced. The other replicas may
-    /// have removed the tombstones and transaction markers in that part.
+    /// Returns whether this is a compacted log that has lost synced records from its end. The other replicas may
+    /// already have removed the tombstones and transaction markers among those records.
     pub(crate) fn has_lost_compacted_tail(&self) -> bool {
         self.config().cleanup_policy.compacts() && self.recovery().lost_offsets.is_some()
     }
@@ -201,8 +202,8 @@ impl Partition {
         Ok(())
     }
 
-    /// Reads the start of a range for another replica, regardless of this replica's role and its other corruption.
-    /// Returns the batches and the offset up to which they are complete.
+    /// Reads the first batches of `wanted` for a replica that is repairing itself. This works regardless of this
+    /// replica's role and its other corruption. Returns the batches and the offset up to which they are complete.
     ///
     /// # Errors
     ///

@@ -1,6 +1,6 @@
 //! Detects missing data during recovery. The *manifest* is a file that lists the expected segments and the synced
-//! offset. Data that it lists but the segments lack is added to the *findings*, the persistent record of unresolved
-//! corruption.
+//! offset. Data that the manifest lists but the segments lack is added to the *findings*, the persistent record of
+//! unresolved corruption.
 
 use std::ops::Range;
 
@@ -20,8 +20,8 @@ const READ_BYTES: usize = 1 << 20;
 pub(super) struct IntegrityCheck<'a> {
     dir: &'a PartitionDir,
     manifest: Manifest,
-    /// Set if only the process was restarted, with no reboot or failed sync. The log can then have an incomplete last
-    /// write, but no holes.
+    /// Set if only the process was restarted, with no reboot or failed sync. The last write may then be incomplete, but
+    /// all earlier writes are intact.
     unsynced_writes_survived: bool,
     /// Records below this offset should have survived the crash, so a missing one indicates corruption.
     durable_end: Offset,
@@ -127,7 +127,7 @@ impl<'a> IntegrityCheck<'a> {
     }
 
     /// Merges the report with the earlier findings and saves them. Call this before updating the checkpoints or the
-    /// manifest, after which another recovery could no longer detect the loss.
+    /// manifest. Once those are updated, another recovery can no longer detect the loss.
     pub(super) fn save_findings(&self, state: &mut RecoveryState) -> Result<()> {
         let (tracker, report) = (&self.dir.corruption, &mut state.report);
         let active_base = state.segments.last().map(Segment::base_offset);

@@ -7,9 +7,9 @@
 //!   them or start within their combined offset range.
 //! - A `.log.swap` file that follows all segments holds a shortened batch (see `batch_split.rs`). The original batch is
 //!   removed from the last segment.
-//! - An index named `.swap` is renamed only once its log has been renamed. If there is no matching `.log.swap`, the log
-//!   has been renamed already.
-//! - Indexes without a log are removed.
+//! - An index loses its `.swap` suffix only after the `.log.swap` file has been renamed. A `.swap` index without a
+//!   `.log.swap` file therefore belongs to a new segment that is already in place.
+//! - Indexes without a `.log` file are removed.
 //! - Unrecognized files are left alone.
 //!
 //! A power loss can reorder unsynced directory changes, so dependent steps are separated by a sync. The cleanup can be
@@ -144,7 +144,7 @@ fn complete_interrupted_swap(
         let covered = range.unwrap_or(*base..next);
         range = Some(covered.start.min(*base)..covered.end.max(next));
     }
-    // Indexes are renamed last, so a `.swap` index without a `.log.swap` means that the new log is in place.
+    // Indexes are renamed last, so a `.swap` index without a `.log.swap` means that the new `.log` file is in place.
     let is_installed = |base: &Offset| !log_bases.contains(base) && swaps.iter().any(|(_, swap)| swap == base);
     for name in files() {
         let Some(base) = file_base_offset(name).filter(|base| !is_installed(base)) else { continue };
@@ -157,8 +157,8 @@ fn complete_interrupted_swap(
     }
     dir.sync_directory()?;
     let swap_files = |is_log: bool| swaps.iter().filter(move |(name, _)| name.ends_with(".log.swap") == is_log);
-    // A renamed log without an index would look like an old segment after a crash, so in that case sync after each
-    // rename.
+    // A renamed `.log` file without an index would look like an old segment after a crash, so in that case sync after
+    // each rename.
     let has_index = |base: &Offset| swap_files(false).any(|(_, swap)| swap == base);
     let batch_renames = log_bases.iter().all(has_index);
     for base in log_bases.iter().copied().collect::<BTreeSet<_>>() {

@@ -247,8 +247,8 @@ impl LocalLog {
         }
     }
 
-    /// Retries renaming deleted segments. Skips segments that are no longer below the first live segment. Only a
-    /// truncation can cause that, and it has already removed their files.
+    /// Retries renaming deleted segments. Skips those that are no longer below the first segment in the view. Only a
+    /// truncation can cause that, and the truncation has already removed their files.
     pub(super) fn retry_failed_deletes(&mut self) {
         let start = self.published.view().segments.first().map_or(Offset::ZERO, |segment| segment.base_offset());
         for segment in std::mem::take(&mut self.failed_deletes) {
@@ -316,8 +316,8 @@ impl LocalLog {
         Ok(sealed.chain([self.active()]).cloned().collect())
     }
 
-    /// Durably replaces the last batch of the log with the `.cleaned` segment `next`, which ends at `new_end`. Returns
-    /// the segments, which it has published. See [`batch_split`](super::batch_split) for the steps.
+    /// Durably replaces the last batch of the log with the `.cleaned` segment `next`, which ends at `new_end`.
+    /// Publishes and returns the new list of segments. See [`batch_split`](super::batch_split) for the steps.
     pub(super) fn replace_last_batch(&mut self, next: Segment, new_end: Offset) -> Result<Vec<Arc<SegmentReader>>> {
         segment_swap::remove_stale_files(&self.dir, std::slice::from_ref(&next))?;
         segment_swap::commit(&self.dir, std::slice::from_ref(&next))?;

@@ -1,4 +1,5 @@
-//! Records which data a partition should have, so that recovery can tell lost data from an unsynced tail.
+//! The *manifest* records which data a partition should have, so that recovery can tell lost data from an unsynced
+//! tail.
 //!
 //! `segments.taffrail` consists of two checksummed frames (see `storage::checkpoint::framed`), both at version 1. Their
 //! contents are, with sizes in bytes:

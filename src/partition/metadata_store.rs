@@ -134,7 +134,8 @@ impl MetadataStore {
         Ok(epoch)
     }
 
-    /// Returns the leader epochs including those in `chunk`. A conflicting local epoch without records is dropped.
+    /// Returns the leader epochs as they will be after `chunk` is appended. A conflicting local epoch without records
+    /// is dropped.
     pub(super) fn epochs_after_append(&self, chunk: &[BatchHeader]) -> Result<LeaderEpochCache> {
         let mut epochs = self.current.epochs.clone();
         let first = chunk.iter().find_map(BatchHeader::leader_epoch);
@@ -226,7 +227,8 @@ impl MetadataStore {
         if truncates_committed { self.with_next_epoch(epochs, new_end) } else { epochs }
     }
 
-    /// Returns the leader epochs for an empty log at `start`. With an automatic high watermark, it has a new epoch.
+    /// Returns the leader epochs for an empty log at `start`. With an automatic high watermark, a new epoch starts
+    /// there.
     pub(super) fn epochs_after_restart(&self, start: Offset) -> LeaderEpochCache {
         self.with_next_epoch(LeaderEpochCache::new(), start)
     }

@@ -3,6 +3,15 @@
 //! A [`Partition`] works standalone, for example as a write-ahead log, or as part of a [`Log`](crate::Log). This module
 //! contains the options and results of its methods.
 //!
+//! # Terms
+//!
+//! - A *standalone* partition is one that does not belong to a `Log`.
+//! - The *active* segment is the last one, and receives appends. All earlier segments are *sealed*.
+//! - A record is *synced* once an fsync has covered it, *durable* once it meets the partition's
+//!   [`Durability`](crate::config::Durability), and *committed* once it is below the high watermark.
+//! - A partition is *poisoned* if an I/O error has left its state on disk unknown. It rejects writes until it is
+//!   reopened.
+//!
 //! # Threads
 //!
 //! Every method can be called from any thread. A partition starts no threads: pending work is done by `sync`, `wait`,
@@ -149,7 +158,7 @@ pub use writer::TruncateMode;
 ///
 /// In a cluster, a partition is this node's replica. Appends and deletions fail with [`Error::NotLeader`] unless it is
 /// the leader. The methods for replicating, truncating and reopening it fail with [`Error::PolicyViolation`], because
-/// the cluster does that.
+/// the cluster performs those operations itself.
 ///
 /// ```
 /// use taffrail::{BatchBuilder, Partition, PartitionConfig, ReadOptions, Record};
@@ -190,8 +199,8 @@ impl Partition {
     /// The directory can have any name, and should be used for nothing else. If it is named `<topic>-<partition>`, as
     /// in a [`Log`](crate::Log) or a Kafka broker, it also respects the lock and the checkpoints of its parent.
     ///
-    /// Each call creates a separate storage with its own limit on open files. To open many partitions, share one
-    /// through [`PartitionBuilder::storage`] and use several threads, since opening is I/O-bound.
+    /// By default, all partitions in the process share one limit on open files; see [`PartitionBuilder::storage`]. To
+    /// open many partitions, use several threads, since opening is I/O-bound.
     ///
     /// A parent directory that the process can traverse but not read cannot be synced. This is not an error, but its
     /// owner is then responsible for making the new directory entry durable.
@@ -215,8 +224,8 @@ impl Partition {
 
     /// Returns the topic and partition index, as given by a directory name such as `orders-3`.
     ///
-    /// Any other directory is partition 0 of the topic with its name, or of `partition` if that is not a valid topic
-    /// name.
+    /// For any other directory name, the index is 0 and the topic is the directory name. If that is not a valid topic
+    /// name, the topic is `partition`.
     #[must_use]
     pub fn name(&self) -> &TopicPartition {
         &self.inner.dir.name
@@ -303,11 +312,21 @@ impl Partition {
 /// ProducerState, PinRegistry, PendingDeletes, AtomicSettings, PartitionDir
 /// ```
 ///
+/// # Terms
+///
+/// - The *view* is the immutable list of segments that readers see (`published.rs`).
+/// - The *group commit* lets concurrent waiters share one fsync. Its *generation* changes on each truncation or reopen
+///   (`flusher.rs`).
+/// - The *flags* record whether the log has ever had offset gaps, transactions or producers (`partition_dir.rs`).
+/// - The *manifest* is a file that lists the expected segments and the synced offset (`manifest.rs`).
+/// - The *findings* are the corruption and data loss that have been neither repaired nor acknowledged (`findings.rs`).
+/// - A *swap* replaces segments with rewritten ones in a way that survives a crash (`segment_swap.rs`).
+///
 /// # Lock order
 ///
 /// Locks are acquired in this order: cleaner, writer, group commit, high watermark, producer state. The locks on the
-/// role, pins and pending deletes come last and are never held during I/O. Reads wait for none of these locks, unless a
-/// blocking read flushes.
+/// role, pins and pending deletes come last and are never held during I/O. Reads wait for none of these locks, except
+/// when a blocking read runs a flush that is due.
 ///
 /// A regular flush syncs outside the writer lock. Rolling, truncation, retention, compaction swaps, metadata updates,
 /// closing and reopening may sync while holding it.

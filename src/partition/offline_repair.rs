@@ -17,7 +17,7 @@ use crate::storage::Storage;
 use crate::storage::checkpoint::clean_shutdown_file;
 use crate::types::Offset;
 
-/// Returns whether a repair of `partition` may discard some of the content of the file `name`.
+/// Returns whether a repair of `partition` may discard data from the file called `name`.
 pub(crate) fn is_affected_by_repair(partition: &VerifiedPartition, name: &str) -> bool {
     let mut affected = partition.problems.iter().map(|problem| &problem.path).chain(partition.segments.last());
     file_base_offset(name).is_none_or(|base| affected.any(|path| base_offset(path) == Some(base)))
@@ -94,7 +94,8 @@ fn prepare_recovery(dir: &PartitionDir, verified: &VerifiedPartition) -> Result<
             dir.storage.open(path, 0).and_then(|file| file.sync()).map_err(|error| Error::io("sync", path, error))?;
         }
         dir.sync_directory()?;
-        // Recovery may still have to shorten the last batch, which the scan has counted in full.
+        // Recovery may still have to shorten the last batch, which the verifier has counted in full (see
+        // `batch_split.rs`).
         let last_base = verified.segments.last().and_then(|path| base_offset(path));
         let swaps = dir.list()?.into_iter().filter_map(|entry| parse_base_offset(&entry.name, ".log.swap"));
         let end = swaps.filter(|base| Some(*base) >= last_base).fold(verified.summary.offsets.end, Offset::min);

@@ -141,7 +141,7 @@ impl PartitionBuilder {
         self
     }
 
-    /// Shares the log's monitor, which also knows about a clock jump that happened before the partition was opened.
+    /// Uses the log's clock monitor, so that the partition also accounts for clock jumps from before it was opened.
     pub(crate) fn clock_monitor(mut self, monitor: Arc<ClockMonitor>) -> Self {
         self.clock_monitor = Some(monitor);
         self

@@ -1,7 +1,7 @@
 //! A partition's directory, with its lock, checkpoints and metadata files.
 //!
-//! A standalone partition keeps everything in its own directory. If that is named like a partition of a log, it falls
-//! back to the parent's files:
+//! A standalone partition keeps everything in its own directory. If the directory is named `<topic>-<partition>`, the
+//! partition also uses some files of the parent directory:
 //!
 //! ```text
 //! <parent>/
@@ -24,8 +24,8 @@
 //! ```
 //!
 //! Inside a log, the lock, clean-shutdown file and [`OffsetCheckpoints`] belong to the log. A local `.lock` shows that
-//! the partition was opened standalone. Its local files then take precedence, and are removed once the log has saved
-//! their contents.
+//! the partition was opened standalone. The partition's own files then take precedence over the log's, and are removed
+//! once the log has saved their contents.
 //!
 //! # `history.taffrail`
 //!
@@ -51,9 +51,9 @@
 //!
 //! After a failed fsync, later fsyncs do not cover earlier writes (assumption 4 in [`crate::storage`]), even in another
 //! process. This empty file is created when a partition is poisoned or fails to recover. It is removed once recovery
-//! has rewritten everything above the recovery point. Creating it needs no fsync, because a power loss also discards
-//! the suspect page cache. It must not outlast a successful recovery: a replica that starts with this file reports that
-//! it may have lost records.
+//! has rewritten everything above the recovery point. Creating the file needs no fsync, because a power loss also
+//! discards the cached writes that may not have reached the disk. The file must not outlast a successful recovery: a
+//! replica that starts with this file reports that it may have lost records.
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
@@ -597,7 +597,8 @@ impl PartitionDir {
     /// Checks that the directory belongs to topic `id`, and writes the id if it is missing or corrupt.
     pub(super) fn ensure_topic_id(&self, id: TopicId) -> Result<()> {
         let found = match self.read_topic_id() {
-            // A replica's directory may be left over from a deleted topic with the same name.
+            // A replica does not restore a corrupt id, because its directory may be left over from a deleted topic with
+            // the same name.
             Err(error @ Error::CorruptFile { .. }) if self.corruption.handling() != Handling::Repair => {
                 trace::warn(&self.path, || format!("restoring the topic id from the metadata: {error}"));
                 None
@@ -631,7 +632,8 @@ pub(crate) fn enclosing_log(directory: &Path) -> Option<&Path> {
     TopicPartition::from_directory_name(directory.file_name()?.to_str()?).ok().and(parent_of(directory))
 }
 
-/// Returns the entry in a partition's own checkpoint file. It has another name if the directory was renamed.
+/// Returns the partition's entry in its own checkpoint file. A sole entry is accepted under any name, because the
+/// directory may have been renamed.
 pub(super) fn local_entry(entries: &BTreeMap<TopicPartition, Offset>, name: &TopicPartition) -> Option<Offset> {
     if entries.len() == 1 { entries.values().next() } else { entries.get(name) }.copied()
 }

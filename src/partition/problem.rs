@@ -65,11 +65,13 @@ impl Problem {
         Self { kind, path: path.to_owned(), position: None, offsets: None, description: description.into() }
     }
 
-    /// Passes on the result of reading a file. If the file is invalid, adds a `DerivedFile` problem and returns `None`.
+    /// Returns `content`, the result of reading a file. If the file is invalid, adds a `DerivedFile` problem and
+    /// returns `None` instead.
     pub(crate) fn record_if_invalid<T>(problems: &mut Vec<Self>, content: Result<Option<T>>) -> Result<Option<T>> {
         let (path, description) = match content {
             Err(Error::CorruptFile { path, reason }) => (path, reason.to_string()),
-            // In Kafka's text files, an unknown version cannot be distinguished from corruption, so it counts as such.
+            // In Kafka's text files, an unknown version cannot be distinguished from corruption, so it is reported as a
+            // problem too.
             Err(Error::UnsupportedVersion { path, found, .. })
                 if path.extension().is_none_or(|name| name != "taffrail") =>
             {

@@ -130,8 +130,8 @@ impl ProducerStateManager {
         Ok(aborted)
     }
 
-    /// Applies written batches to the producer state and indexes their aborts, except `indexed`, which is already
-    /// written. Must run before the published offsets advance.
+    /// Applies written batches to the producer state, and adds the transactions that they abort to the transaction
+    /// index. Skips the entry `indexed`, which is already written. Must run before the published offsets advance.
     pub(super) fn apply(
         &self,
         active: &mut Segment,

@@ -8,7 +8,8 @@
 //! - Last stable offset ≤ high watermark ≤ log end offset.
 //! - The view contains everything below the offsets. Appends, rolls and recovery publish data before advancing the
 //!   offsets. Truncation lowers the offsets before publishing its view.
-//! - A reader loads the offsets while the view cannot be replaced, so they never exceed its view.
+//! - The view cannot be replaced while a reader loads it together with the offsets, so those offsets never exceed that
+//!   view.
 //! - Reads stop at the high watermark or last stable offset, unless they request [`ReadLimit::LogEnd`].
 
 use std::fmt;
@@ -299,8 +300,8 @@ mod loom_tests {
         LogOffsets { log_end: Offset(offset), high_watermark: Offset(offset), last_stable: Offset(offset) }
     }
 
-    /// Models the view as its number of offsets. While a writer grows the log to 2, truncates it to 1 and grows it again,
-    /// a reader must never see an offset beyond its view.
+    /// The view is modelled as an integer: the number of offsets it contains. While a writer grows the log to 2,
+    /// truncates it to 1 and grows it again, a reader must never see an offset beyond its view.
     #[test]
     fn loom_offsets_never_exceed_view() {
         loom::model(|| {

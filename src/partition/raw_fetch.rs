@@ -1,4 +1,4 @@
-//! The result of a read in the form that travels between nodes, and its validation on arrival.
+//! The undecoded result of a read, as it is sent between nodes, and its validation by the receiver.
 
 use bytes::Bytes;
 

@@ -271,7 +271,7 @@ impl FusedIterator for IntoFetchedRecords {}
 /// Splits a [`FetchData`] into parts with a limited number of records. The parts share its buffers.
 #[derive(Debug)]
 pub(crate) struct FetchSplitter {
-    /// Its `fetch_offset` is the offset at which the next part starts.
+    /// The data that has not been returned yet. Its `fetch_offset` is the offset at which the next part starts.
     rest: FetchData,
     /// The index of the first batch that may have records left.
     next_batch: usize,
@@ -306,7 +306,7 @@ impl FetchSplitter {
                 self.next_batch += 1;
             }
         }
-        // The last part also covers the invisible offsets after its records.
+        // The last part also covers any markers, aborted records and gaps after its records.
         (part.next_offset, part.leader_epoch) = (self.rest.next_offset, self.rest.leader_epoch);
         (part, None)
     }
@@ -434,8 +434,8 @@ impl Partition {
         })
     }
 
-    /// Reads like [`Self::try_read_with_epoch`], for another node. Verifies checksums, but does not decode or decompress
-    /// the records.
+    /// Reads like [`Self::try_read_with_epoch`], for another node. Verifies checksums, but does not decode or
+    /// decompress the records.
     pub(crate) fn read_raw(
         &self,
         offset: Offset,
@@ -491,8 +491,8 @@ impl Partition {
 
     /// Runs `read` on the current view, and retries on error if the log changed in the meantime.
     ///
-    /// A concurrent truncation can make data look corrupt or out of range. It lowers the offsets, truncates the file
-    /// and then publishes the view, so both the offsets and the view are compared.
+    /// A concurrent truncation can make data look corrupt or out of range. The truncation lowers the offsets, truncates
+    /// the file and then publishes the view, so both the offsets and the view are compared.
     pub(super) fn with_consistent_view<T>(&self, read: impl Fn(&LogSegments, LogOffsets) -> Result<T>) -> Result<T> {
         loop {
             self.inner.health.check_readable()?;
@@ -618,8 +618,8 @@ fn check_epoch(
     }
 }
 
-/// Returns `epoch` and the offset where the log diverges, if it was truncated below `position`. `epoch` is that of the
-/// record before `position`.
+/// If the log was truncated below `position`, returns `epoch` and the offset at which the log diverges. `epoch` is the
+/// leader epoch of the record that the reader saw before `position`.
 pub(super) fn find_truncation(
     view: &LogSegments,
     offsets: LogOffsets,

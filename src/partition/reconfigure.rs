@@ -14,8 +14,8 @@ impl Partition {
 
     /// Replaces the configuration of a standalone partition.
     ///
-    /// Segment and index settings apply from the next segment. Switching from [`Durability::Os`] to a stronger level
-    /// syncs the log before returning.
+    /// Segment and index settings apply from the next segment, but a lower `segment_bytes` also limits the active one.
+    /// Switching from [`Durability::Os`] to a stronger level syncs the log before returning.
     ///
     /// # Errors
     ///

@@ -20,11 +20,12 @@ impl Partition {
     /// Returns the record at `offset`, or `None` if there is none.
     ///
     /// This method, [`first`](Self::first), [`last`](Self::last) and [`range`](Self::range) are for the application
-    /// that writes the partition. Unlike [`read`](Self::read), they see a record as soon as it is appended, before it is
-    /// durable or committed. They skip transaction markers and the records of aborted transactions.
+    /// that writes the partition. Unlike [`read`](Self::read), they see a record as soon as it is appended, before it
+    /// is durable or committed. They skip transaction markers and the records of aborted transactions.
     ///
-    /// The result is `None` for such a record, for one that compaction has removed, and at or beyond the log end offset.
-    /// The whole batch that contains `offset` is verified and decompressed, so use `range` for consecutive records.
+    /// The result is `None` if the record is skipped or was removed by compaction, or if `offset` is at or beyond the
+    /// log end offset. The whole batch that contains `offset` is verified and decompressed, so use `range` for
+    /// consecutive records.
     ///
     /// ```
     /// use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, Record};
@@ -70,8 +71,9 @@ impl Partition {
 
     /// Returns a double-ended iterator over the records whose offsets are in `offsets`.
     ///
-    /// The range ends no later than the current log end offset, so it excludes later appends. See [`Partition::get`] for
-    /// which records are visible. To read only committed records, end the range at [`Partition::last_stable_offset`].
+    /// The range ends no later than the current log end offset, so it excludes later appends. See [`Partition::get`]
+    /// for which records are visible. To read only committed records, end the range at
+    /// [`Partition::last_stable_offset`].
     ///
     /// ```
     /// use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, Record};
@@ -93,7 +95,7 @@ impl Partition {
     /// The iterator ends after returning an error:
     ///
     /// - [`Error::OffsetOutOfRange`] if records that it has yet to read are below the log start offset. A range without
-    ///   a lower bound follows the log start offset until it is first read from the front.
+    ///   a lower bound starts at the current log start offset, which can advance until the first call to `next`.
     /// - [`Error::LogChanged`] if a truncation, reset or reopen may have removed part of the range. The iterator
     ///   therefore never returns both removed records and the ones that replaced them.
     /// - The errors of [`Partition::read`] if a batch is unreadable or the partition can no longer be used.
@@ -115,8 +117,8 @@ impl Partition {
         RecordRange { partition: self, front, start, end, back, fetch_bytes: 0, generation, original_end: end }
     }
 
-    /// Reads the batches from `range.start` that are entirely below `range.end`. If there are none, reads the batch that
-    /// spans `range.end`.
+    /// Reads the batches from `range.start` that are entirely below `range.end`. If there are none, reads the batch
+    /// that spans `range.end`.
     fn read_below(
         &self,
         view: &LogSegments,
@@ -124,7 +126,8 @@ impl Partition {
         range: Range<Offset>,
         max_bytes: usize,
     ) -> Result<FetchData> {
-        // Under the default options, a read skips aborted records and stops at the last stable offset.
+        // Under the default options, a read skips aborted records and stops at the last stable offset. Replace that
+        // offset to make the read stop elsewhere.
         let read = |last_stable, max_bytes| {
             let options = ReadOptions::new().max_bytes(max_bytes);
             read_view(self.name(), view, LogOffsets { last_stable, ..offsets }, range.start, options)
@@ -169,7 +172,7 @@ pub struct RecordRange<'a> {
     /// The fetched records at and after `end`.
     back: VecDeque<OwnedRecord>,
     fetch_bytes: usize,
-    /// The flusher's generation in which the log was last known to be unchanged below `original_end`.
+    /// The group commit generation in which the log was last known to be unchanged below `original_end`.
     generation: u64,
     original_end: Offset,
 }

@@ -4,7 +4,7 @@
 //!    manifest.
 //! 2. Verify every batch from the recovery point onwards. After a clean shutdown, check only the active segment from
 //!    its last index entry.
-//! 3. Truncate the active segment's torn tail, and delete segments below the log start offset.
+//! 3. Truncate any incomplete write at the end of the active segment, and delete segments below the log start offset.
 //! 4. If the partition requires syncs, rewrite and sync the data above the recovery point.
 //! 5. After an unclean shutdown, start a new leader epoch unless the application manages epochs.
 //!
@@ -341,7 +341,8 @@ impl LogLoader<'_> {
         let last = state.segments.len() - 1;
         let epochs_are_unknown = state.epochs.entries().is_empty() && state.rebuild_epochs;
         if state.report.clean_shutdown && !epochs_are_unknown && state.replay_from.is_none() {
-            // The end comes from unverified headers, so it must match the one that was recorded on close.
+            // The log end offset is read from unverified batch headers, so it must match the offset that was recorded
+            // on close.
             let is_recorded = state.durable_end > Offset::ZERO && !state.report.imported;
             let is_expected =
                 |end: &Offset| *end >= state.recovery_point && (!is_recorded || *end == state.durable_end);
@@ -453,7 +454,7 @@ impl LogLoader<'_> {
     }
 
     /// Returns the log end offset and deletes the `obsolete` segments. If the log ends below its start offset,
-    /// quarantines all segments and restarts there instead.
+    /// quarantines all segments instead, and starts an empty log at the log start offset.
     fn resolve_log_end(&self, state: &mut RecoveryState, obsolete: &[(Offset, u64)]) -> Result<Offset> {
         let end = state.end;
         if end >= state.log_start {
@@ -491,7 +492,7 @@ impl LogLoader<'_> {
 
     /// Makes the recovered data durable if the partition requires syncs. Returns the synced offset.
     ///
-    /// `from` is the segment index and byte position where verification started.
+    /// `from` is the segment index and byte position from which the log may be unsynced.
     fn sync_recovered(&self, state: &mut RecoveryState, from: (usize, u64), end: Offset) -> Result<Offset> {
         if state.report.clean_shutdown {
             return Ok(end);
@@ -508,7 +509,7 @@ impl LogLoader<'_> {
                 segment.sync()?;
             }
         }
-        // Remove the marker before the directory is synced, so that a power loss cannot restore it.
+        // Remove `sync-failed.taffrail` before the directory is synced, so that a power loss cannot restore it.
         if had_failed_sync {
             self.dir.clear_failed_sync()?;
         }
@@ -576,7 +577,8 @@ impl LogLoader<'_> {
         }
     }
 
-    /// Assembles the result of recovery. `from` is the segment index and byte position where verification started.
+    /// Assembles the result of recovery. `from` is the segment index and byte position from which the log may be
+    /// unsynced.
     fn finish(
         self,
         state: RecoveryState,

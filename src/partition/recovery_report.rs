@@ -24,8 +24,9 @@ pub struct RecoveryReport {
     pub corrupt_ranges: Vec<CorruptRange>,
     /// Durable offsets that were missing from the end of the log, because files were modified or the disk lost data.
     ///
-    /// The log continues after this range. Under [`CorruptionPolicy::Tolerate`](crate::config::CorruptionPolicy::Tolerate),
-    /// the offsets are instead reused under a new leader epoch, provided that a segment survived.
+    /// The log continues after this range. Under
+    /// [`CorruptionPolicy::Tolerate`](crate::config::CorruptionPolicy::Tolerate), the offsets are instead reused under
+    /// a new leader epoch, provided that a segment survived.
     pub lost_offsets: Option<Range<Offset>>,
     /// The log start offset, if the log ended below it and was restarted there as an empty log.
     pub restarted_at: Option<Offset>,
@@ -35,7 +36,7 @@ pub struct RecoveryReport {
     pub quarantined: Vec<PathBuf>,
     /// The leader epoch that was started because of an unclean shutdown.
     pub new_leader_epoch: Option<LeaderEpoch>,
-    /// Whether the end of the log shows damage that a process crash alone cannot cause, so that acknowledged but
+    /// Whether the end of the log shows corruption that a process crash alone cannot cause, so that acknowledged but
     /// unsynced records may be missing.
     pub(crate) may_have_lost_tail: bool,
 }
@@ -71,7 +72,7 @@ pub struct TruncatedTail {
     pub bytes: u64,
     /// The corruption found at `position`.
     pub reason: Corruption,
-    /// Path of a copy of the removed bytes, saved if they contain valid batches.
+    /// Path of a copy of the removed bytes, saved if they contain valid batches or had been durable.
     pub saved_to: Option<PathBuf>,
 }
 

@@ -173,7 +173,7 @@ impl BatchReplayer<'_> {
         }
         match self.epochs.epoch_for_offset(base) {
             Some(expected) if expected != found => Err(Corruption::Epoch { found: found.0, expected: Some(expected) }),
-            // No entry is fine too: epochs below the log start offset are not retained.
+            // A missing entry is accepted, because epochs below the log start offset are not retained.
             _ => Ok(()),
         }
     }
@@ -308,8 +308,9 @@ pub(super) fn rebuild_producers(
     Ok(producers)
 }
 
-/// Adds what a snapshot omits about the batches in `range`, which runs from the high watermark to the snapshot: the
-/// completed transactions that still hold back the last stable offset, and the batches that producers may retry.
+/// Restores the state that a snapshot omits for the batches in `range`, which runs from the high watermark to the
+/// snapshot's offset. That state consists of the completed transactions that still hold back the last stable offset,
+/// and the batches that producers may retry.
 fn restore_uncommitted(
     producers: &mut ProducerState,
     dir: &PartitionDir,

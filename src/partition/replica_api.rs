@@ -1,6 +1,7 @@
 //! Crate-internal API through which a node replicates a partition: roles, commits, durability and follower operations.
 //!
-//! A replicated partition decides nothing about replication. The node supplies its leader epochs and high watermark.
+//! A replicated partition makes no replication decisions itself. The node supplies its leader epochs and high
+//! watermark.
 
 use super::Partition;
 use super::internal_api::AppendTicket;
@@ -9,8 +10,8 @@ use crate::error::{Error, Result};
 use crate::sync::Arc;
 use crate::types::{LeaderEpoch, Offset};
 
-/// A consistent snapshot of a partition's offsets and leader epochs. It delays the deletion of segments, so it should
-/// not be stored.
+/// A consistent snapshot of a partition's offsets and leader epochs. Do not store it, because it keeps the files of
+/// deleted segments on disk.
 #[derive(Clone, Debug)]
 pub(crate) struct LogState {
     pub(crate) log_start: Offset,
@@ -115,8 +116,9 @@ impl Partition {
         self.inner.settings.set_fully_replicated_offset(offset);
     }
 
-    /// Sets whether this is the only in-sync replica, in which case `Durability::Auto` requires syncs. The high
-    /// watermark then stops until a flush, which this call requests, has synced all earlier records.
+    /// Sets whether this is the only in-sync replica, in which case `Durability::Auto` requires syncs. If syncs become
+    /// required, this call requests a flush, and the high watermark does not advance until the flush has synced all
+    /// earlier records.
     pub(crate) fn set_sole_replica(&self, is_sole: bool) {
         if self.inner.settings.set_sole_replica(is_sole) {
             self.inner.high_watermark.mark_durable(self.durable_offset());
@@ -152,7 +154,8 @@ impl Partition {
         }
     }
 
-    /// Sets the function to call after an offset, the role or the health has changed. Only the first call has an effect.
+    /// Sets the function to call after an offset, the role or the health has changed. Only the first call has an
+    /// effect.
     ///
     /// The function may run under the partition's locks, so it must not block or call into the partition.
     pub(crate) fn set_observer(&self, observer: Box<dyn Fn() + Send + Sync>) {

@@ -89,7 +89,8 @@ impl From<&PartitionConfig> for RetentionPolicy {
 /// The progress in one partition of the consumer groups that retention waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct GroupProgress<'a> {
-    /// The groups covered. If they differ from the configured groups, the whole log counts as unread.
+    /// The groups that `min_offset` was computed from. If they differ from the configured groups, the whole log counts
+    /// as unread.
     pub(crate) groups: &'a BTreeSet<String>,
     /// Their lowest committed offset, or `None` if any group's offset is missing or unknown.
     pub(crate) min_offset: Option<Offset>,

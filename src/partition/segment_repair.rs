@@ -33,7 +33,8 @@ pub(crate) struct SegmentRepair {
     has_gaps: bool,
     /// Whether the original's transaction index is missing or corrupt, and must be rebuilt after the repair.
     lost_txn_index: bool,
-    /// The number of truncations and reopens when the repair started. Another one invalidates the copy.
+    /// The number of truncations and reopens when the repair started. A later truncation or reopen invalidates the
+    /// copy.
     rewind_count: u64,
 }
 

@@ -1,7 +1,7 @@
 //! Crash-safe replacement of segments by their cleaned versions, like Kafka's `replaceSegments`.
 //!
-//! 1. Rename the new segments from `.cleaned` to `.swap`. The first segment is renamed once the other renames are
-//!    durable. This is the commit point, after which recovery completes the swap.
+//! 1. Rename the new segments from `.cleaned` to `.swap`. The first segment is renamed last, once the other renames are
+//!    durable. That rename is the commit point, after which recovery completes the swap.
 //! 2. Rename the old segments to `.<n>.deleted`.
 //! 3. Remove the `.swap` suffix from the new `.log` files and, once that is durable, from their indexes.
 //! 4. Publish the new segments to readers, and delete the producer snapshots that no longer match a segment.

@@ -175,7 +175,7 @@ impl AtomicSettings {
         }
         if let Some((min, max)) = batch.timestamp_range() {
             // The builder gives records without a timestamp the system time, which can be ahead of a custom `clock`.
-            // Substitute 0 for it, so that it is not rejected as being in the future.
+            // If `max` is that system time, check 0 instead, so that the batch is not rejected as being in the future.
             let max = if batch.system_timestamp() == Some(max) { Timestamp(0) } else { max };
             self.check_timestamps(min, max, clock)?;
         }

@@ -11,9 +11,9 @@
 //! A missing or corrupt snapshot only causes a longer replay. Snapshots are therefore synced lazily: with sealed
 //! segments, on close, and before the segments they summarize are deleted.
 //!
-//! A snapshot is only valid while the log below it is unchanged. After an unclean shutdown, recovery trusts those at or
-//! below the synced offset where verification starts. It deletes the rest, and the deletion is durable before new
-//! appends count as synced.
+//! A snapshot is only valid while the log below it is unchanged. After an unclean shutdown, recovery trusts only the
+//! snapshots at or below the offset where verification starts, because the log is synced up to there. It deletes the
+//! rest, and the deletion is durable before new appends count as synced.
 
 use std::collections::BTreeSet;
 use std::io;

@@ -106,8 +106,8 @@ impl TxnIndexChecksums {
         }
     }
 
-    /// Removes the checksums of segments that compaction is about to replace, since it drops index entries along with
-    /// the aborted records.
+    /// Removes the checksums of segments that compaction is about to replace, since compaction drops index entries
+    /// along with the aborted records.
     pub(super) fn remove(&mut self, dir: &PartitionDir, segments: &[Arc<SegmentReader>]) {
         let previous = self.0.clone();
         for segment in segments {

@@ -16,7 +16,8 @@ use crate::storage::checkpoint::framed;
 const VERSION: u16 = 1;
 const MAX_BYTES: usize = 64 << 10;
 
-/// What is known about the value on disk. Calls that use it also hold the writer lock, to keep the partition open.
+/// A cache of the value on disk. Calls that use it also hold the writer lock, so that the partition cannot be closed
+/// meanwhile.
 #[derive(Default)]
 pub(super) enum UserMetadata {
     /// The file has not been read yet, or the last write failed.

@@ -54,8 +54,8 @@ impl PartitionVerifier<'_> {
         let state = StoredState::read(self.storage, self.path, self.name, parent)?;
         let mut scan = Scan::run(self, &state, &state.epochs, on_bytes)?;
         if let Some(mismatch) = scan.epoch_mismatch.take() {
-            // Either a batch or the leader epoch checkpoint is corrupt. Scan again without the checkpoint, and report
-            // the checkpoint instead if the batches' epochs are in order.
+            // Either a batch or the leader epoch checkpoint is corrupt. Scan again without the checkpoint. If the
+            // batches' epochs are then in order, report the checkpoint instead of the batches.
             let without_checkpoint = Scan::run(self, &state, &LeaderEpochCache::new(), on_bytes)?;
             let keeps_more = without_checkpoint.result.summary.batches > scan.result.summary.batches;
             if keeps_more && without_checkpoint.epoch_mismatch.is_none() {

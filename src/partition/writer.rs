@@ -208,7 +208,8 @@ impl Writer {
         self.role.as_ref().is_some_and(|role| role.leadership().is_none())
     }
 
-    /// Fails if a replicated partition is a follower, or is the leader in an epoch other than `expected`.
+    /// Returns the current leadership, or `None` if the partition is not replicated. Fails if a replica is a follower,
+    /// rejects clients until it is repaired, or leads in an epoch other than `expected`.
     #[inline]
     pub(super) fn check_leader(&self, expected: Option<LeaderEpoch>) -> Result<Option<LeadershipId>> {
         let Some(role) = &self.role else { return Ok(None) };
@@ -492,7 +493,8 @@ impl Writer {
     // Removing records
 
     /// Implements [`Partition::truncate_to`](crate::Partition::truncate_to). `abort_compaction` must delete any
-    /// unfinished compaction output, which would make recovery discard the replacement of a split batch.
+    /// unfinished compaction output. If such files remained, recovery would discard the segment that replaces a split
+    /// batch.
     pub(super) fn truncate_exactly(
         &mut self,
         offset: Offset,
@@ -604,7 +606,8 @@ impl Writer {
     /// 4. Truncate and sync the segment that contains the new end.
     /// 5. Publish the new view. Bytes that readers already hold do not change.
     ///
-    /// A split batch is kept whole by steps 2 to 4, and then replaced (see `batch_split.rs`).
+    /// If `split` is given, steps 2 to 4 keep its original batch whole. That batch is then replaced by the shortened
+    /// one (see `batch_split.rs`).
     fn truncate(&mut self, view: &LogSegments, new_end: Offset, split: Option<BatchSplit>) -> Result<()> {
         self.rewind_count += 1;
         let Range { start: unchanged_end, end: boundary } =
@@ -646,8 +649,9 @@ impl Writer {
         self.sync_after_truncation(new_end)
     }
 
-    /// Updates the synced offset and high watermark. The truncated segment is already synced. If the partition requires
-    /// syncs, earlier segments are synced here, because there may be no waiter left to trigger a sync.
+    /// Updates the synced offset and high watermark after a truncation. The truncated segment is already synced. If the
+    /// partition requires syncs, earlier segments are synced here, because there may be no waiter left to trigger a
+    /// sync.
     fn sync_after_truncation(&mut self, new_end: Offset) -> Result<()> {
         // A `RecordRange` that was created during the truncation may have returned removed records.
         self.flush.group_commit().invalidate_in_flight(new_end.0);
@@ -677,8 +681,9 @@ impl Writer {
 
     /// Deletes the `count` oldest segments, rolling first if that includes the active one.
     ///
-    /// The new log start offset is the greater of `start` and the first remaining base offset. If no segment is deleted
-    /// it is `start`, because the high watermark may not have passed a gap before the first segment.
+    /// The new log start offset is the greater of `start` and the first remaining base offset. If no segment is
+    /// deleted, it is `start` even if the first segment begins later, because the high watermark may still be below
+    /// that segment.
     ///
     /// The order of the steps ensures that a crash leaves a suffix of the log:
     ///
@@ -820,7 +825,8 @@ impl Writer {
         now >= self.last_checkpoint.after(self.config.checkpoint_interval)
     }
 
-    /// Writes the recovery point and the high watermark.
+    /// Checkpoints the recovery point and the high watermark. Inside a log, the entries are only staged for the log to
+    /// save.
     pub(super) fn write_checkpoints(&mut self, now: MonotonicTime) -> Result<()> {
         self.dir.stage_checkpoint(CheckpointKind::RecoveryPoint, self.flush.recovery_point())?;
         self.dir.stage_checkpoint(CheckpointKind::HighWatermark, self.published.high_watermark())?;

@@ -1,8 +1,8 @@
 //! Applies settings that are given as text, with Kafka's property names as keys.
 //!
-//! Topics, producers and consumers each have a table of [`Setter`]s, and a table of the [`Unsupported`] properties that
-//! Kafka has in addition. A [`Lookup`] searches such tables for one key. No value is silently ignored: a property
-//! without an equivalent is accepted only with the one value that needs none.
+//! Topics, producers and consumers each have a table of [`Setter`]s, and a table of the Kafka properties that are
+//! [`Unsupported`]. A [`Lookup`] searches such tables for one key. No value is silently ignored: an unsupported
+//! property is accepted with at most one value, usually Kafka's default.
 
 #[cfg(feature = "serde")]
 mod serialization;
@@ -180,7 +180,7 @@ impl<'a> Lookup<'a> {
 /// Scores how similar `key` is to `valid_key`. Shared pairs of letters detect missing and reordered words, and the edit
 /// distance detects typos in short keys.
 fn similarity(key: &str, valid_key: &str) -> f64 {
-    // The key may come from a file or another node, so its length must not determine the work.
+    // The key may come from a file or another node, so truncate it to bound the cost of the comparison.
     let key = &key[..key.floor_char_boundary(100)];
     strsim::sorensen_dice(key, valid_key).max(strsim::normalized_damerau_levenshtein(key, valid_key))
 }

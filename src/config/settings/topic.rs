@@ -187,7 +187,7 @@ pub(super) const SETTINGS: &[Setting] = &[
     },
 ];
 
-/// The keys of the two values that are stored separately from the settings.
+/// Setters for the partition count and the replication factor, which are stored separately from the settings.
 const COUNTS: &[Setter<TopicConfig>] = &[
     ("num.partitions", |config, text| set(&mut config.partitions, parse_number(text, "partitions"))),
     ("replication.factor", |config, text| {

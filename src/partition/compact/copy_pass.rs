@@ -4,9 +4,9 @@
 //! writer lock. Transaction state carries over between segments and groups.
 //!
 //! Two kinds of batch keep their header even if all their records are removed. One is the last batch of the pass, which
-//! preserves the next offset. The other is the last batch of a group whose last segment would otherwise leave nothing
-//! in the output. Recovery from an interrupted swap deletes only the old segments that overlap the output's offset
-//! range, so it would miss that segment.
+//! preserves the next offset. The other is the last batch of a group, if the output would otherwise contain nothing
+//! from the group's last segment. Recovery from an interrupted swap deletes only the old segments that overlap the
+//! output's offset range, so it would fail to delete that last segment.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Counts the records in each batch that no later record supersedes.
+//! Counts the *live* records in each batch: those that no later record with the same key supersedes.
 //!
 //! The map pass collects the counts from batches with verified checksums. The copy pass can then delete a batch with no
 //! live records without reading it, and copy a fully live batch without key lookups. Other batches are filtered record

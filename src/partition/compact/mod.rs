@@ -1,8 +1,9 @@
 //! Log compaction, which retains the latest record of each key, like Kafka's `LogCleaner`.
 //!
-//! A round selects the cleanable range (`select`), captures its inputs (`plan`) and makes two passes. `map_pass` finds
-//! the latest offset of each dirty key. `copy_pass` rewrites the log up to the end of that map, applying
-//! `record_filter`, and replaces the old segments (`segment_swap`).
+//! Records that have not been compacted yet are *dirty*. A *round* is one run of compaction. It selects the cleanable
+//! range (`select`), captures its inputs (`plan`) and makes two passes. `map_pass` finds the latest offset of each
+//! dirty key. `copy_pass` rewrites the log up to the end of that map, applying `record_filter`, and replaces the old
+//! segments (`segment_swap`).
 //!
 //! The work is split into bounded steps, and the caller can stop after any of them. Appends are only blocked during a
 //! swap: the writer lock is not held while segment data is read, written or synced. Readers see either the old segments
@@ -13,8 +14,9 @@
 //! - Record offsets never change, nor do a batch's offset range, sequence numbers and leader epoch.
 //! - Only sealed, synced segments below the last stable offset are compacted. A record is never removed in favour of
 //!   one that a power loss, truncation or abort could undo.
-//! - Truncation, reopening, closing, retention pins and config changes take priority. If they invalidate the plan
-//!   ([`CompactionPlan::is_valid`]), the round is abandoned and output that has not been swapped in is deleted.
+//! - Truncation, reopening, closing, retention pins and config changes take priority over compaction. If one of them
+//!   invalidates the plan ([`CompactionPlan::is_valid`]), the round is abandoned and output that has not been swapped
+//!   in is deleted.
 //! - Retriable failures are retried a limited number of times with increasing backoff. Other failures make the
 //!   partition uncleanable until it is reopened. [`crate::Partition::compaction_error`] reports both.
 
@@ -121,7 +123,7 @@ struct CleanerFailure {
 enum RoundTrigger {
     /// Start if the dirty ratio or the maximum compaction lag requires it.
     IfNeeded,
-    /// Start unless a round with a higher id than this has completed.
+    /// Start regardless of the dirty ratio, unless a round with a higher id than the given one has completed.
     ForceAfter(u64),
 }
 
@@ -437,8 +439,8 @@ impl Cleaner {
             Phase::Map(map_pass) => match map_pass.step(plan, io_buffer_size)? {
                 MapStatus::InProgress { bytes } => Ok(StepResult::InProgress { bytes }),
                 MapStatus::Complete | MapStatus::Full => {
-                    // The mapped records must be durable before the records they supersede are removed. So must their
-                    // commit markers, which may be in the active segment.
+                    // The mapped records must be durable before the records they supersede are removed. The markers
+                    // that commit the mapped records must be durable too, and may be in the active segment.
                     self.flusher.sync_sealed()?;
                     if self.high_watermark.has_transactions() {
                         self.flusher.flush()?;

@@ -36,7 +36,7 @@ pub(super) struct CompactionPlan {
     epochs: Vec<(LeaderEpoch, Offset)>,
     pub(super) segment_config: SegmentConfig,
     pub(super) now: Timestamp,
-    /// The delete horizon for batches that get one in this round.
+    /// The delete horizon for batches that get one in this round: the time at which their tombstones or marker expire.
     pub(super) delete_horizon: Timestamp,
     /// The offset below which every replica has synced the log. Tombstones and markers expire only below it.
     pub(super) fully_replicated_offset: Offset,
@@ -63,7 +63,7 @@ pub(super) struct TimestampCache(BTreeMap<Offset, CachedTimestamps>);
 
 #[derive(Debug)]
 struct CachedTimestamps {
-    /// The segment that was scanned. If its size no longer equals `size`, it was truncated or appended to since.
+    /// The segment that was scanned. If its size no longer equals `size`, it has changed since the scan.
     segment: Weak<SegmentReader>,
     size: u64,
     largest: Option<Timestamp>,
@@ -94,7 +94,8 @@ struct TimestampLookup<'a> {
     view: &'a LogSegments,
     cache: &'a RefCell<TimestampCache>,
     now: Timestamp,
-    /// A segment with a timestamp at or after this is too recent to compact, so its exact maximum is not needed.
+    /// A segment with a timestamp at or after this time is too recent to compact, so its exact largest timestamp is not
+    /// needed.
     cutoff: Timestamp,
 }
 

@@ -1,10 +1,10 @@
 //! Decides which batches and records compaction retains. Performs no I/O.
 //!
 //! - Everything at or after the end of the offset map is retained unchanged.
-//! - A transaction marker is retained if this pass saw data from its transaction. Otherwise it gets a delete horizon
-//!   and is removed once that has passed (KIP-534).
+//! - A transaction marker is retained if this pass saw data from its transaction. Otherwise its batch gets a *delete
+//!   horizon*, the time after which a later pass removes the marker (KIP-534).
 //! - Empty control batches are removed. Other control records are retained.
-//! - Aborted records, records without a key, and records whose key has a later offset are removed.
+//! - Aborted records, records without a key, and records whose key occurs again at a later offset are removed.
 //! - A tombstone is retained until its batch's delete horizon, which is set by the first pass that retains it.
 //! - In a cluster, markers and tombstones are also retained until every replica has synced them.
 //! - All other records are retained.

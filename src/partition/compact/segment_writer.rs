@@ -67,7 +67,7 @@ impl CleanedSegmentWriter {
         self.aborted.extend(aborted);
     }
 
-    /// Adds transaction index entries ahead of their batches.
+    /// Buffers transaction index entries for batches that will be added later.
     pub(in crate::partition) fn add_aborted(&mut self, entries: &[AbortedTransaction]) {
         self.aborted.extend(entries);
     }
@@ -176,7 +176,8 @@ impl CleanedSegmentWriter {
     /// Returns the segments, sealed and synced.
     pub(in crate::partition) fn seal(mut self) -> Result<Vec<Segment>> {
         self.flush()?;
-        // A transaction index entry is normally written with its abort marker. Write those whose marker was lost.
+        // A transaction index entry is normally written with its abort marker. Write the remaining entries, whose
+        // markers were lost.
         self.aborted.iter().try_for_each(|entry| self.current.append_aborted_transaction(*entry))?;
         self.current.seal()?;
         self.current.sync()?;

@@ -13,9 +13,9 @@
 //! - A transaction that the log coordinates needs a verification guard to start
 //!   ([`ProducerState::set_verification_guard`], KIP-890). The transaction's marker clears the guard, so a delayed
 //!   batch cannot follow the marker, even if the producer has expired.
-//! - A producer expires once two times are both old enough: the timestamp of its last batch, and the local time at
-//!   which that batch was appended or loaded. A producer with an open transaction never expires. Retention does not
-//!   remove producers.
+//! - A producer's inactivity is measured from the timestamp of its last batch, or from the local time at which that
+//!   batch was appended or loaded, whichever is later. A producer with an open transaction never expires. Retention
+//!   does not remove producers.
 //!
 //! This module performs no I/O. Each producer uses less than 512 bytes.
 
@@ -379,8 +379,8 @@ impl ProducerStateEntry {
         self.last_seen = now;
     }
 
-    /// Returns whether a marker with `epoch` belongs to a later transaction. A transaction's own marker has the epoch
-    /// of its records or the next one.
+    /// Returns whether a marker with `epoch` belongs to a later transaction. A transaction's own marker has the same
+    /// epoch as its records, or that epoch plus one.
     fn is_later_transaction(&self, epoch: ProducerEpoch) -> bool {
         i32::from(epoch.0) > i32::from(self.epoch.0) + 1
     }

@@ -14,7 +14,7 @@ use crate::storage::checkpoint::{line_checksum, partition_metadata, read_all, re
 use crate::storage::{Storage, StorageFile};
 use crate::types::{LeaderEpoch, Offset, TopicId};
 
-/// A larger index is ignored.
+/// An index file larger than this is ignored.
 const MAX_INDEX_BYTES: u64 = 64 << 20;
 
 /// Receives a verified batch. Returns `false` to end the scan.
@@ -46,7 +46,7 @@ pub(crate) struct PartitionFiles {
     /// In ascending order. Empty while the partition is being created.
     pub(crate) segments: Vec<SegmentFile>,
     pub(crate) log_start: Offset,
-    /// An invalid batch below this offset is corrupt. From this offset on, it is an unfinished write.
+    /// An invalid batch counts as corruption below this offset, and as an unfinished write from this offset on.
     pub(super) durable_end: Offset,
     /// The offset up to which records may be read, if the files specify one.
     pub(crate) high_watermark: Option<Offset>,
@@ -156,7 +156,8 @@ impl PartitionFiles {
                 Ok(_) => return Ok(None),
                 Err(reason) => reason,
             };
-            // A batch that is being split remains in this segment for a while after the next one has replaced it.
+            // A batch that is being split remains in this segment for a while after the next segment has replaced it
+            // (see `batch_split.rs`).
             let is_replaced =
                 matches!(reason, Corruption::UnexpectedBaseOffset { found, .. } if found == required_end.to_i64());
             let is_gap = (reason == Corruption::Missing || is_replaced)

@@ -1,9 +1,9 @@
 //! Reads a partition without a lock, while another process may be writing it.
 //!
-//! Each operation lists the directory, reads what it needs, and lists the directory again. It is repeated if segments
-//! were replaced in between. Files are never mapped, because the writer can shorten them, and they are not kept open,
-//! so that deleted segments free their space. The log ends at the first invalid batch after the synced offset, which
-//! covers both preallocation and a write in progress.
+//! Each operation lists the directory, reads what it needs, and lists the directory again. The operation is repeated if
+//! segments were replaced in between. Files are never mapped, because the writer can shorten them, and they are not
+//! kept open, so that deleted segments free their space. The log ends at the first invalid batch after the synced
+//! offset, which covers both preallocation and a write in progress.
 
 mod files;
 mod lookahead;
@@ -207,7 +207,7 @@ impl ReadOnlyPartition {
         })
     }
 
-    /// Runs `operation` with the current files and end of the log.
+    /// Runs `operation` with a current listing of the files and an up-to-date `Tail`.
     fn with_tail<T>(&mut self, operation: impl Fn(&Self, &PartitionFiles, &Tail) -> Result<T>) -> Result<T> {
         if self.source.topic_id.is_none() {
             self.source.topic_id = self.source.log.topic_id(self.name())?;

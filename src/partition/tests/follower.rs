@@ -82,7 +82,7 @@ fn uncommitted_batches_are_deduplicated_after_restart() {
 }
 
 #[test]
-fn high_watermark_of_lost_records_does_not_commit_new_ones() {
+fn stale_high_watermark_checkpoint_does_not_commit_new_records() {
     let (storage, config) = (MemoryStorage::new(1), || PartitionConfig::new().durability(Durability::Os));
     let partition = open_with_manual_watermark(&storage, config());
     append(&partition, batch(3));
@@ -96,7 +96,7 @@ fn high_watermark_of_lost_records_does_not_commit_new_ones() {
 }
 
 #[test]
-fn batch_that_spans_log_start_does_not_move_it() {
+fn replicated_batch_that_spans_log_start_keeps_log_start_offset() {
     for epoch in [0, 2] {
         let storage = MemoryStorage::new(1);
         let partition = open_with_manual_watermark(&storage, PartitionConfig::new());
@@ -115,7 +115,7 @@ fn batch_that_spans_log_start_does_not_move_it() {
 }
 
 #[test]
-fn truncating_batch_that_spans_log_start_does_not_move_it() {
+fn truncating_batch_that_spans_log_start_keeps_log_start_offset() {
     let partition = follower(PartitionConfig::new());
     partition.truncate_fully_and_start_at(Offset(5)).unwrap();
     replicate(&partition, &encoded_at(batch(10), 0, 0)).unwrap();

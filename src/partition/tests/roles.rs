@@ -35,7 +35,7 @@ fn follower_rejects_appends_and_deletions() {
 }
 
 #[test]
-fn public_handle_and_leader_reject_follower_operations() {
+fn replication_methods_are_rejected_on_leader_and_in_public_api() {
     let (follower, leader) = (follower(PartitionConfig::new()), leader(PartitionConfig::new()));
     let bytes = encoded_at(batch(1), 0, 0);
     for result in [
@@ -56,7 +56,7 @@ fn public_handle_and_leader_reject_follower_operations() {
 }
 
 #[test]
-fn replica_never_picks_epochs_or_high_watermark() {
+fn replica_never_advances_epoch_or_high_watermark_by_itself() {
     let storage = MemoryStorage::new(1);
     let partition = open_replica(&storage, PartitionConfig::new());
     assert_eq!(partition.log_state().epochs(), []);
