@@ -20,7 +20,7 @@ use super::fetcher::Fetcher;
 use super::membership::MembershipManager;
 use super::position::{FetchPosition, Position};
 use super::waker::PollWaker;
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::node::{ClientThread, Node, Reply};
 use crate::types::{Offset, TopicId};
 
@@ -90,12 +90,16 @@ impl<C: BlockingClient> AsyncPoller<C> {
         Poll::Ready(Some(result))
     }
 
-    /// Runs `operation` with the fetch position at the first unread record. The unread records are discarded.
+    /// Runs `operation` with the fetch position at the first unread record. The unread records are discarded, and so
+    /// is an unreported error that `operation` might resolve.
     pub(super) async fn call<R: Send + 'static>(
         &mut self,
         operation: impl FnOnce(&mut C) -> Result<R> + Send + 'static,
     ) -> Result<R> {
         self.interrupt_poll().await;
+        if matches!(&self.state, State::Failed(error) if recurs_until_resolved(error)) {
+            self.state = State::Idle;
+        }
         let job = move |client: &mut C| {
             client.fetcher().waker().take_wakeup();
             operation(client)
@@ -181,6 +185,18 @@ impl<C> Drop for AsyncPoller<C> {
         // End any poll in progress, so that the thread drops the client.
         self.waker.wake();
     }
+}
+
+/// Returns `true` if polls keep returning `error` until the application seeks, pauses or unassigns the partition.
+fn recurs_until_resolved(error: &Error) -> bool {
+    error.kind() == ErrorKind::Corruption
+        || matches!(
+            error,
+            Error::OffsetOutOfRange { .. }
+                | Error::LogTruncation { .. }
+                | Error::NoCommittedOffset { .. }
+                | Error::DecompressedSizeExceeded { .. }
+        )
 }
 
 /// The result of a poll, of which at least one record has not been returned to the application.

@@ -383,7 +383,7 @@ impl Fetcher {
             if !matches!(outcome, Ok(FetchOutcome::Idle)) {
                 let state = self.assignment.state_mut(index);
                 state.listener = None;
-                let has_remainder = outcome.is_ok() && matches!(state.prefetch.buffered, Some(Buffered::Remainder(_)));
+                let has_remainder = outcome.is_ok() && state.prefetch.has_remainder();
                 self.assignment.set_next_fetch_index(if has_remainder { index } else { index + 1 });
             }
             match outcome {
@@ -431,7 +431,7 @@ impl Fetcher {
             }
             Target::Remote(_) | Target::NoLeader => {
                 state.listener = None;
-                if !matches!(state.prefetch.buffered, Some(Buffered::Remainder(_))) {
+                if !state.prefetch.has_remainder() {
                     self.ready.remove(index);
                 }
             }
@@ -441,7 +441,7 @@ impl Fetcher {
 
     fn try_fetch(&mut self, index: usize) -> Result<FetchOutcome> {
         let state = &self.assignment.states()[index];
-        if matches!(state.prefetch.buffered, Some(Buffered::Remainder(_))) && !state.is_deleted() {
+        if state.prefetch.has_remainder() {
             return Ok(self.fetch_remainder(index));
         }
         let Some(result) = self.read(index).transpose() else { return Ok(FetchOutcome::Idle) };

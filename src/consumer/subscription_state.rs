@@ -115,6 +115,10 @@ pub(super) struct Prefetch {
 }
 
 impl Prefetch {
+    pub(super) fn has_remainder(&self) -> bool {
+        matches!(self.buffered, Some(Buffered::Remainder(_)))
+    }
+
     /// Redirects fetches to the leader after a fetch from a follower has failed. Only the leader can tell whether the
     /// position is valid.
     pub(super) fn fall_back_to_leader(&mut self, error: &Error, now: MonotonicTime) {
@@ -256,7 +260,11 @@ impl TopicPartitionState {
                 }
                 self.source = PartitionSource::open(topic, route);
             }
-            (PartitionSource::Open { .. }, ..) => self.source = PartitionSource::TopicDeleted { reported: false },
+            (PartitionSource::Open { .. }, ..) => {
+                self.source = PartitionSource::TopicDeleted { reported: false };
+                // A remainder would keep a deleted segment on disk.
+                self.prefetch.buffered.take_if(|buffered| matches!(buffered, Buffered::Remainder(_)));
+            }
             (PartitionSource::TopicDeleted { reported: false }, ..) => {}
             (
                 PartitionSource::TopicDeleted { .. } | PartitionSource::PartitionMissing { .. },
@@ -340,6 +348,11 @@ impl SubscriptionState {
     pub(super) fn set_position(&mut self, index: usize, position: FetchPosition) {
         self.bump_revision();
         let state = &mut self.states[index];
+        // A partition keeps its turn only while its remainder lasts. Otherwise, a seek after every poll would starve
+        // the other partitions.
+        if self.next_fetch_index == index && state.prefetch.has_remainder() {
+            self.next_fetch_index += 1;
+        }
         state.fetch_position = position;
         state.prefetch = Prefetch {
             lookup_id: self.revision,

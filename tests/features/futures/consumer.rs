@@ -16,6 +16,7 @@ use crate::support::{WATCHDOG, wait_until};
 in_every_setup!(
     stream_waits_for_records_and_ends_when_the_log_closes,
     poll_and_seek_continue_after_the_last_returned_record,
+    seek_discards_the_error_of_an_abandoned_poll,
     dropping_an_idle_consumer_leaves_the_group,
     rebalance_commits_only_returned_records,
 );
@@ -52,6 +53,19 @@ fn poll_and_seek_continue_after_the_last_returned_record(fixture: &Fixture) {
         assert!(position.offset == Offset(3) && position.leader_epoch.is_some(), "{position:?}");
         assert_eq!(reader.recv().await.unwrap().offset(), Offset(3));
     });
+}
+
+fn seek_discards_the_error_of_an_abandoned_poll(fixture: &Fixture) {
+    let topic = fixture.topic_with_records(5);
+    let mut reader = block_on(fixture.log.reader().topics([&topic]).open_async()).unwrap();
+    for _ in 0..20 {
+        let (beyond, within) = (topic.clone(), topic.clone());
+        block_on(reader.call(move |reader| reader.seek(&beyond, 0, Offset(99)))).unwrap();
+        // The poll usually fails only after its future is dropped.
+        assert!(!matches!(poll_once(reader.recv()), Some(Ok(_))));
+        block_on(reader.call(move |reader| reader.seek(&within, 0, Offset(2)))).unwrap();
+        assert_eq!(block_on(reader.recv()).unwrap().offset(), Offset(2));
+    }
 }
 
 fn dropping_an_idle_consumer_leaves_the_group(fixture: &Fixture) {

@@ -18,6 +18,7 @@ local_and_remote!(
     auto_commit_covers_only_returned_records,
     transaction_covers_only_returned_records,
     seek_discards_unreturned_records,
+    seeking_after_every_poll_starves_no_partition,
     pause_withholds_unreturned_records,
     new_owner_continues_inside_the_batch,
     removed_member_returns_no_unreturned_records,
@@ -48,9 +49,9 @@ fn member(fixture: &ClientFixture) -> Consumer {
 #[track_caller]
 fn expect_poll(fixture: &ClientFixture, client: &mut dyn Poll, expected: Range<u64>) -> ConsumerRecords {
     let records = fixture.poll(client).unwrap();
-    let expected = Vec::from_iter(expected.map(Offset));
-    assert_eq!(Vec::from_iter(records.iter().map(|record| record.offset())), expected);
-    assert_eq!(Vec::from_iter(records.clone().into_iter().map(|record| record.offset())), expected);
+    let expected: Vec<_> = expected.map(Offset).collect();
+    assert_eq!(records.iter().map(|record| record.offset()).collect::<Vec<_>>(), expected);
+    assert_eq!(records.clone().into_iter().map(|record| record.offset()).collect::<Vec<_>>(), expected);
     records
 }
 
@@ -152,13 +153,21 @@ fn seek_discards_unreturned_records(mode: Mode) {
     expect_poll(&fixture, &mut consumer, 0..0);
 }
 
+fn seeking_after_every_poll_starves_no_partition(mode: Mode) {
+    let fixture = setup(mode, 2);
+    let mut consumer = member(&fixture);
+    let first = expect_poll(&fixture, &mut consumer, 0..3).partition();
+    consumer.seek("t", first, Offset(1)).unwrap();
+    assert_eq!(expect_poll(&fixture, &mut consumer, 0..3).partition(), 1 - first);
+}
+
 fn pause_withholds_unreturned_records(mode: Mode) {
     let fixture = setup(mode, 2);
     let mut consumer = member(&fixture);
     let first = expect_poll(&fixture, &mut consumer, 0..3).partition();
     consumer.pause(("t", first)).unwrap();
     let other = fixture.drain(&mut consumer);
-    assert_eq!(other, Vec::from_iter((0..10).map(|offset| (format!("t-{}", 1 - first), offset))));
+    assert_eq!(other, (0..10).map(|offset| (format!("t-{}", 1 - first), offset)).collect::<Vec<_>>());
     assert_eq!(consumer.position("t", first).unwrap().offset, Offset(3));
     consumer.resume("t").unwrap();
     assert_eq!(expect_poll(&fixture, &mut consumer, 3..6).partition(), first);
@@ -175,7 +184,7 @@ fn new_owner_continues_inside_the_batch(mode: Mode) {
     fixture.advance(Duration::from_secs(1));
     let mut second = member(&fixture);
     let received = fixture.poll_for(&mut [&mut first, &mut second], 12);
-    assert_eq!(received, [Vec::new(), Vec::from_iter((3..10).map(|offset| ("t-0".to_owned(), offset)))]);
+    assert_eq!(received, [Vec::new(), (3..10).map(|offset| ("t-0".to_owned(), offset)).collect::<Vec<_>>()]);
 }
 
 fn removed_member_returns_no_unreturned_records(mode: Mode) {
