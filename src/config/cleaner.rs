@@ -94,7 +94,7 @@ impl CleanerConfig {
         let invalid = |setting, reason: &str| Err(Error::InvalidConfig { setting, reason: reason.to_owned() });
         match () {
             () if self.dedupe_buffer_size < 4 * SLOT_BYTES => {
-                invalid("dedupe_buffer_size", "must be at least 96 bytes (four keys of 24 bytes)")
+                invalid("dedupe_buffer_size", "must be at least 96 bytes")
             }
             () if self.io_buffer_size == 0 => invalid("io_buffer_size", "must be greater than zero"),
             () if self.max_io_bytes_per_second == Some(0) => {

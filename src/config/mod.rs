@@ -76,7 +76,11 @@ pub enum CleanupPolicy {
     CompactAndDelete,
 }
 
-named_variants!(CleanupPolicy { Delete = "delete", Compact = "compact", CompactAndDelete = "compact,delete" | "delete,compact" });
+named_variants!(CleanupPolicy {
+    Delete = "delete",
+    Compact = "compact",
+    CompactAndDelete = "compact,delete" | "delete,compact"
+});
 
 impl CleanupPolicy {
     /// Returns `true` if old segments are deleted by age and size.

@@ -38,6 +38,8 @@ fn every_command_has_help() {
     let workspace = Workspace::new();
     let help = workspace.ok("--help");
     let commands = help.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| !line.is_empty());
+    // A description that wraps continues on a line with more indentation.
+    let commands = commands.filter(|line| !line.starts_with("   "));
     let names: Vec<_> =
         commands.filter_map(|line| line.split_whitespace().next()).filter(|name| *name != "help").collect();
     assert!(names.len() > 10, "{help}");

@@ -35,8 +35,8 @@ fn long_ranges_meet_in_the_middle_on_disk() {
     }
     let end = partition.log_end_offset().0;
     assert!(partition.stats().segments > 1 && partition.high_watermark().0 < end);
-    assert_eq!(offsets(partition.range(..)), Vec::from_iter(0..end));
-    assert_eq!(offsets(partition.range(..).rev()), Vec::from_iter((0..end).rev()));
+    assert_eq!(offsets(partition.range(..)), (0..end).collect::<Vec<_>>());
+    assert_eq!(offsets(partition.range(..).rev()), (0..end).rev().collect::<Vec<_>>());
     let mut range = partition.range(Offset(2)..Offset(end - 2));
     for distance in 2..end / 2 {
         assert_eq!(offsets([range.next(), range.next_back()].into_iter().flatten()), [distance, end - 1 - distance]);
@@ -89,7 +89,7 @@ fn gaps_markers_and_aborted_records_are_skipped() {
     assert_eq!(offsets(partition.range(..).rev()), [1000, 4, 3]);
     assert_eq!(offsets(partition.range(..Offset(500)).rev()), [4, 3]);
     assert_eq!([partition.first(), partition.last()].map(offset), [Some(3), Some(1000)]);
-    assert_eq!(Vec::from_iter((0..1005).filter_map(|at| offset(partition.get(Offset(at))))), [3, 4, 1000]);
+    assert_eq!((0..1005).filter_map(|at| offset(partition.get(Offset(at)))).collect::<Vec<_>>(), [3, 4, 1000]);
 }
 
 #[test]
@@ -99,7 +99,7 @@ fn range_fails_only_if_its_own_records_are_truncated() {
     assert_eq!(offsets([below.next(), across.next()].into_iter().flatten()), [0, 0]);
     partition.truncate_to(Offset(20), TruncateMode::Force).unwrap();
     append(&partition, 5, "new");
-    assert_eq!(offsets(below), Vec::from_iter(1..20));
+    assert_eq!(offsets(below), (1..20).collect::<Vec<_>>());
     assert!(matches!(across.collect::<Vec<_>>()[..], [Err(Error::LogChanged { .. })]));
 }
 

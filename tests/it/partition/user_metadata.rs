@@ -49,7 +49,9 @@ fn replacement_survives_a_crash_at_every_operation() {
             let start = || {
                 let storage = MemoryStorage::new(seed);
                 let partition = open(&storage, config());
-                old.into_iter().for_each(|old| partition.set_user_metadata(old.as_bytes()).unwrap());
+                if let Some(old) = old {
+                    partition.set_user_metadata(old.as_bytes()).unwrap();
+                }
                 let step = storage.operation_count() + step;
                 (storage, partition, step)
             };
