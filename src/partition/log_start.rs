@@ -12,8 +12,8 @@ impl Partition {
     /// Protects the records at and after `offset` from retention, manual deletion and compaction until the pin is
     /// dropped.
     ///
-    /// If a compaction swap has poisoned the partition ([`Partition::poison_cause`]), reopening may still complete that
-    /// swap.
+    /// There is one exception. If compaction failed while replacing segments and poisoned the partition
+    /// ([`Partition::poison_cause`]), reopening may finish the replacement, even if that removes pinned records.
     ///
     /// # Errors
     ///
@@ -76,13 +76,14 @@ impl Partition {
         self.inner.retention.delete_segments_while(predicate)
     }
 
-    /// Returns the oldest deletable segments, until their total size reaches `max_bytes`. Each is paired with the
-    /// largest timestamp up to and including that segment, so the timestamps never decrease.
+    /// Returns the oldest segments that could be deleted to meet the log's disk quota (unpinned and entirely below the
+    /// high watermark), until their total size reaches `max_bytes`. Each is paired with the largest timestamp up to and
+    /// including that segment, so the timestamps never decrease.
     pub(crate) fn quota_candidates(&self, max_bytes: u64, now: Timestamp) -> Result<Vec<(Timestamp, SegmentSummary)>> {
         self.inner.retention.quota_candidates(max_bytes, now)
     }
 
-    /// Deletes the deletable segments that start below `end`, even on a follower.
+    /// Deletes the [`Self::quota_candidates`] that start below `end` to meet the disk quota, even on a follower.
     pub(crate) fn delete_for_quota(&self, end: Offset) -> Result<Vec<DeletedSegment>> {
         self.inner.retention.delete_for_quota(end)
     }

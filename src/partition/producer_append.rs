@@ -18,10 +18,10 @@ impl Partition {
     /// as a duplicate with an empty offset range.
     ///
     /// A [`Log`](crate::Log) writes the markers for its own transactions, so this method is for applications that
-    /// coordinate transactions themselves. Inside a log, such applications must use producer ids that the log never
-    /// allocates. Otherwise the log can end their open transactions the next time it is opened, because its own
-    /// coordinators do not know them. A topic that was imported from existing partition directories, such as a
-    /// broker's, is exempt: its transactions are left open until the topic's config is set.
+    /// coordinate transactions themselves. If the partition belongs to a `Log`, use producer ids that the log never
+    /// allocates. When the log is opened, it may end any open transaction that has one of its producer ids but is
+    /// unknown to its coordinators. It skips topics imported from existing directories, such as a broker's, until their
+    /// config is set.
     ///
     /// # Errors
     ///

@@ -85,8 +85,8 @@ impl World {
                 self.record_auto_commit_on_revoke(group_index, member_index);
                 if let Some(result) = commit_result {
                     self.groups[group_index].members[member_index].revoked_uncommitted.definitely = false;
-                    let commit = self.begin_commit(group_index, member_index, true);
-                    self.on_commit_result(group_index, member_index, &commit, &result, false);
+                    let commit = self.begin_commit(group_index, member_index, /* include unchanged */ true);
+                    self.on_commit_result(group_index, member_index, &commit, &result, /* has offsets */ false);
                 }
                 self.unassign_partitions(group_index, member_index, &partitions);
                 self.trace.count("partitions revoked");
@@ -124,7 +124,7 @@ impl World {
     /// unknown.
     fn record_auto_commit_on_revoke(&mut self, group_index: usize, member_index: usize) {
         if let CommitMode::Auto(..) = self.groups[group_index].members[member_index].commit_mode {
-            let commit = self.begin_commit(group_index, member_index, true);
+            let commit = self.begin_commit(group_index, member_index, /* include unchanged */ true);
             self.end_commit(group_index, &commit, CommitOutcome::Unknown);
         }
     }
@@ -232,7 +232,7 @@ impl World {
         offset: Option<u64>,
     ) {
         let Some(offset) = offset else { return };
-        let query = self.offset_query(&topic_partition.topic, true);
+        let query = self.offset_query(&topic_partition.topic, /* require stable */ true);
         let assigned = self.assigned_partition(group_index, member_index, topic_partition);
         if Some(assigned.topic) != query.topic {
             return;
@@ -242,8 +242,8 @@ impl World {
         if !self.model.groups[group_index].is_corrupt {
             self.model.check_offset_is_stable(group_index, topic_partition, query);
         }
-        let is_committed = self.model.is_possible_offset(group_index, topic_partition, query, Some(offset));
-        let may_be_none = self.model.is_possible_offset(group_index, topic_partition, query, None)
+        let may_be_committed = self.model.is_possible_offset(group_index, topic_partition, query, Some(offset));
+        let may_have_no_commit = self.model.is_possible_offset(group_index, topic_partition, query, None)
             || self.may_have_expired(group_index, topic_partition);
         let reads_uncommitted = self.groups[group_index].isolation == IsolationLevel::ReadUncommitted;
         let end = if reads_uncommitted { partition.high_watermark() } else { partition.last_stable_offset() };
@@ -256,16 +256,18 @@ impl World {
         let is_default_start = offset == if is_latest { end } else { start };
         let is_corrupt = self.model.groups[group_index].is_corrupt;
         // The offset came from a commit or from the configured start offset. In the first branch, it could be either.
-        let (position, may_be_truncated, committed) = if (is_corrupt || is_committed && may_be_none) && is_default_start
+        let (position, may_be_truncated, committed) = if (is_corrupt || may_be_committed && may_have_no_commit)
+            && is_default_start
         {
             let position =
                 if is_latest { ExpectedPosition::Offset(offset) } else { ExpectedPosition::LogStart(offset) };
             (position, true, None)
-        } else if is_committed || !(may_be_none && is_default_start) {
-            let value = self.observe_group_offset(group_index, topic_partition, Some(offset), true);
+        } else if may_be_committed || !(may_have_no_commit && is_default_start) {
+            let value =
+                self.observe_group_offset(group_index, topic_partition, Some(offset), /* require stable */ true);
             (ExpectedPosition::Offset(offset), value.is_none_or(|value| value.may_be_truncated), Some(offset))
         } else {
-            self.observe_group_offset(group_index, topic_partition, None, true);
+            self.observe_group_offset(group_index, topic_partition, None, /* require stable */ true);
             if starts_at_latest && is_new_partition && start < end {
                 self.trace.count("new partitions read from the start");
             }

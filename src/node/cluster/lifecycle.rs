@@ -47,9 +47,9 @@ impl Lifecycle {
     }
 
     /// Registers the node and sends heartbeats. Returns only if the controller rejects a registration.
-    pub(super) async fn run(&self, log_id: Option<[u8; 16]>, mut may_have_lost_data: bool) -> Error {
+    pub(super) async fn run(&self, metadata_log_id: Option<[u8; 16]>, mut may_have_lost_data: bool) -> Error {
         loop {
-            let node_epoch = match self.register(log_id, std::mem::take(&mut may_have_lost_data)).await {
+            let node_epoch = match self.register(metadata_log_id, std::mem::take(&mut may_have_lost_data)).await {
                 Ok(node_epoch) => node_epoch,
                 Err(error) => return error,
             };
@@ -67,7 +67,7 @@ impl Lifecycle {
         self.heartbeat(node_epoch, deadline).await.map(drop)
     }
 
-    async fn register(&self, log_id: Option<[u8; 16]>, may_have_lost_data: bool) -> Result<u64> {
+    async fn register(&self, metadata_log_id: Option<[u8; 16]>, may_have_lost_data: bool) -> Result<u64> {
         let (config, executor) = (self.connection.config(), self.connection.executor());
         let Registration { id, incarnation_id, directory_id, rack, client_only, session_timeout } =
             self.registration.clone();
@@ -80,7 +80,7 @@ impl Lifecycle {
             session_timeout,
             client_only,
             may_have_lost_data,
-            log_id,
+            log_id: metadata_log_id,
             ..Default::default()
         };
         let mut duplicate_since = None;
@@ -89,7 +89,8 @@ impl Lifecycle {
             let response = self.connection.call_once(&request, self.connection.request_deadline()).await;
             match response.and_then(|response| check_error_field(response.error).map(|()| response.broker_epoch)) {
                 Ok(node_epoch) => return node_epoch.ok_or_else(|| invalid_response("the node epoch is missing")),
-                // This node may replace one that lost its directory, and whose session has yet to expire.
+                // The id may still be held by a predecessor that lost its directory. Retry for two session timeouts, so
+                // that its session can expire.
                 Err(error @ Error::DuplicateNodeId { .. }) => {
                     let since = *duplicate_since.get_or_insert(executor.now());
                     if executor.now().since(since) > session_timeout.saturating_mul(2) {

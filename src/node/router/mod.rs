@@ -18,8 +18,9 @@
 //! other calls, frees their cached responses, and ignores their frames from then on.
 //!
 //! While it waits, the caller sends small probes with exponential backoff. A probe asks for the state of the call. A
-//! large request or response is sent again only if a later probe or its reply has arrived first, so a slow link is not
-//! flooded with copies.
+//! large request is sent again only if a probe finds that it has not arrived. A large response is sent again only if
+//! the caller learns from a probe that it was sent, but has not received it. This keeps a slow link from being flooded
+//! with copies.
 
 mod backoff;
 mod envelope;

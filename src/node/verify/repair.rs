@@ -31,7 +31,7 @@ pub(crate) fn repair(
     mode: RepairMode,
     on_progress: &mut dyn FnMut(Progress),
 ) -> Result<RepairReport> {
-    let mut scanner = Scanner::new(&**storage, path, false)?;
+    let mut scanner = Scanner::new(&**storage, path, /* decode records */ false)?;
     let (path, is_partition) = (&scanner.path.clone(), scanner.layout == Layout::Partition);
     let root = parent_of(path).filter(|_| is_partition).unwrap_or(path);
     if mode == RepairMode::Write && backup_dir::is_backup(&list(&**storage, path)?) {

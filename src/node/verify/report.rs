@@ -56,8 +56,9 @@ pub struct RepairReport {
 
 /// A topic whose settings may have been in a lost part of the metadata log.
 ///
-/// The topic gets the default settings and unlimited retention, so that outdated settings cannot delete its records. It
-/// counts as imported until you call [`Log::set_topic_config`](crate::Log::set_topic_config).
+/// The topic gets the default settings and unlimited retention, so that outdated settings cannot delete its records.
+/// Until you call [`Log::set_topic_config`](crate::Log::set_topic_config), it is treated like a topic imported from a
+/// broker's directory: it keeps all records, and its description has `imported` set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LostSettings {
