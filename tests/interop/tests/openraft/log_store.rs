@@ -77,7 +77,9 @@ impl LogStore {
     }
 
     fn write(&self, entries: impl IntoIterator<Item = Entry<Types>>) -> AnyResult<()> {
-        let mut entries = entries.into_iter().peekable();
+        // Purged entries are already in the snapshot, so they need not be stored again.
+        let start = self.partition.log_start_offset();
+        let mut entries = entries.into_iter().skip_while(|entry| Offset(entry.log_id.index) < start).peekable();
         let Some(first) = entries.peek().map(|entry| Offset(entry.log_id.index)) else { return Ok(()) };
         // Raft never skips an index. The test suite does, as if a snapshot covered the earlier entries.
         if first > self.partition.log_end_offset() {
