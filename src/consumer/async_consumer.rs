@@ -87,8 +87,8 @@ impl AsyncConsumer {
         self.poller.poll().await
     }
 
-    /// Returns the next record, like the [`Stream`]. It polls only when the previous poll's records are used up, which
-    /// must happen within [`max_poll_interval`](ConsumerBuilder::max_poll_interval).
+    /// Returns the next record, like the [`Stream`]. It polls when the previous poll's records are used up or 100 ms
+    /// old, so [`max_poll_interval`](ConsumerBuilder::max_poll_interval) limits the time spent on each record.
     ///
     /// # Errors
     ///
@@ -208,6 +208,8 @@ impl fmt::Debug for AsyncConsumer {
 }
 
 impl BlockingClient for Consumer {
+    const HAS_GROUP: bool = true;
+
     fn fetcher(&mut self) -> &mut Fetcher {
         &mut self.core.fetcher
     }
@@ -285,6 +287,8 @@ impl fmt::Debug for AsyncReader {
 }
 
 impl BlockingClient for Reader {
+    const HAS_GROUP: bool = false;
+
     fn fetcher(&mut self) -> &mut Fetcher {
         &mut self.fetcher
     }

@@ -13,6 +13,7 @@ use std::iter::Peekable;
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use super::consumer_record::ConsumerRecord;
 use super::consumer_records::{ConsumerRecords, IntoConsumerRecords};
@@ -20,12 +21,19 @@ use super::fetcher::Fetcher;
 use super::membership::MembershipManager;
 use super::position::{FetchPosition, Position};
 use super::waker::PollWaker;
+use crate::clock::MonotonicTime;
 use crate::error::{Error, ErrorKind, Result};
 use crate::node::{ClientThread, Node, Reply};
 use crate::types::{Offset, TopicId};
 
+/// How long a consumer returns single records from one poll before it polls again. Only a poll commits automatically,
+/// revokes partitions and shows the group that the application is making progress.
+const MAX_UNREAD_AGE: Duration = Duration::from_millis(100);
+
 /// A consumer or a reader.
 pub(super) trait BlockingClient: 'static {
+    const HAS_GROUP: bool;
+
     fn fetcher(&mut self) -> &mut Fetcher;
 
     /// Polls without a timeout. The result is empty only if the waker interrupts the poll.
@@ -69,6 +77,13 @@ impl<C: BlockingClient> AsyncPoller<C> {
 
     /// Returns the next record.
     pub(super) fn poll_record(&mut self, context: &mut Context<'_>) -> Poll<Result<ConsumerRecord>> {
+        if C::HAS_GROUP
+            && let State::Fetched(unread) = &self.state
+            && unread.last_returned.is_some()
+            && self.node.clock().monotonic().since(unread.fetched_at) >= MAX_UNREAD_AGE
+        {
+            self.start_poll();
+        }
         loop {
             let mut unread = ready!(self.poll_unread(context))?;
             let Some(record) = unread.remaining.next() else { continue };
@@ -208,6 +223,7 @@ struct Unread {
     /// The fetch position after the poll.
     end: Position,
     membership: Option<Weak<MembershipManager>>,
+    fetched_at: MonotonicTime,
 }
 
 impl Unread {
@@ -218,7 +234,8 @@ impl Unread {
         let FetchPosition::At(end) = state.fetch_position else { return None };
         let (remaining, membership) =
             (records.clone().into_iter().peekable(), fetcher.membership().map(Arc::downgrade));
-        Some(Self { records, remaining, last_returned: None, topic_id: state.topic_id(), end, membership })
+        let (topic_id, fetched_at) = (state.topic_id(), fetcher.now());
+        Some(Self { records, remaining, last_returned: None, topic_id, end, membership, fetched_at })
     }
 
     /// Returns `false` if another member may own the partition by now.

@@ -593,7 +593,7 @@ impl Consumer {
 
     /// Leaves the group like [`Consumer::close`], but keeps the consumer usable.
     ///
-    /// Afterwards, no partitions are assigned, polls return no records, and offsets cannot be committed. After
+    /// Afterwards, no partitions are assigned, polls return no records, and there is nothing to commit. After
     /// [`Consumer::subscribe`], the next poll joins the group again and resumes from the committed offsets.
     ///
     /// As in Kafka, a static member's partitions stay reserved for one session timeout. To release them earlier, call

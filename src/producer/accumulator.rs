@@ -6,7 +6,7 @@ use std::sync::Arc;
 #[cfg(feature = "async")]
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::buffer_pool::Buffer;
+use super::buffer_pool::{Buffer, Reservation};
 use super::builder::BufferFullPolicy;
 use super::cluster_sender::ClusterSender;
 use super::context::ProducerContext;
@@ -66,13 +66,19 @@ impl RecordAccumulator {
     ///
     /// Returns [`Error::RecordTooLarge`] if `bytes` exceeds the whole pool, [`Error::BufferExhausted`] if no memory is
     /// available in time, and [`Error::Closed`] if the producer closes while waiting.
-    pub(super) fn allocate_buffer(&self, bytes: u64, batch_size: usize, policy: BufferFullPolicy) -> Result<Buffer> {
+    pub(super) fn allocate_buffer(
+        &self,
+        bytes: u64,
+        batch_size: usize,
+        policy: BufferFullPolicy,
+        reservation: Option<Reservation>,
+    ) -> Result<Buffer> {
         let limit = self.context.buffer_pool.limit();
         let too_large =
             Error::RecordTooLarge { size: bytes, limit: limit as u64, container: "the producer's `buffer_memory`" };
         let bytes = usize::try_from(bytes).ok().filter(|bytes| *bytes <= limit).ok_or(too_large)?;
         let exhausted = Error::BufferExhausted { limit };
-        match (self.context.buffer_pool.try_allocate(bytes, batch_size), policy) {
+        match (self.context.buffer_pool.try_allocate_from(reservation, bytes, batch_size), policy) {
             (Some(buffer), _) => Ok(buffer),
             (None, BufferFullPolicy::Fail) => Err(exhausted),
             (None, BufferFullPolicy::Block(timeout)) => {
@@ -99,31 +105,34 @@ impl RecordAccumulator {
         }
     }
 
-    /// Waits until a batch for a record of `bytes` fits in memory. The producer's thread reclaims memory meanwhile.
+    /// Waits for memory for a batch with a record of `bytes`. The producer's thread reclaims memory meanwhile.
     #[cfg(feature = "async")]
-    pub(super) async fn memory_available(self: &Arc<Self>, bytes: usize) {
-        let (pool, batch_size) = (&self.context.buffer_pool, self.context.config.batch_size);
-        let check = || {
-            let is_available = bytes.max(batch_size) <= pool.limit() - pool.used();
-            if !is_available && !self.is_reclaim_queued.swap(true, Ordering::AcqRel) {
-                let accumulator = Arc::clone(self);
-                self.context.run_blocking(move || {
-                    accumulator.is_reclaim_queued.swap(false, Ordering::AcqRel);
-                    // Dropping the buffer wakes the waiters.
-                    drop(accumulator.reclaim_buffer(bytes, batch_size));
-                });
+    pub(super) async fn reserve_memory(self: &Arc<Self>, bytes: usize) -> Reservation {
+        let bytes = bytes.max(self.context.config.batch_size);
+        let queue_reclaim = || {
+            if self.is_reclaim_queued.swap(true, Ordering::AcqRel) {
+                return;
             }
-            is_available.then_some(())
+            let accumulator = Arc::clone(self);
+            self.context.run_blocking(move || {
+                accumulator.is_reclaim_queued.swap(false, Ordering::AcqRel);
+                let pool = &accumulator.context.buffer_pool;
+                accumulator.reclaim_until(|| (bytes <= pool.limit() - pool.used()).then(|| pool.notify()));
+            });
         };
-        pool.freed_async.until(check).await;
+        self.context.buffer_pool.reserve(bytes, queue_reclaim).await
     }
 
-    /// Flushes open batches, oldest first, until the allocation succeeds. Skips queues with a batch in flight.
     fn reclaim_buffer(&self, bytes: usize, batch_size: usize) -> Option<Buffer> {
+        self.reclaim_until(|| self.context.buffer_pool.try_allocate(bytes, batch_size))
+    }
+
+    /// Flushes open batches, oldest first, until `attempt` succeeds. Skips queues with a batch in flight.
+    fn reclaim_until<T>(&self, attempt: impl Fn() -> Option<T>) -> Option<T> {
         let mut last_tried = None;
         loop {
-            if let Some(buffer) = self.context.buffer_pool.try_allocate(bytes, batch_size) {
-                return Some(buffer);
+            if let Some(value) = attempt() {
+                return Some(value);
             }
             let (batch_id, queue) = self.linger_queue.oldest(last_tried)?;
             // A failure is reported through the batch's deliveries.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use super::Producer;
+use super::buffer_pool::Reservation;
 use super::builder::{BufferFullPolicy, ProducerBuilder};
 use super::delivery::{Delivery, RecordMetadata};
 use crate::clock::MonotonicTime;
@@ -87,8 +88,10 @@ impl AsyncProducer {
     pub async fn send(&self, topic: &str, record: Record<'_>) -> Result<DeliveryFuture> {
         let context = &self.producer.context;
         let (mut has_latest_metadata, mut deadline) = (!self.producer.is_in_cluster(), None);
+        let mut reservation = None;
         loop {
-            let error = match self.producer.try_send(topic, &record) {
+            let error = match self.producer.send_with_policy(topic, &record, BufferFullPolicy::Fail, reservation.take())
+            {
                 Ok(delivery) => return Ok(DeliveryFuture::new(delivery)),
                 Err(error) => error,
             };
@@ -102,7 +105,7 @@ impl AsyncProducer {
                     if deadline.is_some_and(|deadline| deadline <= now) {
                         return Err(error);
                     }
-                    self.wait_for_memory(&record, *deadline.get_or_insert(now.after(timeout))).await?;
+                    reservation = self.reserve_memory(&record, *deadline.get_or_insert(now.after(timeout))).await?;
                 }
                 _ => return Err(error),
             }
@@ -119,14 +122,12 @@ impl AsyncProducer {
         self.producer.try_send(topic, &record).map(DeliveryFuture::new)
     }
 
-    /// Waits until there is memory for a batch with `record`, or until `deadline`. The memory is not reserved.
-    async fn wait_for_memory(&self, record: &Record<'_>, deadline: MonotonicTime) -> Result<()> {
+    /// Reserves memory for a batch with `record`. Returns `None` if `deadline` passes first.
+    async fn reserve_memory(&self, record: &Record<'_>, deadline: MonotonicTime) -> Result<Option<Reservation>> {
         let scheduler = self.producer.context.node.scheduler();
         let (accumulator, executor) = (Arc::clone(&self.producer.accumulator), Arc::clone(scheduler.executor()));
         let bytes = usize::try_from(record.batch_size_bytes()).unwrap_or(usize::MAX);
-        let wait = async move {
-            executor.timeout_at(deadline, accumulator.memory_available(bytes)).await;
-        };
+        let wait = async move { executor.timeout_at(deadline, accumulator.reserve_memory(bytes)).await };
         scheduler.run_for_client(wait).await
     }
 

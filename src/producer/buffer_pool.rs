@@ -5,6 +5,7 @@
 //! - The total capacity of allocated and pooled buffers never exceeds the limit. Pooled buffers are evicted to make
 //!   room for an allocation.
 //! - Dropping a [`Buffer`] releases its capacity and wakes the threads waiting for memory.
+//! - Async sends get memory in their order of arrival, so that small records cannot starve a large one.
 //! - A pooled buffer holds no memory beyond its capacity. A [`CompressionBuffer`] is attached only during the append.
 //!
 //! Compression buffers do not count towards the limit. There is one for each batch being compressed, and up to
@@ -12,6 +13,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::task::Waker;
+#[cfg(feature = "async")]
+use std::task::{Context, Poll};
 
 use crate::record::builder::{BatchBuilder, CompressionBuffer};
 use crate::sync::{self, Event, Mutex, Signal};
@@ -24,9 +28,6 @@ pub(super) struct BufferPool {
     limit: usize,
     state: Mutex<State>,
     freed: Event,
-    /// Notified together with `freed`, to wake async sends that wait for memory.
-    #[cfg(feature = "async")]
-    pub(super) freed_async: sync::Notify,
 }
 
 #[derive(Debug, Default)]
@@ -37,6 +38,15 @@ struct State {
     /// Reusable buffers, keyed by capacity.
     free_lists: BTreeMap<usize, Vec<BatchBuilder>>,
     compression_buffers: Vec<CompressionBuffer>,
+    /// The async sends that wait for memory, keyed by their order of arrival.
+    waiters: BTreeMap<u64, Waker>,
+}
+
+/// Memory that was set aside for one allocation. It counts as used until it is dropped.
+#[derive(Debug)]
+pub(super) struct Reservation {
+    bytes: usize,
+    pool: Arc<BufferPool>,
 }
 
 /// A batch buffer whose capacity counts towards the pool's limit.
@@ -54,13 +64,7 @@ pub(super) struct Buffer {
 
 impl BufferPool {
     pub(super) fn new(limit: usize) -> Arc<Self> {
-        Arc::new(Self {
-            limit,
-            state: Mutex::default(),
-            freed: Event::new(),
-            #[cfg(feature = "async")]
-            freed_async: sync::Notify::default(),
-        })
+        Arc::new(Self { limit, state: Mutex::default(), freed: Event::new() })
     }
 
     /// Returns the memory limit in bytes.
@@ -75,11 +79,26 @@ impl BufferPool {
     }
 
     /// Allocates a buffer of `bytes` or `batch_size`, whichever is larger. Returns `None` if that would exceed the
-    /// limit.
+    /// limit, or if async sends are waiting for memory.
     pub(super) fn try_allocate(self: &Arc<Self>, bytes: usize, batch_size: usize) -> Option<Buffer> {
+        self.try_allocate_from(None, bytes, batch_size)
+    }
+
+    /// Like [`Self::try_allocate`], but a `reservation` provides the memory and takes precedence over waiting sends.
+    pub(super) fn try_allocate_from(
+        self: &Arc<Self>,
+        mut reservation: Option<Reservation>,
+        bytes: usize,
+        batch_size: usize,
+    ) -> Option<Buffer> {
         let capacity = bytes.max(batch_size);
         let (pooled, evicted) = {
             let mut state = self.state.lock();
+            match &mut reservation {
+                Some(reservation) => state.used -= std::mem::take(&mut reservation.bytes),
+                None if !state.waiters.is_empty() => return None,
+                None => {}
+            }
             state.used = state.used.checked_add(capacity).filter(|used| *used <= self.limit)?;
             let pooled = state.take_pooled(capacity);
             (pooled, state.evict(self.limit))
@@ -95,6 +114,28 @@ impl BufferPool {
         })
     }
 
+    /// Waits for earlier calls to finish and for `bytes` to be available, and reserves them. Calls `reclaim` whenever
+    /// this call is first in line but memory is short.
+    #[cfg(feature = "async")]
+    pub(super) async fn reserve(self: &Arc<Self>, bytes: usize, reclaim: impl Fn()) -> Reservation {
+        let waiter = Waiter::join(self);
+        let poll = |context: &mut Context<'_>| {
+            let mut state = self.state.lock();
+            state.waiters.insert(waiter.key, context.waker().clone());
+            if state.waiters.keys().next() != Some(&waiter.key) {
+                return Poll::Pending;
+            }
+            if bytes > self.limit - state.used {
+                drop(state);
+                reclaim();
+                return Poll::Pending;
+            }
+            state.used += bytes;
+            Poll::Ready(Reservation { bytes, pool: Arc::clone(self) })
+        };
+        std::future::poll_fn(poll).await
+    }
+
     /// Raises `signal` whenever memory is released, until the returned guard is dropped.
     pub(super) fn listen(self: &Arc<Self>, signal: &sync::Arc<Signal>) -> ListenerGuard {
         self.freed.listen(|| true, signal);
@@ -104,8 +145,42 @@ impl BufferPool {
     /// Wakes waiting threads, because memory was released or can now be reclaimed.
     pub(super) fn notify(&self) {
         self.freed.notify();
-        #[cfg(feature = "async")]
-        self.freed_async.notify();
+        let first_waiter = self.state.lock().waiters.values().next().cloned();
+        if let Some(waker) = first_waiter {
+            waker.wake();
+        }
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.pool.state.lock().used -= self.bytes;
+        self.pool.notify();
+    }
+}
+
+/// A place in the line of async sends that wait for memory.
+#[cfg(feature = "async")]
+struct Waiter<'a> {
+    key: u64,
+    pool: &'a BufferPool,
+}
+
+#[cfg(feature = "async")]
+impl<'a> Waiter<'a> {
+    fn join(pool: &'a BufferPool) -> Self {
+        let mut state = pool.state.lock();
+        let key = state.waiters.keys().next_back().map_or(0, |last| last + 1);
+        state.waiters.insert(key, Waker::noop().clone());
+        Self { key, pool }
+    }
+}
+
+#[cfg(feature = "async")]
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        let _dropped_after_unlock = self.pool.state.lock().waiters.remove(&self.key);
+        self.pool.notify();
     }
 }
 
@@ -265,6 +340,24 @@ mod tests {
         let mut state = pool.state.lock();
         let mut builders = state.free_lists.values_mut().flatten();
         assert!(builders.all(|builder| !builder.take_compression_buffer().is_allocated()));
+    }
+
+    #[cfg(feature = "async")]
+    #[test]
+    fn memory_is_reserved_in_order_of_arrival() {
+        use std::task::{Context, Poll, Waker};
+
+        let (pool, mut context) = (BufferPool::new(100), Context::from_waker(Waker::noop()));
+        let held = pool.try_allocate(50, 10);
+        let (mut large, mut small) = (Box::pin(pool.reserve(90, || {})), Box::pin(pool.reserve(20, || {})));
+        assert!(large.as_mut().poll(&mut context).is_pending() && small.as_mut().poll(&mut context).is_pending());
+        drop(held);
+        assert!(pool.try_allocate(1, 10).is_none() && small.as_mut().poll(&mut context).is_pending());
+        let Poll::Ready(reservation) = large.as_mut().poll(&mut context) else { panic!("the memory is free") };
+        let buffer = pool.try_allocate_from(Some(reservation), 80, 10);
+        assert_eq!((buffer.is_some(), pool.used()), (true, 80));
+        assert!(small.as_mut().poll(&mut context).is_ready());
+        assert_eq!(pool.used(), 80, "an unused reservation should be released");
     }
 
     #[test]

@@ -190,10 +190,10 @@ impl Producer {
     /// require keys.
     pub fn send<'r>(&self, topic: &str, record: impl Borrow<Record<'r>>) -> Result<Delivery> {
         let (record, policy) = (record.borrow(), self.context.config.buffer_full_policy);
-        match self.send_with_policy(topic, record, policy) {
+        match self.send_with_policy(topic, record, policy, None) {
             Err(Error::UnknownTopic { .. } | Error::UnknownPartition { .. }) if self.is_in_cluster() => {
                 self.context.node.sync_metadata();
-                self.send_with_policy(topic, record, policy)
+                self.send_with_policy(topic, record, policy, None)
             }
             result => result,
         }
@@ -206,7 +206,7 @@ impl Producer {
     /// Returns [`Error::BufferExhausted`] immediately if no memory is available.
     /// Otherwise fails like [`Self::send`].
     pub fn try_send<'r>(&self, topic: &str, record: impl Borrow<Record<'r>>) -> Result<Delivery> {
-        self.send_with_policy(topic, record.borrow(), BufferFullPolicy::Fail)
+        self.send_with_policy(topic, record.borrow(), BufferFullPolicy::Fail, None)
     }
 
     /// Sends a record like [`Self::send`], and passes the result of [`Delivery::wait`] to `callback` when it is known.
@@ -312,7 +312,13 @@ impl Producer {
         self.context.node.env().cluster().is_some()
     }
 
-    fn send_with_policy(&self, topic: &str, record: &Record<'_>, policy: BufferFullPolicy) -> Result<Delivery> {
+    fn send_with_policy(
+        &self,
+        topic: &str,
+        record: &Record<'_>,
+        policy: BufferFullPolicy,
+        mut reservation: Option<buffer_pool::Reservation>,
+    ) -> Result<Delivery> {
         let Self { context, accumulator, .. } = self;
         accumulator.check_open()?;
         let route = self.metadata.route(topic)?;
@@ -334,7 +340,12 @@ impl Producer {
             match push_result {
                 PushResult::NeedsBuffer => {
                     let batch_size = queue.batch_size(route.compression);
-                    buffer = Some(accumulator.allocate_buffer(record.batch_size_bytes(), batch_size, policy)?);
+                    buffer = Some(accumulator.allocate_buffer(
+                        record.batch_size_bytes(),
+                        batch_size,
+                        policy,
+                        reservation.take(),
+                    )?);
                 }
                 PushResult::BatchFull(batch_id) => queue.flush_full_batch(batch_id),
                 PushResult::Accepted(_) => {}

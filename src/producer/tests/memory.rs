@@ -106,7 +106,7 @@ fn block_policy_waits_for_in_flight_append() {
         let elapsed = SystemClock.monotonic().since(started);
         assert!(elapsed >= timeout && elapsed < HOUR, "{elapsed:?}");
         let blocked =
-            scope.spawn(|| producer.send_with_policy("orders", &record_for(1), BufferFullPolicy::Block(HOUR)));
+            scope.spawn(|| producer.send_with_policy("orders", &record_for(1), BufferFullPolicy::Block(HOUR), None));
         std::thread::sleep(timeout);
         assert!(!blocked.is_finished());
         drop(stall);
@@ -129,7 +129,7 @@ fn block_policy_reclaims_batch_opened_while_waiting() {
         .buffer_full_policy(BufferFullPolicy::Block(timeout));
     let producer = producer.open().unwrap();
     let started = SystemClock.monotonic();
-    let mut buffer = Some(producer.accumulator.allocate_buffer(1, 100, BufferFullPolicy::Fail).unwrap());
+    let mut buffer = Some(producer.accumulator.allocate_buffer(1, 100, BufferFullPolicy::Fail, None).unwrap());
     std::thread::scope(|scope| {
         let blocked = scope.spawn(|| producer.send("orders", record_for(1)));
         std::thread::sleep(Duration::from_millis(20));

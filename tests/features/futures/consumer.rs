@@ -19,6 +19,7 @@ in_every_setup!(
     seek_discards_the_error_of_an_abandoned_poll,
     dropping_an_idle_consumer_leaves_the_group,
     rebalance_commits_only_returned_records,
+    slow_receiver_commits_before_its_fetch_is_used_up,
 );
 
 fn next<S: Stream + Send + Unpin>(stream: &mut S) -> impl Future<Output = Option<S::Item>> + Send {
@@ -75,6 +76,18 @@ fn dropping_an_idle_consumer_leaves_the_group(fixture: &Fixture) {
     assert!(poll_once(consumer.poll()).is_none());
     on_executor(|| drop(consumer));
     wait_until("the member leaves", || fixture.log.describe_group("g").unwrap().members.is_empty());
+}
+
+fn slow_receiver_commits_before_its_fetch_is_used_up(fixture: &Fixture) {
+    let topic = fixture.topic_with_records(100);
+    let builder = fixture.log.consumer("g").subscribe([&topic]).auto_commit(Duration::ZERO);
+    let mut consumer = block_on(builder.open_async()).unwrap();
+    for offset in 0..3 {
+        assert_eq!(block_on(consumer.recv()).unwrap().offset(), Offset(offset));
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    wait_until("an automatic commit", || fixture.committed("g", &topic) > 0);
+    assert!(fixture.committed("g", &topic) <= 2);
 }
 
 struct CommitOnRevoke;

@@ -36,8 +36,9 @@ fn futures_work_on_the_real_file_system() {
 fn fixture_detects_a_blocking_call_on_the_executor() {
     let fixture = Fixture::on_disk();
     let (topic, producer) = (fixture.create_topic(1), fixture.log.producer().linger(HOUR).open().unwrap());
-    block_on(async { producer.send(&topic, Record::new("a")).unwrap().wait().unwrap() });
-    assert!(fixture.take_violations().iter().any(|operation| operation.contains("Sync")));
+    producer.send(&topic, Record::new("a")).unwrap().wait().unwrap();
+    block_on(async { fixture.log.partition(&topic, 0).unwrap().roll().unwrap() });
+    assert!(fixture.take_violations().iter().any(|operation| operation.contains("Create")));
 }
 
 fn tokio_tasks_send_and_consume_in_order(fixture: &Fixture) {
