@@ -422,11 +422,11 @@ pub enum Error {
         /// The actual log end offset.
         actual: Offset,
     },
-    /// The log was truncated or reopened during a sync or an export. It is unknown whether the records are durable, or
-    /// still in the log.
-    #[error("the log was truncated or reopened while being synced or copied up to offset {offset}")]
+    /// The log was truncated or reopened during a sync, an export or the iteration of a range. It is unknown whether
+    /// the records are durable, or still in the log.
+    #[error("the log was truncated or reopened while being synced or read up to offset {offset}")]
     LogChanged {
-        /// The offset up to which the log was being synced or copied.
+        /// The offset up to which the log was being synced or read.
         offset: Offset,
     },
     /// A truncation would remove committed records and was not forced.

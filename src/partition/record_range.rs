@@ -46,9 +46,11 @@ impl Partition {
     /// partition can no longer be used.
     pub fn get(&self, offset: Offset) -> Result<Option<OwnedRecord>> {
         let fetched = self.with_view(|view, offsets| {
-            self.read_below(view, offsets, offset.min(offsets.log_end)..offsets.log_end, 0)
+            // During a reset, the log end offset can be below the log start offset.
+            let is_beyond_log = offset >= offsets.log_end.max(view.log_start);
+            (!is_beyond_log).then(|| self.read_below(view, offsets, offset..offsets.log_end, 0)).transpose()
         })?;
-        Ok(records_in(&fetched, offset..Offset(offset.0.saturating_add(1))).next())
+        Ok(fetched.and_then(|fetched| records_in(&fetched, offset..offset.plus(1)).next()))
     }
 
     /// Returns the oldest record, or `None` if there is none. See [`Partition::get`] for which records are visible.
@@ -57,7 +59,7 @@ impl Partition {
     ///
     /// Fails like [`Partition::read`] if a batch is unreadable or the partition can no longer be used.
     pub fn first(&self) -> Result<Option<OwnedRecord>> {
-        retry_if_changed(|| self.range(..).next())
+        self.retry_if_changed(|| self.range(..).next())
     }
 
     /// Returns the newest record, or `None` if there is none. See [`Partition::get`] for which records are visible.
@@ -66,7 +68,7 @@ impl Partition {
     ///
     /// Fails like [`Partition::read`] if a batch is unreadable or the partition can no longer be used.
     pub fn last(&self) -> Result<Option<OwnedRecord>> {
-        retry_if_changed(|| self.range(..).next_back())
+        self.retry_if_changed(|| self.range(..).next_back())
     }
 
     /// Returns a double-ended iterator over the records whose offsets are in `offsets`.
@@ -135,13 +137,17 @@ impl Partition {
         let fetched = read(range.end, max_bytes)?;
         if fetched.next_offset() > range.start { Ok(fetched) } else { read(offsets.log_end, 0) }
     }
-}
 
-fn retry_if_changed(read: impl Fn() -> Option<Result<OwnedRecord>>) -> Result<Option<OwnedRecord>> {
-    loop {
-        match read() {
-            Some(Err(Error::LogChanged { .. })) => {}
-            result => return result.transpose(),
+    /// Repeats `read` until no truncation or deletion has interfered with it.
+    fn retry_if_changed(&self, read: impl Fn() -> Option<Result<OwnedRecord>>) -> Result<Option<OwnedRecord>> {
+        loop {
+            let log_start = self.log_start_offset();
+            match read() {
+                Some(Err(Error::LogChanged { .. })) => {}
+                // The range may have been deleted, although newer records exist.
+                None if self.log_start_offset() != log_start => {}
+                result => return result.transpose(),
+            }
         }
     }
 }

@@ -5,7 +5,7 @@ use std::ops::Bound;
 use taffrail::partition::TruncateMode;
 use taffrail::record::{OwnedRecord, TransactionResult};
 use taffrail::storage::MemoryStorage;
-use taffrail::{Error, Offset, Partition, PartitionConfig, Result};
+use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, Record, Result};
 
 use crate::support::compacted::{append_marker, put_from_producer};
 use crate::support::wal::{DIRECTORY, append, append_as_follower, append_unsynced, config, leader_batch, open};
@@ -127,4 +127,38 @@ fn range_returns_the_records_on_its_side_of_a_corrupt_batch() {
         let expected: Vec<_> = if reverse { (11..30).rev().collect() } else { (0..10).collect() };
         assert_eq!(offsets(found.into_iter()), expected);
     }
+}
+
+/// Runs `check` repeatedly while another thread runs `change` for each round.
+fn check_during_changes(change: impl Fn(u64) + Send, check: impl Fn()) {
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(move || (1..2000).for_each(change));
+        while !writer.is_finished() {
+            check();
+        }
+    });
+}
+
+fn append_one(partition: &Partition) {
+    let mut batch = BatchBuilder::new();
+    batch.push(&Record::new("a")).unwrap();
+    partition.append(&mut batch).unwrap().wait().unwrap();
+}
+
+#[test]
+fn first_and_last_find_a_record_while_the_log_start_advances() {
+    let partition = Partition::builder("wal").storage(MemoryStorage::new(1).shared()).open().unwrap();
+    append_one(&partition);
+    let change = |round| {
+        append_one(&partition);
+        partition.advance_log_start_offset(Offset(round)).unwrap();
+    };
+    check_during_changes(change, || assert!(partition.first().unwrap().and(partition.last().unwrap()).is_some()));
+}
+
+#[test]
+fn get_beyond_the_log_returns_none_during_resets() {
+    let partition = Partition::builder("wal").storage(MemoryStorage::new(1).shared()).open().unwrap();
+    let change = |round: u64| partition.reset_to(Offset(10 + round % 2 * 90)).unwrap();
+    check_during_changes(change, || assert_eq!(partition.get(Offset(1000)).unwrap(), None));
 }

@@ -1,6 +1,6 @@
 //! An openraft log store on a standalone partition.
 //!
-//! Each entry is a record whose offset is the entry's index, and each append is one batch. The vote and the id of the
+//! Each entry is a record whose offset is the entry's index, and small entries share a batch. The vote and the id of the
 //! last purged entry are the partition's user metadata.
 //!
 //! For brevity, the calls block. An application would wait for syncs on another thread.
@@ -18,6 +18,8 @@ use taffrail::record::OwnedRecord;
 use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, Record};
 
 use crate::Types;
+
+const TARGET_BATCH_BYTES: usize = 64 << 10;
 
 type AnyResult<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 type StorageResult<T> = Result<T, StorageError<u64>>;
@@ -81,15 +83,21 @@ impl LogStore {
         let start = self.partition.log_start_offset();
         let mut entries = entries.into_iter().skip_while(|entry| Offset(entry.log_id.index) < start).peekable();
         let Some(first) = entries.peek().map(|entry| Offset(entry.log_id.index)) else { return Ok(()) };
-        // Raft never skips an index. The test suite does, as if a snapshot covered the earlier entries.
-        if first > self.partition.log_end_offset() {
+        // openraft forbids gaps, but its test suite leaves some. Only an empty log may start at a later index.
+        if first > self.partition.log_end_offset() && self.partition.last()?.is_none() {
             self.partition.reset_to(first)?;
         }
-        let mut batch = BatchBuilder::new();
-        for entry in entries {
-            batch.push(&Record::new(&serde_json::to_vec(&entry)?))?;
+        let mut end = first;
+        while entries.peek().is_some() {
+            let (mut batch, base_offset, mut bytes) = (BatchBuilder::new(), end, 0);
+            while let Some(entry) = entries.next_if(|_| bytes < TARGET_BATCH_BYTES) {
+                let value = serde_json::to_vec(&entry)?;
+                batch.push(&Record::new(&value))?;
+                (end, bytes) = (end + 1, bytes + value.len());
+            }
+            drop(self.partition.append_at(base_offset, &mut batch)?);
         }
-        Ok(self.partition.append_at(first, &mut batch)?.wait()?)
+        Ok(self.partition.sync_to(end).map(drop)?)
     }
 
     fn log_state(&self) -> AnyResult<LogState<Types>> {
