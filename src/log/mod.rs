@@ -640,7 +640,8 @@ impl Log {
     /// are intact. A problem is listed, even after a restart, until it is repaired or
     /// [acknowledged](Partition::acknowledge_corruption).
     ///
-    /// In a cluster, covers only the replicas that this node has opened so far.
+    /// In a cluster, covers only the replicas that this node has opened so far. Corrupt offset commits are reported by
+    /// [`Log::group_load_errors`].
     #[must_use]
     pub fn recovery_problems(&self) -> Vec<(TopicPartition, Arc<RecoveryReport>)> {
         let topics = self.node().local_topics().snapshot();

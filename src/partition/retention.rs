@@ -55,7 +55,8 @@ impl DeletedSegment {
     }
 }
 
-/// A candidate segment for [`Partition::delete_segments_while`](crate::Partition::delete_segments_while).
+/// The offsets and size of a segment, such as a candidate for
+/// [`Partition::delete_segments_while`](crate::Partition::delete_segments_while).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SegmentSummary {

@@ -268,7 +268,11 @@ impl<'a> Scan<'a> {
     fn add_findings(&mut self, findings: &Findings) {
         let (path, problems) = (self.verifier.path.join(FINDINGS_FILE), &mut self.result.problems);
         let problem = Problem::new(ProblemKind::Records, &path, "an earlier loss has not been acknowledged");
-        for offsets in findings.ranges.iter().map(|range| &range.offsets).chain(&findings.lost_offsets) {
+        let mut losses: Vec<_> = findings.ranges.iter().map(|range| &range.offsets).collect();
+        losses.extend(
+            findings.lost_offsets.iter().filter(|lost| findings.ranges.iter().all(|range| range.offsets != **lost)),
+        );
+        for offsets in losses {
             let overlaps = |other: &Range<Offset>| other.start < offsets.end && offsets.start < other.end;
             if !problems.iter().filter_map(|problem| problem.offsets.as_ref()).any(overlaps) {
                 let description =

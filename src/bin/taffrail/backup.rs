@@ -9,8 +9,8 @@ use serde_json::json;
 use taffrail::Log;
 use taffrail::admin::{BackupOptions, BackupReport, ReadOnlyLog};
 
-use crate::Result;
 use crate::output::{Output, exit_code, note, plural, progress_bar};
+use crate::{Result, directory};
 
 /// Make a consistent copy of a log, or update an earlier one
 ///
@@ -30,6 +30,7 @@ pub(crate) struct Arguments {
 
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let log = Log::open_read_only(&arguments.dir)?;
+    directory::check_owner(&arguments.target)?;
     let report = copy(&log, &arguments.target, BackupOptions::new().hard_links(arguments.hard_links))?;
     let missing: Vec<_> = report.missing_partitions.iter().map(ToString::to_string).collect();
     out.text(format_args!(

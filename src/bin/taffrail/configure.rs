@@ -6,10 +6,12 @@ use std::process::ExitCode;
 
 use bytesize::ByteSize;
 use serde_json::json;
-use taffrail::TopicConfig;
-use taffrail::clock::Clock as _;
+use taffrail::admin::ReadOnlyLog;
+use taffrail::clock::{Clock as _, SystemClock};
+use taffrail::{Offset, Timestamp, TopicConfig};
 
 use crate::Result;
+use crate::deletion::{self, Deletions};
 use crate::directory::{self, PausedLog};
 use crate::output::{Output, note_dry_run, plural};
 use crate::settings::{self, Settings};
@@ -32,7 +34,8 @@ pub(crate) struct Arguments {
 
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let Arguments { dir, topic, write, .. } = arguments;
-    let old = directory::preview(dir)?.topic(topic)?.config;
+    let log = directory::preview(dir)?;
+    let old = log.topic(topic)?.config;
     if arguments.settings.is_empty() {
         return Err("specify --retention, --retention-size or --set; `taffrail topics` shows the settings".into());
     }
@@ -40,6 +43,8 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     if (new.partitions, new.replication_factor) != (old.partitions, old.replication_factor) {
         return Err("this command cannot change the partition count or the replication factor".into());
     }
+    let (deletions, mut freed_bytes) = estimate_retention(&log, topic, &new)?;
+    deletion::warn_about_unread_records(&log, &deletions);
     let mut deleted = Vec::new();
     if *write {
         let paused = PausedLog::open(dir)?;
@@ -48,21 +53,55 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
             deleted.extend(paused.log.partition(topic, index)?.maintain(paused.clock.now())?.deleted_segments);
         }
         paused.close()?;
+        freed_bytes = deleted.iter().map(|segment| segment.bytes).sum();
     }
     print_changes(&old, &new, out)?;
-    let freed_bytes = deleted.iter().map(|segment| segment.bytes).sum();
     out.json(&json!({
         "topic": topic,
         "old_settings": settings::to_json(&old),
         "new_settings": settings::to_json(&new),
-        "freed_bytes": write.then_some(freed_bytes),
+        "freed_bytes": freed_bytes,
     }))?;
     if *write {
         out.text(format_args!("retention deleted {} ({})", plural(deleted.len(), "segment"), ByteSize(freed_bytes)))?;
     } else {
+        let records = deletions.values().map(|offsets| offsets.end.0 - offsets.start.0).sum::<u64>();
+        out.text(format_args!(
+            "retention would delete about {} ({})",
+            plural(records, "record"),
+            ByteSize(freed_bytes)
+        ))?;
         note_dry_run();
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Returns the offsets and the bytes that the retention of `config` would delete now, if no group holds them.
+fn estimate_retention(log: &ReadOnlyLog, topic: &str, config: &TopicConfig) -> Result<(Deletions, u64)> {
+    let (mut deletions, mut freed_bytes) = (Deletions::new(), 0);
+    if !config.partition.cleanup_policy.deletes() {
+        return Ok((deletions, freed_bytes));
+    }
+    let retention = config.partition_config().retention;
+    for index in 0..config.partitions {
+        let mut partition = log.partition(topic, index)?;
+        let status = partition.status()?;
+        let first_unexpired = retention.age.map_or(Offset::ZERO, |age| {
+            let cutoff = SystemClock.wall().0.saturating_sub(age.as_millis().try_into().unwrap_or(i64::MAX));
+            // If corruption stops the search, assume the worst.
+            partition.offset_for_timestamp(Timestamp(cutoff)).ok().flatten().unwrap_or(status.high_watermark)
+        });
+        let (mut remaining_bytes, mut end) = (status.size_bytes, status.log_start_offset);
+        for segment in partition.segments()? {
+            remaining_bytes = remaining_bytes.saturating_sub(segment.bytes);
+            if segment.end_offset > first_unexpired && retention.bytes.is_none_or(|limit| remaining_bytes < limit) {
+                break;
+            }
+            (end, freed_bytes) = (end.max(segment.end_offset), freed_bytes + segment.bytes);
+        }
+        deletions.insert(partition.name().clone(), status.log_start_offset..end);
+    }
+    Ok((deletions, freed_bytes))
 }
 
 fn print_changes(old: &TopicConfig, new: &TopicConfig, out: Output) -> Result<()> {

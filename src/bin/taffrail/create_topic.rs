@@ -4,11 +4,11 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use serde_json::json;
-use taffrail::{Error, TopicConfig};
+use taffrail::{Error, Log, TopicConfig};
 
 use crate::Result;
 use crate::directory::{self, PausedLog};
-use crate::output::{Output, plural};
+use crate::output::{Output, note, plural};
 use crate::settings::Settings;
 
 /// Create a topic
@@ -35,6 +35,9 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let config = arguments.settings.apply(TopicConfig::new().partitions(*partitions))?;
     let partitions = config.partitions;
     if !directory::is_unused(dir) {
+        if arguments.create_log && Log::open_read_only(dir).is_err() {
+            note(format_args!("note: --create-log needs an empty directory, and {} is not empty", dir.display()));
+        }
         if directory::preview(dir)?.topic(topic).is_ok() {
             return Err(Error::TopicExists { name: topic.clone() }.into());
         }
@@ -42,7 +45,11 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         return Err(format!("{} contains no log; check the path, or add --create-log", dir.display()).into());
     }
     let paused = PausedLog::open(dir)?;
-    let id = paused.log.create_topic(topic, config)?;
+    let id = paused.log.create_topic(topic, config).inspect_err(|_| {
+        if paused.log.list_topics().contains(topic) {
+            note(format_args!("note: the topic now exists, and the log creates its remaining files when it can"));
+        }
+    })?;
     paused.close()?;
     out.text(format_args!("created topic {topic} with {}", plural(partitions, "partition")))?;
     out.json(&json!({"topic": topic, "id": id.to_string(), "partitions": partitions}))?;

@@ -15,6 +15,7 @@ mod consume;
 mod create_topic;
 mod delete_records;
 mod delete_topic;
+mod deletion;
 mod directory;
 mod dump;
 mod export;

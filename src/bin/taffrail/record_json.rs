@@ -63,7 +63,9 @@ fn parse_bytes(value: &Value) -> Result<Option<Vec<u8>>> {
     match (value, value.get("hex")) {
         (Value::Null, _) => Ok(None),
         (Value::String(text), _) => Ok(Some(text.as_bytes().to_vec())),
-        (_, Some(Value::String(digits))) => Ok(Some(hex::decode(digits)?)),
+        (_, Some(Value::String(digits))) => {
+            Ok(Some(hex::decode(digits).map_err(|error| format!("invalid \"hex\" field: {error}"))?))
+        }
         _ => Err("a key or value must be a string, null, or an object with the field \"hex\"".into()),
     }
 }

@@ -28,6 +28,11 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let Arguments { dir, write } = arguments;
     if *write {
         directory::check_owner(dir)?;
+        if Log::open_read_only(dir).and_then(|log| log.backup_info()).is_ok_and(|backup| backup.is_some()) {
+            return Err(
+                "cannot repair a backup; copy it, run `taffrail restore COPY --in-place`, and repair that".into()
+            );
+        }
     }
     let report = verifier(dir).repair(if *write { RepairMode::Write } else { RepairMode::DryRun })?;
     for problem in &report.repaired {

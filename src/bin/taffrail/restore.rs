@@ -33,7 +33,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let dir = &arguments.dir;
     directory::check_owner(dir)?;
     match &arguments.from {
-        Some(source) => copy(source, dir)?,
+        Some(source) => directory::check_owner(source).and_then(|()| copy(source, dir))?,
         None => match Log::open_read_only(dir) {
             Err(Error::InvalidLogDir { reason: LogDirProblem::PendingBackup, .. }) => {}
             log => check_is_backup(&log?, dir)?,

@@ -1,5 +1,7 @@
 //! The flags that change the settings of a topic.
 
+use std::collections::BTreeSet;
+
 use bytesize::ByteSize;
 use serde_json::Value;
 use taffrail::TopicConfig;
@@ -12,7 +14,7 @@ const UNLIMITED: &str = "-1";
 #[derive(Debug, clap::Args)]
 pub(crate) struct Settings {
     /// How long records are kept, such as 12h, 7d or unlimited (retention.ms)
-    #[arg(long, value_name = "AGE", value_parser = parse_age)]
+    #[arg(long, value_name = "AGE", value_parser = parse_age, allow_negative_numbers = true)]
     retention: Option<String>,
     /// How much each partition keeps, such as 500MiB or unlimited (retention.bytes)
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
@@ -28,6 +30,10 @@ impl Settings {
     }
 
     pub(crate) fn apply(&self, config: TopicConfig) -> Result<TopicConfig> {
+        let mut names = BTreeSet::new();
+        if let Some((name, _)) = self.pairs().find(|(name, _)| !names.insert(*name)) {
+            return Err(format!("{name} is specified twice").into());
+        }
         Ok(config.set_all(self.pairs())?)
     }
 
@@ -49,7 +55,7 @@ pub(crate) fn parse_pair(text: &str) -> Result<(String, String)> {
 }
 
 fn parse_age(text: &str) -> Result<String> {
-    Ok(if text == "unlimited" {
+    Ok(if text == "unlimited" || text == UNLIMITED {
         UNLIMITED.to_owned()
     } else {
         humantime::parse_duration(text)?.as_millis().to_string()

@@ -12,7 +12,8 @@ use crate::{Result, directory, settings};
 
 /// List the topics, or show the settings and partitions of one
 ///
-/// RECORDS counts offsets, so it includes transaction markers and records that compaction has removed.
+/// RECORDS counts offsets, so it includes transaction markers and records that compaction has removed. The exit
+/// status is 1 if segments are missing. Use `verify` to check their contents.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Arguments {
     /// The log's directory
@@ -31,7 +32,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     }
     let (mut rows, mut is_complete) = (Vec::new(), true);
     for topic in log.topics()?.iter().filter(|topic| arguments.internal || !topic.is_internal) {
-        match statuses(&log, topic) {
+        match statuses(&log, topic, &mut is_complete) {
             Ok(statuses) => rows.push(topic_row(topic, &statuses)),
             Err(error) => {
                 note(format_args!("error: topic {}: {}", topic.name, describe_error(&*error)));
@@ -46,8 +47,17 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     Ok(exit_code(is_complete))
 }
 
-fn statuses(log: &ReadOnlyLog, topic: &StoredTopic) -> Result<Vec<PartitionStatus>> {
-    topic.partitions.iter().map(|index| Ok(log.partition(&topic.name, *index)?.status()?)).collect()
+/// Returns the status of each partition. If segments are missing, reports them and clears `is_complete`.
+fn statuses(log: &ReadOnlyLog, topic: &StoredTopic, is_complete: &mut bool) -> Result<Vec<PartitionStatus>> {
+    let status = |index: &u32| {
+        let mut partition = log.partition(&topic.name, *index)?;
+        if !partition.missing_offsets()?.is_empty() {
+            note(format_args!("problem: {} has missing segments; run `taffrail verify` for details", partition.name()));
+            *is_complete = false;
+        }
+        Ok(partition.status()?)
+    };
+    topic.partitions.iter().map(status).collect()
 }
 
 fn topic_row(topic: &StoredTopic, statuses: &[PartitionStatus]) -> Row {
@@ -76,7 +86,9 @@ fn describe(log: &ReadOnlyLog, topic: &StoredTopic, out: Output) -> Result<ExitC
             ("size_bytes", Cell::Bytes(status.size_bytes)),
         ]
     };
-    let rows: Vec<Row> = topic.partitions.iter().zip(statuses(log, topic)?).map(partition_row).collect();
+    let mut is_complete = true;
+    let rows: Vec<Row> =
+        topic.partitions.iter().zip(statuses(log, topic, &mut is_complete)?).map(partition_row).collect();
     if out.json {
         out.json(&json!({
             "topic": topic.name,
@@ -85,7 +97,7 @@ fn describe(log: &ReadOnlyLog, topic: &StoredTopic, out: Output) -> Result<ExitC
             "settings": settings::to_json(&topic.config),
             "partitions": rows.iter().map(json_object).collect::<Value>(),
         }))?;
-        return Ok(ExitCode::SUCCESS);
+        return Ok(exit_code(is_complete));
     }
     out.text(format_args!("topic {}, id {}, {}", topic.name, topic.id, plural(topic.config.partitions, "partition")))?;
     if topic.imported {
@@ -97,5 +109,5 @@ fn describe(log: &ReadOnlyLog, topic: &StoredTopic, out: Output) -> Result<ExitC
     }
     out.text("")?;
     out.rows(&rows)?;
-    Ok(ExitCode::SUCCESS)
+    Ok(exit_code(is_complete))
 }

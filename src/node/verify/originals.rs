@@ -57,11 +57,29 @@ impl<'a> Originals<'a> {
         for entry in list_or_create(self.storage, directory)? {
             if !entry.is_directory && entry.name != LOCK_FILE_NAME && is_selected(&entry.name) {
                 let source = directory.join(&entry.name);
-                self.copy(&source, &target.join(&entry.name)).map_err(|error| Error::io("copy", source, error))?;
+                let copy = target.join(&entry.name);
+                self.copy(&source, &copy).map_err(|error| {
+                    // An incomplete copy could be mistaken for the original.
+                    drop(self.storage.remove(&copy));
+                    Error::io("save a copy of", source, error)
+                })?;
             }
         }
         sync_directory(self.storage, &target)?;
         sync_directory(self.storage, &self.path())
+    }
+
+    /// Removes the saved files, as far as possible. Call this only if the repair has not changed anything yet.
+    pub(super) fn discard(&self) {
+        drop(self.remove_tree(&self.path()));
+    }
+
+    fn remove_tree(&self, directory: &Path) -> io::Result<()> {
+        for entry in self.storage.list(directory)? {
+            let path = directory.join(&entry.name);
+            if entry.is_directory { self.remove_tree(&path) } else { self.storage.remove(&path) }?;
+        }
+        self.storage.remove_directory(directory)
     }
 
     fn copy(&self, from: &Path, to: &Path) -> io::Result<()> {

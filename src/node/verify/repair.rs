@@ -62,7 +62,9 @@ pub(crate) fn repair(
     }
     let originals = Originals::create(&**storage, path)?;
     for partition in &plan.partitions {
-        originals.save(&partition.path, &|name| is_affected_by_repair(partition, name))?;
+        originals
+            .save(&partition.path, &|name| is_affected_by_repair(partition, name))
+            .inspect_err(|_| originals.discard())?;
     }
     plan.report.originals = Some(originals.path());
     // The partition takes this lock itself when it is opened.

@@ -10,6 +10,7 @@ mod lookahead;
 mod source;
 mod tail;
 
+use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,6 +19,7 @@ use super::offset_location::OffsetLocation;
 use super::published::{LogOffsets, ReadLimit};
 use super::raw_fetch::RawFetch;
 use super::read::{FetchData, ReadOptions};
+use super::retention::SegmentSummary;
 use crate::epochs::divergent_offset;
 use crate::error::{Error, Result};
 use crate::record::batches::Batches;
@@ -118,6 +120,41 @@ impl ReadOnlyPartition {
             })
         })?;
         Ok(PartitionStatus { appended_bytes: self.appended_bytes, ..status })
+    }
+
+    /// Returns the segments, oldest first.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`status`](Self::status).
+    pub fn segments(&mut self) -> Result<Vec<SegmentSummary>> {
+        self.with_tail(|_, files, tail| {
+            let summaries = files.segments.iter().enumerate().map(|(index, segment)| {
+                let (end_offset, bytes) = match files.segments.get(index + 1) {
+                    Some(next) => (next.base_offset, segment.sealed_size),
+                    None => (tail.log_end, tail.active_size()),
+                };
+                SegmentSummary { base_offset: segment.base_offset, end_offset, bytes }
+            });
+            Ok(summaries.collect())
+        })
+    }
+
+    /// Returns the offsets of the segments that are missing or too short. No batches are checked; use a
+    /// [`Verifier`](crate::verify::Verifier) to find corruption within a segment.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`status`](Self::status).
+    pub fn missing_offsets(&mut self) -> Result<Vec<Range<Offset>>> {
+        self.with_tail(|_, files, tail| {
+            let mut missing = files.missing.clone();
+            if files.segments.is_empty() && missing.is_empty() {
+                missing.push(files.log_start..files.durable_end.max(tail.log_end));
+            }
+            missing.retain(|offsets| offsets.end > offsets.start.max(files.log_start));
+            Ok(missing)
+        })
     }
 
     /// Reads batches at the position and moves past them. If there are none, checks again every 10 ms for about

@@ -56,6 +56,48 @@ fn configure_delete_records_and_delete_topic_free_space() {
 }
 
 #[test]
+fn dry_runs_show_the_freed_space_and_the_unread_records() {
+    for (line, freed_batches, unread) in [
+        ("delete-records data orders --before 4", 0, "2..4"),
+        ("delete-records data orders --before 7", 5, "2..7"),
+        ("delete-records data orders --before latest", 10, "2..10"),
+        ("configure data orders --retention-size 300", 5, "2..5"),
+        ("configure data orders --retention-size 0", 10, "2..10"),
+    ] {
+        let workspace = Workspace::with_orders(10);
+        workspace.ok("groups data billing --reset 2 --topic orders --write");
+        let planned = workspace.run(&format!("{line} --json")).success();
+        assert_eq!(planned.json()["freed_bytes"], freed_batches * BATCH_BYTES, "{line}");
+        assert!(
+            planned.stderr.contains(&format!("\"billing\" has not read offsets {unread} of orders-0")),
+            "{planned:?}"
+        );
+        assert_eq!(workspace.run(&format!("{line} --json --write")).success().json(), planned.json(), "{line}");
+    }
+    let workspace = Workspace::with_orders(10);
+    assert!(workspace.ok("configure data orders --retention 7d").contains("about 0 records"));
+}
+
+#[test]
+fn topics_reports_missing_segments() {
+    for remove in [|path| fs::remove_file(path), |path: std::path::PathBuf| fs::remove_dir_all(path.parent().unwrap())]
+    {
+        let workspace = Workspace::with_orders(10);
+        remove(workspace.path(FIRST_SEGMENT)).unwrap();
+        for run in [workspace.run("topics data"), workspace.run("topics data orders")] {
+            assert!(run.code == Some(1) && run.stderr.contains("orders-0"), "{run:?}");
+        }
+    }
+}
+
+#[test]
+fn dump_accepts_a_standalone_partition_of_any_name() {
+    let workspace = Workspace::new();
+    taffrail::Partition::open(workspace.path("wal"), taffrail::PartitionConfig::new()).unwrap().close().unwrap();
+    workspace.ok("dump wal");
+}
+
+#[test]
 fn verify_agrees_with_the_log_and_repair_keeps_every_intact_batch() {
     /// A way to damage the first segment, and the offsets that it makes unreadable.
     type Case = (fn(&Workspace), std::ops::Range<u64>);

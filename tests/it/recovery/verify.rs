@@ -11,7 +11,7 @@ use taffrail::clock::ManualClock;
 use taffrail::config::{CleanupPolicy, CorruptionPolicy, Durability, Retention};
 use taffrail::error::LogDirProblem;
 use taffrail::record::{BatchHeader, EndTxnMarker, TransactionResult, TransactionVersion};
-use taffrail::storage::{MemoryStorage, Storage};
+use taffrail::storage::{Fault, MemoryStorage, OperationKind, Storage};
 use taffrail::types::{IsolationLevel, ProducerEpoch, ProducerId, Sequence};
 use taffrail::verify::{Problem, ProblemKind, RepairMode, RepairReport, Verifier};
 use taffrail::{
@@ -306,6 +306,21 @@ fn metadata_snapshot_is_recovered() {
         assert_eq!(log.describe_topic("state").unwrap().config, config("state").max_message_bytes(6010));
         assert_eq!(records(&log, "orders").0.len(), 8);
     }
+}
+
+#[test]
+fn repair_without_space_for_the_originals_leaves_nothing_behind() {
+    let storage = closed_log();
+    Damage::Flip(111).apply(&storage, ORDERS);
+    let storage = reboot(&storage);
+    storage.fail_when(|operation| {
+        let is_copy = operation.path.to_string_lossy().contains(".repair.") && operation.kind == OperationKind::Write;
+        is_copy.then_some(Fault::NoSpace)
+    });
+    assert!(verifier(&storage, "data").repair(RepairMode::Write).unwrap_err().is_disk_full());
+    assert!(storage.list(Path::new("data")).unwrap().iter().all(|entry| !entry.name.starts_with(".repair.")));
+    storage.clear_faults();
+    assert_eq!(repair(&storage).remaining, []);
 }
 
 #[test]

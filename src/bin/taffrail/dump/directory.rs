@@ -87,7 +87,14 @@ impl PartitionFiles {
     pub(super) fn read(directory: &Path) -> Result<Self> {
         let path = fs::canonicalize(directory).map_err(|error| io_error("open", directory, error))?;
         let directory_name = path.file_name().unwrap_or_default().to_string_lossy();
-        let name = TopicPartition::from_directory_name(&directory_name)?;
+        let file_names = list_files(&path)?;
+        let name = match TopicPartition::from_directory_name(&directory_name) {
+            // A standalone partition's directory can have any name.
+            Err(_) if file_names.iter().any(|name| name.strip_suffix(".log").and_then(parse_offset).is_some()) => {
+                (&*directory_name, 0).into()
+            }
+            name => name?,
+        };
         let mut files = Self {
             path,
             name,
@@ -99,7 +106,7 @@ impl PartitionFiles {
             is_clean: false,
             unknown_files: Vec::new(),
         };
-        for name in list_files(&files.path)? {
+        for name in file_names {
             unless_deleted(files.add_file(&name), &files.path.join(&name))?;
         }
         files.read_checkpoints()?;

@@ -44,6 +44,9 @@ fn parse_partition(text: &str) -> Result<String> {
 
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let directory = arguments.partition.as_ref().map_or(arguments.dir.clone(), |name| arguments.dir.join(name));
+    if let Some(name) = arguments.partition.as_ref().filter(|_| arguments.dir.is_dir() && !directory.exists()) {
+        return Err(format!("{} has no partition {name}; see `taffrail topics`", arguments.dir.display()).into());
+    }
     if ["meta.properties", "backup.taffrail"].iter().any(|name| directory.join(name).exists()) {
         return Err(format!("{} is not a partition; add TOPIC:PARTITION to select one", directory.display()).into());
     }

@@ -101,7 +101,7 @@ impl Panel {
         }
         let [graph, table] = Layout::vertical([Constraint::Fill(1), Constraint::Length(table_height)]).areas(inner);
         self.draw_graph(frame, graph, span);
-        frame.render_widget(self.table(), table);
+        frame.render_widget(self.table(table.width), table);
     }
 
     fn draw_graph(&self, frame: &mut Frame<'_>, area: Rect, span: Duration) {
@@ -119,20 +119,28 @@ impl Panel {
         frame.render_widget(chart, area);
     }
 
-    fn table(&self) -> Table<'_> {
+    /// Returns a table with as many columns as fit in `width`.
+    fn table(&self, width: u16) -> Table<'_> {
         // The first column has the name, and the others have numbers.
         let align = |(column, text): (usize, String)| {
             Line::from(text).alignment(if column == 0 { Alignment::Left } else { Alignment::Right })
         };
         let fields = self.entries.first().into_iter().flat_map(|entry| &entry.row);
-        let headers: Vec<_> = fields.map(|(name, _)| Cell::header(name)).collect();
-        let number_width = |header: &String| Constraint::Length(u16::try_from(header.len()).unwrap_or(0).max(10));
+        let column_width = |header: &String| u16::try_from(header.len()).unwrap_or(0).max(10);
+        let mut used_width = 0;
+        let fits = |header: &String| {
+            used_width += column_width(header) + 1;
+            used_width <= width.saturating_add(1)
+        };
+        let headers: Vec<_> = fields.map(|(name, _)| Cell::header(name)).take_while(fits).collect();
+        let number_width = |header| Constraint::Length(column_width(header));
         let widths: Vec<_> =
             [Constraint::Min(10)].into_iter().chain(headers.iter().skip(1).map(number_width)).collect();
         let rows = self.entries.iter().map(|entry| {
             let color = self.series.get(&entry.name).and_then(|series| series.color).unwrap_or_default();
-            Row::new(entry.row.iter().map(|(_, cell)| cell.to_string()).enumerate().map(align)).fg(color)
+            Row::new(entry.row.iter().take(widths.len()).map(|(_, cell)| cell.to_string()).enumerate().map(align))
+                .fg(color)
         });
-        Table::new(rows, widths).header(Row::new(headers.into_iter().enumerate().map(align)).bold())
+        Table::new(rows, &widths).header(Row::new(headers.into_iter().enumerate().map(align)).bold())
     }
 }
