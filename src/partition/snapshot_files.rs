@@ -1,8 +1,10 @@
 //! Manages the producer snapshot files in a partition directory.
 //!
-//! - A snapshot is **written** on roll and on close. An empty one precedes the first batch with a producer id if the
-//!   log already has records. Recovery and retention write missing ones at segment boundaries.
-//! - The newest valid snapshot at or below the target offset is **read**, and the log is replayed from there.
+//! - A snapshot is **written** when a segment rolls and when the partition closes. If the log already has records when
+//!   the first batch with a producer id arrives, an empty snapshot is written so that those records are never replayed.
+//!   Recovery and retention write missing snapshots at segment boundaries.
+//! - To rebuild the producer state at an offset, the newest valid snapshot at or below that offset is **read**, and the
+//!   log is replayed from there.
 //! - A snapshot that lists a transaction as open is **rewritten** before compaction removes that transaction's marker.
 //!   Otherwise replay would never end the transaction.
 //! - A snapshot is **deleted** when the log is truncated below it or its segment is deleted. One that is not at a
@@ -11,9 +13,10 @@
 //! A missing or corrupt snapshot only causes a longer replay. Snapshots are therefore synced lazily: with sealed
 //! segments, on close, and before the segments they summarize are deleted.
 //!
-//! A snapshot is only valid while the log below it is unchanged. After an unclean shutdown, recovery trusts only the
-//! snapshots at or below the offset where verification starts, because the log is synced up to there. It deletes the
-//! rest, and the deletion is durable before new appends count as synced.
+//! A snapshot is only valid while the log below it is unchanged. After an unclean shutdown, recovery verifies the
+//! batches from an offset at or before the recovery point. It trusts only the snapshots at or below that offset,
+//! because the log is synced up to there. It deletes the rest, and the deletion is durable before new appends count as
+//! synced.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -30,7 +33,7 @@ use crate::storage::checkpoint;
 use crate::trace;
 use crate::types::{Offset, ProducerId};
 
-/// Enough for about 46 million producers.
+/// The maximum size of a snapshot file that can be read. It is enough for about 46 million producers.
 pub(super) const MAX_SNAPSHOT_BYTES: u64 = i32::MAX.unsigned_abs() as u64;
 
 /// The offsets of the snapshot files on disk.

@@ -20,7 +20,7 @@ use crate::sync::{Mutex, Notify};
 use crate::types::{LeaderEpoch, NodeId};
 use crate::{metrics, trace};
 
-/// The number of nodes other than the known voters that each round of a search asks.
+/// How many nodes to ask in each round of the search for the controller, in addition to the known voters.
 const OTHER_NODES_PER_ROUND: usize = 3;
 
 /// This node's knowledge of the quorum.
@@ -89,8 +89,8 @@ impl ControllerLocator {
     }
 
     /// Waits until the active controller has been found, so that this node does not register with an unrelated quorum.
-    /// Returns at once if this node follows no metadata log yet or knows only one voter. In those cases, the attempt to
-    /// register reveals why the cluster rejects the node, if it does.
+    /// Returns at once if this node follows no metadata log yet or knows only one voter. If the node is then rejected,
+    /// the response to its registration gives the reason.
     pub(super) async fn until_safe_to_register(&self) {
         if self.log_id().is_some() {
             self.until(|quorum| quorum.is_active || quorum.voters.len() == 1).await;

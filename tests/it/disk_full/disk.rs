@@ -32,6 +32,7 @@ impl Disk {
         Self::on(storage)
     }
 
+    /// Uses an existing simulated storage, without changing its capacity.
     pub(super) fn on(storage: MemoryStorage) -> Self {
         Self::new(storage.shared(), Kind::Memory(storage))
     }

@@ -173,8 +173,8 @@ fn open_suggests_import_and_broker_directory_is_never_modified() {
 
 #[test]
 fn settings_are_carried_over_or_reported() {
-    // The broker's metadata snapshots are its `.checkpoint` files. Omitting them makes the import start from the latest
-    // snapshot, from an earlier one, and from the beginning of the metadata log.
+    // The broker's metadata snapshots are its `.checkpoint` files. With none omitted, the import starts from the latest
+    // snapshot. Without that one, it starts from an earlier one. Without any, it replays the whole metadata log.
     for omitted in [&[][..], &["192-0000000001.checkpoint"], &[".checkpoint"]] {
         let storage = load("broker", omitted);
         let skipped = import(&storage).unwrap().skipped_settings;
@@ -356,6 +356,7 @@ fn interrupted_import_is_recognized_and_can_be_repeated() {
     }
 }
 
+/// Without the broker's metadata log, opening the directory imports its topics in place instead of rejecting it.
 #[test]
 fn internal_topics_imported_by_open_get_the_usual_settings() {
     let storage = load("data", &["__cluster_metadata", "__consumer_offsets-49"]);

@@ -1,8 +1,8 @@
 //! Tests that a log imports partition directories that are missing from its cluster metadata: a Kafka broker's topics
 //! and standalone partitions.
 //!
-//! The Kafka fixture has log end offset 354 and leader epoch 6. The flag of `copy_fixture` selects whether the broker's
-//! checkpoints and clean-shutdown file are copied too.
+//! The Kafka fixture has log end offset 354 and leader epoch 6. `copy_fixture(to, true)` copies it together with the
+//! broker's checkpoints and clean-shutdown file. `copy_fixture(to, false)` copies only the partition directory.
 
 use std::path::Path;
 use std::sync::Arc;

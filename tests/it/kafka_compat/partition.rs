@@ -1,8 +1,8 @@
 //! Tests that a partition directory written by Kafka can be opened, read and appended to, with the same results as in
 //! Kafka.
 //!
-//! The Kafka fixture has log end offset 354 and leader epoch 6. The flag of `copy_fixture` selects whether the broker's
-//! checkpoints and clean-shutdown file are copied too.
+//! The Kafka fixture has log end offset 354 and leader epoch 6. `copy_fixture(to, true)` copies it together with the
+//! broker's checkpoints and clean-shutdown file. `copy_fixture(to, false)` copies only the partition directory.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -90,7 +90,7 @@ fn calls_run_at_most_once_across_restarts() {
 fn run_with_faults(seed: u64, with_restarts: bool) {
     let (mut pair, mut random) = (Pair::new(), Random::seeded(seed));
     let mut clients: [Option<(u64, Task<Result<EchoResponse>>)>; 4] = Default::default();
-    // The caller's incarnation and the client, by tag.
+    // Maps each request's tag to its sender: the calling router's incarnation and the index of the client.
     let mut senders = BTreeMap::new();
     let (mut delayed, mut successes) = (BTreeMap::<u64, Vec<_>>::new(), 0);
     for step in 0..600 {
@@ -146,7 +146,8 @@ fn all_frames_of_a_call_have_the_same_bulk_flag() {
     fn check<R: Request + Default>(is_bulk: bool) {
         let pair = Pair::new();
         let _call = pair.call(CALLEE, R::default());
-        // The probe, the new session, the request and the response.
+        // The first call takes four frames: the caller's probe, the reply with a new session id, the request and the
+        // response.
         for _ in 0..4 {
             let frames = pair.take_frames();
             assert_eq!(frames.iter().map(|(_, frame)| frame.is_bulk()).collect::<Vec<_>>(), [is_bulk]);

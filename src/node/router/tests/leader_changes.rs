@@ -59,7 +59,7 @@ fn new_leader_is_tried_without_delay() {
 fn retries_back_off_and_end_with_the_last_error() {
     let pair = Pair::new();
     assert!(matches!(pair.finish(&start(&pair, Some(DEPOSED)).1), Err(Error::NotLeader { .. })));
-    // At 0, 100, 300, 550 and 800 ms.
+    // The attempts start at 0, 100, 300, 550 and 800 ms.
     assert_eq!(pair.started.lock().len(), 5);
     assert!(matches!(pair.finish(&start(&pair, Some(SILENT)).1), Err(Error::RequestTimedOut { node: SILENT })));
     assert!(matches!(pair.finish(&start(&pair, None).1), Err(Error::LeaderNotAvailable { .. })));

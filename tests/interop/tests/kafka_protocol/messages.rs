@@ -1,4 +1,5 @@
-//! Checks every request and response in both directions.
+//! Checks that the `kafka-protocol` crate decodes each Kafka request and response that taffrail encodes, and that
+//! taffrail decodes that crate's encoding of the same message.
 //!
 //! A round trip alone would miss two swapped fields of the same type, so the values are also compared by field name.
 
@@ -57,7 +58,8 @@ fn check<M: Decodable + Encodable + Debug>(sample: &Sample) {
 
     let mut output = Vec::new();
     message.encode(&mut output, sample.version).unwrap();
-    // Kafka omits a tagged struct whose fields all have their defaults.
+    // `kafka-protocol` omits a tagged struct whose fields all have their defaults, so taffrail decodes it as `None`.
+    // Treat the two forms as equal.
     let omit = |debug: &str| debug.replace("Some(LeaderIdAndEpoch { leader_id: None, leader_epoch: None })", "None");
     assert_eq!(omit(&decode(name, output.into()).unwrap()), omit(&sample.debug));
 }
@@ -66,7 +68,8 @@ fn compare_values(sample: &Sample, debug: &str) {
     assert!(debug.starts_with(sample.name), "{} has the wrong API key", sample.name);
     let values = parse_debug(debug);
     for (path, expected) in &sample.values {
-        // An absent tagged struct shows up as several fields.
+        // Where taffrail has `None` for an absent tagged struct, `kafka-protocol` has a struct with default values.
+        // Check all the fields of that struct.
         let prefix = format!("{path}.");
         let found: Vec<_> = values.iter().filter(|(other, _)| other == path || other.starts_with(&prefix)).collect();
         let null_is_zero =
