@@ -18,16 +18,16 @@ fn expected() -> Value {
     serde_json::from_str(&text).unwrap()
 }
 
-/// Copies the fixture partition into `to` and returns its path. If `with_parent` is set, also copies the files in its
+/// Copies the fixture partition into `to` and returns its path. If `with_broker_files` is set, also copies the files in its
 /// parent log directory.
-pub(crate) fn copy_fixture(to: &Path, with_parent: bool) -> PathBuf {
+pub(crate) fn copy_fixture(to: &Path, with_broker_files: bool) -> PathBuf {
     let partition = to.join("orders-0");
     fs::create_dir(&partition).unwrap();
     for entry in fs::read_dir(fixture_path().join("orders-0")).unwrap() {
         let entry = entry.unwrap();
         fs::copy(entry.path(), partition.join(entry.file_name())).unwrap();
     }
-    if with_parent {
+    if with_broker_files {
         for entry in fs::read_dir(fixture_path()).unwrap() {
             let entry = entry.unwrap();
             if entry.path().is_file() {

@@ -118,8 +118,9 @@ impl ControllerLocator {
             let order = (quorum.epoch, quorum.high_watermark).cmp(&(state.quorum.epoch, state.quorum.high_watermark));
             // After a session timeout without a controller, accept one with a lower epoch too. Its metadata log may
             // have been replaced, which this node can detect only by fetching from it.
-            let is_last_resort = !state.quorum.is_active && now.since(state.last_contact) > self.config.session_timeout;
-            if quorum.is_active && (order.is_ge() || is_last_resort) {
+            let accepts_lower_epoch =
+                !state.quorum.is_active && now.since(state.last_contact) > self.config.session_timeout;
+            if quorum.is_active && (order.is_ge() || accepts_lower_epoch) {
                 *state = LocatorState { quorum, last_contact: now };
             } else if quorum.epoch > state.quorum.epoch || (order.is_gt() && !state.quorum.is_active) {
                 state.quorum = quorum;

@@ -29,11 +29,11 @@ impl Disk {
     pub(super) fn in_memory(mebibytes: u64) -> Self {
         let storage = MemoryStorage::new(1);
         storage.set_capacity(Some(mebibytes * MIB));
-        Self::on(storage)
+        Self::from_storage(storage)
     }
 
     /// Uses an existing simulated storage, without changing its capacity.
-    pub(super) fn on(storage: MemoryStorage) -> Self {
+    pub(super) fn from_storage(storage: MemoryStorage) -> Self {
         Self::new(storage.shared(), Kind::Memory(storage))
     }
 

@@ -208,7 +208,7 @@ fn offset_commits_leave_room_to_delete_a_topic(disk: &Disk) {
 
 #[test]
 fn small_partitions_take_little_space() {
-    assert_small_partitions_take_little_space(&Disk::on(MemoryStorage::new(1)));
+    assert_small_partitions_take_little_space(&Disk::from_storage(MemoryStorage::new(1)));
 }
 
 #[test]
@@ -282,7 +282,7 @@ fn writes_resume_when_another_program_frees_space() {
 fn log_opens_on_a_full_disk_after_a_crash() {
     for (seed, reserve_bytes) in (0..8).zip([0, MIB].into_iter().cycle()) {
         let open = |storage: &MemoryStorage| -> Log {
-            Disk::on(storage.clone()).builder().disk_reserve_bytes(reserve_bytes).open().unwrap()
+            Disk::from_storage(storage.clone()).builder().disk_reserve_bytes(reserve_bytes).open().unwrap()
         };
         let storage = MemoryStorage::new(seed);
         storage.set_capacity(Some(4 * MIB));

@@ -110,7 +110,7 @@ fn assert_billing_resumes(fixture: &ClientFixture) {
 }
 
 /// Asserts that the imported internal topics have the same settings as those that a log creates itself.
-fn assert_internal_topics_are_native(log: &Log) {
+fn assert_internal_topics_have_default_settings(log: &Log) {
     let native = ClientFixture::with_topic(Mode::Local, "a", 1);
     native.join_and_drain(&mut native.member("a").open().unwrap());
     native.log.transactional_producer("a").open().unwrap();
@@ -193,7 +193,7 @@ fn settings_are_carried_over_or_reported() {
         assert_eq!(config(&log, "payments"), base());
         assert_eq!(config(&log, "recreated"), base().cleanup_policy(CleanupPolicy::CompactAndDelete));
         assert_eq!(config(&log, "profiles").partition.cleanup_policy, CleanupPolicy::Compact);
-        assert_internal_topics_are_native(&log);
+        assert_internal_topics_have_default_settings(&log);
     }
 }
 
@@ -363,7 +363,7 @@ fn internal_topics_imported_by_open_get_the_usual_settings() {
     let fixture = ClientFixture::open(storage, clock());
     assert_eq!(fixture.log.absent_partitions(), [TopicPartition::from((OFFSETS, 49))]);
     assert_contents(&fixture);
-    assert_internal_topics_are_native(&fixture.log);
+    assert_internal_topics_have_default_settings(&fixture.log);
     assert_contents(&fixture.reopen());
 }
 
