@@ -224,6 +224,10 @@ pub enum LogDirProblem {
         "its backup is complete, but some files are not in place yet; run the backup again, or open a copy for writing"
     )]
     PendingBackup,
+    /// A partition was read without recovery, but after a power loss some of its records are only in the log's
+    /// [journal](crate::guide::durability#the-journal).
+    #[error("some of its records are only in the log's journal; open the log for writing to restore them")]
+    UnreplayedJournal,
 }
 
 /// The reason for an [`Error::Closed`].

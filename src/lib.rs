@@ -83,6 +83,7 @@ pub mod error;
 mod group;
 #[cfg(any(doc, doctest))]
 pub mod guide;
+mod journal;
 pub mod lag;
 mod log;
 mod metrics;

@@ -27,6 +27,11 @@ pub(crate) const TOMBSTONE_REMOVED_EARLY: &str = "tombstone-removed-early";
 /// A new leader does not start its leader epoch in the log, so its batches continue the previous one.
 pub(crate) const CLUSTER_SKIPPED_EPOCH_ENTRY: &str = "cluster-skipped-epoch-entry";
 
+/// A journal file is overwritten before the segments that have data in it are synced.
+pub(crate) const JOURNAL_RELEASED_EARLY: &str = "journal-released-early";
+/// A truncation leaves the partition's journal entries in effect, so a replay restores the removed bytes.
+pub(crate) const CLUSTER_JOURNAL_REPLAYS_TRUNCATED: &str = "cluster-journal-replays-truncated";
+
 /// Metadata writes fail on a full disk instead of using the disk space reserved for them.
 pub(crate) const UNUSED_DISK_RESERVE: &str = "unused-disk-reserve";
 
@@ -129,6 +134,8 @@ const ALL: &[&str] = &[
     FENCED_MEMBER_COMMITS,
     OFFSETS_OUTLIVE_TOPIC,
     UNUSED_DISK_RESERVE,
+    JOURNAL_RELEASED_EARLY,
+    CLUSTER_JOURNAL_REPLAYS_TRUNCATED,
     CLUSTER_REPLICA_DROPPED_EARLY,
     CLUSTER_STALE_ISR_CHANGE,
     CLUSTER_COORDINATOR_ACKS_EARLY,

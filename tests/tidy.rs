@@ -13,7 +13,7 @@ const LAYERS: &[&[&str]] = &[
     &["error"],
     &["config", "clock", "random", "sync", "metrics", "trace", "mutants"],
     &["record", "storage", "transport"],
-    &["protocol", "segment", "epochs", "state_machine"],
+    &["protocol", "segment", "journal", "epochs", "state_machine"],
     &["partition", "group", "txn", "controller", "replication", "quorum"],
     &["node"],
     &["producer", "consumer", "lag", "verify"],

@@ -26,7 +26,9 @@ mod cluster;
 mod compaction;
 mod contention;
 mod data;
+mod durable;
 mod groups;
+mod latency;
 mod measure;
 mod partition;
 mod producer;
@@ -75,6 +77,14 @@ fn main() -> ExitCode {
     if arguments.is_selected(cluster::IDLE_ROW) && !(arguments.quick && has_run_a_row) {
         has_run_a_row = true;
         println!("\n{}", cluster::idle_summary(Duration::from_secs(arguments.full_or_quick(30, 10))));
+    }
+    if arguments.is_selected(durable::WRITTEN_ROW) && !(arguments.quick && has_run_a_row) {
+        has_run_a_row = true;
+        println!("\n{}", durable::written_summary(arguments.full_or_quick(200_000, 100_000)));
+    }
+    if arguments.is_selected(latency::ROW) && !(arguments.quick && has_run_a_row) {
+        has_run_a_row = true;
+        println!("\n{}", latency::summary(arguments.full_or_quick(5, 2)));
     }
     if has_run_a_row {
         return ExitCode::SUCCESS;

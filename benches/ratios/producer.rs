@@ -17,8 +17,8 @@ use crate::data::RecordSource;
 use crate::measure::Workload;
 use crate::raw::crc;
 
-const TOPIC: &str = "events";
-const RECORD_BYTES: usize = 1024;
+pub(crate) const TOPIC: &str = "events";
+pub(crate) const RECORD_BYTES: usize = 1024;
 /// The producer's default batch size.
 const BATCH_BYTES: usize = 16 << 10;
 
@@ -76,6 +76,6 @@ pub(crate) fn baseline(directory: &Path, files: usize, records: usize) -> Worklo
 }
 
 /// Maps consecutive indexes evenly onto `0..count`, in a scattered order. The factor 7919 is an arbitrary prime.
-const fn scatter(index: usize, count: usize) -> usize {
+pub(crate) const fn scatter(index: usize, count: usize) -> usize {
     index.wrapping_mul(7919) % count
 }

@@ -13,7 +13,7 @@ use crate::cluster::{self, ProducerNode};
 use crate::contention::{self, Background, Foreground};
 use crate::data::{AppendParams, SyncParams};
 use crate::measure::{Comparison, Row, Unit, Workload};
-use crate::{compaction, groups, partition, producer, raw, raw_sync, tasks, transactions};
+use crate::{compaction, durable, groups, latency, partition, producer, raw, raw_sync, tasks, transactions};
 
 /// Returns all rows in output order.
 pub(crate) fn all(arguments: &Arguments) -> Vec<Row> {
@@ -33,6 +33,7 @@ pub(crate) fn all(arguments: &Arguments) -> Vec<Row> {
         read_row(name, ReadParams { record_bytes, log_bytes, read_mode, access }, noise)
     };
     let batches = arguments.full_or_quick(2000, 500);
+    let flushes = arguments.full_or_quick(300, 70);
     vec![
         append("append 1 KiB batch 100", 1024, 100, append_bytes),
         append("append 1 KiB batch 1", 1024, 1, append_bytes),
@@ -52,6 +53,9 @@ pub(crate) fn all(arguments: &Arguments) -> Vec<Row> {
         producer_row("producer 1 KiB batch 1", 1, arguments.full_or_quick(256 << 10, 64 << 10), noise),
         producer_row("producer 1 KiB 200 partitions", 200, arguments.full_or_quick(1 << 20, 256 << 10), noise),
         tasks_row(arguments.full_or_quick(40, 10), noise),
+        durable_row("durable 200 partitions", 200, flushes, noise),
+        durable_row("durable 1000 partitions", 1000, flushes, noise),
+        durable_scaling_row(flushes, noise),
         transactions_row(arguments.full_or_quick(200, 50), noise),
         synced_transactions_row(arguments.full_or_quick(512, 128), noise),
         idempotent_row("append idempotent vs plain 1 KiB batch 100", 1024, 100, append_bytes, noise),
@@ -90,7 +94,7 @@ pub(crate) fn all(arguments: &Arguments) -> Vec<Row> {
 }
 
 pub(crate) fn names(arguments: &Arguments) -> Vec<&'static str> {
-    all(arguments).iter().map(|row| row.name).chain([cluster::IDLE_ROW]).collect()
+    all(arguments).iter().map(|row| row.name).chain([cluster::IDLE_ROW, durable::WRITTEN_ROW, latency::ROW]).collect()
 }
 
 /// The work done for each record read.
@@ -210,6 +214,24 @@ fn producer_row(name: &'static str, partitions: u32, records: usize, noise: bool
             baseline: in_temp_dir(baseline),
         }),
     }
+}
+
+/// Compares a producer that flushes regularly with raw writes to as many files and one synced journal.
+fn durable_row(name: &'static str, partitions: u32, flushes: usize, noise: bool) -> Row {
+    let baseline = move |path: PathBuf| durable::baseline(&path, partitions as usize, flushes);
+    let subject = move |path: PathBuf| if noise { baseline(path) } else { durable::send(&path, partitions, flushes) };
+    let units = (flushes * durable::RECORDS_PER_FLUSH) as u64;
+    let prepare = move || Comparison { units, subject: in_temp_dir(subject), baseline: in_temp_dir(baseline) };
+    Row { name, unit: Unit::Operations, rounds: (7, 3), prepare: Box::new(prepare) }
+}
+
+/// Compares a producer that flushes regularly on 200 partitions with the same producer on one.
+fn durable_scaling_row(flushes: usize, noise: bool) -> Row {
+    let baseline = move |path: PathBuf| durable::send(&path, 1, flushes);
+    let subject = move |path: PathBuf| if noise { baseline(path) } else { durable::send(&path, 200, flushes) };
+    let units = (flushes * durable::RECORDS_PER_FLUSH) as u64;
+    let prepare = move || Comparison { units, subject: in_temp_dir(subject), baseline: in_temp_dir(baseline) };
+    Row { name: "durable 200 partitions vs 1", unit: Unit::Operations, rounds: (7, 3), prepare: Box::new(prepare) }
 }
 
 /// Compares a producer in a three-node cluster with one on a standalone log with `Durability::Os`.

@@ -6,6 +6,7 @@
 //! | [`PartitionConfig`] | a standalone [`Partition`](crate::Partition); keeps all records by default |
 //! | [`Retention`] | the age and size limits of either |
 //! | [`DiskQuota`] | the total size of a log |
+//! | [`JournalConfig`] | the journal that lets many partitions share one fsync |
 //! | [`CleanerConfig`] | the memory and I/O that compaction may use |
 //! | [`GroupConfig`] | the timeouts and limits of consumer groups |
 //! | [`ClusterConfig`] | the id, voters and timeouts of a cluster |
@@ -22,6 +23,7 @@ mod cleaner;
 mod cluster;
 mod disk_quota;
 mod groups;
+mod journal;
 mod retention;
 pub(crate) mod settings;
 mod topic;
@@ -36,6 +38,7 @@ pub use cleaner::{CleanerConfig, Ratio};
 pub use cluster::ClusterConfig;
 pub use disk_quota::{DiskQuota, QuotaPolicy};
 pub use groups::GroupConfig;
+pub use journal::JournalConfig;
 pub use retention::Retention;
 pub use settings::ConfigDifference;
 #[cfg(feature = "serde")]

@@ -13,7 +13,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::clock::{Clock, MonotonicTime, SystemClock};
-use crate::config::{CleanerConfig, ClusterConfig, CorruptionPolicy, DiskQuota, GroupConfig, TopicConfig};
+use crate::config::{
+    CleanerConfig, ClusterConfig, CorruptionPolicy, DiskQuota, GroupConfig, JournalConfig, TopicConfig,
+};
 use crate::consumer::{ConsumerBuilder, PartitionSelector, ReaderBuilder};
 use crate::controller::{self, Command, Reply, is_internal};
 use crate::error::{CloseReason, Error, Result};
@@ -120,6 +122,7 @@ pub struct LogBuilder {
     corruption_policy: CorruptionPolicy,
     disk_quota: Option<DiskQuota>,
     disk_reserve_bytes: u64,
+    journal: JournalConfig,
     groups: GroupConfig,
     seed: Option<u64>,
     cluster: Option<(NodeId, ClusterConfig)>,
@@ -192,6 +195,12 @@ impl LogBuilder {
     /// need space fail until the reserve is complete again. See the [runbook](crate::guide::runbook#disk-full).
     pub const fn disk_reserve_bytes(mut self, bytes: u64) -> Self {
         self.disk_reserve_bytes = bytes;
+        self
+    }
+
+    /// Configures the journal, which lets many partitions share one fsync. Default: [`JournalConfig::new`].
+    pub const fn journal(mut self, journal: JournalConfig) -> Self {
+        self.journal = journal;
         self
     }
 
@@ -400,6 +409,7 @@ impl LogBuilder {
             corruption_policy: self.corruption_policy,
             disk_quota: self.disk_quota,
             disk_reserve_bytes: self.disk_reserve_bytes,
+            journal: self.journal,
             groups: self.groups,
             seed: self.seed.unwrap_or_else(|| Random::from_system().below(u64::MAX)),
             member: self.cluster.map(|(node_id, config)| MemberOptions {
@@ -498,6 +508,7 @@ impl Log {
             corruption_policy: CorruptionPolicy::default(),
             disk_quota: None,
             disk_reserve_bytes: DEFAULT_RESERVE_BYTES,
+            journal: JournalConfig::new(),
             groups: GroupConfig::new(),
             seed: None,
             cluster: None,

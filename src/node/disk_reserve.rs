@@ -22,7 +22,7 @@ use crate::error::{Error, Result, is_out_of_space};
 use crate::storage::{BootId, DirEntry, LockMode, Storage, StorageFile, StorageLock};
 use crate::sync::Mutex;
 use crate::types::Timestamp;
-use crate::{metrics, mutants, trace};
+use crate::{journal, metrics, mutants, trace};
 
 const FILE_NAME: &str = "reserve.taffrail";
 /// Creating an internal topic takes about 1 MiB, and a log has two of them.
@@ -33,7 +33,7 @@ const FIRST_RELEASE_BYTES: u64 = 16 << 10;
 /// Determines how much of the reserve an operation may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Priority {
-    /// The records and directories of ordinary topics, indexes and preallocation use none of it.
+    /// The records and directories of ordinary topics, indexes, preallocation and the journal use none of it.
     Low,
     /// Internal topics, producer snapshots and compaction output may use all but a sixteenth.
     Medium,
@@ -47,6 +47,7 @@ impl Priority {
         let directory = path.parent().unwrap_or(path);
         match path.extension().and_then(OsStr::to_str) {
             Some("index" | "timeindex") => Self::Low,
+            Some("taffrail") if journal::FILE_NAMES.iter().any(|name| path.as_os_str() == *name) => Self::Low,
             Some("log") => Self::of_partition(directory),
             Some("tmp" | "txnindex") if !path.to_string_lossy().ends_with(".snapshot.tmp") => Self::High,
             _ => Self::Medium,
@@ -170,9 +171,18 @@ impl DiskReserve {
 
     /// Runs `operation`, and retries it with space from the reserve for as long as the disk is full.
     fn run<T>(&self, priority: Priority, operation: impl Fn() -> io::Result<T>) -> io::Result<T> {
+        self.retry(priority, operation, is_out_of_space)
+    }
+
+    fn retry<T, E>(
+        &self,
+        priority: Priority,
+        operation: impl Fn() -> std::result::Result<T, E>,
+        is_disk_full: impl Fn(&E) -> bool,
+    ) -> std::result::Result<T, E> {
         let mut result = operation();
         let (mut guard, mut bytes) = (None, FIRST_RELEASE_BYTES);
-        while priority != Priority::Low && result.as_ref().is_err_and(is_out_of_space) {
+        while priority != Priority::Low && result.as_ref().is_err_and(&is_disk_full) {
             guard.get_or_insert_with(|| self.resize_lock.lock());
             if mutants::is_enabled(mutants::UNUSED_DISK_RESERVE) || !self.release(bytes, priority).unwrap_or(false) {
                 break;
@@ -181,6 +191,12 @@ impl DiskReserve {
             bytes = bytes.saturating_mul(2);
         }
         result
+    }
+
+    /// Runs a repeatable operation that restores acknowledged records, with as much of the reserve as an internal topic
+    /// may use.
+    pub(super) fn run_recovery(&self, operation: impl Fn(&dyn Storage) -> Result<()>) -> Result<()> {
+        self.retry(Priority::Medium, || operation(&*self.storage), Error::is_disk_full)
     }
 
     /// Shrinks the file by up to `bytes`. Returns `false` if nothing is left for `priority`.

@@ -1,4 +1,5 @@
-//! Syncs the appends that no caller waits for, at each partition's flush deadline or on request.
+//! Syncs the appends that no caller waits for, at each partition's flush deadline or on request. Also runs the
+//! journal's checkpoints.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -8,6 +9,7 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, Sender, unbounded};
 
 use crate::clock::{Clock, MonotonicTime};
+use crate::journal::Journal;
 use crate::partition::{FlushListener, Partition, WeakPartition};
 use crate::sync::Mutex;
 
@@ -18,7 +20,7 @@ pub(super) struct FlushQueue {
     receiver: Receiver<FlushMessage>,
     /// Flushes that [`Self::tick`] received before their deadline.
     pending: Mutex<PendingFlushes>,
-    /// The number of [`FlushMessage::Request`]s in the channel.
+    /// The number of [`FlushMessage::Request`]s in the channel, plus one during a checkpoint.
     request_count: Arc<AtomicUsize>,
 }
 
@@ -28,6 +30,24 @@ impl FlushQueue {
         Self { sender, receiver, pending: Mutex::new(PendingFlushes::default()), request_count: Arc::default() }
     }
 
+    /// Returns a function that queues a checkpoint of `journal`.
+    pub(super) fn checkpoint_requester(&self, journal: Weak<Journal>) -> Box<dyn Fn() + Send + Sync> {
+        let (sender, request_count) = (self.sender.clone(), Arc::clone(&self.request_count));
+        Box::new(move || {
+            request_count.fetch_add(1, Ordering::AcqRel);
+            drop(sender.send(FlushMessage::Checkpoint(Weak::clone(&journal))));
+        })
+    }
+
+    /// Syncs one segment and queues the rest of the checkpoint again, so that it does not delay other flushes.
+    fn continue_checkpoint(&self, journal: Weak<Journal>) {
+        if journal.upgrade().is_some_and(|journal| journal.checkpoint_one()) {
+            drop(self.sender.send(FlushMessage::Checkpoint(journal)));
+        } else {
+            self.request_count.fetch_sub(1, Ordering::AcqRel);
+        }
+    }
+
     /// Runs the flushes whose deadline has passed. Must not be used with flush threads: it would take their messages.
     pub(super) fn tick(&self, now: MonotonicTime) {
         loop {
@@ -35,6 +55,7 @@ impl FlushQueue {
                 match message {
                     FlushMessage::Partition(flusher) => self.pending.lock().schedule(flusher, now),
                     FlushMessage::Request(flusher) => flusher.run_request(),
+                    FlushMessage::Checkpoint(journal) => self.continue_checkpoint(journal),
                     FlushMessage::Stop => break,
                 }
             }
@@ -76,6 +97,7 @@ impl FlushQueue {
             match message {
                 Some(FlushMessage::Partition(flusher)) => pending.schedule(flusher, clock.monotonic()),
                 Some(FlushMessage::Request(flusher)) => flusher.run_request(),
+                Some(FlushMessage::Checkpoint(journal)) => self.continue_checkpoint(journal),
                 Some(FlushMessage::Stop) => return,
                 None => {}
             }
@@ -88,6 +110,8 @@ enum FlushMessage {
     Partition(Arc<PartitionFlusher>),
     /// A request to sync the partition immediately. At most one request per partition is queued.
     Request(Arc<PartitionFlusher>),
+    /// A request to continue the journal's checkpoint. At most one is queued.
+    Checkpoint(Weak<Journal>),
     Stop,
 }
 

@@ -6,21 +6,24 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use super::disk_reserve::DiskReserve;
 use super::environment::Environment;
 use super::flush_queue::{FlushQueue, PartitionFlusher};
+use super::journal_replay::replay_journal;
 use super::local_topics::{LocalTopics, Route, Topic, Topics};
 use super::log_cleaner::LogCleaner;
 use super::log_dir::LogDir;
 use super::metrics::LogMetrics;
 use super::scheduler::Scheduler;
-use crate::config::{CleanerConfig, CorruptionPolicy, DiskQuota, PartitionConfig};
+use crate::config::{CleanerConfig, CorruptionPolicy, DiskQuota, JournalConfig, PartitionConfig};
 use crate::controller::{MetadataImage, TopicImage, is_internal};
 use crate::error::{CloseReason, Error, Result};
+use crate::journal::Journal;
 use crate::partition::{LogContext, OffsetCheckpoints, Partition, QuotaShare, QuotaUsage, SYNC_FAILED_FILE};
 use crate::storage::checkpoint::skip_if_disk_full;
+use crate::trace;
 use crate::types::{Offset, TopicId, TopicPartition};
 
 /// The error for each topic whose partitions could not be updated to match the metadata, by topic name.
@@ -42,6 +45,7 @@ pub(crate) struct LogManager {
     needs_recovery: AtomicBool,
     topics: Arc<LocalTopics>,
     flush_queue: Arc<FlushQueue>,
+    journal: Arc<Journal>,
     cleaner: Arc<LogCleaner>,
     corruption_policy: CorruptionPolicy,
     quota: Option<Arc<QuotaUsage>>,
@@ -53,6 +57,7 @@ pub(crate) struct LogManager {
 pub(super) struct LogManagerOptions {
     pub(super) cleaner: CleanerConfig,
     pub(super) corruption_policy: CorruptionPolicy,
+    pub(super) journal: JournalConfig,
     pub(super) quota: Option<DiskQuota>,
     pub(super) reserve: Arc<DiskReserve>,
 }
@@ -66,9 +71,13 @@ impl LogManager {
         metadata_partition: Option<Partition>,
         options: LogManagerOptions,
     ) -> Self {
-        let LogManagerOptions { cleaner, corruption_policy, quota, reserve } = options;
+        let LogManagerOptions { cleaner, corruption_policy, journal, quota, reserve } = options;
         let topics = Arc::new(LocalTopics::new(Arc::clone(&env), Arc::clone(&scheduler)));
         let flush_queue = Arc::new(FlushQueue::new());
+        let journal = Arc::new_cyclic(|weak| {
+            let requester = flush_queue.checkpoint_requester(Weak::clone(weak));
+            Journal::new(Arc::clone(&log_dir.storage), &log_dir.directory, journal, env.next_seed(), requester)
+        });
         let cleaner = Arc::new(LogCleaner::new(Arc::clone(&env), Arc::clone(&topics), cleaner));
         let metrics = LogMetrics::new(Arc::clone(&topics));
         Self {
@@ -80,6 +89,7 @@ impl LogManager {
             needs_recovery: AtomicBool::new(false),
             topics,
             flush_queue,
+            journal,
             cleaner,
             corruption_policy,
             quota: quota.map(|quota| Arc::new(QuotaUsage::new(quota))),
@@ -137,6 +147,18 @@ impl LogManager {
     /// Returns the number of open files, if the storage backend reports it.
     pub(crate) fn open_files(&self) -> Option<usize> {
         self.log_dir.storage.open_file_count()
+    }
+
+    /// Replays and removes the journal of the previous run, which allows this run to use a new one. Call this before
+    /// opening any partition other than the metadata log.
+    pub(super) fn start_journal(&self) {
+        let reserve = Some(&*self.reserve);
+        match replay_journal(&self.log_dir, reserve, &|markers, replay| self.scheduler.parallel_map(markers, replay)) {
+            Ok(()) => self.journal.enable(),
+            Err(error) => trace::warn(&self.log_dir.directory, || {
+                format!("failed to replay the journal, which stays disabled until the log is opened again: {error}")
+            }),
+        }
     }
 
     /// Checkpoints the recovered partitions, then deletes the files left over from any earlier use of a partition
@@ -300,12 +322,12 @@ impl LogManager {
         self.log_dir.unlock();
     }
 
-    /// Closes every partition, even if some fail.
+    /// Closes every partition, even if some fail, and then the journal.
     fn close_partitions(&self, reason: CloseReason) -> Result<()> {
         let topics = self.topics.snapshot();
         let partitions: Vec<_> = self.all_partitions(&topics).collect();
         let results = self.scheduler.parallel_map(&partitions, |partition| partition.close_with_reason(reason));
-        results.into_iter().collect()
+        results.into_iter().chain([self.journal.close()]).collect()
     }
 
     fn all_partitions<'a>(&'a self, topics: &'a Topics) -> impl Iterator<Item = &'a Partition> {
@@ -384,6 +406,7 @@ impl LogManager {
             .in_log(context)
             .open()?;
         flusher.attach(&partition);
+        partition.set_journal(&self.journal);
         if let Some(usage) = &self.quota {
             partition.set_quota(QuotaShare::new(usage, is_internal(&name.topic)));
         }

@@ -13,7 +13,7 @@
 //! | [`MetadataCache`] | the committed cluster metadata, without partition handles |
 //! | [`LocalTopics`] | the route to each partition: its leader and any local replica |
 //! | [`Router`] | requests to and from other nodes |
-//! | [`LogManager`] | the log directory, checkpoints, the flush queue, the log cleaner and metrics |
+//! | [`LogManager`] | the log directory, checkpoints, the journal, the flush queue, the log cleaner and metrics |
 //! | [`ReplicaManager`] | in a cluster, the roles of the local replicas, fetch sessions and ISR changes |
 //! | [`ControllerClient`] | the controller and applying its metadata: [`StandaloneController`] or [`ClusterMember`] |
 //! | [`ReadService`] | fetches, offset lookups and statistics for the partitions that this node leads |
@@ -77,6 +77,7 @@ mod group_client;
 mod group_coordinator;
 mod group_messages;
 mod internal_topics;
+mod journal_replay;
 mod kafka_import;
 mod local_topics;
 mod log_cleaner;
@@ -194,7 +195,7 @@ impl Node {
     /// Opens a log directory, creating it if necessary.
     ///
     /// 1. Validate and lock the directory, and check `meta.properties`.
-    /// 2. Delete the clean-shutdown file, and load the checkpoints and the cluster metadata.
+    /// 2. Delete the clean-shutdown file, load the checkpoints and the cluster metadata, and replay the journal.
     /// 3. Finish pending deletions, recover the known partitions, and import unknown ones.
     /// 4. Save the checkpoints, then delete the files left over from using a partition outside a log.
     /// 5. Load the coordinators and start the background threads.
@@ -220,10 +221,12 @@ impl Node {
             LogManagerOptions {
                 cleaner: options.cleaner,
                 corruption_policy: options.corruption_policy,
+                journal: options.journal,
                 quota: options.disk_quota,
                 reserve,
             },
         );
+        log_manager.start_journal();
         let (log_manager, metadata) = (Arc::new(log_manager), Arc::new(MetadataCache::new()));
         let mode = match mode {
             StartupMode::Standalone(controller) => ControllerMode::Standalone(Box::new(StandaloneController::new(
@@ -543,6 +546,7 @@ impl Node {
         let options = NodeOptions {
             disk_quota: None,
             disk_reserve_bytes: 0,
+            journal: crate::config::JournalConfig::new(),
             directory,
             storage,
             clock,
@@ -586,6 +590,7 @@ mod tests {
             let options = NodeOptions {
                 disk_quota: None,
                 disk_reserve_bytes: 0,
+                journal: crate::config::JournalConfig::new(),
                 directory: "/log".into(),
                 storage: MemoryStorage::new(1).shared(),
                 clock: Arc::clone(&clock),

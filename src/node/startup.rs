@@ -9,7 +9,7 @@ use super::environment::mix_seed;
 use super::log_dir::{LogDir, METADATA_DIR, NODE_STATE_FILE, check_meta_properties};
 use super::metadata_log::MetadataLog;
 use crate::clock::Clock;
-use crate::config::{CleanerConfig, ClusterConfig, CorruptionPolicy, DiskQuota, GroupConfig};
+use crate::config::{CleanerConfig, ClusterConfig, CorruptionPolicy, DiskQuota, GroupConfig, JournalConfig};
 use crate::controller::check_cluster_id;
 use crate::error::{Error, LogDirProblem, Result};
 use crate::partition::{OffsetCheckpoints, Partition};
@@ -31,6 +31,7 @@ pub(crate) struct NodeOptions {
     pub(crate) corruption_policy: CorruptionPolicy,
     pub(crate) disk_quota: Option<DiskQuota>,
     pub(crate) disk_reserve_bytes: u64,
+    pub(crate) journal: JournalConfig,
     pub(crate) groups: GroupConfig,
     pub(crate) seed: u64,
     /// `None` for a standalone log.
@@ -71,6 +72,7 @@ impl Startup {
         let NodeOptions { directory, storage, clock, member, .. } = options;
         options.cleaner.validate()?;
         options.groups.validate()?;
+        options.journal.validate()?;
         member.iter().try_for_each(|member| member.quorum.validate(member.node_id, &member.config))?;
         options.disk_quota.as_ref().map_or(Ok(()), DiskQuota::validate)?;
         let (log_dir, meta) = lock_directory(options, member.as_ref().map(|member| (member.node_id, &member.config)))?;

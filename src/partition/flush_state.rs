@@ -1,14 +1,15 @@
 //! Tracks how much of the log is synced and when the next flush is due. Performs no I/O.
 
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
 
 use super::published::PublishedState;
 use super::settings::AtomicSettings;
 use crate::clock::{Clock, MonotonicTime};
+use crate::journal::{Journal, JournalClient};
 use crate::segment::SegmentReader;
-use crate::sync::GroupCommit;
+use crate::sync::{GroupCommit, RwLock};
 use crate::types::Offset;
 
 /// The sync progress of a partition, accessible without the writer lock.
@@ -18,12 +19,23 @@ pub(super) struct FlushState {
     unsynced_since: AtomicU64,
     /// Notified when the flush timer starts.
     listener: Option<Arc<dyn FlushListener>>,
+    journal: OnceLock<JournalHandle>,
+    /// Held shared while the active segment is synced outside the writer lock, until any failure has poisoned the
+    /// partition. Its holder must not acquire the writer lock.
+    segment_syncs: RwLock<()>,
     /// Whether the `PartitionFlags` have a change that is not yet on disk.
     dirty_flags: AtomicBool,
     reopen_count: AtomicU64,
     clock: Arc<dyn Clock>,
     settings: Arc<AtomicSettings>,
     published: Arc<PublishedState>,
+}
+
+/// The log's journal, and the partition's identity in it.
+pub(super) struct JournalHandle {
+    pub(super) journal: Arc<Journal>,
+    pub(super) key: u64,
+    client: Weak<dyn JournalClient>,
 }
 
 /// Receives a notification when a partition needs a flush.
@@ -49,6 +61,8 @@ pub(super) struct PendingSync {
     /// Set if the directory needs a sync. Holds the active segment's base offset and a deletion counter, so it changes
     /// whenever a segment is created or deleted.
     pub(super) directory_version: Option<(Offset, u64)>,
+    /// Whether the partition has a journal marker, so that a checkpoint of the journal may sync it at the same time.
+    pub(super) uses_journal: bool,
 }
 
 impl FlushState {
@@ -63,6 +77,8 @@ impl FlushState {
             group_commit: GroupCommit::new(synced_offset.0),
             unsynced_since: AtomicU64::new(0),
             listener,
+            journal: OnceLock::new(),
+            segment_syncs: RwLock::new(()),
             dirty_flags: AtomicBool::new(false),
             reopen_count: AtomicU64::new(0),
             clock: Arc::clone(clock),
@@ -73,6 +89,37 @@ impl FlushState {
 
     pub(super) fn group_commit(&self) -> &GroupCommit {
         &self.group_commit
+    }
+
+    /// Lets `journal` commit the partition's appends from now on.
+    pub(super) fn set_journal(&self, journal: Arc<Journal>, client: Weak<dyn JournalClient>) {
+        self.journal.get_or_init(|| JournalHandle { key: journal.new_key(), journal, client });
+    }
+
+    pub(super) fn journal(&self) -> Option<&JournalHandle> {
+        self.journal.get()
+    }
+
+    /// Offers the unsynced appends to the journal's next commit.
+    pub(super) fn offer_to_journal(&self) {
+        if let Some(JournalHandle { journal, key, client }) = self.journal() {
+            journal.add_waiting(*key, Weak::clone(client));
+        }
+    }
+
+    /// Marks a sync of the active segment as in progress until the guard is dropped. Call this under the writer lock.
+    pub(super) fn begin_segment_sync(&self) -> impl Sized {
+        self.segment_syncs.read()
+    }
+
+    pub(super) fn is_syncing_segment(&self) -> bool {
+        self.segment_syncs.try_write().is_none()
+    }
+
+    /// Waits for the syncs of the active segment that are in progress. The operating system may report a failure to only
+    /// one of several concurrent syncs, so a successful one proves nothing until the others have finished.
+    pub(super) fn wait_for_segment_syncs(&self) {
+        drop(self.segment_syncs.write());
     }
 
     /// Returns the group commit generation, which changes on truncation and reopen.
@@ -116,6 +163,7 @@ impl FlushState {
     pub(super) fn start_timer(&self) {
         if self.unsynced_since.load(Ordering::Relaxed) == 0 {
             self.set_timer();
+            self.offer_to_journal();
             if let Some(listener) = &self.listener {
                 listener.on_flush_needed();
             }
@@ -133,7 +181,16 @@ impl FlushState {
         self.unsynced_since.store(self.clock.monotonic().0.saturating_add(1), Ordering::Release);
     }
 
+    /// Stops the flush timer, and withdraws the partition from the journal's next commit.
     pub(super) fn clear_timer(&self) {
+        self.clear_timer_for_journal_commit();
+        if let Some(JournalHandle { journal, key, .. }) = self.journal() {
+            journal.remove_waiting(*key);
+        }
+    }
+
+    /// Stops the flush timer of a partition that a commit has already removed from the waiting ones.
+    pub(super) fn clear_timer_for_journal_commit(&self) {
         self.unsynced_since.store(0, Ordering::Release);
     }
 

@@ -4,14 +4,18 @@
 //! and, if needed, the directory. The high watermark advances afterwards. The recovery point never passes the synced
 //! offset.
 //!
+//! Inside a log, a small tail is first offered to the journal, which can make it durable together with those of other
+//! partitions. The synced offset then covers it, although the segment is synced only later.
+//!
 //! The *group commit* lets concurrent waiters share one fsync. Each truncation or reopen starts a new *generation* of
 //! it. Offsets can be reused afterwards, so a request to sync names both an offset and the generation in which that
 //! offset was observed.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::flush_state::{FlushState, PendingSync};
+use super::flush_state::{FlushState, JournalHandle, PendingSync};
 use super::handles::Handles;
 use super::health::Health;
 use super::high_watermark::HighWatermark;
@@ -21,6 +25,7 @@ use super::settings::AtomicSettings;
 use super::snapshot_files;
 use super::writer::Writer;
 use crate::error::{Error, Result};
+use crate::journal::{JournalClient, Tail};
 use crate::sync::Mutex;
 use crate::trace;
 use crate::types::Offset;
@@ -83,11 +88,39 @@ impl Flusher {
         if self.state.has_dirty_flags() {
             self.flush_flags_before_sync()?;
         }
+        self.try_journal_commit(offset, generation);
         let publish = |end| {
             self.on_synced(Offset(end));
             self.published.notify();
         };
-        self.state.group_commit().sync_to(offset.0, generation, || self.run_sync(), publish, || self.writer.lock())
+        let sync = || self.run_sync().map(|synced| synced.end.0);
+        self.state.group_commit().sync_to(offset.0, generation, sync, publish, || self.writer.lock())
+    }
+
+    /// Makes the records below `offset` durable through the journal, if that is possible and worthwhile.
+    fn try_journal_commit(&self, offset: Offset, generation: u64) {
+        let Some(JournalHandle { journal, key, .. }) = self.state.journal() else { return };
+        let is_done = || self.state.synced_offset() >= offset || self.state.generation() != generation;
+        if !is_done() && journal.is_in_demand() && self.writer.lock().can_journal() {
+            journal.commit(*key, is_done);
+        }
+    }
+
+    /// Publishes a sync that ran outside the group commit.
+    fn publish_synced(&self, end: Offset, generation: u64) {
+        if self.state.group_commit().publish_synced(end.0, generation, || self.on_synced(end)) {
+            self.published.notify();
+        } else {
+            self.resume_timer();
+        }
+    }
+
+    /// Starts the flush timer again after a sync that had stopped it was abandoned.
+    fn resume_timer(&self) {
+        let _writer = self.writer.lock();
+        if self.needs_flush() && self.health.check_open().is_ok() {
+            self.state.start_timer();
+        }
     }
 
     /// Writes pending changes to the `PartitionFlags`. This happens before the sync, because any failure during the
@@ -152,19 +185,26 @@ impl Flusher {
         }
     }
 
-    /// Syncs everything written so far and returns the synced offset.
-    fn run_sync(&self) -> Result<u64> {
-        let mut pending = {
+    /// Syncs everything written so far in the partition's own files, and returns what was synced.
+    fn run_sync(&self) -> Result<PendingSync> {
+        let (mut pending, in_progress) = {
             let mut writer = self.writer.lock();
             self.health.check_writable()?;
-            writer.prepare_sync()?
+            (writer.prepare_sync()?, self.state.begin_segment_sync())
         };
         self.sync_pending(&mut pending)?;
+        drop(in_progress);
+        if pending.uses_journal {
+            self.state.wait_for_segment_syncs();
+            self.health.check_open()?;
+        }
         self.sync_count.fetch_add(1, Ordering::Relaxed);
-        if !pending.sealed.is_empty() || !pending.snapshots.is_empty() || pending.directory_version.is_some() {
+        let has_other_files =
+            !pending.sealed.is_empty() || !pending.snapshots.is_empty() || pending.directory_version.is_some();
+        if has_other_files || pending.uses_journal {
             self.writer.lock().complete_sync(&pending);
         }
-        Ok(pending.end.0)
+        Ok(pending)
     }
 
     /// Syncs the unsynced sealed segments outside the writer lock and advances the recovery point. Returns the number
@@ -205,5 +245,41 @@ impl Flusher {
             self.dir.sync_directory().map_err(|error| self.health.poison(error))?;
         }
         Ok(())
+    }
+}
+
+impl JournalClient for Flusher {
+    fn directory(&self) -> &Path {
+        &self.dir.path
+    }
+
+    fn begin_commit(&self) -> Option<Tail> {
+        // Waiting for the lock would let one slow partition delay all the others.
+        let Some(mut writer) = self.writer.try_lock() else {
+            self.state.offer_to_journal();
+            return None;
+        };
+        self.health.check_open().ok()?;
+        writer.take_journal_tail()
+    }
+
+    fn finish_commit(&self, end: Offset, generation: u64, is_durable: bool) {
+        if is_durable {
+            self.sync_count.fetch_add(1, Ordering::Relaxed);
+            self.publish_synced(end, generation);
+        } else {
+            self.writer.lock().abandon_journal_tail();
+            self.resume_timer();
+        }
+    }
+
+    fn sync_segment(&self) -> bool {
+        if !self.writer.lock().has_journal_only_records() {
+            return true;
+        }
+        if self.state.has_dirty_flags() && self.flush_flags_before_sync().is_err() {
+            return false;
+        }
+        self.run_sync().map(|synced| self.publish_synced(synced.end, synced.generation)).is_ok()
     }
 }

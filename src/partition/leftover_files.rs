@@ -25,6 +25,7 @@ use super::partition_dir::{
 };
 use super::snapshot_files::SnapshotFiles;
 use crate::error::{Error, Result};
+use crate::journal::Marker;
 use crate::record::header::{BatchHeader, HEADER_BYTES};
 use crate::segment::Segment;
 use crate::storage::{DirEntry, Storage};
@@ -41,6 +42,7 @@ pub(super) struct DirectoryContents {
     pub(super) snapshots: SnapshotFiles,
     pub(super) has_flags: bool,
     pub(super) has_failed_sync: bool,
+    pub(super) journal_markers: Vec<Marker>,
 }
 
 /// Removes leftover files, completes any interrupted swap, and returns the remaining files.
@@ -84,6 +86,7 @@ pub(super) fn clean_up_directory(
         segment_files,
         has_flags,
         has_failed_sync,
+        journal_markers: Marker::find(&dir.path, &entries),
         snapshots: SnapshotFiles::from_entries(&entries),
     })
 }

@@ -34,7 +34,7 @@ pub(super) struct LocalLog {
     failed_deletes: Vec<Arc<SegmentReader>>,
     /// Makes the `.<n>.deleted` file names unique.
     delete_sequence: u64,
-    /// The number of bytes appended since the partition was opened.
+    /// The number of bytes appended since the partition was opened, or since [`Self::restart_preallocation`].
     appended_bytes: u64,
     /// The log end offset that maintenance last saw, and the time it first saw that value.
     last_activity: (Offset, MonotonicTime),
@@ -194,6 +194,11 @@ impl LocalLog {
             return Err(self.health.poison(error));
         }
         Ok(())
+    }
+
+    /// Makes the preallocation grow from zero again, after a sync that had no use for it.
+    pub(super) const fn restart_preallocation(&mut self) {
+        self.appended_bytes = 0;
     }
 
     /// Leaves the sync of the active segment, which has just been sealed, to a later flush.

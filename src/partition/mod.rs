@@ -38,6 +38,7 @@ mod index_verifier;
 mod integrity;
 mod integrity_check;
 mod internal_api;
+mod journal_state;
 mod leftover_files;
 mod local_log;
 mod log_start;
@@ -300,10 +301,11 @@ impl Partition {
 /// Cleaner                  compaction rounds and failures
 /// RetentionManager         how far the log start offset advances
 /// Flusher                  syncs outside the writer lock
-/// Writer                   every change to the log; the writer lock guards it and its three parts:
+/// Writer                   every change to the log; the writer lock guards it and its four parts:
 ///   LocalLog                 segment files
 ///   MetadataStore            leader epochs, flags, cleaner checkpoint
 ///   ProducerStateManager     producer validation, snapshots, aborted transactions
+///   JournalState             the records that are durable only in the log's journal
 /// Role                     leader or follower, if the partition is replicated
 /// Health                   open, poisoned or closed
 /// HighWatermark            how far the high watermark and last stable offset advance

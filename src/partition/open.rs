@@ -22,6 +22,7 @@ use crate::config::{CleanerConfig, CorruptionPolicy, HighWatermarkMode, Partitio
 #[cfg(doc)]
 use crate::error::Error;
 use crate::error::Result;
+use crate::journal::Journal;
 use crate::segment::SegmentConfig;
 use crate::storage::{FileStorage, Storage};
 use crate::types::TopicId;
@@ -211,11 +212,16 @@ impl Partition {
     /// Stages the partition's current offsets in the log's checkpoints, for the log to save.
     pub(crate) fn stage_checkpoints(&self) -> Result<()> {
         let dir = &self.inner.dir;
-        dir.stage_checkpoint(CheckpointKind::RecoveryPoint, self.inner.flusher.state().recovery_point())?;
+        dir.stage_checkpoint(CheckpointKind::RecoveryPoint, self.inner.writer.lock().recovery_point())?;
         dir.stage_checkpoint(CheckpointKind::LogStart, self.log_start_offset())?;
         let cleaned = self.inner.writer.lock().metadata().cleaned_offset;
         cleaned.map_or(Ok(()), |cleaned| dir.stage_checkpoint(CheckpointKind::Cleaner, cleaned))?;
         dir.stage_checkpoint(CheckpointKind::HighWatermark, self.high_watermark())
+    }
+
+    /// Lets the log's journal make the partition's appends durable.
+    pub(crate) fn set_journal(&self, journal: &Arc<Journal>) {
+        self.inner.flusher.state().set_journal(Arc::clone(journal), Arc::downgrade(&self.inner.flusher) as _);
     }
 
     /// Counts the partition's size towards a quota until it is closed.

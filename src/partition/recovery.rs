@@ -1,7 +1,7 @@
 //! Loads a partition from disk and recovers it after a crash, like Kafka's `LogLoader`.
 //!
-//! 1. Clean up leftover files, then read the checkpoints, leader epochs and flags. Compare the segments with the
-//!    manifest.
+//! 1. Clean up leftover files and replay any entries in the log's journal. Then read the checkpoints, leader epochs and
+//!    flags, and compare the segments with the manifest.
 //! 2. Verify every batch from the recovery point onwards. After a clean shutdown, check only the active segment from
 //!    its last index entry.
 //! 3. Truncate any incomplete write at the end of the active segment, and delete segments below the log start offset.
@@ -17,7 +17,7 @@
 //! - All other corrupt ranges are reported and left in place. Reads fail there and can resume after them.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::corruption_tracker::Handling;
@@ -39,9 +39,11 @@ use crate::clock::Clock;
 use crate::config::{CorruptionPolicy, Durability, HighWatermarkMode, PartitionConfig};
 use crate::epochs::LeaderEpochCache;
 use crate::error::{Corruption, Error, Result};
+use crate::journal::{JournalContents, Marker};
 use crate::mutants;
 use crate::segment::{InvalidTail, Segment, SegmentConfig, SegmentReader};
 use crate::storage::checkpoint::{lacked_space, skip_if_disk_full};
+use crate::storage::directory::parent_of;
 use crate::trace;
 use crate::types::{LeaderEpoch, Offset};
 
@@ -156,18 +158,35 @@ impl LogLoader<'_> {
         self.finish(state, verified_from, (end, synced, cleaned))
     }
 
-    /// Removes leftover files. In a directory that is being imported, also splits segments whose offsets overflow.
+    /// Removes leftover files and replays the journal. In a directory that is being imported, also splits segments whose
+    /// offsets overflow.
     fn prepare_directory(&mut self) -> Result<DirectoryContents> {
         loop {
             let mut replaced = BTreeSet::new();
             let result = clean_up_directory(self.dir, &mut replaced, &|base, len| self.open_segment(base, len));
             self.replaced.append(&mut replaced);
             let mut contents = result?;
+            if !contents.journal_markers.is_empty() {
+                self.replay_journal(&contents.journal_markers)?;
+                continue;
+            }
             let is_import = self.open_segments.is_empty() && !contents.has_flags;
             if !is_import || !segment_split::split_next(self.dir, &mut contents, self.segment_config)? {
                 return Ok(contents);
             }
         }
+    }
+
+    /// Replays this partition's entries. A log replays those of all partitions when it starts, so this is needed only if
+    /// that failed, on a reopen, and for a partition that is opened without its log.
+    fn replay_journal(&self, markers: &[Marker]) -> Result<()> {
+        let storage = &*self.dir.storage;
+        let contents = JournalContents::read(storage, parent_of(&self.dir.path).unwrap_or(Path::new(".")), markers)?;
+        let open_file = |base| {
+            let is_current = |reader: &&Arc<SegmentReader>| reader.base_offset() == base && !reader.is_deleted();
+            self.open_segments.iter().find(is_current).map(|reader| Arc::clone(reader.log_file()))
+        };
+        markers.iter().try_for_each(|marker| contents.replay(storage, marker, &open_file))
     }
 
     /// Returns whether new records must skip the offsets lost from the end of the log, so that the lost records can

@@ -27,6 +27,7 @@ use super::flush_state::{FlushState, PendingSync};
 use super::handles::Handles;
 use super::health::Health;
 use super::high_watermark::HighWatermark;
+use super::journal_state::JournalState;
 use super::local_log::{LocalLog, LocalLogFiles};
 use super::metadata_store::{LogMetadata, MetadataStore};
 use super::offset_checkpoints::CheckpointKind;
@@ -44,6 +45,7 @@ use crate::clock::{Clock, ClockReading, MonotonicTime};
 use crate::config::PartitionConfig;
 use crate::epochs::LeaderEpochCache;
 use crate::error::{Error, Result};
+use crate::journal::{MAX_TAIL_BYTES, Tail};
 use crate::mutants;
 use crate::record::header::{self, BatchHeader};
 use crate::segment::{Segment, SegmentConfig, SegmentReader};
@@ -63,6 +65,7 @@ pub(super) struct Writer {
     log: LocalLog,
     metadata: MetadataStore,
     producers: ProducerStateManager,
+    journal: JournalState,
     quota: Option<QuotaShare>,
     rewind_count: u64,
     /// The base offsets of the segments whose files were replaced during a reopen that then failed. The next attempt
@@ -103,6 +106,7 @@ impl Writer {
             log: LocalLog::new(handles, segment_files, &config, now),
             metadata: MetadataStore::new(handles, metadata),
             producers: ProducerStateManager::new(handles, producer_files, now),
+            journal: JournalState::default(),
             config,
             quota: None,
             rewind_count: 0,
@@ -397,13 +401,14 @@ impl Writer {
             // Sync if the log can have offset gaps. Recovery would mistake the lost tail of a sealed segment for a gap
             // left by compaction, and the replica would rejoin the ISR without those records.
             let could_hide_loss = self.settings.is_replicated() && !self.published.view().contiguous;
-            if self.settings.requires_sync() || could_hide_loss {
+            if self.settings.requires_sync() || could_hide_loss || self.has_journal_only_records() {
                 self.sync_before_roll()?;
             } else {
                 self.log.defer_active_sync();
             }
         }
         self.producers.write_snapshot(self.metadata.flags());
+        self.journal.set_tail_start(0);
         self.log.start_segment(base, self.settings.requires_sync())?;
         self.record_segments();
         Ok(())
@@ -432,7 +437,7 @@ impl Writer {
     fn sync_before_roll(&mut self) -> Result<()> {
         let end = self.published.log_end();
         self.flush_flags()?;
-        self.log.sync_segments().map_err(|error| self.health.poison(error))?;
+        self.sync_segments()?;
         if self.flush.synced_offset() < end && self.log.unsynced_directory_version().is_some() {
             // Segments may have been created before syncs became required.
             self.dir.sync_directory().map_err(|error| self.health.poison(error))?;
@@ -449,12 +454,32 @@ impl Writer {
         self.metadata.flush_flags()
     }
 
+    /// Syncs all segments under the writer lock. A failure poisons the partition.
+    fn sync_segments(&mut self) -> Result<()> {
+        self.log.sync_segments().map_err(|error| self.health.poison(error))?;
+        if self.journal.has_marker() {
+            self.flush.wait_for_segment_syncs();
+            self.health.check_open()?;
+            self.journal.mark_synced(self.published.log_end());
+        }
+        Ok(())
+    }
+
+    /// Returns the offset below which the segments themselves are synced.
+    pub(super) fn recovery_point(&self) -> Offset {
+        self.flush.recovery_point().min(self.journal.journal_only_start().unwrap_or(Offset::MAX))
+    }
+
     /// Collects the files to sync, and extends the preallocation so that the same fsync covers it.
     pub(super) fn prepare_sync(&mut self) -> Result<PendingSync> {
-        if self.settings.requires_sync() {
+        if self.journal.tail_bytes(self.log.active()) > MAX_TAIL_BYTES {
+            // Writing zeros ahead of this much data costs more than it saves.
+            self.log.restart_preallocation();
+        } else if self.settings.requires_sync() {
             self.log.preallocate()?;
         }
         self.flush_flags().map_err(|error| self.health.poison(error))?;
+        self.journal.set_tail_start(self.active_size());
         self.flush.clear_timer();
         Ok(self.pending_sync(self.published.log_end(), Some(Arc::clone(self.log.active()))))
     }
@@ -474,6 +499,7 @@ impl Writer {
             snapshots: self.producers.unsynced_snapshots(),
             active,
             directory_version: self.log.unsynced_directory_version(),
+            uses_journal: self.journal.has_marker(),
         }
     }
 
@@ -487,7 +513,61 @@ impl Writer {
             return false;
         }
         self.log.mark_synced(pending);
+        self.journal.mark_synced(pending.end);
         true
+    }
+
+    // The journal
+
+    pub(super) fn has_journal_only_records(&self) -> bool {
+        self.journal.journal_only_start().is_some()
+    }
+
+    /// Returns whether one journal entry would make the log durable, because only a small tail of the active segment is
+    /// unsynced.
+    pub(super) fn can_journal(&self) -> bool {
+        let (Some(handle), active) = (self.flush.journal(), self.log.active()) else { return false };
+        self.settings.requires_sync()
+            && self.journal.tail_bytes(active) <= handle.journal.max_tail_bytes()
+            && !active.is_txn_index_dirty()
+            && !self.flush.has_dirty_flags()
+            && self.log.unsynced_sealed().is_empty()
+            && self.log.unsynced_directory_version().is_none()
+            && self.producers.unsynced_snapshots().is_empty()
+            // The tail starts where that sync ends, so it must not be acknowledged before that sync has succeeded.
+            && !self.flush.is_syncing_segment()
+    }
+
+    /// Returns the unsynced tail for a commit of the journal, or `None` if the partition must sync its own files.
+    pub(super) fn take_journal_tail(&mut self) -> Option<Tail> {
+        let journal = &self.flush.journal().filter(|_| self.can_journal())?.journal;
+        let end = self.published.log_end();
+        let entry = self.journal.take_tail(journal, &self.dir, self.log.active(), self.flush.recovery_point()..end);
+        let entry = entry.map_err(|error| self.health.poison(error)).ok()??;
+        self.flush.clear_timer_for_journal_commit();
+        self.log.restart_preallocation();
+        Some(Tail { entry, end, generation: self.flush.generation() })
+    }
+
+    /// Records that the commit of the last tail has failed, so that the next entry cannot continue after it.
+    pub(super) const fn abandon_journal_tail(&mut self) {
+        self.journal.set_tail_start(0);
+    }
+
+    /// Makes the partition independent of the journal. This must precede any change to existing bytes of a segment,
+    /// which a replay would otherwise undo. A failure poisons the partition.
+    fn leave_journal(&mut self) -> Result<()> {
+        if self.has_journal_only_records() {
+            self.sync_segments()?;
+        }
+        self.journal.remove_marker(&self.dir).map_err(|error| self.health.poison(error))
+    }
+
+    /// Prepares for the removal of records from the end of the log.
+    fn begin_truncation(&mut self) -> Result<()> {
+        self.rewind_count += 1;
+        self.journal.set_tail_start(0);
+        if mutants::is_enabled(mutants::CLUSTER_JOURNAL_REPLAYS_TRUNCATED) { Ok(()) } else { self.leave_journal() }
     }
 
     // Removing records
@@ -570,7 +650,7 @@ impl Writer {
     /// The log start offset changes on disk only after all segments, snapshots and epochs are gone. Until then, a crash
     /// leaves a prefix of the old log, as in [`Self::truncate`].
     fn restart(&mut self, view: &LogSegments, start: Offset) -> Result<()> {
-        self.rewind_count += 1;
+        self.begin_truncation()?;
         let lowest = view.log_start.min(start);
         self.flush_flags()?;
         self.metadata.persist_highest_epoch(&LeaderEpochCache::new())?;
@@ -609,7 +689,7 @@ impl Writer {
     /// If `split` is given, steps 2 to 4 keep its original batch whole. That batch is then replaced by the shortened
     /// one (see `batch_split.rs`).
     fn truncate(&mut self, view: &LogSegments, new_end: Offset, split: Option<BatchSplit>) -> Result<()> {
-        self.rewind_count += 1;
+        self.begin_truncation()?;
         let Range { start: unchanged_end, end: boundary } =
             split.as_ref().map_or(new_end..new_end, |split| split.original.clone());
         let epochs = self.metadata.epochs_after_truncation(new_end);
@@ -791,6 +871,7 @@ impl Writer {
         new: &[Segment],
         has_gaps: bool,
     ) -> Result<()> {
+        self.leave_journal()?;
         let flags = self.metadata.flags();
         self.metadata.update_flags(PartitionFlags { has_gaps: has_gaps || flags.has_gaps, ..flags })?;
         if let Some(manifest) = &self.dir.manifest {
@@ -828,7 +909,7 @@ impl Writer {
     /// Checkpoints the recovery point and the high watermark. Inside a log, the entries are only staged for the log to
     /// save.
     pub(super) fn write_checkpoints(&mut self, now: MonotonicTime) -> Result<()> {
-        self.dir.stage_checkpoint(CheckpointKind::RecoveryPoint, self.flush.recovery_point())?;
+        self.dir.stage_checkpoint(CheckpointKind::RecoveryPoint, self.recovery_point())?;
         self.dir.stage_checkpoint(CheckpointKind::HighWatermark, self.published.high_watermark())?;
         self.last_checkpoint = now;
         Ok(())
@@ -837,6 +918,7 @@ impl Writer {
     /// Syncs the log, writes the checkpoints and records a clean shutdown.
     pub(super) fn shut_down(&mut self) -> Result<()> {
         let end = self.published.log_end();
+        self.leave_journal()?;
         let was_trimmed = self.log.active_mut().trim_preallocation()?;
         self.log.active_mut().seal()?;
         self.producers.write_snapshot(self.metadata.flags());
@@ -871,6 +953,7 @@ impl Writer {
     /// Runs recovery on an open log. Fails if the end of the log has been lost in the meantime.
     pub(super) fn sync_and_reload(&mut self) -> Result<RecoveryReport> {
         self.sync_before_roll()?;
+        self.leave_journal()?;
         self.write_checkpoints(self.clock.monotonic())?;
         let (end, report) = (self.published.log_end(), self.reload()?);
         if self.published.log_end() != end || self.role.is_some() && report.lost_offsets.is_some() {
@@ -882,6 +965,10 @@ impl Writer {
     /// Recovers the log from disk and replaces the in-memory state with the result.
     pub(super) fn reload(&mut self) -> Result<RecoveryReport> {
         let _suspended = self.high_watermark.suspend_requests();
+        if self.journal.has_marker() {
+            // Recovery removes the marker, so a commit in progress must not acknowledge its entry.
+            self.flush.group_commit().invalidate_in_flight(self.published.log_end().0);
+        }
         let previous_view = self.published.view();
         let loaded = LogLoader {
             dir: &self.dir,
@@ -897,6 +984,7 @@ impl Writer {
         .load()?;
         self.replaced_segments.clear();
         self.rewind_count += 1;
+        self.journal = JournalState::default();
         self.log.reload(loaded.segment_files);
         self.producers.reload(loaded.producers, loaded.producer_files);
         self.metadata.reload(loaded.metadata);

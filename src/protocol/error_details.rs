@@ -134,6 +134,7 @@ variants! {
         NotABackup,
         UnfinishedBackup,
         PendingBackup,
+        UnreplayedJournal,
         UnfinishedRepair,
         NoPartitions,
         IsLog,

@@ -227,6 +227,10 @@ impl SegmentFiles {
         self.txn_index_version.fetch_add(1, Ordering::AcqRel);
     }
 
+    pub(super) fn is_txn_index_dirty(&self) -> bool {
+        self.synced_txn_index_version.load(Ordering::Acquire) < self.txn_index_version.load(Ordering::Acquire)
+    }
+
     /// Syncs the transaction index if it is dirty. It stays dirty until a sync completes, so a concurrent caller
     /// cannot return before the entries are durable.
     pub(super) fn sync_txn_index(&self) -> io::Result<()> {

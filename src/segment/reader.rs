@@ -22,7 +22,7 @@ use super::validator::{BatchValidator, ExpectedOffset};
 use crate::error::{Corruption, Error, Result};
 use crate::record::batches::Batches;
 use crate::record::header::{BatchHeader, HEADER_BYTES, verify_checksum};
-use crate::storage::Storage;
+use crate::storage::{Storage, StorageFile};
 use crate::types::{LeaderEpoch, Offset, Timestamp};
 
 /// The read side of a [`Segment`](super::Segment), shared through an `Arc`.
@@ -229,6 +229,16 @@ impl SegmentReader {
     pub(crate) fn sync(&self) -> Result<()> {
         self.log.files.sync_txn_index().map_err(|e| self.log.files.io_error("sync", FileKind::TxnIndex, e))?;
         self.log.file().sync().map_err(|e| self.log.files.io_error("sync", FileKind::Log, e))
+    }
+
+    /// Returns whether the transaction index has changes that [`Self::sync`] has yet to cover.
+    pub(crate) fn is_txn_index_dirty(&self) -> bool {
+        self.log.files.is_txn_index_dirty()
+    }
+
+    /// Returns the handle of the `.log` file.
+    pub(crate) fn log_file(&self) -> &Arc<dyn StorageFile> {
+        self.log.files.log()
     }
 
     /// Renames the segment's files to `<name>.<serial>.deleted`. They remain readable, and are removed when the last

@@ -201,6 +201,19 @@ impl GroupCommit {
         }
     }
 
+    /// Records that a sync outside [`Self::sync_to`] has covered the offsets below `end`, which was read in
+    /// `generation`, and calls `publish` as that method does. Returns `false` if a reset or failure has invalidated it.
+    pub(crate) fn publish_synced(&self, end: u64, generation: u64, publish: impl FnOnce()) -> bool {
+        let state = self.state.lock();
+        let is_valid = state.error.is_none() && self.generation() == generation;
+        if is_valid {
+            self.synced_offset.fetch_max(end, Ordering::AcqRel);
+            self.changed.notify_all();
+            publish();
+        }
+        is_valid
+    }
+
     /// Fails all current and future waiters for unsynced offsets, until [`Self::reset`].
     pub(crate) fn fail(&self, error: &Error) {
         let mut state = self.state.lock();

@@ -87,6 +87,10 @@ mod primitives {
         pub(crate) fn write(&self) -> loom::sync::RwLockWriteGuard<'_, T> {
             self.0.write().expect("loom locks are not poisoned")
         }
+
+        pub(crate) fn try_write(&self) -> Option<loom::sync::RwLockWriteGuard<'_, T>> {
+            self.0.try_write().ok()
+        }
     }
 
     #[derive(Debug, Default)]

@@ -20,7 +20,7 @@ use crate::model::{Damage, Process};
 use crate::plan::millis;
 use crate::protection;
 use crate::rng::Rng;
-use crate::support::cluster::{Faults, active_nodes};
+use crate::support::cluster::{DIRECTORY, Faults, active_nodes};
 use crate::world::{Actor, World};
 
 #[derive(Clone, Copy, Debug)]
@@ -269,6 +269,9 @@ fn restart(world: &World, rng: &mut Rng, node: u32, loss: Loss) {
         Loss::Disk => wipe(world, rng, node),
     }
     let storage = cluster.storage(node);
+    if storage.contents(format!("{DIRECTORY}/journal-0.taffrail")).is_some() {
+        world.count("journal replays");
+    }
     if world.is_fault_phase() && rng.one_in(6) {
         storage.kill_at(rng.below(400));
     }

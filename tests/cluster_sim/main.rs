@@ -71,6 +71,7 @@ const COMMON_EVENTS: &[&str] = &[
     "kills at a storage operation",
     "clean shutdowns",
     "power losses",
+    "journal replays",
     "pauses",
     "network partitions",
     "clogged links",

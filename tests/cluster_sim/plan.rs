@@ -3,7 +3,9 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use taffrail::config::{CleanerConfig, CleanupPolicy, ClusterConfig, Durability, GroupConfig, Ratio, Retention};
+use taffrail::config::{
+    CleanerConfig, CleanupPolicy, ClusterConfig, Durability, GroupConfig, JournalConfig, Ratio, Retention,
+};
 use taffrail::{LogBuilder, TopicConfig};
 
 use crate::rng::Rng;
@@ -55,6 +57,7 @@ pub(crate) struct Plan {
     pub(crate) duration: Duration,
     /// Whether faults are limited so that each partition keeps a replica with all committed records.
     pub(crate) protects_replicas: bool,
+    pub(crate) journal: JournalConfig,
 }
 
 impl Plan {
@@ -87,6 +90,7 @@ impl Plan {
             api_timeout: millis(rng.pick(&[400, 1_000])),
             duration: millis(rng.between(1_500, 4_500)),
             protects_replicas: true,
+            journal: JournalConfig::new().min_partitions(rng.pick(&[1, 1, 2, 4])).max_bytes(rng.pick(&[4_000, 50_000])),
         }
     }
 
@@ -146,6 +150,7 @@ impl Plan {
         builder
             .client_only(self.client_only_node == Some(node))
             .groups(GroupConfig::new().heartbeat_interval(millis(100)).session_timeout(millis(700)))
+            .journal(self.journal)
             .cleaner(CleanerConfig::new().backoff(millis(600)))
     }
 

@@ -16,6 +16,7 @@ mod file_storage;
 mod heap;
 mod idle_memory;
 mod isolation;
+mod kill_journal;
 mod kill_log;
 mod kill_partition;
 mod many_partitions;

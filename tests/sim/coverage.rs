@@ -25,6 +25,8 @@ const COMMON_EVENTS: &[&str] = &[
     "kills",
     "closes",
     "failed opens",
+    "journal replays",
+    "journal checkpoints",
     "faults",
     "durable acks",
     "non-durable acks",

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use taffrail::config::{CleanupPolicy, Durability, Ratio, Retention, TimestampType};
+use taffrail::config::{CleanupPolicy, Durability, JournalConfig, Ratio, Retention, TimestampType};
 use taffrail::types::Compression;
 use taffrail::{Acks, TopicConfig};
 
@@ -87,6 +87,12 @@ pub(super) fn random_topic_config(rng: &mut Rng, plan: &Plan) -> TopicConfig {
         config = config.timestamp_type(TimestampType::LogAppendTime);
     }
     config
+}
+
+/// Returns the default configuration, or one that makes a few partitions use and reuse the journal.
+pub(super) fn random_journal_config(rng: &mut Rng) -> JournalConfig {
+    let small = JournalConfig::new().min_partitions(rng.pick(&[1, 1, 2])).max_bytes(rng.pick(&[2_000, 4_000, 50_000]));
+    if rng.one_in(3) { JournalConfig::new() } else { small }
 }
 
 fn with_compaction(config: TopicConfig, rng: &mut Rng) -> TopicConfig {

@@ -6,6 +6,7 @@ use taffrail::config::CorruptionPolicy;
 use super::disk_full::RESERVE_BYTES;
 use super::faults::ScheduledCrash;
 use super::groups::group_config;
+use super::plan::random_journal_config;
 use super::producers::LogState;
 use super::world::{DIRECTORY, World};
 
@@ -169,12 +170,19 @@ impl World {
 
     fn try_open_log(&mut self) -> Option<Log> {
         let cleaner = self.random_cleaner_config();
+        for (file, event) in [("journal-0.taffrail", "journal replays"), ("journal-1.taffrail", "journal checkpoints")]
+        {
+            if self.storage.contents(format!("{DIRECTORY}/{file}")).is_some() {
+                self.trace.count(event);
+            }
+        }
         // Without bit flips, nothing is corrupt. `CorruptionPolicy::Offline` then turns any false report of corruption
         // into an offline partition, which fails the run.
         let policy = if self.plan.bit_flips { CorruptionPolicy::Tolerate } else { CorruptionPolicy::Offline };
         let builder = Log::builder(DIRECTORY)
             .corruption_policy(policy)
             .cleaner(cleaner)
+            .journal(random_journal_config(&mut self.rng))
             .disk_reserve_bytes(RESERVE_BYTES)
             .storage(self.storage.shared())
             .clock(self.clock.clone());

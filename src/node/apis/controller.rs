@@ -397,6 +397,7 @@ mod tests {
         let options = NodeOptions {
             disk_quota: None,
             disk_reserve_bytes: 0,
+            journal: crate::config::JournalConfig::new(),
             corruption_policy: crate::config::CorruptionPolicy::default(),
             directory: "/log".into(),
             storage: MemoryStorage::new(1).shared(),

@@ -10,6 +10,7 @@ use super::scan::{Layout, Scanner, VerifiedDirectory};
 use crate::clock::{Clock, SystemClock};
 use crate::error::{CloseReason, Error, Result};
 use crate::node::backup_dir;
+use crate::node::journal_replay::replay_journal;
 use crate::node::log_dir::{
     LogDir, META_PROPERTIES_FILE, METADATA_DIR, NODE_STATE_FILE, REPAIR_MARKER_FILE, VOTER_FILE,
 };
@@ -55,6 +56,9 @@ pub(crate) fn repair(
         }
         RepairMode::Write => (Some(LogDir::open(Arc::clone(storage), path, None)?), None),
     };
+    if let Some(log_dir) = &log_dir {
+        replay_journal(log_dir, None, &|markers, replay| markers.iter().map(replay).collect())?;
+    }
     let verified = scanner.scan(on_progress)?;
     let mut plan = Plan::new(verified, scanner.layout)?;
     if mode == RepairMode::DryRun || plan.report.repaired.is_empty() {

@@ -10,6 +10,7 @@ use super::metadata::RecoveredMetadata;
 use super::originals::Originals;
 use super::report::{Progress, VerifyReport};
 use crate::error::{Error, LogDirProblem, Result};
+use crate::journal::{Marker, PendingReplays};
 use crate::node::backup_dir;
 use crate::node::log_dir::{
     IMPORT_MARKER_FILE, META_PROPERTIES_FILE, METADATA_DIR, NODE_STATE_FILE, REPAIR_MARKER_FILE, is_partition_listing,
@@ -105,6 +106,13 @@ impl<'a> Scanner<'a> {
         result.problems.clone_from(&self.checkpoints.problems);
         result.problems.extend(self.check_meta_properties(metadata)?);
         let sizes = self.list_partitions(metadata)?;
+        let pending_replays = match PendingReplays::find(self.storage, &root) {
+            // The parent of a standalone partition need not be readable.
+            Err(_) if self.layout == Layout::Partition && !has_journal_marker(self.storage, &self.path)? => {
+                PendingReplays::default()
+            }
+            result => result?,
+        };
         let mut progress = Progress { bytes_done: 0, bytes_total: sizes.values().sum() };
         on_progress(progress);
         for (name, size) in sizes {
@@ -121,7 +129,9 @@ impl<'a> Scanner<'a> {
             // A running log may have recreated the topic since the metadata was read. After a `Directory` problem, such
             // as a wrong topic id, read the metadata again and repeat the check.
             let mut topic_id = expected_topic_id(metadata, &name);
-            let mut checked = self.check_partition(&path, &name, topic_id, &mut on_bytes);
+            let mut checked = pending_replays
+                .check(self.storage, &path)
+                .and_then(|()| self.check_partition(&path, &name, topic_id, &mut on_bytes));
             if checked
                 .iter()
                 .flat_map(|partition| &partition.problems)
@@ -252,6 +262,10 @@ impl<'a> Scanner<'a> {
         }
         Ok(result)
     }
+}
+
+fn has_journal_marker(storage: &dyn Storage, directory: &Path) -> Result<bool> {
+    Ok(!Marker::find(directory, &list(storage, directory)?).is_empty())
 }
 
 fn expected_topic_id(metadata: Option<&RecoveredMetadata>, name: &TopicPartition) -> Option<TopicId> {

@@ -9,6 +9,7 @@ use bytes::Bytes;
 
 use super::files::{PartitionFiles, SegmentFile};
 use crate::error::{Error, Result};
+use crate::journal::PendingReplays;
 use crate::partition::findings::Findings;
 use crate::partition::leftover_files::read_next_offset;
 use crate::partition::manifest::Manifest;
@@ -30,11 +31,13 @@ pub(crate) struct LogSource {
     pub(crate) directory: PathBuf,
     /// The bytes and entries of each checkpoint file, so that it is not parsed again for every partition.
     checkpoints: [Mutex<(Bytes, BTreeMap<TopicPartition, Offset>)>; 4],
+    pending_replays: PendingReplays,
 }
 
 impl LogSource {
-    pub(crate) fn new(storage: Arc<dyn Storage>, directory: &Path) -> Self {
-        Self { storage, directory: directory.to_owned(), checkpoints: Default::default() }
+    pub(crate) fn new(storage: Arc<dyn Storage>, directory: &Path) -> Result<Self> {
+        let pending_replays = PendingReplays::find(&*storage, directory)?;
+        Ok(Self { storage, directory: directory.to_owned(), checkpoints: Default::default(), pending_replays })
     }
 
     /// Returns the topic id in a partition's directory, unless it is missing or corrupt.
@@ -106,6 +109,7 @@ impl PartitionSource {
     /// them before it changes the segments.
     fn list(&self) -> Result<PartitionFiles> {
         let (storage, directory) = (&*self.log.storage, self.directory());
+        self.log.pending_replays.check(storage, &directory)?;
         let checkpoint = |kind| self.log.checkpoint(kind, &self.name);
         let manifest = Manifest::read(storage, &directory)?;
         let durable_end = manifest.synced_offset.max(checkpoint(CheckpointKind::RecoveryPoint)?);

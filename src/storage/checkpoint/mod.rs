@@ -133,7 +133,7 @@ fn malformed(message: impl Into<String>) -> ParseError {
 }
 
 impl ParseError {
-    fn with_path(self, path: &Path) -> Error {
+    pub(crate) fn with_path(self, path: &Path) -> Error {
         let path = path.to_path_buf();
         match self {
             Self::UnsupportedVersion { found, known: supported } => {

@@ -1,6 +1,7 @@
 //! Entry points that expose internal parsers to the fuzz targets. Not part of the public API.
 
 mod groups;
+mod journal;
 mod protocol;
 mod segment;
 
@@ -8,6 +9,7 @@ use bytes::Bytes;
 
 pub use super::multi_voter::forged_quorum_messages;
 pub use groups::group_state;
+pub use journal::journal;
 pub use protocol::messages;
 pub use segment::segment_recovery;
 

@@ -7,6 +7,7 @@ mod failing_open;
 mod integrity;
 mod invalid_log_start;
 mod io_errors;
+mod journal;
 mod metadata_corruption;
 mod missing_files;
 mod page_cache;

@@ -1,0 +1,169 @@
+//! The names and contents of the journal's files. Integers are big-endian.
+//!
+//! A journal file starts with an empty frame (see `storage::checkpoint::framed`) that holds the version. Entries follow:
+//!
+//! ```text
+//!  position  size  field
+//!         0     4  magic, "TAFJ"
+//!         4     4  CRC-32 (IEEE) of the rest of the entry
+//!         8     8  id of the partition's marker
+//!        16     8  base offset of the segment
+//!        24     4  byte position in the segment
+//!        28     4  length of the data
+//!        32    ..  data
+//! ```
+//!
+//! Each entry stands alone, so a reader skips invalid bytes by searching for the next magic. A record cannot pose as an
+//! entry, because its producer does not know the random id of the marker.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use bytes::{Buf, BufMut, Bytes};
+
+use crate::error::{Error, Result};
+use crate::storage::checkpoint::framed;
+use crate::storage::directory::sync_directory;
+use crate::storage::{DirEntry, Storage};
+use crate::types::Offset;
+
+pub(crate) const FILE_NAMES: [&str; 2] = ["journal-0.taffrail", "journal-1.taffrail"];
+pub(super) const VERSION: u16 = 1;
+pub(super) const ENTRY_HEADER_BYTES: usize = 32;
+const MAGIC: [u8; 4] = *b"TAFJ";
+const CHECKSUMMED_START: usize = 8;
+
+pub(super) fn file_header() -> Vec<u8> {
+    framed::frame(VERSION, &[])
+}
+
+/// A copy of some bytes of a segment's `.log` file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Entry {
+    pub(crate) marker_id: u64,
+    pub(crate) base_offset: Offset,
+    pub(crate) position: u32,
+    pub(crate) data: Bytes,
+}
+
+impl Entry {
+    pub(crate) fn encode(&self, buffer: &mut Vec<u8>) {
+        let start = buffer.len();
+        buffer.put_slice(&MAGIC);
+        buffer.put_u32(0);
+        buffer.put_u64(self.marker_id);
+        buffer.put_u64(self.base_offset.0);
+        buffer.put_u32(self.position);
+        buffer.put_u32(u32::try_from(self.data.len()).unwrap_or(u32::MAX));
+        buffer.put_slice(&self.data);
+        let checksum = crc32fast::hash(&buffer[start + CHECKSUMMED_START..]);
+        buffer[start + MAGIC.len()..start + CHECKSUMMED_START].copy_from_slice(&checksum.to_be_bytes());
+    }
+
+    /// Returns the valid entries in `file` whose marker id satisfies `is_wanted`.
+    pub(crate) fn decode_all(file: &Bytes, is_wanted: impl Fn(u64) -> bool) -> Vec<Self> {
+        let (mut entries, mut start) = (Vec::new(), 0);
+        while let Some(skipped) = file[start..].windows(MAGIC.len()).position(|window| window == MAGIC) {
+            start += skipped;
+            let entry = Self::decode(file, start, &is_wanted);
+            start += entry.as_ref().map_or(MAGIC.len(), |entry| ENTRY_HEADER_BYTES + entry.data.len());
+            entries.extend(entry);
+        }
+        entries
+    }
+
+    fn decode(file: &Bytes, start: usize, is_wanted: impl Fn(u64) -> bool) -> Option<Self> {
+        let mut header = file.get(start + MAGIC.len()..start + ENTRY_HEADER_BYTES)?;
+        let (checksum, marker_id, base_offset) = (header.get_u32(), header.get_u64(), Offset(header.get_u64()));
+        let (position, len) = (header.get_u32(), header.get_u32());
+        // Positions in a segment have 31 bits.
+        i32::try_from(position.checked_add(len)?).ok()?;
+        let end = (start + ENTRY_HEADER_BYTES).checked_add(usize::try_from(len).ok()?)?;
+        // Check the id first, so that records which resemble entries cannot make the search take quadratic time.
+        let is_valid = is_wanted(marker_id) && crc32fast::hash(file.get(start + CHECKSUMMED_START..end)?) == checksum;
+        is_valid.then(|| Self { marker_id, base_offset, position, data: file.slice(start + ENTRY_HEADER_BYTES..end) })
+    }
+}
+
+/// An empty file in a partition directory. The entries with its id apply to that partition for as long as it exists.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Marker {
+    pub(crate) directory: PathBuf,
+    pub(crate) id: u64,
+}
+
+impl Marker {
+    /// Returns the markers in the listing of a partition directory.
+    pub(crate) fn find(directory: &Path, entries: &[DirEntry]) -> Vec<Self> {
+        let parse = |entry: &DirEntry| {
+            let digits = entry.name.strip_prefix("journaled-")?.strip_suffix(".taffrail")?;
+            let id = u64::from_str_radix(digits, 16).ok()?;
+            (!entry.is_directory && entry.name == marker_name(id)).then(|| Self { directory: directory.to_owned(), id })
+        };
+        entries.iter().filter_map(parse).collect()
+    }
+
+    pub(crate) fn path(&self) -> PathBuf {
+        self.directory.join(marker_name(self.id))
+    }
+
+    /// Returns `true` if the file is known not to exist.
+    pub(crate) fn is_removed(&self, storage: &dyn Storage) -> bool {
+        storage.modified(&self.path()).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+    }
+
+    /// Durably removes the file, which needs no free space. The data of its entries must be synced in the segments.
+    pub(crate) fn remove(&self, storage: &dyn Storage) -> Result<()> {
+        match storage.remove(&self.path()) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(Error::io("remove", self.path(), error)),
+            _ => sync_directory(storage, &self.directory),
+        }
+    }
+}
+
+fn marker_name(id: u64) -> String {
+    format!("journaled-{id:016x}.taffrail")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entry(marker_id: u64, data: &[u8]) -> Entry {
+        Entry { marker_id, base_offset: Offset(7), position: 300, data: Bytes::copy_from_slice(data) }
+    }
+
+    fn encode(entries: &[Entry]) -> Vec<u8> {
+        let mut bytes = file_header();
+        entries.iter().for_each(|entry| entry.encode(&mut bytes));
+        bytes
+    }
+
+    #[test]
+    fn entry_has_documented_layout() {
+        let mut bytes = Vec::new();
+        entry(0x0102, b"abc").encode(&mut bytes);
+        let fields = b"\0\0\0\0\0\0\x01\x02\0\0\0\0\0\0\0\x07\0\0\x01\x2c\0\0\0\x03abc";
+        assert_eq!(bytes, [&b"TAFJ"[..], &crc32fast::hash(fields).to_be_bytes(), fields].concat());
+    }
+
+    #[test]
+    fn flipped_bit_loses_only_its_own_entry() {
+        let entries = [entry(1, b"first"), entry(2, b"TAFJ second"), entry(1, b"third")];
+        let (bytes, second) = (encode(&entries), encode(&entries[..1]).len()..encode(&entries[..2]).len());
+        for bit in second.start * 8..second.end * 8 {
+            let mut corrupt = bytes.clone();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(Entry::decode_all(&corrupt.into(), |_| true), [entries[0].clone(), entries[2].clone()]);
+        }
+    }
+
+    #[test]
+    fn torn_entry_is_ignored() {
+        let entries = [entry(1, b"first"), entry(1, b"second")];
+        let bytes = Bytes::from(encode(&entries));
+        for len in encode(&entries[..1]).len()..bytes.len() {
+            assert_eq!(Entry::decode_all(&bytes.slice(..len), |_| true), entries[..1]);
+        }
+    }
+}

@@ -1,0 +1,352 @@
+//! A write-ahead journal that makes the appends to many partitions durable with one fsync.
+//!
+//! Batches are always written to their segments first. A *commit* copies the unsynced tail of each waiting partition
+//! into the journal, and syncs only the journal. After a crash, the *replay* writes the entries back into the segments,
+//! before those are recovered.
+//!
+//! The journal has two files. When one is full, commits continue in the other, and a *checkpoint* syncs the segments
+//! that have data in the full one. That file can then be overwritten.
+//!
+//! The journal is only an optimization. If it is full, disabled or fails, each partition syncs its own segment.
+//!
+//! # Invariants
+//!
+//! 1. An entry applies only while the [`Marker`] with its id exists in the partition's directory.
+//! 2. While a marker exists, the bytes that its entries describe never change. A partition syncs its segment and removes
+//!    the marker before it truncates or replaces a segment, and a new marker gets a new id. Any valid entry can
+//!    therefore be replayed at any time, even a stale one in a reused file or one from a failed commit.
+//! 3. An entry is overwritten only after its bytes are synced in the segment, or its marker is removed.
+//!
+//! # Locks
+//!
+//! The journal's locks are never held during I/O or a call to a partition. A thread that holds a partition's writer lock
+//! must not wait for a commit.
+
+mod format;
+mod replay;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::io::IoSlice;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
+
+use crate::config::JournalConfig;
+use crate::error::{Error, Result};
+use crate::random::Random;
+use crate::storage::directory::sync_directory;
+use crate::storage::{Storage, StorageFile};
+use crate::sync::{Condvar, Mutex};
+use crate::types::Offset;
+use crate::{mutants, trace};
+
+use format::ENTRY_HEADER_BYTES;
+pub(crate) use format::{Entry, FILE_NAMES, Marker};
+pub(crate) use replay::{JournalContents, LogMarkers, PendingReplays, remove_files};
+
+/// A larger tail is synced in its segment, because writing it twice would cost more than an fsync.
+pub(crate) const MAX_TAIL_BYTES: u64 = 64 << 10;
+/// A file is full once it has this much per partition, on average. The journal then takes no more space than the
+/// preallocation that those partitions would otherwise have, and a checkpoint still needs few fsyncs.
+const FILE_BYTES_PER_PARTITION: u64 = 256 << 10;
+/// Limits the memory that a commit uses. Further partitions wait for the next commit.
+const MAX_COMMIT_BYTES: u64 = 4 << 20;
+/// Larger writes make Linux cache the file in larger units, each of which a later small commit writes out in full.
+const WRITE_BYTES: usize = 64 << 10;
+
+/// A partition, as the journal sees it.
+pub(crate) trait JournalClient: Send + Sync {
+    /// Returns the partition's directory.
+    fn directory(&self) -> &Path;
+
+    /// Returns the unsynced tail for a commit, which must later call [`Self::finish_commit`]. Returns `None` if the
+    /// partition is busy or must sync its own files.
+    fn begin_commit(&self) -> Option<Tail>;
+
+    /// Reports whether the entry from [`Self::begin_commit`] has become durable.
+    fn finish_commit(&self, end: Offset, generation: u64, is_durable: bool);
+
+    /// Syncs the bytes that are durable only in the journal. Returns `false` if the partition still needs its entries.
+    fn sync_segment(&self) -> bool;
+}
+
+/// The unsynced bytes at the end of a partition.
+pub(crate) struct Tail {
+    pub(crate) entry: Entry,
+    /// The offset after the entry's last record.
+    pub(crate) end: Offset,
+    /// The generation of the partition's group commit in which `end` was read.
+    pub(crate) generation: u64,
+}
+
+/// Partitions with entries in a journal file, by marker id.
+type Dependents = BTreeMap<u64, (Marker, Weak<dyn JournalClient>)>;
+
+/// The journal of a log directory.
+pub(crate) struct Journal {
+    storage: Arc<dyn Storage>,
+    directory: PathBuf,
+    config: JournalConfig,
+    /// Asks another thread to call [`Self::checkpoint_one`] until it returns `false`. Must not block.
+    request_checkpoint: Box<dyn Fn() + Send + Sync>,
+    random: Mutex<Random>,
+    state: Mutex<State>,
+    commit_finished: Condvar,
+    /// Locked only by the thread that has set `is_committing`, so it never blocks, although it is held during I/O.
+    writer: Mutex<FileWriter>,
+}
+
+#[derive(Default)]
+struct State {
+    is_enabled: bool,
+    is_committing: bool,
+    /// The partitions with unsynced appends, by a key of their choice.
+    waiting: BTreeMap<u64, Weak<dyn JournalClient>>,
+    /// The dependents of the previous file that the checkpoint has yet to sync.
+    unsynced: Dependents,
+    /// The dependents of the previous file whose sync failed. Each keeps the file in use until it is reopened or deleted.
+    failed: Dependents,
+    is_checkpointing: bool,
+}
+
+#[derive(Default)]
+struct FileWriter {
+    /// The files that have been created durably.
+    files: [Option<Arc<dyn StorageFile>>; 2],
+    /// The index of the file that receives commits.
+    current: usize,
+    position: u64,
+    dependents: Dependents,
+    /// Whether any file may exist.
+    is_used: bool,
+    /// Whether the last commit failed.
+    has_failed: bool,
+}
+
+impl Journal {
+    /// Creates a journal that is disabled until [`Self::enable`]. Performs no I/O.
+    pub(crate) fn new(
+        storage: Arc<dyn Storage>,
+        directory: &Path,
+        config: JournalConfig,
+        seed: u64,
+        request_checkpoint: Box<dyn Fn() + Send + Sync>,
+    ) -> Self {
+        Self {
+            storage,
+            directory: directory.to_owned(),
+            config,
+            request_checkpoint,
+            random: Mutex::new(Random::seeded(seed)),
+            state: Mutex::new(State::default()),
+            commit_finished: Condvar::new(),
+            writer: Mutex::new(FileWriter::default()),
+        }
+    }
+
+    /// Allows commits, unless the configuration disables them. The files of the previous run must have been removed.
+    pub(crate) fn enable(&self) {
+        self.state.lock().is_enabled = self.config.max_bytes > 0;
+    }
+
+    /// Returns the size in bytes of the largest tail that a commit accepts.
+    pub(crate) fn max_tail_bytes(&self) -> u64 {
+        MAX_TAIL_BYTES.min(self.file_bytes() / 4)
+    }
+
+    const fn file_bytes(&self) -> u64 {
+        self.config.max_bytes / 2
+    }
+
+    /// Returns a random number, for use as a key in [`Self::add_waiting`].
+    pub(crate) fn new_key(&self) -> u64 {
+        self.random.lock().below(u64::MAX)
+    }
+
+    /// Returns a marker with a new id, without creating its file.
+    pub(crate) fn new_marker(&self, directory: &Path) -> Marker {
+        // A run with the same seed repeats the random numbers. The name keeps a marker that was left over from such a
+        // run from matching the entries of another partition.
+        let name = crc32fast::hash(directory.file_name().unwrap_or_default().as_encoded_bytes());
+        Marker { directory: directory.to_owned(), id: self.new_key() ^ u64::from(name) }
+    }
+
+    /// Includes a partition in the next commit.
+    pub(crate) fn add_waiting(&self, key: u64, client: Weak<dyn JournalClient>) {
+        self.state.lock().waiting.insert(key, client);
+    }
+
+    pub(crate) fn remove_waiting(&self, key: u64) {
+        self.state.lock().waiting.remove(&key);
+    }
+
+    /// Returns whether a commit is in progress, or enough partitions are waiting to start one.
+    pub(crate) fn is_in_demand(&self) -> bool {
+        let state = self.state.lock();
+        state.is_committing || self.should_commit(&state)
+    }
+
+    fn should_commit(&self, state: &State) -> bool {
+        state.is_enabled && state.waiting.len() >= self.config.min_partitions
+    }
+
+    /// Waits for any commit in progress, and then commits the waiting partitions, starting with the one at `key`.
+    /// Returns early once `is_done` returns `true`.
+    ///
+    /// The caller must check whether its records are durable afterwards, and sync its own segment if they are not.
+    pub(crate) fn commit(&self, key: u64, is_done: impl Fn() -> bool) {
+        let mut state = self.state.lock();
+        while state.is_committing && !is_done() {
+            self.commit_finished.wait(&mut state);
+        }
+        if is_done() || !self.should_commit(&state) || !state.waiting.contains_key(&key) {
+            return;
+        }
+        state.is_committing = true;
+        drop(state);
+        let _guard = CommitGuard(self);
+        let mut writer = self.writer.lock();
+        let is_full = writer.position > FILE_BYTES_PER_PARTITION * writer.dependents.len() as u64
+            || !self.fits_entry(self.file_bytes() - writer.position);
+        if !is_full || self.switch_files(&mut writer) {
+            self.commit_waiting(&mut writer, key);
+        }
+    }
+
+    fn fits_entry(&self, free_bytes: u64) -> bool {
+        free_bytes >= self.max_tail_bytes() + ENTRY_HEADER_BYTES as u64
+    }
+
+    fn commit_waiting(&self, writer: &mut FileWriter, key: u64) {
+        let mut waiting = std::mem::take(&mut self.state.lock().waiting);
+        let mut next = waiting.remove(&key);
+        let mut buffer = if writer.position == 0 { format::file_header() } else { Vec::new() };
+        let limit = MAX_COMMIT_BYTES.min(self.file_bytes() - writer.position);
+        let mut included = Vec::new();
+        while let Some(weak) = next.take() {
+            if let Some(client) = weak.upgrade()
+                && let Some(Tail { entry, end, generation }) = client.begin_commit()
+            {
+                entry.encode(&mut buffer);
+                let marker = || Marker { directory: client.directory().to_owned(), id: entry.marker_id };
+                writer.dependents.entry(entry.marker_id).or_insert_with(|| (marker(), weak));
+                included.push((client, end, generation));
+            }
+            if self.fits_entry(limit - buffer.len() as u64) {
+                next = waiting.pop_first().map(|(_, client)| client);
+            }
+        }
+        self.state.lock().waiting.extend(waiting);
+        if included.is_empty() {
+            return;
+        }
+        let result = self.write(writer, &buffer);
+        if let Err(error) = &result
+            && !writer.has_failed
+        {
+            trace::warn(&self.directory, || format!("syncing segments instead of the journal: {error}"));
+        }
+        writer.has_failed = result.is_err();
+        // After a failure, continue at the start of the other file, which may have space that is already allocated.
+        writer.position = if result.is_ok() { writer.position + buffer.len() as u64 } else { self.file_bytes() };
+        for (client, end, generation) in included {
+            client.finish_commit(end, generation, result.is_ok());
+        }
+    }
+
+    /// Writes `bytes` at the current position and syncs them.
+    fn write(&self, writer: &mut FileWriter, bytes: &[u8]) -> Result<()> {
+        let path = self.directory.join(FILE_NAMES[writer.current]);
+        writer.is_used = true;
+        let file = match &mut writer.files[writer.current] {
+            Some(file) => file,
+            slot => {
+                // An earlier attempt may have created the file and then failed to sync the directory.
+                let file = self.storage.open(&path, 0).or_else(|_| self.storage.create(&path, 0));
+                let file = file.map_err(|error| Error::io("create", &path, error))?;
+                sync_directory(&*self.storage, &self.directory)?;
+                slot.insert(file)
+            }
+        };
+        for (chunk, position) in bytes.chunks(WRITE_BYTES).zip((writer.position..).step_by(WRITE_BYTES)) {
+            file.write(position, &[IoSlice::new(chunk)]).map_err(|error| Error::io("write", &path, error))?;
+        }
+        file.sync().map_err(|error| Error::io("sync", &path, error))
+    }
+
+    /// Continues in the other file and starts the checkpoint of the current one. Returns `false` if the other file is
+    /// still in use, and then retries the failed part of its checkpoint.
+    fn switch_files(&self, writer: &mut FileWriter) -> bool {
+        let mut state = self.state.lock();
+        if state.is_checkpointing {
+            return false;
+        }
+        let is_free = state.failed.is_empty();
+        state.unsynced = std::mem::take(if is_free { &mut writer.dependents } else { &mut state.failed });
+        state.is_checkpointing = true;
+        drop(state);
+        if is_free {
+            (writer.current, writer.position) = (1 - writer.current, 0);
+        }
+        (self.request_checkpoint)();
+        is_free
+    }
+
+    /// Syncs one partition that depends on the previous file. Returns `false` if the checkpoint is complete. Only one
+    /// thread at a time may call this.
+    pub(crate) fn checkpoint_one(&self) -> bool {
+        let mut state = self.state.lock();
+        let Some((marker, client)) = state.unsynced.values().next().cloned() else {
+            state.is_checkpointing = false;
+            return false;
+        };
+        drop(state);
+        let is_released = mutants::is_enabled(mutants::JOURNAL_RELEASED_EARLY)
+            || client.upgrade().is_some_and(|client| client.sync_segment())
+            || marker.is_removed(&*self.storage);
+        let mut state = self.state.lock();
+        state.unsynced.remove(&marker.id);
+        if !is_released {
+            state.failed.insert(marker.id, (marker, client));
+        }
+        true
+    }
+
+    /// Stops commits, and removes the files unless a partition that failed to close still needs them. The partitions
+    /// must be closed.
+    pub(crate) fn close(&self) -> Result<()> {
+        let mut state = self.state.lock();
+        state.is_enabled = false;
+        while state.is_committing {
+            self.commit_finished.wait(&mut state);
+        }
+        let previous = [std::mem::take(&mut state.unsynced), std::mem::take(&mut state.failed)];
+        drop(state);
+        let FileWriter { dependents, is_used, files, .. } = std::mem::take(&mut *self.writer.lock());
+        drop(files);
+        let mut markers = previous.iter().chain([&dependents]).flat_map(BTreeMap::values).map(|(marker, _)| marker);
+        if is_used && markers.all(|marker| marker.is_removed(&*self.storage)) {
+            remove_files(&*self.storage, &self.directory)?;
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Debug for Journal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Journal").field("directory", &self.directory).finish_non_exhaustive()
+    }
+}
+
+/// Ends a commit and wakes the threads that wait for it, even after a panic.
+struct CommitGuard<'a>(&'a Journal);
+
+impl Drop for CommitGuard<'_> {
+    fn drop(&mut self) {
+        let mut state = self.0.state.lock();
+        state.is_committing = false;
+        // The partitions of an interrupted commit would assume that their tails are in the journal.
+        state.is_enabled &= !std::thread::panicking();
+        self.0.commit_finished.notify_all();
+    }
+}

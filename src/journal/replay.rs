@@ -1,0 +1,168 @@
+//! Reads the journal, and writes its entries back into the segments or compares them with the segments.
+
+use std::collections::BTreeMap;
+use std::io::{self, IoSlice};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use super::format::{Entry, FILE_NAMES, Marker, VERSION};
+use crate::error::{Error, LogDirProblem, Result};
+use crate::storage::checkpoint::{framed, read_all};
+use crate::storage::directory::{list, sync_directory};
+use crate::storage::{Storage, StorageFile};
+use crate::types::{Offset, TopicPartition};
+
+/// Half of the largest configurable journal.
+const MAX_FILE_BYTES: u64 = 1 << 30;
+
+/// The entries of some markers.
+pub(crate) struct JournalContents {
+    /// The entries by marker id, sorted by segment and position.
+    entries: BTreeMap<u64, Vec<Entry>>,
+}
+
+impl JournalContents {
+    /// Reads the entries of `markers` from the journal in a log directory. A missing file counts as empty.
+    pub(crate) fn read(storage: &dyn Storage, directory: &Path, markers: &[Marker]) -> Result<Self> {
+        let mut entries: BTreeMap<_, _> = markers.iter().map(|marker| (marker.id, Vec::new())).collect();
+        for name in FILE_NAMES.iter().filter(|_| !markers.is_empty()) {
+            let path = directory.join(name);
+            let file = read_all(storage, &path, MAX_FILE_BYTES)?.unwrap_or_default();
+            let header = framed::unframe(&file.slice(..framed::HEADER_BYTES.min(file.len())), VERSION);
+            // The entries have their own checksums, so a torn or corrupt header does not matter.
+            if let Err(error @ Error::UnsupportedVersion { .. }) = header.map_err(|error| error.with_path(&path)) {
+                return Err(error);
+            }
+            for entry in Entry::decode_all(&file, |id| entries.contains_key(&id)) {
+                entries.entry(entry.marker_id).or_default().push(entry);
+            }
+        }
+        entries.values_mut().for_each(|entries| entries.sort_by_key(|entry| (entry.base_offset, entry.position)));
+        Ok(Self { entries })
+    }
+
+    /// Writes a marker's entries into the segments, syncs them, and removes the marker. An interrupted call can be
+    /// repeated.
+    ///
+    /// `open_file` returns the `.log` file of a segment that this process already has open.
+    pub(crate) fn replay(
+        &self,
+        storage: &dyn Storage,
+        marker: &Marker,
+        open_file: &dyn Fn(Offset) -> Option<Arc<dyn StorageFile>>,
+    ) -> Result<()> {
+        for (base_offset, path, entries) in self.segments(marker) {
+            let file = match open_file(base_offset).map_or_else(|| storage.open(&path, 0), Ok) {
+                // Retention has deleted the segment. If it was lost instead, recovery reports that.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                result => result.map_err(|error| Error::io("open", &path, error))?,
+            };
+            // Write even the bytes that read back correctly, because a sync of them may have failed. A gap before an
+            // entry means that synced bytes were lost, which recovery reports when it finds the zeros.
+            let write = |entry: &Entry| {
+                file.extend(entry.position.into())?;
+                file.write(entry.position.into(), &[IoSlice::new(&entry.data)])
+            };
+            let result = entries.iter().try_for_each(write).and_then(|()| file.sync());
+            result.map_err(|error| Error::io("replay the journal into", &path, error))?;
+        }
+        marker.remove(storage)
+    }
+
+    /// Returns whether the segments have the data of all of a marker's entries.
+    fn matches_segments(&self, storage: &dyn Storage, marker: &Marker) -> io::Result<bool> {
+        for (_, path, entries) in self.segments(marker) {
+            let file = match storage.open_read_only(&path) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                result => result?,
+            };
+            for Entry { position, data, .. } in entries {
+                let start = u64::from(*position);
+                if file.read(start..start + data.len() as u64)? != data {
+                    return Ok(false);
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    /// Returns the base offset, path and entries of each segment for which `marker` has entries.
+    fn segments<'a>(&'a self, marker: &'a Marker) -> impl Iterator<Item = (Offset, PathBuf, &'a [Entry])> {
+        let entries = self.entries.get(&marker.id).map_or(&[][..], Vec::as_slice);
+        entries.chunk_by(|a, b| a.base_offset == b.base_offset).map(|entries| {
+            let base_offset = entries[0].base_offset;
+            (base_offset, marker.directory.join(format!("{:020}.log", base_offset.0)), entries)
+        })
+    }
+}
+
+/// The markers of all partitions in a log directory.
+pub(crate) struct LogMarkers {
+    pub(crate) markers: Vec<Marker>,
+    /// The error from a partition directory that could not be listed, and so may have another marker.
+    pub(crate) error: Option<Error>,
+}
+
+impl LogMarkers {
+    /// Returns `None` if the directory has no journal.
+    pub(crate) fn find(storage: &dyn Storage, directory: &Path) -> Result<Option<Self>> {
+        let entries = list(storage, directory)?;
+        if !entries.iter().any(|entry| FILE_NAMES.contains(&entry.name.as_str())) {
+            return Ok(None);
+        }
+        let mut found = Self { markers: Vec::new(), error: None };
+        for entry in entries {
+            if !entry.is_directory || TopicPartition::from_directory_name(&entry.name).is_err() {
+                continue;
+            }
+            let path = directory.join(&entry.name);
+            match storage.list(&path) {
+                Ok(files) => found.markers.extend(Marker::find(&path, &files)),
+                // For example, `.Trash-1000` is readable only by its owner.
+                Err(error) if error.kind() == io::ErrorKind::PermissionDenied && entry.name.starts_with('.') => {}
+                Err(error) => found.error = Some(Error::io("list", path, error)),
+            }
+        }
+        Ok(Some(found))
+    }
+}
+
+/// Durably removes the journal's files. No marker that has entries in them may exist.
+pub(crate) fn remove_files(storage: &dyn Storage, directory: &Path) -> Result<()> {
+    for path in FILE_NAMES.map(|name| directory.join(name)) {
+        match storage.remove(&path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(Error::io("remove", path, error)),
+            _ => {}
+        }
+    }
+    sync_directory(storage, directory)
+}
+
+/// The partitions whose segments lack data that is in the journal, as after a power loss. Code that reads a log without
+/// recovering it must reject them, or it would miss acknowledged records.
+#[derive(Debug, Default)]
+pub(crate) struct PendingReplays(Vec<Marker>);
+
+impl PendingReplays {
+    /// Compares the journal in a log directory with the segments. Another process may have the log open.
+    pub(crate) fn find(storage: &dyn Storage, directory: &Path) -> Result<Self> {
+        // A partition that cannot be listed cannot be read either.
+        let Some(LogMarkers { mut markers, .. }) = LogMarkers::find(storage, directory)? else {
+            return Ok(Self::default());
+        };
+        let contents = JournalContents::read(storage, directory, &markers)?;
+        markers.retain(|marker| !contents.matches_segments(storage, marker).unwrap_or(false));
+        Ok(Self(markers))
+    }
+
+    /// Fails if the partition in `directory` still needs a replay. A writer removes the marker after a replay, and
+    /// before any other change that makes the segments differ from the journal.
+    pub(crate) fn check(&self, storage: &dyn Storage, directory: &Path) -> Result<()> {
+        let is_pending =
+            |marker: &Marker| marker.directory.file_name() == directory.file_name() && !marker.is_removed(storage);
+        if self.0.iter().any(is_pending) {
+            return Err(Error::InvalidLogDir { path: directory.to_owned(), reason: LogDirProblem::UnreplayedJournal });
+        }
+        Ok(())
+    }
+}

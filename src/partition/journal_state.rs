@@ -1,0 +1,83 @@
+//! Tracks a partition's marker and entries in the log's journal. See [`crate::journal`] for the invariants.
+
+use std::ops::Range;
+
+use super::partition_dir::PartitionDir;
+use crate::error::Result;
+use crate::journal::{Entry, Journal, Marker};
+use crate::segment::SegmentReader;
+use crate::types::Offset;
+
+/// The part of a partition that depends on the journal. Guarded by the writer lock.
+#[derive(Default)]
+pub(super) struct JournalState {
+    /// The marker, which exists from the first entry until the log is rewritten, reopened or closed.
+    marker: Option<Marker>,
+    /// The byte position in the active segment at which the next entry starts. Earlier bytes are durable, or are part
+    /// of a sync or commit in progress. Zero is always safe.
+    tail_start: u64,
+    /// The offsets that have been copied to the journal but are not synced in the segment. All are in the active one.
+    journal_only: Option<Range<Offset>>,
+}
+
+impl JournalState {
+    pub(super) const fn has_marker(&self) -> bool {
+        self.marker.is_some()
+    }
+
+    /// Returns the first offset that may be durable only in the journal.
+    pub(super) fn journal_only_start(&self) -> Option<Offset> {
+        self.journal_only.as_ref().map(|offsets| offsets.start)
+    }
+
+    /// Returns the number of bytes in `active` that no sync or commit has covered.
+    pub(super) fn tail_bytes(&self, active: &SegmentReader) -> u64 {
+        active.size().saturating_sub(self.tail_start)
+    }
+
+    pub(super) const fn set_tail_start(&mut self, position: u64) {
+        self.tail_start = position;
+    }
+
+    /// Returns an entry for the tail of `active`, and creates the marker if there is none. `unsynced` is the range from
+    /// the synced offset to the log end offset.
+    ///
+    /// Returns `None` if the tail is empty or cannot be read, or if the marker cannot be created. Fails only if the
+    /// directory cannot be synced.
+    pub(super) fn take_tail(
+        &mut self,
+        journal: &Journal,
+        dir: &PartitionDir,
+        active: &SegmentReader,
+        unsynced: Range<Offset>,
+    ) -> Result<Option<Entry>> {
+        let len = self.tail_bytes(active);
+        let data = active.log_file().read(self.tail_start..active.size()).ok();
+        let data = data.filter(|data| len > 0 && data.len() as u64 == len);
+        let (Some(data), Ok(position)) = (data, u32::try_from(self.tail_start)) else { return Ok(None) };
+        let marker_id = if let Some(marker) = &self.marker {
+            marker.id
+        } else {
+            let marker = journal.new_marker(&dir.path);
+            if dir.storage.create(&marker.path(), 0).is_err() {
+                return Ok(None);
+            }
+            dir.sync_directory()?;
+            self.marker.insert(marker).id
+        };
+        self.tail_start += len;
+        self.journal_only = Some(self.journal_only_start().unwrap_or(unsynced.start)..unsynced.end);
+        Ok(Some(Entry { marker_id, base_offset: active.base_offset(), position, data }))
+    }
+
+    /// Records that the segments are synced below `end`.
+    pub(super) fn mark_synced(&mut self, end: Offset) {
+        let remaining = self.journal_only.take().map(|offsets| offsets.start.max(end)..offsets.end);
+        self.journal_only = remaining.filter(|offsets| !offsets.is_empty());
+    }
+
+    /// Makes all entries so far inapplicable. The segments must be synced.
+    pub(super) fn remove_marker(&mut self, dir: &PartitionDir) -> Result<()> {
+        self.marker.take().map_or(Ok(()), |marker| marker.remove(&*dir.storage))
+    }
+}

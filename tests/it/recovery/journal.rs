@@ -1,0 +1,515 @@
+//! The journal, which makes the appends to many partitions durable with one fsync.
+//!
+//! `TAFFRAIL_CRASH_SEEDS` sets the number of seeds per crash point.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::Arc;
+
+use taffrail::clock::ManualClock;
+use taffrail::config::{CleanerConfig, CleanupPolicy, JournalConfig};
+use taffrail::error::LogDirProblem;
+use taffrail::partition::TruncateMode;
+use taffrail::storage::{Fault, MemoryStorage, OperationKind};
+use taffrail::verify::{RepairMode, Verifier};
+use taffrail::{
+    BatchBuilder, Error, Log, LogBuilder, Offset, Partition, ReadOptions, Record, Result, Timestamp, TopicConfig,
+};
+
+use crate::support::damage::{Damage, files_in};
+use crate::support::env_count;
+use crate::support::hooked_storage::{HookPoint, HookedStorage};
+
+const PARTITIONS: u32 = 4;
+const FIRST_FILE: &str = "data/journal-0.taffrail";
+/// Each of the two files holds about three rounds.
+const JOURNAL_BYTES: u64 = 3_000;
+
+fn builder(storage: &MemoryStorage) -> LogBuilder {
+    Log::builder("data")
+        .storage(storage.shared())
+        .clock(Arc::new(ManualClock::at(Timestamp(1_000_000))))
+        .background_threads(false)
+        .seed(1)
+        .disk_reserve_bytes(0)
+        .cleaner(CleanerConfig::new().dedupe_buffer_size(64 << 10))
+        .journal(JournalConfig::new().max_bytes(JOURNAL_BYTES))
+}
+
+fn config() -> TopicConfig {
+    TopicConfig::new().partitions(PARTITIONS).cleanup_policy(CleanupPolicy::Compact)
+}
+
+fn is_journal(path: &Path) -> bool {
+    path.to_string_lossy().starts_with("data/journal-")
+}
+
+fn is_segment(path: &Path) -> bool {
+    path.to_string_lossy().starts_with("data/t-") && path.extension().is_some_and(|extension| extension == "log")
+}
+
+fn append(partition: &Partition, value: &str) -> Result<()> {
+    let mut batch = BatchBuilder::new();
+    batch.push(&Record::new(value).key("key"))?;
+    partition.append(&mut batch).map(drop)
+}
+
+fn records(partition: &Partition) -> Result<BTreeMap<Offset, String>> {
+    let (mut records, mut next) = (BTreeMap::new(), partition.log_start_offset());
+    while next < partition.high_watermark() {
+        let fetched = partition.read(next, ReadOptions::default())?;
+        records.extend(fetched.records().map(|record| (record.offset(), record.value_str().unwrap().to_owned())));
+        next = fetched.next_offset();
+    }
+    Ok(records)
+}
+
+/// The records that each partition of the topic `t` may have, and those that it must have.
+#[derive(Clone, Default)]
+struct Model {
+    allowed: [BTreeMap<Offset, String>; PARTITIONS as usize],
+    required: [BTreeSet<Offset>; PARTITIONS as usize],
+    rounds: usize,
+}
+
+impl Model {
+    /// Appends a record to each partition, and then syncs them.
+    fn round(&mut self, log: &Log) -> Result<()> {
+        self.rounds += 1;
+        let mut appended = Vec::new();
+        for (index, allowed) in (0..).zip(&mut self.allowed) {
+            // The sizes vary, so that a stale entry does not line up with the batches that replaced it.
+            let (partition, value) = (log.partition("t", index)?, format!("{index}:{0:>1$}", self.rounds, self.rounds));
+            let offset = partition.log_end_offset();
+            allowed.insert(offset, value.clone());
+            append(&partition, &value)?;
+            appended.push((partition, offset));
+        }
+        for ((partition, offset), required) in appended.into_iter().zip(&mut self.required) {
+            partition.sync()?;
+            required.insert(offset);
+        }
+        Ok(())
+    }
+
+    fn rounds(&mut self, log: &Log, count: usize) -> Result<()> {
+        (0..count).try_for_each(|_| self.round(log).map(|()| log.tick()))
+    }
+
+    fn truncate(&mut self, log: &Log, index: usize, end: Offset) -> Result<()> {
+        self.required[index].split_off(&end);
+        log.partition("t", index.try_into().unwrap())?.truncate_to(end, TruncateMode::Force)?;
+        self.allowed[index].split_off(&end);
+        Ok(())
+    }
+
+    fn compact_first_partition(&mut self, log: &Log) -> Result<()> {
+        let last = *self.required[0].last().unwrap();
+        self.required[0] = [last].into();
+        log.partition("t", 0)?.roll()?;
+        log.compact("t", 0)?;
+        self.allowed[0] = self.allowed[0].split_off(&last);
+        Ok(())
+    }
+
+    fn recreate_topic(&mut self, log: &Log) -> Result<()> {
+        self.required = Default::default();
+        log.delete_topic("t")?;
+        self.allowed = Default::default();
+        log.create_topic("t", config()).map(drop)
+    }
+
+    #[track_caller]
+    fn check_partition(&self, partition: &Partition, context: &str) {
+        let (index, found) = (partition.name().partition as usize, records(partition).unwrap());
+        let lost: Vec<_> = self.required[index].iter().filter(|offset| !found.contains_key(offset)).collect();
+        assert!(lost.is_empty(), "{context}: partition {index} lost {lost:?}");
+        let is_allowed = |(offset, value)| self.allowed[index].get(offset) == Some(value);
+        assert!(found.iter().all(is_allowed), "{context}: partition {index} has removed records: {found:?}");
+    }
+
+    /// Opens the log and checks its records.
+    #[track_caller]
+    fn check(&self, storage: &MemoryStorage, context: &str) {
+        let log = builder(storage).open().unwrap_or_else(|error| panic!("{context}: {error}"));
+        assert_eq!(journal_files(storage), 0, "{context}: recovery must remove the journal and its markers");
+        if log.list_topics().is_empty() {
+            return assert!(self.required.iter().all(BTreeSet::is_empty), "{context}: the topic was lost");
+        }
+        (0..PARTITIONS).for_each(|index| self.check_partition(&log.partition("t", index).unwrap(), context));
+    }
+}
+
+fn journal_files(storage: &MemoryStorage) -> usize {
+    storage.paths().iter().filter(|path| path.to_string_lossy().contains("/journal")).count()
+}
+
+/// Returns a log after `rounds` rounds.
+fn start(builder: LogBuilder, rounds: usize) -> (Log, Model) {
+    let (log, mut model) = (builder.open().unwrap(), Model::default());
+    log.create_topic("t", config()).unwrap();
+    model.rounds(&log, rounds).unwrap();
+    (log, model)
+}
+
+/// Simulates a power loss in which the segments keep none of their unsynced bytes.
+fn lose_unsynced_records(storage: &MemoryStorage) -> MemoryStorage {
+    let segments = files_in(storage, "data").into_iter().filter(|path| is_segment(path));
+    let durable: Vec<_> = segments.map(|path| (storage.durable_contents(&path).unwrap(), path)).collect();
+    let manifests = files_in(storage, "data").into_iter().filter(|path| path.ends_with("segments.taffrail"));
+    let manifests: Vec<_> = manifests.map(|path| (storage.contents(&path).unwrap(), path)).collect();
+    let rebooted = storage.crash(0);
+    durable.iter().chain(&manifests).for_each(|(bytes, path)| rebooted.set_contents(path, bytes).unwrap());
+    rebooted
+}
+
+/// Returns a storage whose acknowledged records are all only in the journal.
+fn only_in_journal() -> (MemoryStorage, Model) {
+    let storage = MemoryStorage::new(1);
+    let (_log, model) = start(builder(&storage), 2);
+    let rebooted = lose_unsynced_records(&storage);
+    assert!(rebooted.contents("data/t-0/00000000000000000000.log").unwrap().is_empty());
+    (rebooted, model)
+}
+
+fn synced_paths(storage: &MemoryStorage) -> Vec<String> {
+    let syncs = storage.history().into_iter().filter(|operation| operation.kind == OperationKind::Sync);
+    syncs.map(|operation| operation.path.display().to_string()).collect()
+}
+
+/// Uses the journal around each operation that removes or rewrites records.
+fn run_workload(log: Log, model: &mut Model) -> Result<()> {
+    model.rounds(&log, 7)?;
+    model.truncate(&log, 1, Offset(5))?;
+    model.rounds(&log, 1)?;
+    model.compact_first_partition(&log)?;
+    model.rounds(&log, 2)?;
+    log.reopen_partition("t", 2)?;
+    model.rounds(&log, 1)?;
+    model.recreate_topic(&log)?;
+    model.rounds(&log, 2)?;
+    log.close()
+}
+
+/// Runs the workload once for each of its operations that changes a file. `inject` receives the operation's number.
+fn at_every_operation(inject: impl Fn(&MemoryStorage, u64), check: impl Fn(&MemoryStorage, &Model, u64)) {
+    let storage = MemoryStorage::new(1);
+    let (log, mut model) = start(builder(&storage), 0);
+    storage.record_history();
+    run_workload(log, &mut model).unwrap();
+    let operations = storage.history();
+    let from_start =
+        operations.iter().filter(|operation| operation.kind == OperationKind::Write && operation.range.start == 0);
+    assert!(from_start.filter(|operation| is_journal(&operation.path)).count() >= 4, "both files must be reused");
+    for operation in operations.iter().filter(|operation| operation.kind.is_mutating()) {
+        let storage = MemoryStorage::new(operation.number);
+        let (log, mut model) = start(builder(&storage), 0);
+        inject(&storage, operation.number);
+        // The model reflects how far the workload got.
+        drop(run_workload(log, &mut model));
+        check(&storage, &model, operation.number);
+    }
+}
+
+#[test]
+fn power_loss_at_every_operation_keeps_exactly_the_acknowledged_records() {
+    at_every_operation(MemoryStorage::crash_at, |storage, model, number| {
+        for seed in 0..env_count("TAFFRAIL_CRASH_SEEDS", 2) {
+            model.check(&storage.crash(number * 100 + seed), &format!("operation {number}, seed {seed}"));
+        }
+    });
+}
+
+#[test]
+fn io_error_at_every_operation_keeps_exactly_the_acknowledged_records() {
+    at_every_operation(
+        |storage, number| {
+            storage.fail_at(number, Fault::Io);
+            // Keep the log from closing cleanly, which would hide what the error has left unsynced.
+            storage.kill_at(number + 40);
+        },
+        |storage, model, number| model.check(&storage.crash(number), &format!("operation {number}")),
+    );
+}
+
+#[test]
+fn replay_can_be_interrupted_at_every_operation() {
+    let (storage, model) = only_in_journal();
+    for number in 0.. {
+        let attempt = storage.snapshot();
+        attempt.crash_at(number);
+        let _log = builder(&attempt).open();
+        let is_complete = journal_files(&attempt) == 0;
+        model.check(&attempt.crash(number), &format!("power loss at operation {number}"));
+
+        let attempt = storage.snapshot();
+        attempt.fail_at(number, Fault::Io);
+        let _log = builder(&attempt).open();
+        model.check(&attempt.crash(number), &format!("error at operation {number}"));
+        if is_complete {
+            break;
+        }
+    }
+}
+
+#[test]
+fn partitions_share_one_fsync() {
+    let storage = MemoryStorage::new(1);
+    let (log, mut model) = start(builder(&storage), 1);
+    storage.record_history();
+    model.round(&log).unwrap();
+    assert_eq!(synced_paths(&storage), [FIRST_FILE]);
+}
+
+#[test]
+fn few_partitions_and_large_tails_bypass_the_journal() {
+    let (small, large) = ("x".to_owned(), "x".repeat(65 << 10));
+    let enabled = JournalConfig::new();
+    for (journal, count, value) in [(enabled, 3, &small), (enabled, 4, &large), (enabled.max_bytes(0), 4, &small)] {
+        let storage = MemoryStorage::new(1);
+        let (log, _) = start(builder(&storage).journal(journal), 0);
+        let partitions: Vec<_> = (0..count).map(|index| log.partition("t", index).unwrap()).collect();
+        partitions.iter().for_each(|partition| append(partition, value).unwrap());
+        Partition::sync_many(&partitions).unwrap();
+        assert_eq!(journal_files(&storage), 0);
+    }
+}
+
+#[test]
+fn invalid_size_is_rejected() {
+    let result = builder(&MemoryStorage::new(1)).journal(JournalConfig::new().max_bytes(100)).open();
+    assert!(matches!(result, Err(Error::InvalidConfig { setting: "journal.max_bytes", .. })), "{result:?}");
+}
+
+#[test]
+fn journal_is_bounded_and_removed_on_close() {
+    for (max_bytes, value_bytes, limit) in [(JOURNAL_BYTES, 10, JOURNAL_BYTES), (1 << 30, 30_000, 4 * (600 << 10))] {
+        let storage = MemoryStorage::new(1);
+        let (log, _) = start(builder(&storage).journal(JournalConfig::new().max_bytes(max_bytes)), 0);
+        let partitions: Vec<_> = (0..PARTITIONS).map(|index| log.partition("t", index).unwrap()).collect();
+        for _ in 0..40 {
+            partitions.iter().for_each(|partition| append(partition, &"x".repeat(value_bytes)).unwrap());
+            Partition::sync_many(&partitions).unwrap();
+            log.tick();
+        }
+        let files = files_in(&storage, "data").into_iter().filter(|path| is_journal(path));
+        let bytes: u64 = files.map(|path| storage.contents(path).unwrap().len() as u64).sum();
+        assert!((limit / 2..=limit).contains(&bytes), "{bytes} bytes");
+        log.close().unwrap();
+        assert_eq!(journal_files(&storage), 0);
+    }
+}
+
+#[test]
+fn recovery_point_stays_below_records_that_are_only_in_the_journal() {
+    let (storage, clock) = (MemoryStorage::new(1), Arc::new(ManualClock::at(Timestamp(1_000_000))));
+    let (log, _) = start(builder(&storage).clock(clock.clone()), 2);
+    clock.advance(std::time::Duration::from_secs(600));
+    log.tick();
+    let checkpoint = |name| String::from_utf8(storage.contents(format!("data/{name}")).unwrap().to_vec()).unwrap();
+    assert!(checkpoint("replication-offset-checkpoint").contains("t 0 2\n"));
+    assert!(checkpoint("recovery-point-offset-checkpoint").contains("t 0 0\n"));
+}
+
+#[test]
+fn segments_are_synced_if_the_journal_fails() {
+    for fault in [Fault::SyncFailure, Fault::NoSpace, Fault::ShortWrite(50)] {
+        let storage = MemoryStorage::new(1);
+        let (log, mut model) = start(builder(&storage), 1);
+        storage.fail_when(move |operation| is_journal(&operation.path).then_some(fault));
+        model.rounds(&log, 4).unwrap();
+        model.check(&lose_unsynced_records(&storage.snapshot()), &format!("during {fault:?}"));
+
+        storage.clear_faults();
+        model.rounds(&log, 1).unwrap();
+        storage.record_history();
+        model.round(&log).unwrap();
+        assert!(synced_paths(&storage).iter().all(|path| is_journal(path.as_ref())), "the journal must be used again");
+        model.check(&lose_unsynced_records(&storage), &format!("after {fault:?}"));
+    }
+}
+
+#[test]
+fn failed_segment_sync_keeps_the_entries_until_the_partition_is_reopened() {
+    let storage = MemoryStorage::new(1);
+    let (log, mut model) = start(builder(&storage).journal(JournalConfig::new().max_bytes(3_000).min_partitions(3)), 1);
+    let segment = "data/t-0/00000000000000000000.log";
+    storage.fail_when(move |operation| (operation.path == Path::new(segment)).then_some(Fault::SyncFailure));
+    assert!(matches!(model.rounds(&log, 10), Err(Error::Poisoned { .. })));
+    storage.clear_faults();
+
+    // The other partitions continue, and write more than the journal holds.
+    let others: Vec<_> = (1..PARTITIONS).map(|index| log.partition("t", index).unwrap()).collect();
+    for _ in 0..20 {
+        for (partition, allowed) in others.iter().zip(&mut model.allowed[1..]) {
+            allowed.insert(partition.log_end_offset(), "other".to_owned());
+            append(partition, "other").unwrap();
+        }
+        Partition::sync_many(&others).unwrap();
+        log.tick();
+    }
+    let rebooted = lose_unsynced_records(&storage.snapshot());
+    rebooted.set_contents(segment, &[]).unwrap();
+    model.check(&rebooted, "while poisoned");
+
+    // The operating system may also drop the pages that it failed to write.
+    storage.set_contents(segment, &vec![0; storage.contents(segment).unwrap().len()]).unwrap();
+    log.reopen_partition("t", 0).unwrap();
+    model.check_partition(&log.partition("t", 0).unwrap(), "after reopening");
+    model.rounds(&log, 2).unwrap();
+    storage.record_history();
+    model.round(&log).unwrap();
+    assert!(synced_paths(&storage).iter().all(|path| is_journal(path.as_ref())), "the journal must be used again");
+    model.check(&lose_unsynced_records(&storage), "after a power loss");
+}
+
+#[test]
+fn commit_does_not_acknowledge_records_that_replaced_truncated_ones() {
+    let memory = MemoryStorage::new(1);
+    let storage = HookedStorage::new(memory.shared());
+    let (log, mut model) = start(builder(&memory).storage(storage.shared()), 1);
+    let partitions: Vec<_> = (0..PARTITIONS).map(|index| log.partition("t", index).unwrap()).collect();
+    let last = partitions[3].clone();
+    storage.set_non_reentrant_hook(HookPoint::AfterSync, move |path| {
+        if is_journal(path) {
+            last.truncate_to(Offset(1), TruncateMode::Force).unwrap();
+            append(&last, "new").unwrap();
+        }
+    });
+    partitions.iter().for_each(|partition| append(partition, "old").unwrap());
+    partitions[0].sync().unwrap();
+    storage.clear_hooks();
+    assert_eq!((partitions[2].synced_offset(), partitions[3].synced_offset()), (Offset(2), Offset(1)));
+
+    for (allowed, value) in model.allowed.iter_mut().zip(["old", "old", "old", "new"]) {
+        allowed.insert(Offset(1), value.to_owned());
+    }
+    model.check(&lose_unsynced_records(&memory), "after a power loss");
+}
+
+#[test]
+fn records_lost_with_a_damaged_journal_are_reported() {
+    let (storage, model) = only_in_journal();
+    for (damage, expected) in [(Damage::Flip(0), 0), (Damage::Flip(60), 1), (Damage::Halve, 4), (Damage::Delete, 4)] {
+        let storage = storage.snapshot();
+        damage.apply(&storage, FIRST_FILE);
+        let log = builder(&storage).open().unwrap();
+        let problems = log.recovery_problems();
+        assert_eq!(problems.len(), expected, "{damage:?}: {problems:?}");
+        for index in (0..PARTITIONS).filter(|index| problems.iter().all(|(name, _)| name.partition != *index)) {
+            model.check_partition(&log.partition("t", index).unwrap(), &format!("{damage:?}"));
+        }
+    }
+}
+
+#[test]
+fn journal_of_a_newer_version_is_kept_and_reported() {
+    let (storage, _) = only_in_journal();
+    let mut bytes = storage.contents(FIRST_FILE).unwrap().to_vec();
+    bytes[4..10].copy_from_slice(&[&crc32fast::hash(&[0, 2]).to_be_bytes()[..], &[0, 2]].concat());
+    storage.set_contents(FIRST_FILE, &bytes).unwrap();
+    let result = builder(&storage).open();
+    assert!(matches!(result, Err(Error::UnsupportedVersion { found: 2, .. })), "{result:?}");
+    assert_eq!(storage.contents(FIRST_FILE).unwrap(), bytes);
+}
+
+#[test]
+fn replay_on_a_full_disk_uses_the_reserve_or_waits_for_space() {
+    for reserve_bytes in [256 << 10, 0] {
+        let (storage, clock) = (MemoryStorage::new(1), Arc::new(ManualClock::at(Timestamp(1_000_000))));
+        let (_log, model) = start(builder(&storage).disk_reserve_bytes(reserve_bytes), 2);
+        let storage = lose_unsynced_records(&storage);
+        storage.set_capacity(Some(storage.used_bytes()));
+        let log = builder(&storage).clock(clock.clone()).disk_reserve_bytes(reserve_bytes).open().unwrap();
+        if reserve_bytes == 0 {
+            assert!(log.partition("t", 0).is_err());
+            storage.set_capacity(None);
+            clock.advance(std::time::Duration::from_secs(60));
+            log.tick();
+        }
+        (0..PARTITIONS).for_each(|index| model.check_partition(&log.partition("t", index).unwrap(), "full disk"));
+    }
+}
+
+#[test]
+fn reading_without_recovery_does_not_miss_records() {
+    let (storage, model) = only_in_journal();
+    let is_rejected =
+        |error| matches!(error, Some(Error::InvalidLogDir { reason: LogDirProblem::UnreplayedJournal, .. }));
+    let read_only = builder(&storage).open_read_only().unwrap();
+    let read = || read_only.partition("t", 0)?.read(ReadOptions::default()).map(|fetched| fetched.records().count());
+    let verifier = |path| Verifier::new(path).storage(storage.shared());
+    assert!(is_rejected(read().err()));
+    assert!(is_rejected(read_only.backup("backup").err()));
+    for (path, expected) in [("data", 4), ("data/t-0", 1)] {
+        let problems = verifier(path).verify().unwrap().problems;
+        assert_eq!(problems.iter().filter(|problem| problem.description.contains("journal")).count(), expected);
+    }
+
+    let report = verifier("data").repair(RepairMode::Write).unwrap();
+    assert!(report.repaired.is_empty() && report.remaining.is_empty(), "{report:?}");
+    assert_eq!(read().unwrap(), 2);
+    model.check(&storage, "after a repair");
+}
+
+#[test]
+fn running_log_can_be_read_verified_and_backed_up() {
+    let storage = MemoryStorage::new(1);
+    let (log, model) = start(builder(&storage), 2);
+    let mut partition = builder(&storage).open_read_only().unwrap().partition("t", 0).unwrap();
+    assert_eq!(partition.read(ReadOptions::default()).unwrap().records().count(), 2);
+    assert_eq!(Verifier::new("data").storage(storage.shared()).verify().unwrap().problems, []);
+    log.backup("backup").unwrap();
+    log.partition("t", 1).unwrap().export("t-1").unwrap();
+
+    let storage = lose_unsynced_records(&storage);
+    for path in ["backup/t-0", "t-1"] {
+        model.check_partition(&Partition::builder(path).storage(storage.shared()).open().unwrap(), path);
+    }
+}
+
+#[test]
+fn partition_that_is_opened_without_its_log_replays_its_entries() {
+    let (storage, mut model) = only_in_journal();
+    let partition = Partition::builder("data/t-0").storage(storage.shared()).open().unwrap();
+    model.check_partition(&partition, "standalone");
+    partition.truncate_to(Offset(1), TruncateMode::Force).unwrap();
+    partition.close().unwrap();
+    model.allowed[0].remove(&Offset(1));
+    model.required[0].remove(&Offset(1));
+    model.check(&storage, "in the log");
+}
+
+#[test]
+fn concurrent_commits_and_checkpoints_keep_acknowledged_records() {
+    for seed in 0..env_count("TAFFRAIL_CRASH_SEEDS", 2) * 4 {
+        let storage = MemoryStorage::new(seed);
+        let journal = JournalConfig::new().max_bytes(JOURNAL_BYTES).min_partitions(1);
+        let threaded = Log::builder("data").storage(storage.shared()).disk_reserve_bytes(0).journal(journal);
+        let log = threaded.open().unwrap();
+        log.create_topic("t", TopicConfig::new().partitions(PARTITIONS).segment_bytes(5_000)).unwrap();
+        storage.crash_at(storage.operation_count() + 1_000 + seed * 137);
+        let produce = || {
+            let mut acknowledged = Vec::new();
+            let mut send = |index| -> Result<()> {
+                let (partition, mut batch) = (log.partition("t", index)?, BatchBuilder::new());
+                batch.push(&Record::new("value"))?;
+                let appended = partition.append(&mut batch)?;
+                let offset = appended.offsets.start;
+                appended.wait().map(|()| acknowledged.push((index, offset)))
+            };
+            (0..PARTITIONS).cycle().try_for_each(&mut send).unwrap_err();
+            acknowledged
+        };
+        let acknowledged =
+            std::thread::scope(|scope| [(); 6].map(|()| scope.spawn(produce)).map(|thread| thread.join()));
+        let recovered = builder(&storage.crash(seed)).open().unwrap();
+        let found: Vec<_> = (0..PARTITIONS).map(|index| records(&recovered.partition("t", index).unwrap())).collect();
+        for (index, offset) in acknowledged.into_iter().flat_map(std::result::Result::unwrap) {
+            assert!(
+                found[index as usize].as_ref().unwrap().contains_key(&offset),
+                "seed {seed}: lost {index}:{offset}"
+            );
+        }
+    }
+}
