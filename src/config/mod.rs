@@ -351,6 +351,8 @@ impl PartitionConfig {
 
     /// Sets the delay before a batch is synced if no caller waits for it. The sync makes the batch visible.
     /// Default: 5 ms. Kafka leaves flushing to the operating system.
+    ///
+    /// Inside a [`Log`](crate::Log), a consumer or reader that has read all visible records also counts as waiting.
     pub const fn flush_interval(mut self, interval: Duration) -> Self {
         self.flush_interval = interval;
         self

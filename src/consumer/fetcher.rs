@@ -459,6 +459,10 @@ impl Fetcher {
                 if is_empty && has_listener && state.follower().is_none() {
                     self.ready.remove(index);
                 }
+                // An append also signals the listener while its records are still waiting for a sync.
+                if is_empty && let Target::Local(replica) = state.fetch_target() {
+                    replica.partition().expedite_flush();
+                }
                 let fetched = match self.options.max_poll_records {
                     Some(max_records) if !is_empty => self.split(index, FetchSplitter::new(fetched), max_records),
                     _ => fetched,

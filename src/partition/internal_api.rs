@@ -117,6 +117,13 @@ impl Partition {
         self.inner.flusher.state().flush_deadline()
     }
 
+    /// Starts the next periodic flush now, because a reader has run out of records. Does not block.
+    pub(crate) fn expedite_flush(&self) {
+        if self.flush_deadline().is_some() {
+            self.request_flush();
+        }
+    }
+
     /// Returns whether the partition is neither closed nor poisoned.
     pub(crate) fn is_writable(&self) -> bool {
         self.inner.health.status() == Status::Open

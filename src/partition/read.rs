@@ -509,8 +509,8 @@ impl Partition {
         }
     }
 
-    /// Blocks until `offset` is readable, reading it would fail, or the wait times out. Flushes the partition if its
-    /// flush deadline passes first.
+    /// Blocks until `offset` is readable, reading it would fail, or the wait times out. Requests a flush of any unsynced
+    /// records, and flushes them itself if their deadline passes first.
     fn wait_for_data(&self, offset: Offset, options: ReadOptions) -> Result<()> {
         let deadline = self.inner.clock.monotonic().after(options.max_wait);
         loop {
@@ -521,6 +521,7 @@ impl Partition {
             };
             let mut flush_is_due = false;
             let remaining = || {
+                self.expedite_flush();
                 let now = self.inner.clock.monotonic();
                 let flush_deadline =
                     self.inner.flusher.state().flush_deadline().filter(|_| self.inner.health.status() == Status::Open);
