@@ -8,7 +8,7 @@ use crate::types::named_variants;
 /// [`LogBuilder::disk_quota`](crate::LogBuilder::disk_quota). Kafka has no equivalent.
 ///
 /// The quota applies to [`LogStats::bytes`](crate::admin::LogStats::bytes). Leave additional room on the disk for
-/// indexes, metadata, preallocated space, compaction and deleted segments that readers still reference.
+/// indexes, metadata, preallocated space, the journal, compaction and deleted segments that readers still reference.
 ///
 /// Offset commits and transaction markers count towards the quota, but are never rejected. In a cluster, each node
 /// applies its own quota to all its replicas, whether they lead or follow.

@@ -76,6 +76,7 @@ pub mod runbook {}
 #[doc = include_str!("cli.md")]
 pub mod cli {}
 
+/// [durability]: durability
 #[doc = include_str!("file_formats.md")]
 pub mod file_formats {}
 

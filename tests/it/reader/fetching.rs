@@ -5,9 +5,10 @@
 
 use taffrail::consumer::{OffsetResetPolicy, PartitionSelector};
 use taffrail::types::IsolationLevel;
-use taffrail::{Error, Offset, Timestamp};
+use taffrail::{Acks, Error, Log, Offset, Record, Timestamp, TopicConfig};
 
 use super::{append, begin_with_records, create_topic, offsets, poll_once};
+use crate::support::WATCHDOG;
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
 
 // Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
@@ -176,4 +177,23 @@ fn read_committed_stops_at_open_transaction(mode: Mode) {
     assert_eq!(offsets(&fixture.drain(&mut reader), "t-0"), [0]);
     transaction.commit().unwrap();
     assert_eq!(offsets(&fixture.drain(&mut reader), "t-0"), [1, 2, 3]);
+}
+
+#[test]
+fn blocked_poll_does_not_wait_for_the_flush_interval() {
+    let directory = tempfile::tempdir().unwrap();
+    let log = Log::open(&directory).unwrap();
+    log.create_topic("t", TopicConfig::new().flush_interval(WATCHDOG * 10)).unwrap();
+    let producer = log.producer().acks(Acks::Leader).open().unwrap();
+    let send = || producer.send("t", Record::new("value")).unwrap().wait().unwrap();
+    let mut reader = log.reader().topics(["t"]).open().unwrap();
+    send();
+    assert!(!reader.poll(WATCHDOG).unwrap().is_empty(), "the poll must sync an earlier append");
+    // Some of these appends happen while the poll is already blocked.
+    for _ in 0..20 {
+        std::thread::scope(|scope| {
+            scope.spawn(send);
+            assert!(!reader.poll(WATCHDOG).unwrap().is_empty());
+        });
+    }
 }
