@@ -226,7 +226,9 @@ pub enum LogDirProblem {
     PendingBackup,
     /// A partition was read without recovery, but after a power loss some of its records are only in the log's
     /// [journal](crate::guide::durability#the-journal).
-    #[error("some of its records are only in the log's journal; open the log for writing to restore them")]
+    #[error(
+        "some of its records are only in the log's journal; to restore them, open the log for writing or repair it"
+    )]
     UnreplayedJournal,
 }
 

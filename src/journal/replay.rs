@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use super::format::{Entry, FILE_NAMES, Marker, VERSION};
 use crate::error::{Error, LogDirProblem, Result};
@@ -112,10 +112,12 @@ impl LogMarkers {
         }
         let mut found = Self { markers: Vec::new(), error: None };
         for entry in entries {
-            if !entry.is_directory || TopicPartition::from_directory_name(&entry.name).is_err() {
+            let path = directory.join(&entry.name);
+            // A link to an unmounted disk is listed as a file, but may lead to a partition later.
+            let is_file = || !entry.is_directory && storage.modified(&path).is_ok();
+            if TopicPartition::from_directory_name(&entry.name).is_err() || is_file() {
                 continue;
             }
-            let path = directory.join(&entry.name);
             match storage.list(&path) {
                 Ok(files) => found.markers.extend(Marker::find(&path, &files)),
                 // For example, `.Trash-1000` is readable only by its owner.
@@ -141,28 +143,38 @@ pub(crate) fn remove_files(storage: &dyn Storage, directory: &Path) -> Result<()
 /// The partitions whose segments lack data that is in the journal, as after a power loss. Code that reads a log without
 /// recovering it must reject them, or it would miss acknowledged records.
 #[derive(Debug, Default)]
-pub(crate) struct PendingReplays(Vec<Marker>);
+pub(crate) struct PendingReplays(OnceLock<Vec<Marker>>);
 
 impl PendingReplays {
-    /// Compares the journal in a log directory with the segments. Another process may have the log open.
-    pub(crate) fn find(storage: &dyn Storage, directory: &Path) -> Result<Self> {
-        // A partition that cannot be listed cannot be read either.
-        let Some(LogMarkers { mut markers, .. }) = LogMarkers::find(storage, directory)? else {
-            return Ok(Self::default());
+    /// Fails if the partition in `directory` needs a replay of the journal in `log_directory`. Another process may have
+    /// the log open.
+    ///
+    /// The journal is read only once, when the first partition with a marker is checked.
+    pub(crate) fn check(&self, storage: &dyn Storage, log_directory: &Path, directory: &Path) -> Result<()> {
+        // If the partition cannot be listed, the caller cannot read it either.
+        let markers = Marker::find(directory, &storage.list(directory).unwrap_or_default());
+        if markers.is_empty() {
+            return Ok(());
+        }
+        if self.0.get().is_none() {
+            drop(self.0.set(Self::find(storage, log_directory)?));
+        }
+        // A writer removes the marker after a replay, and before any other change that makes the segments differ from
+        // the journal.
+        let is_pending = |marker: &Marker| {
+            self.0.get().into_iter().flatten().any(|pending| pending.id == marker.id) && !marker.is_removed(storage)
         };
-        let contents = JournalContents::read(storage, directory, &markers)?;
-        markers.retain(|marker| !contents.matches_segments(storage, marker).unwrap_or(false));
-        Ok(Self(markers))
-    }
-
-    /// Fails if the partition in `directory` still needs a replay. A writer removes the marker after a replay, and
-    /// before any other change that makes the segments differ from the journal.
-    pub(crate) fn check(&self, storage: &dyn Storage, directory: &Path) -> Result<()> {
-        let is_pending =
-            |marker: &Marker| marker.directory.file_name() == directory.file_name() && !marker.is_removed(storage);
-        if self.0.iter().any(is_pending) {
+        if markers.iter().any(is_pending) {
             return Err(Error::InvalidLogDir { path: directory.to_owned(), reason: LogDirProblem::UnreplayedJournal });
         }
         Ok(())
+    }
+
+    /// Returns the markers whose entries differ from the segments.
+    fn find(storage: &dyn Storage, log_directory: &Path) -> Result<Vec<Marker>> {
+        let mut markers = LogMarkers::find(storage, log_directory)?.map(|found| found.markers).unwrap_or_default();
+        let contents = JournalContents::read(storage, log_directory, &markers)?;
+        markers.retain(|marker| !contents.matches_segments(storage, marker).unwrap_or(false));
+        Ok(markers)
     }
 }

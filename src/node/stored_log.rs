@@ -75,7 +75,7 @@ impl StoredLog {
         if ![METADATA_DIR, NODE_STATE_FILE, "meta.properties"].into_iter().any(contains) {
             return Err(Error::InvalidLogDir { path: directory.to_owned(), reason: LogDirProblem::NotALog });
         }
-        let source = Arc::new(LogSource::new(storage, directory)?);
+        let source = Arc::new(LogSource::new(storage, directory));
         let partition =
             ReadOnlyPartition::new(metadata_source(&source)?, PartitionConfig::new().max_decompressed_bytes);
         let metadata =

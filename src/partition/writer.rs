@@ -309,6 +309,8 @@ impl Writer {
         if !is_empty || first.last_offset() < end {
             return Ok(false);
         }
+        // The new segment may get the name of a deleted one that still has entries in the journal.
+        self.leave_journal()?;
         // Checkpoint the log start offset, because the new first segment will start below it.
         self.dir.write_checkpoint(CheckpointKind::LogStart, end)?;
         self.log.remove_stray_segments(&view)?;

@@ -10,7 +10,7 @@ use super::metadata::RecoveredMetadata;
 use super::originals::Originals;
 use super::report::{Progress, VerifyReport};
 use crate::error::{Error, LogDirProblem, Result};
-use crate::journal::{Marker, PendingReplays};
+use crate::journal::PendingReplays;
 use crate::node::backup_dir;
 use crate::node::log_dir::{
     IMPORT_MARKER_FILE, META_PROPERTIES_FILE, METADATA_DIR, NODE_STATE_FILE, REPAIR_MARKER_FILE, is_partition_listing,
@@ -106,13 +106,7 @@ impl<'a> Scanner<'a> {
         result.problems.clone_from(&self.checkpoints.problems);
         result.problems.extend(self.check_meta_properties(metadata)?);
         let sizes = self.list_partitions(metadata)?;
-        let pending_replays = match PendingReplays::find(self.storage, &root) {
-            // The parent of a standalone partition need not be readable.
-            Err(_) if self.layout == Layout::Partition && !has_journal_marker(self.storage, &self.path)? => {
-                PendingReplays::default()
-            }
-            result => result?,
-        };
+        let (pending_replays, root) = (PendingReplays::default(), root.map(Path::to_owned));
         let mut progress = Progress { bytes_done: 0, bytes_total: sizes.values().sum() };
         on_progress(progress);
         for (name, size) in sizes {
@@ -129,8 +123,9 @@ impl<'a> Scanner<'a> {
             // A running log may have recreated the topic since the metadata was read. After a `Directory` problem, such
             // as a wrong topic id, read the metadata again and repeat the check.
             let mut topic_id = expected_topic_id(metadata, &name);
-            let mut checked = pending_replays
-                .check(self.storage, &path)
+            let mut checked = root
+                .as_deref()
+                .map_or(Ok(()), |root| pending_replays.check(self.storage, root, &path))
                 .and_then(|()| self.check_partition(&path, &name, topic_id, &mut on_bytes));
             if checked
                 .iter()
@@ -262,10 +257,6 @@ impl<'a> Scanner<'a> {
         }
         Ok(result)
     }
-}
-
-fn has_journal_marker(storage: &dyn Storage, directory: &Path) -> Result<bool> {
-    Ok(!Marker::find(directory, &list(storage, directory)?).is_empty())
 }
 
 fn expected_topic_id(metadata: Option<&RecoveredMetadata>, name: &TopicPartition) -> Option<TopicId> {

@@ -35,9 +35,9 @@ pub(crate) struct LogSource {
 }
 
 impl LogSource {
-    pub(crate) fn new(storage: Arc<dyn Storage>, directory: &Path) -> Result<Self> {
-        let pending_replays = PendingReplays::find(&*storage, directory)?;
-        Ok(Self { storage, directory: directory.to_owned(), checkpoints: Default::default(), pending_replays })
+    pub(crate) fn new(storage: Arc<dyn Storage>, directory: &Path) -> Self {
+        let pending_replays = PendingReplays::default();
+        Self { storage, directory: directory.to_owned(), checkpoints: Default::default(), pending_replays }
     }
 
     /// Returns the topic id in a partition's directory, unless it is missing or corrupt.
@@ -109,13 +109,17 @@ impl PartitionSource {
     /// them before it changes the segments.
     fn list(&self) -> Result<PartitionFiles> {
         let (storage, directory) = (&*self.log.storage, self.directory());
-        self.log.pending_replays.check(storage, &directory)?;
         let checkpoint = |kind| self.log.checkpoint(kind, &self.name);
         let manifest = Manifest::read(storage, &directory)?;
+        let is_from_current_boot = manifest.is_from_current_boot(storage);
+        if !is_from_current_boot {
+            // Without a reboot, the segments have all that was written to them, synced or not.
+            self.log.pending_replays.check(storage, &self.log.directory, &directory)?;
+        }
         let durable_end = manifest.synced_offset.max(checkpoint(CheckpointKind::RecoveryPoint)?);
         let high_watermark = match self.visibility {
             Visibility::Written => None,
-            Visibility::Synced => manifest.is_from_current_boot(storage).then_some(durable_end),
+            Visibility::Synced => is_from_current_boot.then_some(durable_end),
             Visibility::Replicated(known) => {
                 Some(known.max(checkpoint(CheckpointKind::HighWatermark)?).max(checkpoint(CheckpointKind::Cleaner)?))
             }

@@ -33,11 +33,12 @@ pub fn journal(bytes: &[u8]) {
         storage.set_contents(path, contents).expect("failed to create the file");
     }
     let file_count = storage.paths().len();
+    let pending = PendingReplays::default();
+    drop(pending.check(&storage, root, &marker.directory));
     // The only error is an unsupported version.
-    let Ok(pending) = PendingReplays::find(&storage, root) else { return };
-    let contents = JournalContents::read(&storage, root, std::slice::from_ref(&marker)).expect("failed to read again");
+    let Ok(contents) = JournalContents::read(&storage, root, std::slice::from_ref(&marker)) else { return };
     contents.replay(&storage, &marker, &|_| None).expect("failed to replay");
-    pending.check(&storage, &marker.directory).expect("the replay is still pending");
+    pending.check(&storage, root, &marker.directory).expect("the replay is still pending");
     assert_eq!(storage.paths().len(), file_count - 1);
     assert_eq!(storage.contents(other).as_deref(), Some(&b"data"[..]));
 }
