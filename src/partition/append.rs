@@ -183,25 +183,31 @@ impl Partition {
     ) -> Result<AppendInfo<'_>> {
         let inner = &*self.inner;
         inner.settings.check_batch_size(&header)?;
-        let mut writer = inner.writer.lock();
-        inner.health.check_open()?;
-        let leadership = writer.check_leader(expected.leader_epoch)?;
-        let original = writer.check_producer(check, &header)?;
-        let (duplicate, append_time) = (original.is_some(), original.as_ref().and_then(|original| original.timestamp));
-        let offsets = match original {
-            Some(original) => Ok(original.offsets),
-            None => writer.append_as_leader(expected.log_end, header, bytes),
-        };
-        let generation = inner.flusher.state().generation();
-        let has_waiters = inner.published.changed().has_waiters();
-        drop(writer);
-        // Wake readers even if the append failed, because it may still have rolled the segment, which syncs earlier
-        // records.
-        if has_waiters && !duplicate {
-            inner.published.changed().notify();
+        loop {
+            let mut writer = inner.writer.lock();
+            inner.health.check_open()?;
+            let leadership = writer.check_leader(expected.leader_epoch)?;
+            let original = writer.check_producer(check, &header)?;
+            let (duplicate, append_time) =
+                (original.is_some(), original.as_ref().and_then(|original| original.timestamp));
+            let offsets = match original {
+                Some(original) => Ok(Some(original.offsets)),
+                None => writer.append_as_leader(expected.log_end, header, bytes),
+            };
+            let generation = inner.flusher.state().generation();
+            let has_waiters = inner.published.changed().has_waiters();
+            drop(writer);
+            // Wake readers even if the append failed, because it may still have rolled the segment, which syncs earlier
+            // records.
+            if has_waiters && !duplicate {
+                inner.published.changed().notify();
+            }
+            inner.published.notify_observer();
+            if let Some(offsets) = offsets? {
+                return Ok(AppendInfo { offsets, duplicate, partition: self, generation, leadership, append_time });
+            }
+            inner.flusher.sync_for_roll()?;
         }
-        inner.published.notify_observer();
-        Ok(AppendInfo { offsets: offsets?, duplicate, partition: self, generation, leadership, append_time })
     }
 
     /// Seals the active segment and starts a new one at the log end offset. Does nothing if the active segment is
@@ -212,14 +218,22 @@ impl Partition {
     /// Returns [`Error::Io`] if a file operation fails, or [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`]
     /// if the partition is not writable. A failed fsync poisons the partition.
     pub fn roll(&self) -> Result<()> {
-        let mut writer = self.inner.lock_writer()?;
+        let inner = &*self.inner;
+        let mut writer = inner.lock_writer()?;
         if writer.active_size() == 0 {
             return Ok(());
         }
-        let end = self.inner.published.log_end();
-        let result = writer.roll(end);
+        let mut result = writer.try_roll(inner.published.log_end());
         drop(writer);
-        self.inner.published.notify();
-        result
+        while matches!(result, Ok(false)) {
+            inner.flusher.sync_for_roll()?;
+            result = inner.lock_writer().and_then(|mut writer| writer.resume_roll());
+        }
+        inner.published.notify();
+        result?;
+        if inner.settings.requires_sync() {
+            inner.flusher.sync_sealed()?;
+        }
+        Ok(())
     }
 }

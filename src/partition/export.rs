@@ -79,7 +79,7 @@ impl Partition {
 
     /// Captures the state to export, with a pin that protects its segments from deletion.
     fn capture_export_source(&self) -> (ExportSource, RetentionPin) {
-        let writer = self.inner.writer.lock();
+        let (_removal, writer) = (self.inner.removal_lock.lock(), self.inner.writer.lock());
         let LogMetadata { epochs, epoch, flags, .. } = writer.metadata();
         let view = self.inner.published.view();
         let pin = self.inner.retention.pin_log_start();

@@ -63,6 +63,8 @@ pub(super) struct PendingSync {
     pub(super) directory_version: Option<(Offset, u64)>,
     /// Whether the partition has a journal marker, so that a checkpoint of the journal may sync it at the same time.
     pub(super) uses_journal: bool,
+    /// Identifies the roll that is waiting for this sync, if any.
+    pub(super) roll_request: Option<u64>,
 }
 
 impl FlushState {

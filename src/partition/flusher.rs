@@ -163,6 +163,21 @@ impl Flusher {
         }
     }
 
+    /// Syncs the active segment after [`Writer::try_roll`] has asked for that.
+    pub(super) fn sync_for_roll(&self) -> Result<()> {
+        // Unacknowledged records go through the group commit, so that all their waiters see a failure.
+        self.flush()?;
+        if self.writer.lock().is_roll_waiting() { self.sync_own_files() } else { Ok(()) }
+    }
+
+    /// Syncs the partition's own files, even if the synced offset is at the log end.
+    fn sync_own_files(&self) -> Result<()> {
+        if self.state.has_dirty_flags() {
+            self.flush_flags_before_sync()?;
+        }
+        self.run_sync().map(|synced| self.publish_synced(synced.end, synced.generation))
+    }
+
     /// Returns the log end offset, its group commit generation (or an earlier one), and the number of reopens.
     fn flush_target(&self) -> (Offset, u64, u64) {
         loop {
@@ -201,7 +216,7 @@ impl Flusher {
         self.sync_count.fetch_add(1, Ordering::Relaxed);
         let has_other_files =
             !pending.sealed.is_empty() || !pending.snapshots.is_empty() || pending.directory_version.is_some();
-        if has_other_files || pending.uses_journal {
+        if has_other_files || pending.uses_journal || pending.roll_request.is_some() {
             self.writer.lock().complete_sync(&pending);
         }
         Ok(pending)
@@ -274,12 +289,7 @@ impl JournalClient for Flusher {
     }
 
     fn sync_segment(&self) -> bool {
-        if !self.writer.lock().has_journal_only_records() {
-            return true;
-        }
-        if self.state.has_dirty_flags() && self.flush_flags_before_sync().is_err() {
-            return false;
-        }
-        self.run_sync().map(|synced| self.publish_synced(synced.end, synced.generation)).is_ok()
+        let is_synced = !self.writer.lock().has_journal_only_records();
+        is_synced || self.sync_own_files().is_ok()
     }
 }

@@ -40,15 +40,27 @@ impl Partition {
     pub(crate) fn append_from_leader(&self, batches: &[u8], epoch: LeaderEpoch) -> Result<AppendInfo<'_>> {
         self.inner.health.check_writable()?;
         let headers = parse_fetched_batches(batches, epoch)?;
-        let mut writer = self.inner.writer.lock();
-        self.inner.health.check_writable()?;
-        let first_offset = writer.append_as_follower(batches, &headers);
-        let end = self.inner.published.log_end();
-        let generation = self.inner.flusher.state().generation();
-        drop(writer);
-        self.inner.published.notify();
-        let offsets = first_offset?..end;
-        Ok(AppendInfo { offsets, duplicate: false, partition: self, generation, leadership: None, append_time: None })
+        loop {
+            let mut writer = self.inner.writer.lock();
+            self.inner.health.check_writable()?;
+            let first_offset = writer.append_as_follower(batches, &headers);
+            let end = self.inner.published.log_end();
+            let generation = self.inner.flusher.state().generation();
+            drop(writer);
+            self.inner.published.notify();
+            if let Some(first_offset) = first_offset? {
+                let (offsets, leadership, append_time) = (first_offset..end, None, None);
+                return Ok(AppendInfo {
+                    offsets,
+                    duplicate: false,
+                    partition: self,
+                    generation,
+                    leadership,
+                    append_time,
+                });
+            }
+            self.inner.flusher.sync_for_roll()?;
+        }
     }
 }
 

@@ -30,6 +30,7 @@ pub(super) struct Handles {
     /// `None` unless the partition is replicated.
     pub(super) role: Option<Arc<Role>>,
     pub(super) producers: Arc<Mutex<ProducerState>>,
+    pub(super) removal_lock: Arc<Mutex<()>>,
     pub(super) pins: Arc<PinRegistry>,
     pub(super) pending_deletes: Arc<PendingDeletes>,
 }
@@ -64,6 +65,7 @@ impl Handles {
             high_watermark,
             role,
             producers,
+            removal_lock: Arc::new(Mutex::new(())),
             pins,
             pending_deletes,
         }

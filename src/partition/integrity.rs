@@ -195,6 +195,7 @@ impl Partition {
         }
         let mut cleaner = inner.cleaner.pause();
         cleaner.reset();
+        let _removal = inner.lock_removals()?;
         let mut writer = inner.lock_writer()?;
         let report = writer.sync_and_reload().map_err(|error| inner.health.poison(error))?;
         *inner.recovery.lock() = Arc::new(report);

@@ -139,20 +139,14 @@ impl LocalLog {
     }
 
     /// Starts and publishes a new active segment. The previous one must have been sealed, or deleted if it was empty.
-    pub(super) fn start_segment(&mut self, base: Offset, requires_sync: bool) -> Result<()> {
+    pub(super) fn start_segment(&mut self, base: Offset) -> Result<()> {
         let is_empty = self.files.active.reader().size() == 0;
         let dir = &self.dir;
         let created = self.clock.wall();
         let next = Segment::create(&dir.storage, &dir.path, base, &self.segment_config, created);
         // If the empty segment was deleted, no segment is left to append to.
         let next = next.map_err(|error| if is_empty { self.health.poison(error) } else { error })?;
-        self.files.directory_dirty = true;
-        if requires_sync {
-            if !mutants::is_enabled(mutants::SKIPPED_DIRECTORY_SYNC) {
-                dir.sync_directory().map_err(|error| self.health.poison(error))?;
-            }
-            self.files.directory_dirty = false;
-        }
+        self.files.directory_dirty = !mutants::is_enabled(mutants::SKIPPED_DIRECTORY_SYNC);
         let reader = Arc::clone(next.reader());
         self.files.active = next;
         self.index_unloaded = false;

@@ -8,7 +8,7 @@ use super::Partition;
 use super::cleanup_stall::CleanupStall;
 use super::compact::CompactionReport;
 use super::retention::{DeletedSegment, GroupProgress, RetentionPolicy};
-use crate::clock::ClockReading;
+use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::Result;
 use crate::storage::checkpoint::skip_if_disk_full;
 use crate::types::Offset;
@@ -101,9 +101,8 @@ impl Partition {
         if writer.is_checkpoint_due(now.monotonic) {
             drop(writer);
             skip_if_disk_full(inner.flusher.sync_sealed().map(|count| report.segments_synced = count))?;
-            writer = inner.writer.lock();
-            inner.health.check_writable()?;
-            report.checkpointed = skip_if_disk_full(writer.write_checkpoints(now.monotonic))?;
+            report.checkpointed = skip_if_disk_full(self.write_checkpoints(now.monotonic))?;
+            writer = inner.lock_writer()?;
         }
         report.producers_expired = writer.expire_producers(ClockReading { wall: wall.earliest, ..now });
         report.index_unloaded = writer.unload_index_if_idle(now.monotonic);
@@ -111,12 +110,23 @@ impl Partition {
             return Ok(report);
         }
         let deletes_by_age = !writer.is_follower() && RetentionPolicy::from(writer.config()).max_age.is_some();
-        report.deleted_segments = inner.retention.apply_retention(writer, wall.earliest, progress)?;
+        drop(writer);
+        report.deleted_segments = inner.retention.apply_retention(wall.earliest, progress)?;
         let oldest = inner.published.view().segments.first().filter(|_| deletes_by_age).cloned();
         inner.retention_stall.update(&inner.dir.path, oldest.as_deref(), wall.latest);
         drop(oldest); // compaction can remove the segment only once it is unreferenced
         report.compaction = inner.cleaner.compact_standalone(now);
         Ok(report)
+    }
+
+    /// Checkpoints the recovery point and the high watermark, without blocking appends.
+    fn write_checkpoints(&self, now: MonotonicTime) -> Result<()> {
+        let inner = &*self.inner;
+        let _removal = inner.lock_removals()?;
+        let recovery_point = inner.lock_writer()?.recovery_point();
+        inner.dir.stage_progress(recovery_point, inner.published.high_watermark())?;
+        inner.writer.lock().record_checkpoint(now);
+        Ok(())
     }
 
     /// Returns the reason that retention or compaction could not make progress when it last ran, if any.

@@ -15,12 +15,13 @@ use super::published::{LogSegments, PublishedState};
 use crate::epochs::LeaderEpochCache;
 use crate::error::{Corruption, Error, Result};
 use crate::record::header::BatchHeader;
-use crate::storage::checkpoint::{lacked_space, skip_if_disk_full};
+use crate::storage::checkpoint::lacked_space;
 use crate::types::{LeaderEpoch, Offset};
 
 /// Keeps a [`LogMetadata`] consistent with its files. Guarded by the writer lock.
 pub(super) struct MetadataStore {
     current: LogMetadata,
+    has_forgotten_epochs: bool,
     dir: Arc<PartitionDir>,
     published: Arc<PublishedState>,
     health: Arc<Health>,
@@ -42,6 +43,7 @@ impl MetadataStore {
     pub(super) fn new(handles: &Handles, current: LogMetadata) -> Self {
         let store = Self {
             current,
+            has_forgotten_epochs: false,
             dir: Arc::clone(&handles.dir),
             published: Arc::clone(&handles.published),
             health: Arc::clone(&handles.health),
@@ -249,28 +251,16 @@ impl MetadataStore {
         Ok(())
     }
 
-    /// Durably advances the log start offset and drops the epochs below it. The caller publishes both.
-    pub(super) fn checkpoint_log_start(&mut self, previous: Offset, start: Offset) -> Result<()> {
-        let mut epochs = self.current.epochs.clone();
-        epochs.truncate_from_start(start);
-        let result = self.dir.write_checkpoint(CheckpointKind::LogStart, start);
-        // Recovery drops the epochs below the log start offset too, so they can stay in the file.
-        if let Err(error) = result.and_then(|()| skip_if_disk_full(self.dir.write_epochs(epochs.entries()))) {
-            if lacked_space(&error) {
-                return Err(error);
-            }
-            // The failed write may still have reached the disk, so restore the old checkpoints.
-            let rollback = self.dir.write_checkpoint(CheckpointKind::LogStart, previous);
-            let rollback = rollback.and_then(|()| self.dir.write_epochs(self.current.epochs.entries()));
-            return Err(if rollback.is_ok() { error } else { self.health.poison(error) });
-        }
-        self.current.epochs = epochs;
-        Ok(())
-    }
-
-    /// Drops the epochs below `start` without writing the checkpoint. The caller publishes them.
+    /// Drops the epochs below `start`. The caller publishes them. They can stay in the checkpoint until it is next
+    /// written, because recovery drops them too.
     pub(super) fn forget_epochs_below(&mut self, start: Offset) {
         self.current.epochs.truncate_from_start(start);
+        self.has_forgotten_epochs = true;
+    }
+
+    /// Returns whether the checkpoint may have epochs from below the log start offset.
+    pub(super) const fn has_forgotten_epochs(&self) -> bool {
+        self.has_forgotten_epochs
     }
 
     pub(super) fn set_cleaned_offset(&mut self, cleaned: Offset) -> Result<()> {

@@ -326,12 +326,15 @@ impl Partition {
 ///
 /// # Lock order
 ///
-/// Locks are acquired in this order: cleaner, writer, group commit, high watermark, producer state. The locks on the
-/// role, pins and pending deletes come last and are never held during I/O. Reads wait for none of these locks, except
-/// when a blocking read runs a flush that is due.
+/// Locks are acquired in this order: cleaner, removal, writer, group commit, high watermark, producer state. The locks
+/// on the role, pins and pending deletes come last and are never held during I/O. Reads wait for none of these locks,
+/// except when a blocking read runs a flush that is due.
 ///
-/// A regular flush syncs outside the writer lock. Rolling, truncation, retention, compaction swaps, metadata updates,
-/// closing and reopening may sync while holding it.
+/// The *removal lock* is held to remove, replace or pin records, to write checkpoints, and to close or reopen the
+/// partition. Appends do not take it, so its holder can release the writer lock for an fsync.
+///
+/// Flushes, rolls, retention and periodic checkpoints sync outside the writer lock. Truncation, compaction swaps,
+/// repairs, changes to the leader epochs, flags or journal marker, closing and reopening sync while holding it.
 struct Components {
     dir: Arc<PartitionDir>,
     clock: Arc<dyn Clock>,
@@ -342,6 +345,7 @@ struct Components {
     high_watermark: Arc<HighWatermark>,
     role: Option<Arc<Role>>,
     producers: Arc<Mutex<ProducerState>>,
+    removal_lock: Arc<Mutex<()>>,
     writer: Arc<Mutex<Writer>>,
     flusher: Arc<Flusher>,
     retention: RetentionManager,
@@ -358,6 +362,7 @@ impl Components {
         let flusher = Arc::new(Flusher::new(&handles, &writer));
         let retention = RetentionManager::new(&handles, &writer, &flusher);
         let cleaner = Cleaner::new(&handles, &writer, &flusher, cleaner);
+        let removal_lock = Arc::clone(&handles.removal_lock);
         let Handles { dir, clock, clock_monitor, settings, published, health, high_watermark, role, producers, .. } =
             handles;
         let recovery = Mutex::new(Arc::new(report));
@@ -372,6 +377,7 @@ impl Components {
             high_watermark,
             role,
             producers,
+            removal_lock,
             writer,
             flusher,
             retention,
@@ -392,9 +398,16 @@ impl Components {
         Ok(writer)
     }
 
+    /// Acquires the removal lock, unless the partition is not writable.
+    fn lock_removals(&self) -> Result<MutexGuard<'_, ()>> {
+        self.health.check_writable()?;
+        Ok(self.removal_lock.lock())
+    }
+
     fn reopen(&self) -> Result<()> {
         self.health.check_readable()?;
         let mut cleaner = self.cleaner.pause();
+        let _removal = self.removal_lock.lock();
         let mut writer = self.writer.lock();
         self.health.check_readable()?;
         // Delete unfinished compaction output before recovery lists the directory.
@@ -413,6 +426,7 @@ impl Components {
             return Err(Error::Forked);
         }
         let mut cleaner = self.cleaner.pause();
+        let _removal = self.removal_lock.lock();
         let mut writer = self.writer.lock();
         // Delete unfinished compaction output while the directory is still locked.
         cleaner.reset();

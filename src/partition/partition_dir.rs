@@ -538,6 +538,12 @@ impl PartitionDir {
         }
     }
 
+    /// Checkpoints the recovery point and the high watermark with [`Self::stage_checkpoint`].
+    pub(super) fn stage_progress(&self, recovery_point: Offset, high_watermark: Offset) -> Result<()> {
+        self.stage_checkpoint(CheckpointKind::RecoveryPoint, recovery_point)?;
+        self.stage_checkpoint(CheckpointKind::HighWatermark, high_watermark)
+    }
+
     /// Reads the leader epoch checkpoint. Returns `None` if it is missing or corrupt and must be rebuilt from the log.
     pub(super) fn read_epochs(&self) -> Result<Option<Vec<(LeaderEpoch, Offset)>>> {
         let path = self.join(EPOCH_CHECKPOINT_FILE);

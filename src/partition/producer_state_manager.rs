@@ -234,6 +234,10 @@ impl ProducerStateManager {
         Ok(())
     }
 
+    pub(super) fn has_snapshot(&self, offset: Offset) -> bool {
+        self.files.snapshots.contains(offset)
+    }
+
     pub(super) fn unsynced_snapshots(&self) -> Vec<Offset> {
         self.files.snapshots.unsynced()
     }

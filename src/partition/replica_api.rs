@@ -165,6 +165,7 @@ impl Partition {
     /// Durably discards a follower's records, leader epochs and producer state, and continues with an empty log at
     /// `offset`. A crash leaves either that log or a prefix of the old one.
     pub(crate) fn truncate_fully_and_start_at(&self, offset: Offset) -> Result<()> {
+        let _removal = self.inner.lock_removals()?;
         self.inner.lock_writer()?.truncate_fully_and_start_at(offset)?;
         self.inner.published.notify();
         Ok(())

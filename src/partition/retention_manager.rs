@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::flusher::Flusher;
 use super::handles::Handles;
 use super::health::Health;
+use super::offset_checkpoints::CheckpointKind;
 use super::partition_dir::PartitionDir;
 use super::pending_deletes::PendingDeletes;
 use super::pins::{PinRegistry, RetentionPin};
@@ -12,11 +13,12 @@ use super::published::{LogSegments, PublishedState};
 use super::retention::{
     self, DeletedSegment, DeletionLimits, DeletionReason, GroupHold, GroupProgress, RetentionPolicy, SegmentSummary,
 };
-use super::writer::Writer;
+use super::snapshot_files;
+use super::writer::{PendingDeletion, Writer};
 use crate::error::{Error, Result};
 use crate::mutants;
 use crate::segment::SegmentReader;
-use crate::storage::checkpoint::skip_if_disk_full;
+use crate::storage::checkpoint::{lacked_space, skip_if_disk_full};
 use crate::sync::{self, Mutex, MutexGuard};
 use crate::trace;
 use crate::types::{Offset, Timestamp};
@@ -28,6 +30,7 @@ pub(super) struct RetentionManager {
     dir: Arc<PartitionDir>,
     published: Arc<PublishedState>,
     health: Arc<Health>,
+    removal_lock: Arc<Mutex<()>>,
     writer: Arc<Mutex<Writer>>,
     flusher: Arc<Flusher>,
 }
@@ -40,6 +43,7 @@ impl RetentionManager {
             dir: Arc::clone(&handles.dir),
             published: Arc::clone(&handles.published),
             health: Arc::clone(&handles.health),
+            removal_lock: Arc::clone(&handles.removal_lock),
             writer: Arc::clone(writer),
             flusher: Arc::clone(flusher),
         }
@@ -57,7 +61,7 @@ impl RetentionManager {
     /// Implements [`crate::Partition::pin`].
     pub(super) fn pin(&self, offset: Offset) -> Result<RetentionPin> {
         self.health.check_readable()?;
-        let _writer = self.writer.lock();
+        let (_removal, _writer) = (self.removal_lock.lock(), self.writer.lock());
         self.check_offset_in_range(offset)?;
         Ok(self.pins.add(offset))
     }
@@ -65,30 +69,30 @@ impl RetentionManager {
     /// Implements [`crate::Partition::advance_log_start_offset`].
     pub(super) fn advance_log_start_offset(&self, offset: Offset) -> Result<Offset> {
         self.health.check_writable()?;
-        let mut writer = self.writer.lock();
-        self.health.check_writable()?;
+        let _removal = self.removal_lock.lock();
+        let writer = self.lock_writer()?;
         writer.check_leader(/* expected epoch */ None)?;
         let pinned = self.pins.min_offset().unwrap_or(Offset::MAX);
         self.check_deletable(offset)?;
-        self.advance_log_start(&mut writer, offset.min(pinned))?;
+        self.advance_log_start(writer, offset.min(pinned))?;
         Ok(self.published.view().log_start)
     }
 
     /// Implements [`crate::Partition::follow_log_start_offset`].
     pub(super) fn follow_log_start_offset(&self, leader_start: Offset) -> Result<()> {
         self.health.check_writable()?;
-        let mut writer = self.writer.lock();
-        self.health.check_writable()?;
+        let _removal = self.removal_lock.lock();
+        let writer = self.lock_writer()?;
         writer.check_follower()?;
         let pinned = self.pins.min_offset().unwrap_or(Offset::MAX);
-        self.advance_log_start(&mut writer, leader_start.min(self.published.high_watermark()).min(pinned))
+        self.advance_log_start(writer, leader_start.min(self.published.high_watermark()).min(pinned))
     }
 
     /// Implements [`crate::Partition::delete_records`].
     pub(super) fn delete_records(&self, offset: Option<Offset>) -> Result<Offset> {
         self.health.check_writable()?;
-        let mut writer = self.writer.lock();
-        self.health.check_writable()?;
+        let _removal = self.removal_lock.lock();
+        let writer = self.lock_writer()?;
         writer.check_leader(/* expected epoch */ None)?;
         if !writer.config().cleanup_policy.deletes() {
             return Err(Error::PolicyViolation("delete_records requires a cleanup policy that includes delete"));
@@ -98,7 +102,7 @@ impl RetentionManager {
         if let Some(pinned) = self.pins.min_offset().filter(|pinned| *pinned < requested) {
             return Err(Error::OffsetPinned { pinned, requested });
         }
-        self.advance_log_start(&mut writer, requested)?;
+        self.advance_log_start(writer, requested)?;
         Ok(self.published.view().log_start)
     }
 
@@ -110,8 +114,8 @@ impl RetentionManager {
         self.health.check_writable()?;
         let (old_view, candidates) = self.deletable_segments()?;
         let count = candidates.iter().take_while(|summary| predicate(summary)).count();
-        let mut writer = self.writer.lock();
-        self.health.check_writable()?;
+        let _removal = self.removal_lock.lock();
+        let writer = self.lock_writer()?;
         writer.check_leader(/* expected epoch */ None)?;
         let (view, deletable) = self.deletable_segments()?;
         let pairs = candidates.iter().zip(&deletable).zip(old_view.segments.iter().zip(&view.segments));
@@ -124,31 +128,30 @@ impl RetentionManager {
         drop((old_view, view)); // lets each deletion free its space at once
 
         let start = self.published.view().log_start;
-        self.delete_oldest_segments(&mut writer, &vec![DeletionReason::Manual; count], start)
+        self.delete_oldest_segments(writer, &vec![DeletionReason::Manual; count], start)
     }
 
     /// Deletes the segments that exceed the retention limits.
     pub(super) fn apply_retention(
         &self,
-        writer: MutexGuard<'_, Writer>,
         now: Timestamp,
         progress: Option<GroupProgress<'_>>,
     ) -> Result<Vec<DeletedSegment>> {
-        let mut writer = writer;
+        let _removal = self.removal_lock.lock();
+        let mut writer = self.lock_writer()?;
         self.pending_deletes.prune();
         let mut plan = self.deletion_plan(&writer, now, progress)?;
         // Sync the new records before deleting old ones, or a power loss could leave the log with neither.
         if !plan.is_empty() && self.flusher.needs_flush() {
             drop(writer);
             skip_if_disk_full(self.flusher.flush())?;
-            writer = self.writer.lock();
-            self.health.check_writable()?;
+            writer = self.lock_writer()?;
             let count = plan.len();
             plan = self.deletion_plan(&writer, now, progress)?;
             plan.truncate(count);
         }
         let start = self.published.view().log_start;
-        let deleted = self.delete_oldest_segments(&mut writer, &plan, start)?;
+        let deleted = self.delete_oldest_segments(writer, &plan, start)?;
         for DeletedSegment { base_offset, end_offset, bytes, .. } in
             deleted.iter().filter(|segment| segment.is_unread())
         {
@@ -181,14 +184,14 @@ impl RetentionManager {
 
     /// Implements [`crate::Partition::delete_for_quota`].
     pub(super) fn delete_for_quota(&self, end: Offset) -> Result<Vec<DeletedSegment>> {
-        let mut writer = self.writer.lock();
-        self.health.check_writable()?;
+        let _removal = self.removal_lock.lock();
+        let writer = self.lock_writer()?;
         if !writer.config().cleanup_policy.deletes() {
             return Ok(Vec::new());
         }
         let count = self.deletable_segments()?.1.iter().take_while(|summary| summary.base_offset < end).count();
         let start = self.published.view().log_start;
-        self.delete_oldest_segments(&mut writer, &vec![DeletionReason::Quota; count], start)
+        self.delete_oldest_segments(writer, &vec![DeletionReason::Quota; count], start)
     }
 
     /// Rejects an offset above the log end offset or the high watermark. One below the log start offset is accepted.
@@ -261,7 +264,7 @@ impl RetentionManager {
     }
 
     /// Advances the log start offset to `start` and deletes the segments below it.
-    fn advance_log_start(&self, writer: &mut Writer, start: Offset) -> Result<()> {
+    fn advance_log_start(&self, writer: MutexGuard<'_, Writer>, start: Offset) -> Result<()> {
         if start <= self.published.view().log_start {
             return Ok(());
         }
@@ -278,12 +281,13 @@ impl RetentionManager {
     /// `start`.
     fn delete_oldest_segments(
         &self,
-        writer: &mut Writer,
+        writer: MutexGuard<'_, Writer>,
         reasons: &[DeletionReason],
         start: Offset,
     ) -> Result<Vec<DeletedSegment>> {
         let summaries = self.segment_summaries();
-        let result = writer.delete_oldest_segments(reasons.len(), start);
+        drop(writer);
+        let result = self.delete_segments(summaries.get(..reasons.len()).unwrap_or(&summaries), start);
         let view = self.published.view();
         let first_kept = view.segments.first().map(|segment| segment.base_offset());
         let count = summaries.iter().take_while(|summary| Some(summary.base_offset) < first_kept).count();
@@ -298,6 +302,84 @@ impl RetentionManager {
             reason: *reason,
         };
         Ok(summaries.iter().zip(reasons).take(count).map(to_deleted).collect())
+    }
+
+    /// Deletes `planned`, which are the oldest segments, and advances the log start offset to at least `start`. The
+    /// caller must hold the removal lock. Appends continue meanwhile.
+    ///
+    /// If the disk is too full for the checkpoint, the oldest segments are deleted one at a time until it fits. Some
+    /// segments may therefore have been deleted even if an error is returned.
+    fn delete_segments(&self, mut planned: &[SegmentSummary], start: Offset) -> Result<()> {
+        loop {
+            let error = match self.checkpoint_and_delete(planned, start) {
+                Err(error) if lacked_space(&error) => error,
+                result => return result,
+            };
+            let mut writer = self.lock_writer()?;
+            if self.count_unchanged(planned) == 0 || !writer.delete_first_segment()? {
+                return Err(error);
+            }
+            planned = planned.get(1..).unwrap_or_default();
+        }
+    }
+
+    /// The order of the steps ensures that a crash leaves a suffix of the log:
+    ///
+    /// 1. Roll, if the active segment is among `planned`.
+    /// 2. Checkpoint the new log start offset. From here on, recovery deletes the segments below it.
+    /// 3. Publish a view without those segments.
+    /// 4. Rename their files, oldest first. Each is unlinked when its last reader is dropped.
+    fn checkpoint_and_delete(&self, planned: &[SegmentSummary], start: Offset) -> Result<()> {
+        let previous_start = self.published.view().log_start;
+        if planned.is_empty() && start <= previous_start {
+            return Ok(());
+        }
+        let mut writer = self.lock_writer()?;
+        let includes_active = || self.count_unchanged(planned) == self.published.view().segments.len();
+        while includes_active() && !writer.try_roll(self.published.log_end())? {
+            drop(writer);
+            self.flusher.sync_for_roll()?;
+            writer = self.lock_writer()?;
+        }
+        let sealed_count = self.published.view().segments.len().saturating_sub(1);
+        let deletion = writer.prepare_deletion(self.count_unchanged(planned).min(sealed_count), start)?;
+        drop(writer);
+        self.persist_deletion(&deletion, previous_start)?;
+        self.writer.lock().complete_deletion(&deletion);
+        Ok(())
+    }
+
+    /// Returns the number of segments in `planned`, less the last one if it was active and has grown since.
+    fn count_unchanged(&self, planned: &[SegmentSummary]) -> usize {
+        let view = self.published.view();
+        planned.iter().zip(&view.segments).take_while(|(summary, segment)| summary.bytes == segment.size()).count()
+    }
+
+    /// Makes a deletion durable, without holding the writer lock.
+    fn persist_deletion(&self, deletion: &PendingDeletion, previous_start: Offset) -> Result<()> {
+        // The snapshot may come from a previous process that never synced it.
+        if let Some(offset) = deletion.snapshot
+            && !snapshot_files::sync(&self.dir, offset)?
+        {
+            self.lock_writer()?.ensure_durable_snapshot(offset)?;
+        }
+        if deletion.needs_directory_sync {
+            self.dir.sync_directory().map_err(|error| self.health.poison(error))?;
+        } else if deletion.snapshot.is_some() {
+            self.dir.sync_directory()?;
+        }
+        self.dir.write_checkpoint(CheckpointKind::LogStart, deletion.start).map_err(|error| {
+            // The failed write may still have reached the disk, so restore the old checkpoint.
+            let is_unchanged =
+                lacked_space(&error) || self.dir.write_checkpoint(CheckpointKind::LogStart, previous_start).is_ok();
+            if is_unchanged { error } else { self.health.poison(error) }
+        })
+    }
+
+    fn lock_writer(&self) -> Result<MutexGuard<'_, Writer>> {
+        let writer = self.writer.lock();
+        self.health.check_writable()?;
+        Ok(writer)
     }
 }
 

@@ -147,6 +147,7 @@ impl SegmentRepair {
         // Ignore errors, because the original file may have been deleted. The modification time matters only for the
         // retention of records without timestamps.
         drop(copies.iter().try_for_each(|copy| copy.copy_modified_time(&self.original)));
+        let _removal = inner.lock_removals()?;
         let mut writer = inner.lock_writer()?;
         let is_current = inner.published.view().segments.iter().any(|segment| Arc::ptr_eq(segment, &self.original));
         if !is_current || writer.rewind_count() != self.rewind_count {

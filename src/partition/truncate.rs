@@ -60,8 +60,9 @@ impl Partition {
         self.check_not_replicated()?;
         self.inner.health.check_writable()?;
         let mut cleaner = self.inner.cleaner.pause();
+        let removal = self.inner.lock_removals()?;
         self.inner.lock_writer()?.truncate_exactly(offset, mode, || cleaner.reset())?;
-        drop(cleaner);
+        drop((removal, cleaner));
         self.inner.published.notify();
         Ok(self.log_end_offset())
     }
@@ -88,6 +89,7 @@ impl Partition {
     /// Implements [`Self::truncate_as_follower`]. A replicated partition must be a follower, and keeps its log start
     /// offset unless `offset` is below it.
     pub(crate) fn truncate_whole_batches(&self, offset: Offset, mode: TruncateMode) -> Result<Offset> {
+        let _removal = self.inner.lock_removals()?;
         self.inner.lock_writer()?.truncate_whole_batches(offset, mode)?;
         self.inner.published.notify();
         Ok(self.log_end_offset())

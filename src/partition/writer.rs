@@ -10,7 +10,8 @@
 //!    batch returns here.
 //! 2. **Assign** the base offset and leader epoch. The checksum does not cover them, so they are patched in place. A
 //!    new epoch is checkpointed durably before the batch is written.
-//! 3. **Roll** if the batch does not fit in the active segment.
+//! 3. **Roll** if the batch does not fit in the active segment. If that segment must be synced first, the append
+//!    releases the lock for the sync, and then starts over.
 //! 4. **Write** any changed [`PartitionFlags`], then all batches in a single write.
 //! 5. **Publish** the producer state, the log end offset and, if no fsync is required, the high watermark, in that
 //!    order.
@@ -49,7 +50,7 @@ use crate::journal::{MAX_TAIL_BYTES, Tail};
 use crate::mutants;
 use crate::record::header::{self, BatchHeader};
 use crate::segment::{Segment, SegmentConfig, SegmentReader};
-use crate::storage::checkpoint::{lacked_space, skip_if_disk_full};
+use crate::storage::checkpoint::skip_if_disk_full;
 use crate::trace;
 use crate::types::{LeaderEpoch, Offset};
 
@@ -59,13 +60,16 @@ pub(super) const OFFSET_OVERFLOW: &str = "the log end offset would exceed the ma
 /// Performs all changes to the log. The mutex around it is the writer lock.
 ///
 /// Callers check the partition's health after acquiring the lock, and wake readers after releasing it.
-/// [`Self::delete_oldest_segments`] wakes them itself.
+/// [`Self::complete_deletion`] and [`Self::delete_first_segment`] wake them themselves.
 pub(super) struct Writer {
     config: PartitionConfig,
     log: LocalLog,
     metadata: MetadataStore,
     producers: ProducerStateManager,
     journal: JournalState,
+    roll_state: RollState,
+    /// The number of times that a sync has been requested for a roll.
+    roll_requests: u64,
     quota: Option<QuotaShare>,
     rewind_count: u64,
     /// The base offsets of the segments whose files were replaced during a reopen that then failed. The next attempt
@@ -80,6 +84,27 @@ pub(super) struct Writer {
     flush: Arc<FlushState>,
     high_watermark: Arc<HighWatermark>,
     role: Option<Arc<Role>>,
+}
+
+/// The progress of a roll whose sync runs outside the writer lock. The active segment accepts no further batches
+/// unless this is `Idle`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum RollState {
+    Idle,
+    /// The active segment has its final length, and a sync that starts from now on completes it.
+    NeedsSync,
+    Synced,
+}
+
+/// A deletion of the oldest segments that has been prepared, but is not durable yet.
+pub(super) struct PendingDeletion {
+    count: usize,
+    /// The new log start offset.
+    pub(super) start: Offset,
+    /// The producer snapshot that must be synced first.
+    pub(super) snapshot: Option<Offset>,
+    /// Whether the first remaining segment may be missing after a power loss, unless the directory is synced.
+    pub(super) needs_directory_sync: bool,
 }
 
 /// Controls whether [`Partition::truncate_to`](crate::Partition::truncate_to) may remove committed records.
@@ -107,6 +132,8 @@ impl Writer {
             metadata: MetadataStore::new(handles, metadata),
             producers: ProducerStateManager::new(handles, producer_files, now),
             journal: JournalState::default(),
+            roll_state: RollState::Idle,
+            roll_requests: 0,
             config,
             quota: None,
             rewind_count: 0,
@@ -245,6 +272,9 @@ impl Writer {
 
     /// Appends a sealed batch that has passed producer validation. If `expected` is given, it must equal the log end
     /// offset.
+    ///
+    /// Returns `None` without appending if the caller must call [`Flusher::sync_for_roll`](super::flusher::Flusher) and
+    /// try again.
     #[expect(clippy::inline_always, reason = "the CPU mispredicts function returns that follow a system call")]
     #[inline(always)]
     pub(super) fn append_as_leader(
@@ -252,7 +282,7 @@ impl Writer {
         expected: Option<Offset>,
         header: BatchHeader,
         bytes: &mut [u8],
-    ) -> Result<Range<Offset>> {
+    ) -> Result<Option<Range<Offset>>> {
         // An offline partition accepts markers, so that it does not block transactions that include other partitions.
         if self.role.is_none() && !header.is_control() {
             self.dir.check_online()?;
@@ -268,22 +298,24 @@ impl Writer {
         if header.next_offset() > Offset::MAX {
             return Err(Error::InvalidRecord(OFFSET_OVERFLOW));
         }
-        self.maybe_roll(start, bytes.len() as u64, std::slice::from_ref(&header))?;
+        if !self.make_room(start, bytes.len() as u64, std::slice::from_ref(&header))? {
+            return Ok(None);
+        }
         if header.producer_id().is_some() {
             self.enable_producer_tracking();
             let has_transactions = self.metadata.flags().has_transactions || header.is_transactional();
             self.metadata.update_flags(PartitionFlags { has_transactions, ..self.metadata.flags() })?;
         }
         self.write_and_publish(bytes, std::slice::from_ref(&header))?;
-        Ok(start..header.next_offset())
+        Ok(Some(start..header.next_offset()))
     }
 
     /// Appends the batches in chunks that fit in a segment. A larger batch gets a segment of its own. Returns the first
-    /// offset.
-    pub(super) fn append_as_follower(&mut self, bytes: &[u8], headers: &[BatchHeader]) -> Result<Offset> {
+    /// offset, or `None` like [`Self::append_as_leader`].
+    pub(super) fn append_as_follower(&mut self, bytes: &[u8], headers: &[BatchHeader]) -> Result<Option<Offset>> {
         self.check_follower()?;
         let actual = self.published.log_end();
-        let Some(first) = headers.first() else { return Ok(actual) };
+        let Some(first) = headers.first() else { return Ok(Some(actual)) };
         let limit = u64::from(self.config.effective_segment_bytes());
         if first.base_offset() < actual && !self.prepare_for_spanning_batch(first)? {
             return Err(Error::LogEndOffsetMismatch { expected: first.base_offset(), actual });
@@ -294,11 +326,17 @@ impl Writer {
             let (count, size) = next_chunk_size(pending, limit);
             let (chunk, remaining) = pending.split_at(count);
             let (chunk_bytes, rest_bytes) = rest.split_at(size);
-            self.prepare_follower_append(chunk, chunk_bytes.len() as u64)?;
+            if !self.prepare_follower_append(chunk, chunk_bytes.len() as u64)? {
+                if pending.len() == headers.len() {
+                    return Ok(None);
+                }
+                // The append cannot start over once a chunk is written, so this roll syncs under the lock.
+                self.roll(chunk.first().unwrap_or(first).base_offset())?;
+            }
             self.write_and_publish(chunk_bytes, chunk)?;
             (pending, rest) = (remaining, rest_bytes);
         }
-        Ok(first.base_offset())
+        Ok(Some(first.base_offset()))
     }
 
     /// Returns whether the log is empty and `first` contains its start offset, as happens when the leader's log starts
@@ -317,9 +355,10 @@ impl Writer {
         Ok(true)
     }
 
-    /// Validates a chunk's leader epochs, then persists the flags and epochs and rolls if needed.
-    fn prepare_follower_append(&mut self, chunk: &[BatchHeader], bytes: u64) -> Result<()> {
-        let Some(first) = chunk.first() else { return Ok(()) };
+    /// Validates a chunk's leader epochs, then persists the flags and epochs and rolls if needed. Returns `false`
+    /// like [`Self::make_room`], and can then be repeated.
+    fn prepare_follower_append(&mut self, chunk: &[BatchHeader], bytes: u64) -> Result<bool> {
+        let Some(first) = chunk.first() else { return Ok(true) };
         let epochs = self.metadata.epochs_after_append(chunk)?;
         let mut next_offset = self.published.log_end();
         let mut flags = self.metadata.flags();
@@ -334,7 +373,7 @@ impl Writer {
         }
         self.metadata.update_flags(flags)?;
         self.metadata.update_epochs(epochs)?;
-        self.maybe_roll(first.base_offset(), bytes, chunk)
+        self.make_room(first.base_offset(), bytes, chunk)
     }
 
     /// Prepares for the first batch with a producer id. Persisting the flag is deferred until the next sync.
@@ -381,16 +420,52 @@ impl Writer {
         Ok(())
     }
 
-    /// Rolls if the active segment cannot accept the batches.
+    /// Rolls if the active segment cannot accept the batches. Returns `false` if the roll needs a sync first.
     #[inline]
-    fn maybe_roll(&mut self, base: Offset, bytes: u64, headers: &[BatchHeader]) -> Result<()> {
+    fn make_room(&mut self, base: Offset, bytes: u64, headers: &[BatchHeader]) -> Result<bool> {
         let max_age = self.config.effective_max_segment_age();
-        if self.log.needs_roll(base, bytes, headers, max_age) { self.roll(base) } else { Ok(()) }
+        if self.roll_state == RollState::Idle && !self.log.needs_roll(base, bytes, headers, max_age) {
+            return Ok(true);
+        }
+        self.try_roll(base)
+    }
+
+    /// Rolls like [`Self::roll`], unless that needs a sync. Then returns `false`, and the caller must call
+    /// [`Flusher::sync_for_roll`](super::flusher::Flusher) and try again.
+    pub(super) fn try_roll(&mut self, base: Offset) -> Result<bool> {
+        if self.active_size() == 0 || self.roll_state == RollState::Synced || !self.roll_requires_sync() {
+            return self.roll(base).map(|()| true);
+        }
+        if self.roll_state == RollState::Idle {
+            self.log.active_mut().trim_preallocation()?;
+            self.roll_state = RollState::NeedsSync;
+            self.roll_requests += 1;
+        }
+        Ok(false)
+    }
+
+    /// Repeats [`Self::try_roll`] at the log end offset, unless another thread has rolled since the sync was requested.
+    pub(super) fn resume_roll(&mut self) -> Result<bool> {
+        if self.roll_state == RollState::Idle { Ok(true) } else { self.try_roll(self.published.log_end()) }
+    }
+
+    /// Returns whether a roll is waiting for a sync of the partition's own files.
+    pub(super) fn is_roll_waiting(&self) -> bool {
+        self.roll_state == RollState::NeedsSync
+    }
+
+    /// Returns whether the active segment must be durable before the next one receives a record.
+    fn roll_requires_sync(&self) -> bool {
+        // Sync if the log can have offset gaps. Recovery would mistake the lost tail of a sealed segment for a gap left
+        // by compaction, and the replica would rejoin the ISR without those records.
+        let could_hide_loss = self.settings.is_replicated() && !self.published.view().contiguous;
+        self.settings.requires_sync() || could_hide_loss || self.has_journal_only_records()
     }
 
     /// Seals the active segment and starts a new one at `base`, which must be at or after the log end offset unless the
-    /// log is empty.
+    /// log is empty. The new segment is durable after the next sync.
     pub(super) fn roll(&mut self, base: Offset) -> Result<()> {
+        let is_synced = std::mem::replace(&mut self.roll_state, RollState::Idle) == RollState::Synced;
         let is_empty = self.active_size() == 0;
         if is_empty && self.log.active().base_offset() == base {
             return Ok(());
@@ -400,10 +475,9 @@ impl Writer {
             self.log.delete_empty_active()?;
         } else {
             self.log.active_mut().seal()?;
-            // Sync if the log can have offset gaps. Recovery would mistake the lost tail of a sealed segment for a gap
-            // left by compaction, and the replica would rejoin the ISR without those records.
-            let could_hide_loss = self.settings.is_replicated() && !self.published.view().contiguous;
-            if self.settings.requires_sync() || could_hide_loss || self.has_journal_only_records() {
+            if is_synced {
+                self.mark_all_synced();
+            } else if self.roll_requires_sync() {
                 self.sync_before_roll()?;
             } else {
                 self.log.defer_active_sync();
@@ -411,7 +485,7 @@ impl Writer {
         }
         self.producers.write_snapshot(self.metadata.flags());
         self.journal.set_tail_start(0);
-        self.log.start_segment(base, self.settings.requires_sync())?;
+        self.log.start_segment(base)?;
         self.record_segments();
         Ok(())
     }
@@ -444,10 +518,15 @@ impl Writer {
             // Segments may have been created before syncs became required.
             self.dir.sync_directory().map_err(|error| self.health.poison(error))?;
         }
+        self.mark_all_synced();
+        Ok(())
+    }
+
+    fn mark_all_synced(&self) {
+        let end = self.published.log_end();
         self.flush.mark_synced(end);
         self.flush.clear_timer();
         self.high_watermark.mark_durable(end);
-        Ok(())
     }
 
     // Syncing
@@ -477,7 +556,7 @@ impl Writer {
         if self.journal.tail_bytes(self.log.active()) > MAX_TAIL_BYTES {
             // Writing zeros ahead of this much data costs more than it saves.
             self.log.restart_preallocation();
-        } else if self.settings.requires_sync() {
+        } else if self.settings.requires_sync() && self.roll_state == RollState::Idle {
             self.log.preallocate()?;
         }
         self.flush_flags().map_err(|error| self.health.poison(error))?;
@@ -499,6 +578,7 @@ impl Writer {
             generation: self.flush.generation(),
             sealed: self.log.unsynced_sealed().to_vec(),
             snapshots: self.producers.unsynced_snapshots(),
+            roll_request: (active.is_some() && self.is_roll_waiting()).then_some(self.roll_requests),
             active,
             directory_version: self.log.unsynced_directory_version(),
             uses_journal: self.journal.has_marker(),
@@ -516,6 +596,9 @@ impl Writer {
         }
         self.log.mark_synced(pending);
         self.journal.mark_synced(pending.end);
+        if self.is_roll_waiting() && pending.roll_request == Some(self.roll_requests) {
+            self.roll_state = RollState::Synced;
+        }
         true
     }
 
@@ -530,6 +613,7 @@ impl Writer {
     pub(super) fn can_journal(&self) -> bool {
         let (Some(handle), active) = (self.flush.journal(), self.log.active()) else { return false };
         self.settings.requires_sync()
+            && self.roll_state == RollState::Idle
             && self.journal.tail_bytes(active) <= handle.journal.max_tail_bytes()
             && !active.is_txn_index_dirty()
             && !self.flush.has_dirty_flags()
@@ -568,6 +652,7 @@ impl Writer {
     /// Prepares for the removal of records from the end of the log.
     fn begin_truncation(&mut self) -> Result<()> {
         self.rewind_count += 1;
+        self.roll_state = RollState::Idle;
         self.journal.set_tail_start(0);
         if mutants::is_enabled(mutants::CLUSTER_JOURNAL_REPLAYS_TRUNCATED) { Ok(()) } else { self.leave_journal() }
     }
@@ -761,32 +846,9 @@ impl Writer {
         self.dir.save_findings()
     }
 
-    /// Deletes the `count` oldest segments, rolling first if that includes the active one.
-    ///
-    /// The new log start offset is the greater of `start` and the first remaining base offset. If no segment is
-    /// deleted, it is `start` even if the first segment begins later, because the high watermark may still be below
-    /// that segment.
-    ///
-    /// The order of the steps ensures that a crash leaves a suffix of the log:
-    ///
-    /// 1. Checkpoint the new log start offset. From here on, recovery deletes the segments below it.
-    /// 2. Publish a view without those segments.
-    /// 3. Rename their files, oldest first. Each is unlinked when its last reader is dropped.
-    ///
-    /// If the disk is too full for step 1, the oldest segments are deleted one at a time until the checkpoint fits.
-    /// Some segments may therefore have been deleted even if an error is returned.
-    pub(super) fn delete_oldest_segments(&mut self, mut count: usize, start: Offset) -> Result<()> {
-        loop {
-            match self.checkpoint_and_delete(count, start) {
-                Err(error) if lacked_space(&error) && count > 0 && self.delete_first_segment()? => count -= 1,
-                result => return result,
-            }
-        }
-    }
-
     /// Durably deletes the first segment without using disk space. The name of the next segment then implies the log
     /// start offset. Returns `false` if that is not possible.
-    fn delete_first_segment(&mut self) -> Result<bool> {
+    pub(super) fn delete_first_segment(&mut self) -> Result<bool> {
         let view = self.published.view();
         let [first, next, ..] = view.segments.as_slice() else { return Ok(false) };
         // Only the cluster's metadata log fails on corruption. It cannot be replayed from an arbitrary segment, so its
@@ -814,33 +876,43 @@ impl Writer {
         Ok(true)
     }
 
-    fn checkpoint_and_delete(&mut self, count: usize, start: Offset) -> Result<()> {
-        if count == self.published.view().segments.len() {
-            self.roll(self.published.log_end())?;
-        }
-        let view = self.published.view();
-        let deleted: Vec<_> = view.segments.iter().take(count).cloned().collect();
-        if deleted.is_empty() && start <= view.log_start {
-            return Ok(());
-        }
+    /// Prepares to delete the `count` oldest segments, which must be sealed. The caller must hold the removal lock until
+    /// [`Self::complete_deletion`].
+    ///
+    /// The new log start offset is the greater of `start` and the first remaining base offset. If no segment is
+    /// deleted, it is `start` even if the first segment begins later, because the high watermark may still be below
+    /// that segment.
+    pub(super) fn prepare_deletion(&mut self, count: usize, start: Offset) -> Result<PendingDeletion> {
         // Persist `has_producers` first. Without it, recovery would not load producer state from below the log start
         // offset.
         self.flush_flags()?;
-        let first_kept = view.segments.get(deleted.len()).filter(|_| !deleted.is_empty());
-        if let Some(first) = first_kept
-            && self.metadata.flags().has_producers
-        {
-            self.producers.ensure_durable_snapshot(first.base_offset())?;
+        let view = self.published.view();
+        let first_kept = view.segments.get(count).filter(|_| count > 0).map(|segment| segment.base_offset());
+        let mut snapshot = first_kept.filter(|_| self.metadata.flags().has_producers);
+        if let Some(missing) = snapshot.take_if(|offset| !self.producers.has_snapshot(*offset)) {
+            self.ensure_durable_snapshot(missing)?;
         }
-        let start = first_kept.map_or(start, |segment| start.max(segment.base_offset()));
-        self.metadata.checkpoint_log_start(view.log_start, start)?;
-        self.publish_log_start(deleted.len(), start);
+        let needs_directory_sync = self.settings.requires_sync()
+            && self.log.unsynced_directory_version().is_some_and(|(active, _)| first_kept == Some(active));
+        Ok(PendingDeletion { count, start: first_kept.unwrap_or(start).max(start), snapshot, needs_directory_sync })
+    }
+
+    /// Syncs the producer snapshot at `offset`, after rebuilding it if it is missing.
+    pub(super) fn ensure_durable_snapshot(&mut self, offset: Offset) -> Result<()> {
+        self.producers.ensure_durable_snapshot(offset)
+    }
+
+    /// Publishes a deletion whose log start offset has been checkpointed, and renames the segments' files.
+    pub(super) fn complete_deletion(&mut self, deletion: &PendingDeletion) {
+        let deleted: Vec<_> = self.published.view().segments.iter().take(deletion.count).cloned().collect();
+        self.producers.mark_snapshots_synced(deletion.snapshot.as_slice());
+        self.metadata.forget_epochs_below(deletion.start);
+        self.publish_log_start(deleted.len(), deletion.start);
         if !deleted.is_empty() {
             self.record_segments();
         }
         self.log.delete_segments(deleted);
         self.producers.prune_snapshots();
-        Ok(())
     }
 
     /// Publishes a view that starts at `start` and lacks the `count` oldest segments.
@@ -874,6 +946,11 @@ impl Writer {
         has_gaps: bool,
     ) -> Result<()> {
         self.leave_journal()?;
+        if self.log.unsynced_directory_version().is_some() {
+            // The segment after `old` must not be lost while the replacement survives.
+            self.dir.sync_directory().map_err(|error| self.health.poison(error))?;
+            self.log.mark_directory_synced();
+        }
         let flags = self.metadata.flags();
         self.metadata.update_flags(PartitionFlags { has_gaps: has_gaps || flags.has_gaps, ..flags })?;
         if let Some(manifest) = &self.dir.manifest {
@@ -908,12 +985,13 @@ impl Writer {
         now >= self.last_checkpoint.after(self.config.checkpoint_interval)
     }
 
-    /// Checkpoints the recovery point and the high watermark. Inside a log, the entries are only staged for the log to
-    /// save.
-    pub(super) fn write_checkpoints(&mut self, now: MonotonicTime) -> Result<()> {
-        self.dir.stage_checkpoint(CheckpointKind::RecoveryPoint, self.recovery_point())?;
-        self.dir.stage_checkpoint(CheckpointKind::HighWatermark, self.published.high_watermark())?;
+    pub(super) const fn record_checkpoint(&mut self, now: MonotonicTime) {
         self.last_checkpoint = now;
+    }
+
+    fn write_checkpoints(&mut self, now: MonotonicTime) -> Result<()> {
+        self.dir.stage_progress(self.recovery_point(), self.published.high_watermark())?;
+        self.record_checkpoint(now);
         Ok(())
     }
 
@@ -930,7 +1008,8 @@ impl Writer {
             && self.log.unsynced_sealed().is_empty()
             && self.log.unsynced_directory_version().is_none();
         // A log can have thousands of idle partitions, so skip the fsync if nothing changed.
-        if was_trimmed || !is_synced || self.dir.is_standalone() || self.dir.has_deferred_epochs() {
+        let has_outdated_epochs = self.dir.has_deferred_epochs() || self.metadata.has_forgotten_epochs();
+        if was_trimmed || !is_synced || self.dir.is_standalone() || has_outdated_epochs {
             self.log.sync_segments()?;
             self.dir.sync_directory()?;
             skip_if_disk_full(self.dir.write_epochs(self.metadata().epochs.entries()))?;
@@ -986,6 +1065,7 @@ impl Writer {
         .load()?;
         self.replaced_segments.clear();
         self.rewind_count += 1;
+        self.roll_state = RollState::Idle;
         self.journal = JournalState::default();
         self.log.reload(loaded.segment_files);
         self.producers.reload(loaded.producers, loaded.producer_files);

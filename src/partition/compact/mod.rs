@@ -82,6 +82,7 @@ pub(super) struct Cleaner {
     is_disk_full: AtomicBool,
     stall_tracker: StallTracker,
     clock_monitor: Arc<ClockMonitor>,
+    removal_lock: Arc<Mutex<()>>,
     writer: Arc<Mutex<Writer>>,
     flusher: Arc<Flusher>,
     dir: Arc<PartitionDir>,
@@ -200,6 +201,7 @@ impl Cleaner {
             is_disk_full: AtomicBool::new(false),
             stall_tracker: StallTracker::new("compaction"),
             clock_monitor: Arc::clone(&handles.clock_monitor),
+            removal_lock: Arc::clone(&handles.removal_lock),
             writer: Arc::clone(writer),
             flusher: Arc::clone(flusher),
             dir: Arc::clone(&handles.dir),
@@ -467,6 +469,7 @@ impl Cleaner {
         report: &mut CompactionReport,
     ) -> Result<StepResult> {
         let CleanedGroup { old, end, .. } = *group;
+        let _removal = self.removal_lock.lock();
         let mut writer = self.writer.lock();
         self.health.check_writable()?;
         if !plan.is_valid(&writer, &self.pins, end) {

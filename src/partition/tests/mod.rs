@@ -1,6 +1,7 @@
-//! Tests of partitions that are replicated, by a node or by the application.
+//! Tests of replicated partitions, and of the writer lock.
 
 mod follower;
+mod locking;
 mod remote_clients;
 mod roles;
 

@@ -1,5 +1,6 @@
 //! A standalone partition: appends, reads, retention and truncation.
 
+mod appends_during_sync;
 mod blocking_reads;
 mod concurrent_reads;
 mod decompression_limit;

@@ -188,12 +188,13 @@ fn truncation_after_failed_deletion_is_consistent() {
         let (storage, partition) = setup();
         storage.fail_at(storage.operation_count() + fault_point, Fault::Io);
         let failed = partition.advance_log_start_offset(Offset(40)).is_err();
+        assert_eq!(partition.log_start_offset(), Offset(if failed { 0 } else { 40 }), "operation {fault_point}");
         storage.clear_faults();
         partition.truncate_as_follower(Offset(20), TruncateMode::Force).unwrap();
         let offset = append(&partition, 1, "after");
         let before = read_content(&partition);
         let partition = open(&storage.kill());
-        assert!(failed || fault_point > 5, "the fault should have failed the deletion");
+        assert!(failed || fault_point > 3, "a fault in the checkpoint should have failed the deletion");
         assert_eq!(partition.log_end_offset(), offset.plus(1), "operation {fault_point}");
         assert!(partition.recovery().corrupt_ranges.is_empty(), "operation {fault_point}");
         assert_eq!(read_content(&partition), before, "operation {fault_point}");

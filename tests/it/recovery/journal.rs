@@ -103,6 +103,35 @@ impl Model {
         Ok(())
     }
 
+    /// Appends a batch of three records to a partition, lets the journal commit it, and truncates its last record.
+    fn truncate_inside_batch(&mut self, log: &Log, index: usize) -> Result<()> {
+        let (partition, mut batch) = (log.partition("t", index.try_into().unwrap())?, BatchBuilder::new());
+        let start = partition.log_end_offset();
+        for (offset, value) in (start.0..).zip(["first", "second", "third"]) {
+            self.allowed[index].insert(Offset(offset), value.to_owned());
+            batch.push(&Record::new(value).key("key"))?;
+        }
+        drop(partition.append(&mut batch)?);
+        self.round(log)?;
+        self.required[index].extend([start, start + 1]);
+        self.truncate(log, index, start + 2)
+    }
+
+    fn reset(&mut self, log: &Log, index: usize) -> Result<()> {
+        self.required[index].clear();
+        log.partition("t", index.try_into().unwrap())?.reset_to(Offset::ZERO)?;
+        self.allowed[index].clear();
+        Ok(())
+    }
+
+    fn delete_all_records(&mut self, log: &Log, index: usize) -> Result<()> {
+        self.required[index].clear();
+        let partition = log.partition("t", index.try_into().unwrap())?;
+        partition.advance_log_start_offset(partition.high_watermark())?;
+        self.allowed[index].clear();
+        Ok(())
+    }
+
     fn compact_first_partition(&mut self, log: &Log) -> Result<()> {
         let last = *self.required[0].last().unwrap();
         self.required[0] = [last].into();
@@ -182,6 +211,10 @@ fn run_workload(log: Log, model: &mut Model) -> Result<()> {
     model.rounds(&log, 7)?;
     model.truncate(&log, 1, Offset(5))?;
     model.rounds(&log, 1)?;
+    model.truncate_inside_batch(&log, 2)?;
+    model.reset(&log, 3)?;
+    model.rounds(&log, 1)?;
+    model.delete_all_records(&log, 1)?;
     model.compact_first_partition(&log)?;
     model.rounds(&log, 2)?;
     log.reopen_partition("t", 2)?;
@@ -478,6 +511,21 @@ fn partition_that_is_opened_without_its_log_replays_its_entries() {
     model.allowed[0].remove(&Offset(1));
     model.required[0].remove(&Offset(1));
     model.check(&storage, "in the log");
+}
+
+#[test]
+fn journal_is_kept_while_a_partition_is_on_an_unmounted_disk() {
+    let directory = tempfile::tempdir().unwrap();
+    let (journal, link) = (directory.path().join("journal-0.taffrail"), directory.path().join("elsewhere-0"));
+    Log::open(&directory).unwrap().close().unwrap();
+    std::fs::write(&journal, []).unwrap();
+    std::os::unix::fs::symlink("unmounted", &link).unwrap();
+    drop(Log::open(&directory));
+    assert!(journal.exists());
+
+    std::fs::remove_file(link).unwrap();
+    drop(Log::open(&directory).unwrap());
+    assert!(!journal.exists());
 }
 
 #[test]

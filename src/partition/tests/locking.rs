@@ -1,0 +1,52 @@
+//! Routine operations must not hold the writer lock during an fsync.
+
+use std::time::Duration;
+
+use super::*;
+use crate::storage::OperationKind;
+
+fn append(partition: &Partition, sequence: i32) {
+    let mut batch = BatchBuilder::new();
+    batch.producer(ProducerId(1), ProducerEpoch(0), Sequence(sequence));
+    batch.push(&Record::new(&[0; 400])).unwrap();
+    drop(partition.append(&mut batch).unwrap());
+}
+
+#[test]
+fn rolls_deletions_and_checkpoints_sync_outside_the_writer_lock() {
+    let (storage, clock) = (MemoryStorage::new(1), Arc::new(ManualClock::at(NOW)));
+    let config = PartitionConfig::new().durability(Durability::Sync).segment_bytes(1024);
+    let partition = builder(&storage, config).clock(clock.clone()).open().unwrap();
+    // The first sync also writes the flags.
+    append(&partition, 0);
+    partition.sync().unwrap();
+
+    let syncs = Arc::new(Mutex::new(Vec::new()));
+    let (observed, writer) = (Arc::clone(&syncs), Arc::downgrade(&partition.inner.writer));
+    storage.fail_when(move |operation| {
+        if matches!(operation.kind, OperationKind::Sync | OperationKind::SyncDirectory) {
+            observed.lock().push((operation.path.clone(), writer.upgrade()?.try_lock().is_some()));
+        }
+        None
+    });
+    let check = |step: &str| {
+        let syncs = std::mem::take(&mut *syncs.lock());
+        assert!(!syncs.is_empty() && syncs.iter().all(|(_, was_unlocked)| *was_unlocked), "{step}: {syncs:?}");
+    };
+
+    (1..7).for_each(|sequence| append(&partition, sequence));
+    assert_eq!((partition.stats().segments, partition.synced_offset()), (4, Offset(6)));
+    check("appends that roll");
+    partition.roll().unwrap();
+    check("explicit roll");
+    partition.advance_log_start_offset(Offset(3)).unwrap();
+    check("deleting sealed segments");
+    append(&partition, 7);
+    partition.sync().unwrap();
+    assert_eq!(partition.delete_records(None).unwrap(), Offset(8));
+    assert_eq!(partition.stats().bytes, 0);
+    check("deleting the active segment");
+    clock.advance(Duration::from_secs(600));
+    assert!(partition.maintain(clock.now()).unwrap().checkpointed);
+    check("checkpoint");
+}
