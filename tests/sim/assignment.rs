@@ -253,7 +253,10 @@ impl World {
         // `StartOffset::Latest`.
         let is_new_partition = self.groups[group_index].members[member_index].predates(partition_id);
         let is_latest = starts_at_latest && !is_new_partition;
-        let is_default_start = offset == if is_latest { end } else { start };
+        // The poll may have synced an offset commit afterwards. A commit of the journal then advances other partitions.
+        let earlier_end = self.ends_before_poll.get(&partition_id).map(|ends| ends[usize::from(!reads_uncommitted)].0);
+        let is_default_start =
+            if is_latest { (earlier_end.unwrap_or(end).min(end)..=end).contains(&offset) } else { offset == start };
         let is_corrupt = self.model.groups[group_index].is_corrupt;
         // The offset came from a commit or from the configured start offset. In the first branch, it could be either.
         let (position, may_be_truncated, committed) = if (is_corrupt || may_be_committed && may_have_no_commit)

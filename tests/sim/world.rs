@@ -1,5 +1,6 @@
 //! The simulation state and main loop.
 
+use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +9,7 @@ use taffrail::admin::TopicDescription;
 use taffrail::clock::{Clock, ManualClock};
 use taffrail::storage::MemoryStorage;
 use taffrail::types::TopicId;
-use taffrail::{Error, Log, Partition, Timestamp};
+use taffrail::{Error, Log, Offset, Partition, Timestamp};
 
 use super::RunReport;
 use super::faults::ScheduledCrash;
@@ -54,6 +55,8 @@ pub(super) struct World {
     pub(super) faults_active: bool,
     /// Whether a partition has been reopened since the log was opened.
     pub(super) partition_reopened: bool,
+    /// During a member's poll, the high watermark and last stable offset that each partition had before it.
+    pub(super) ends_before_poll: BTreeMap<PartitionId, [Offset; 2]>,
 }
 
 /// The kinds of simulation steps.
@@ -101,6 +104,7 @@ impl World {
             consumer_count: 0,
             poll_count: 0,
             max_wall_time: Timestamp(0),
+            ends_before_poll: BTreeMap::new(),
             pins: Vec::new(),
             scheduled_crash: None,
             errors_allowed: false,
@@ -218,6 +222,19 @@ impl World {
     pub(super) fn partition(&self, name: &str, id: TopicId, index: u32) -> Option<Partition> {
         let topic = self.describe_topic(name).filter(|topic| topic.id == id && topic.partitions.len() > index as usize);
         topic.and_then(|_| self.log().partition(name, index).ok())
+    }
+
+    /// Returns the high watermark and last stable offset of each open partition.
+    pub(super) fn partition_ends(&self) -> BTreeMap<PartitionId, [Offset; 2]> {
+        let mut ends = BTreeMap::new();
+        for (name, topic) in TOPIC_NAMES.iter().filter_map(|name| Some((name, self.describe_topic(name)?))) {
+            for index in (0..).take(topic.partitions.len()) {
+                if let Ok(partition) = self.log().partition(name, index) {
+                    ends.insert((topic.id, index), [partition.high_watermark(), partition.last_stable_offset()]);
+                }
+            }
+        }
+        ends
     }
 
     /// Asserts that an injected fault can explain `error`.
