@@ -74,7 +74,7 @@ fn high_watermark_is_not_reported_as_the_log_end() {
     );
     assert_message(
         partition.truncate_to(Offset(3), TruncateMode::UncommittedOnly),
-        "truncation would remove committed records: the log would end at offset 0, below the high watermark 5",
+        "truncation would remove committed records: the log would end at offset 3, below the high watermark 5",
     );
 }
 
