@@ -11,7 +11,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::error::{Error, Result};
 use crate::storage::Storage;
@@ -75,8 +74,8 @@ pub(crate) struct OffsetCheckpoints {
     creating: Mutex<BTreeSet<TopicPartition>>,
     /// The replicas that have been opened since the log started. `clean_shutdown` no longer applies to them.
     opened: Mutex<BTreeSet<TopicPartition>>,
-    /// Whether a partition was closed in a state that needs recovery.
-    is_recovery_required: AtomicBool,
+    /// The partitions that were last closed in a state that needs recovery.
+    closed_uncleanly: Mutex<BTreeSet<TopicPartition>>,
 }
 
 #[derive(Debug, Default)]
@@ -99,7 +98,7 @@ impl OffsetCheckpoints {
             by_kind: states,
             creating: Mutex::default(),
             opened: Mutex::default(),
-            is_recovery_required: AtomicBool::new(false),
+            closed_uncleanly: Mutex::default(),
         })
     }
 
@@ -141,13 +140,19 @@ impl OffsetCheckpoints {
         self.creating.lock().remove(partition);
     }
 
-    pub(super) fn require_recovery(&self) {
-        self.is_recovery_required.store(true, Ordering::Relaxed);
+    /// Records whether a partition that is being closed needs recovery. This replaces the result of an earlier close.
+    pub(super) fn record_close(&self, partition: &TopicPartition, needs_recovery: bool) {
+        let mut closed_uncleanly = self.closed_uncleanly.lock();
+        if needs_recovery {
+            closed_uncleanly.insert(partition.clone());
+        } else {
+            closed_uncleanly.remove(partition);
+        }
     }
 
     /// Returns whether a partition has incomplete files, so that the shutdown must not be marked as clean.
     pub(crate) fn needs_recovery(&self) -> bool {
-        self.is_recovery_required.load(Ordering::Relaxed) || !self.creating.lock().is_empty()
+        !self.closed_uncleanly.lock().is_empty() || !self.creating.lock().is_empty()
     }
 
     /// Returns whether the partition has been checkpointed, and so must exist.
@@ -193,6 +198,7 @@ impl OffsetCheckpoints {
     /// Removes a deleted partition's entries in memory. The next write of each file persists the removal.
     pub(crate) fn remove(&self, partition: &TopicPartition) {
         self.opened.lock().remove(partition);
+        self.closed_uncleanly.lock().remove(partition);
         self.creating.lock().remove(partition);
         for kind in CheckpointKind::ALL {
             let mut state = self.state(kind).lock();

@@ -475,15 +475,14 @@ impl PartitionDir {
     /// If a full disk has left the leader epoch checkpoint out of date, the shutdown is not marked as clean.
     pub(super) fn write_clean_shutdown_file(&self) -> Result<()> {
         match &self.store {
-            CheckpointStore::Log { checkpoints } if self.has_deferred_epochs() => {
-                checkpoints.require_recovery();
+            CheckpointStore::Log { checkpoints } => {
+                checkpoints.record_close(&self.name, self.has_deferred_epochs());
                 Ok(())
             }
             CheckpointStore::Standalone(_) if self.has_deferred_epochs() => Ok(()),
             CheckpointStore::Standalone(_) => {
                 clean_shutdown_file::write(&*self.storage, &self.join(clean_shutdown_file::NAME))
             }
-            CheckpointStore::Log { .. } => Ok(()),
         }
     }
 
