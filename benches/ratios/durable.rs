@@ -104,7 +104,9 @@ pub(crate) fn baseline(directory: &Path, files: usize, flushes: usize) -> Worklo
             position += entries.len() as u64;
             entries.clear();
             if position >= JOURNAL_BYTES {
-                handles.iter().for_each(|(file, _)| file.sync_data().expect("failed to sync the file"));
+                for (file, _) in &handles {
+                    file.sync_data().expect("failed to sync the file");
+                }
                 position = 0;
             }
         }

@@ -135,7 +135,9 @@ mod tests {
 
     fn encode(entries: &[Entry]) -> Vec<u8> {
         let mut bytes = file_header();
-        entries.iter().for_each(|entry| entry.encode(&mut bytes));
+        for entry in entries {
+            entry.encode(&mut bytes);
+        }
         bytes
     }
 

@@ -37,7 +37,9 @@ impl JournalContents {
                 entries.entry(entry.marker_id).or_default().push(entry);
             }
         }
-        entries.values_mut().for_each(|entries| entries.sort_by_key(|entry| (entry.base_offset, entry.position)));
+        for entries in entries.values_mut() {
+            entries.sort_by_key(|entry| (entry.base_offset, entry.position));
+        }
         Ok(Self { entries })
     }
 

@@ -41,7 +41,7 @@ fn run_child(directory: &str) {
             let _delivery = producer.send("t", Record::new(&value(round)).partition(partition)).unwrap();
         }
         producer.flush().unwrap();
-        writeln!(std::io::stdout(), "acknowledged {round}").unwrap();
+        println!("acknowledged {round}");
         log.tick();
     }
 }

@@ -17,7 +17,9 @@ use crate::types::Offset;
 pub fn journal(bytes: &[u8]) {
     let entries: Vec<_> = bytes.chunks(16).filter_map(derive_entry).collect();
     let mut valid = Vec::new();
-    entries.iter().for_each(|entry| entry.encode(&mut valid));
+    for entry in &entries {
+        entry.encode(&mut valid);
+    }
     assert_eq!(Entry::decode_all(&Bytes::copy_from_slice(&valid), |_| true), entries);
 
     let (storage, root) = (MemoryStorage::new(0), Path::new("/"));

@@ -302,7 +302,9 @@ fn few_partitions_and_large_tails_bypass_the_journal() {
         let storage = MemoryStorage::new(1);
         let (log, _) = start(builder(&storage).journal(journal), 0);
         let partitions: Vec<_> = (0..count).map(|index| log.partition("t", index).unwrap()).collect();
-        partitions.iter().for_each(|partition| append(partition, value).unwrap());
+        for partition in &partitions {
+            append(partition, value).unwrap();
+        }
         Partition::sync_many(&partitions).unwrap();
         assert_eq!(journal_files(&storage), 0);
     }
@@ -321,7 +323,9 @@ fn journal_is_bounded_and_removed_on_close() {
         let (log, _) = start(builder(&storage).journal(JournalConfig::new().max_bytes(max_bytes)), 0);
         let partitions: Vec<_> = (0..PARTITIONS).map(|index| log.partition("t", index).unwrap()).collect();
         for _ in 0..40 {
-            partitions.iter().for_each(|partition| append(partition, &"x".repeat(value_bytes)).unwrap());
+            for partition in &partitions {
+                append(partition, &"x".repeat(value_bytes)).unwrap();
+            }
             Partition::sync_many(&partitions).unwrap();
             log.tick();
         }
@@ -409,7 +413,9 @@ fn commit_does_not_acknowledge_records_that_replaced_truncated_ones() {
             append(&last, "new").unwrap();
         }
     });
-    partitions.iter().for_each(|partition| append(partition, "old").unwrap());
+    for partition in &partitions {
+        append(partition, "old").unwrap();
+    }
     partitions[0].sync().unwrap();
     storage.clear_hooks();
     assert_eq!((partitions[2].synced_offset(), partitions[3].synced_offset()), (Offset(2), Offset(1)));
@@ -550,7 +556,7 @@ fn concurrent_commits_and_checkpoints_keep_acknowledged_records() {
             acknowledged
         };
         let acknowledged =
-            std::thread::scope(|scope| [(); 6].map(|()| scope.spawn(produce)).map(|thread| thread.join()));
+            std::thread::scope(|scope| [(); 6].map(|()| scope.spawn(produce)).map(std::thread::ScopedJoinHandle::join));
         let recovered = builder(&storage.crash(seed)).open().unwrap();
         let found: Vec<_> = (0..PARTITIONS).map(|index| records(&recovered.partition("t", index).unwrap())).collect();
         for (index, offset) in acknowledged.into_iter().flat_map(std::result::Result::unwrap) {
