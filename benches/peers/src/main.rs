@@ -1,0 +1,112 @@
+//! Compares taffrail with other embedded logs, prints the results as Markdown, and plots them.
+//!
+//! Each run is a new process with a new directory, so that no run inherits threads, memory or files from another. The
+//! libraries take turns, and each round starts with a different one.
+
+mod measure;
+mod plot;
+mod report;
+mod rows;
+mod stores;
+
+use std::env;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use anyhow::{Context as _, Result, ensure};
+
+use measure::Sample;
+use report::{Outcome, RowResult};
+use rows::{Operation, ROWS, Row};
+use stores::{Library, PEERS, TAFFRAIL, TAFFRAIL_FORWARDS};
+
+const USAGE: &str = "\
+Usage: cargo run --release --manifest-path benches/peers/Cargo.toml -- [OPTIONS]
+
+  --row TEXT      run only the rows whose names contain TEXT; can be repeated
+  --quick         run once with an eighth of the records, instead of five times
+  --output DIR    where to write the report and the plots (default: benches/peers/target/results)
+  --library NAME  run one library once in this process and print its sample, for use with a profiler
+
+Set TMPDIR to choose the file system. Durable results on tmpfs are meaningless.";
+const ROUNDS: usize = 5;
+
+fn main() -> Result<()> {
+    let mut arguments = pico_args::Arguments::from_env();
+    if arguments.contains(["-h", "--help"]) {
+        println!("{USAGE}");
+        return Ok(());
+    }
+    let is_quick = arguments.contains("--quick");
+    let filters: Vec<String> = arguments.values_from_str("--row")?;
+    let library: Option<String> = arguments.opt_value_from_str("--library")?;
+    let output: Option<PathBuf> = arguments.opt_value_from_str("--output")?;
+    let unknown = arguments.finish();
+    ensure!(unknown.is_empty(), "unknown arguments {unknown:?}\n\n{USAGE}");
+
+    let rows = select_rows(&filters)?.into_iter().map(|row| if is_quick { row.quick() } else { row });
+    if let Some(library) = library {
+        return rows.into_iter().try_for_each(|row| run_in_process(&row, &library));
+    }
+    let results = rows.map(|row| run_row(row, is_quick)).collect::<Result<Vec<_>>>()?;
+    let report = report::markdown(&results)?;
+    print!("{report}");
+
+    let output = output.unwrap_or_else(|| Path::new(env!("CARGO_MANIFEST_DIR")).join("target/results"));
+    fs::create_dir_all(&output)?;
+    fs::write(output.join("report.md"), report)?;
+    plot::write_all(&output, &results)?;
+    eprintln!("wrote the report and the plots to {}", output.display());
+    Ok(())
+}
+
+/// Returns the rows that match any of `filters`, or all rows if there are none. A complete name matches only itself.
+fn select_rows(filters: &[String]) -> Result<Vec<Row>> {
+    let names = ROWS.map(|row| row.name);
+    let matches =
+        |name: &str, filter: &str| if names.contains(&filter) { name == filter } else { name.contains(filter) };
+    for filter in filters {
+        ensure!(names.iter().any(|name| matches(name, filter)), "no row matches {filter:?}; the rows are {names:?}");
+    }
+    let is_selected = |row: &Row| filters.is_empty() || filters.iter().any(|filter| matches(row.name, filter));
+    Ok(ROWS.into_iter().filter(is_selected).collect())
+}
+
+/// Returns taffrail, followed by the other libraries that take part in `row`.
+fn libraries(row: &Row) -> Vec<Library> {
+    let reference = (row.operation == Operation::Reverse).then_some(TAFFRAIL_FORWARDS);
+    let libraries = [TAFFRAIL].into_iter().chain(reference).chain(PEERS);
+    libraries.filter(|library| (library.exclusion)(row).is_none()).collect()
+}
+
+fn run_row(row: Row, is_quick: bool) -> Result<RowResult> {
+    eprintln!("running {}", row.name);
+    let libraries = libraries(&row);
+    let mut samples = vec![Vec::new(); libraries.len()];
+    for round in 0..if is_quick { 1 } else { ROUNDS } {
+        for index in (0..libraries.len()).map(|turn| (round + turn) % libraries.len()) {
+            samples[index].push(run_in_child(&row, libraries[index].name, is_quick)?);
+        }
+    }
+    let outcomes = libraries.iter().zip(samples).map(|(library, samples)| Outcome::new(library.name, &samples));
+    Ok(RowResult { row, outcomes: outcomes.collect() })
+}
+
+fn run_in_child(row: &Row, library: &str, is_quick: bool) -> Result<Sample> {
+    let mut command = Command::new(env::current_exe()?);
+    command.args(["--row", row.name, "--library", library]).args(is_quick.then_some("--quick"));
+    let output = command.stderr(Stdio::inherit()).output()?;
+    ensure!(output.status.success(), "{library} failed in {:?}: {}", row.name, output.status);
+    String::from_utf8(output.stdout)?.parse()
+}
+
+fn run_in_process(row: &Row, name: &str) -> Result<()> {
+    let library = libraries(row).into_iter().find(|library| library.name == name);
+    let library = library.with_context(|| format!("{name} does not take part in {:?}", row.name))?;
+    let directory = tempfile::tempdir()?;
+    println!("{}", (library.measure)(&directory.path().join("log"), row)?);
+    directory.close()?;
+    // Commit the deletion, so that the first sync of the next run does not wait for it.
+    Ok(File::open(env::temp_dir())?.sync_all()?)
+}

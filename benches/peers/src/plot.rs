@@ -1,0 +1,109 @@
+//! Draws the results as SVG bar charts. Backgrounds are opaque, so that the plots are legible on a dark page.
+
+use std::path::Path;
+
+use anyhow::Result;
+use plotters::coord::Shift;
+use plotters::prelude::*;
+use plotters::style::text_anchor::{HPos, Pos, VPos};
+
+use crate::report::{RowResult, format_rate, machine};
+
+type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
+
+const WIDTH: u32 = 880;
+const HEADER_HEIGHT: u32 = 60;
+const BAR_PITCH: u32 = 22;
+/// Fits a title and six bars.
+const PANEL_HEIGHT: u32 = 44 + 6 * BAR_PITCH;
+const TAFFRAIL_COLOR: RGBColor = RGBColor(0x1f, 0x6f, 0xb5);
+const PEER_COLOR: RGBColor = RGBColor(0xb4, 0xba, 0xc1);
+const LOSS_COLOR: RGBColor = RGBColor(0xd9, 0x6b, 0x1e);
+const TEXT_COLOR: RGBColor = RGBColor(0x24, 0x29, 0x2f);
+
+/// Writes `summary.svg`, and `writes.svg` and `reads.svg` if there are such rows.
+pub fn write_all(directory: &Path, results: &[RowResult]) -> Result<()> {
+    write_summary(&directory.join("summary.svg"), results)?;
+    let (writes, reads): (Vec<_>, Vec<_>) = results.iter().partition(|result| result.row.is_write());
+    write_panels(&directory.join("writes.svg"), "Writes", &writes)?;
+    write_panels(&directory.join("reads.svg"), "Reads", &reads)
+}
+
+/// Draws taffrail's rate relative to the best peer in each row, on a logarithmic axis.
+fn write_summary(path: &Path, results: &[RowResult]) -> Result<()> {
+    const AXIS_X: i32 = 480;
+    const PIXELS_PER_DOUBLING: f64 = 90.0;
+    let bars_height = u32::try_from(results.len())? * BAR_PITCH;
+    let subtitle = format!("Ratio of median records per second, on a logarithmic scale. {}", machine());
+    let area = create(path, bars_height + 36, "taffrail against the fastest other library in each row", &subtitle)?;
+    let x_of = |ratio: f64| AXIS_X + (ratio.clamp(0.125, 8.0).log2() * PIXELS_PER_DOUBLING) as i32;
+    let bottom = i32::try_from(bars_height)? + 4;
+    for tick in [0.125, 0.25, 0.5, 1.0, 2.0, 4.0, 8.0] {
+        let color = if tick == 1.0 { TEXT_COLOR.to_rgba() } else { PEER_COLOR.mix(0.4) };
+        area.draw(&PathElement::new([(x_of(tick), 0), (x_of(tick), bottom)], color))?;
+        draw_text(&area, &format!("{tick}×"), (x_of(tick), bottom + 14), HPos::Center)?;
+    }
+    for (result, y) in results.iter().zip(bar_centers(12)) {
+        let (ratio, end) = (result.ratio(), x_of(result.ratio()));
+        let color = if ratio < 1.0 { LOSS_COLOR } else { TAFFRAIL_COLOR };
+        draw_text(&area, result.row.name, (20, y), HPos::Left)?;
+        area.draw(&Rectangle::new([(AXIS_X.min(end), y - 8), (AXIS_X.max(end), y + 8)], color.filled()))?;
+        let label = format!("{ratio:.2}× {}", result.best_peer().library);
+        draw_text(&area, &label, (end.max(AXIS_X) + 8, y), HPos::Left)?;
+    }
+    Ok(area.present()?)
+}
+
+/// Draws one panel per row, in two columns.
+fn write_panels(path: &Path, title: &str, results: &[&RowResult]) -> Result<()> {
+    if results.is_empty() {
+        return Ok(());
+    }
+    let lines = results.len().div_ceil(2);
+    let subtitle = format!("Median records per second; lines span the slowest and fastest run. {}", machine());
+    let area = create(path, u32::try_from(lines)? * PANEL_HEIGHT, title, &subtitle)?;
+    for (panel, result) in area.split_evenly((lines, 2)).iter().zip(results) {
+        draw_panel(panel, result)?;
+    }
+    Ok(area.present()?)
+}
+
+fn draw_panel(panel: &Area<'_>, result: &RowResult) -> Result<()> {
+    const AXIS_X: i32 = 140;
+    const MAX_BAR_PIXELS: f64 = 235.0;
+    let mut outcomes: Vec<_> = result.outcomes.iter().collect();
+    outcomes.sort_by(|a, b| b.rate().total_cmp(&a.rate()));
+    let max_rate = outcomes.iter().map(|outcome| outcome.max_rate).fold(0.0, f64::max);
+    let x_of = |rate: f64| AXIS_X + (rate / max_rate * MAX_BAR_PIXELS).ceil() as i32;
+    panel.draw_text(
+        result.row.name,
+        &("sans-serif", 18, FontStyle::Bold, &TEXT_COLOR).into_text_style(panel),
+        (20, 6),
+    )?;
+    for (outcome, y) in outcomes.into_iter().zip(bar_centers(40)) {
+        let color = if outcome.is_peer() { PEER_COLOR } else { TAFFRAIL_COLOR };
+        draw_text(panel, outcome.library, (AXIS_X - 8, y), HPos::Right)?;
+        panel.draw(&Rectangle::new([(AXIS_X, y - 8), (x_of(outcome.rate()), y + 8)], color.filled()))?;
+        panel.draw(&PathElement::new([(x_of(outcome.min_rate), y), (x_of(outcome.max_rate), y)], TEXT_COLOR))?;
+        draw_text(panel, &format_rate(outcome.rate()), (x_of(outcome.max_rate) + 6, y), HPos::Left)?;
+    }
+    Ok(())
+}
+
+/// Starts a plot, and returns the area of the given height below its titles.
+fn create<'a>(path: &'a Path, height: u32, title: &str, subtitle: &str) -> Result<Area<'a>> {
+    let area = SVGBackend::new(path, (WIDTH, HEADER_HEIGHT + height)).into_drawing_area();
+    area.fill(&WHITE)?;
+    area.draw_text(title, &("sans-serif", 21, FontStyle::Bold, &TEXT_COLOR).into_text_style(&area), (20, 12))?;
+    area.draw_text(subtitle, &("sans-serif", 15, &TEXT_COLOR).into_text_style(&area), (20, 36))?;
+    Ok(area.margin(HEADER_HEIGHT, 0, 0, 0))
+}
+
+fn bar_centers(first: i32) -> impl Iterator<Item = i32> {
+    (first..).step_by(BAR_PITCH as usize)
+}
+
+fn draw_text(area: &Area<'_>, text: &str, position: (i32, i32), anchor: HPos) -> Result<()> {
+    let style = ("sans-serif", 16, &TEXT_COLOR).into_text_style(area).pos(Pos::new(anchor, VPos::Center));
+    Ok(area.draw_text(text, &style, position)?)
+}

@@ -1,0 +1,82 @@
+//! The workloads. Every library in a row handles the same records with the same durability.
+
+/// One workload.
+#[derive(Clone, Copy)]
+pub struct Row {
+    pub name: &'static str,
+    pub operation: Operation,
+    pub record_bytes: usize,
+    /// The number of records in each append. Rows that read use it to write the log beforehand.
+    pub batch_records: usize,
+    pub threads: usize,
+    /// The number of logs. Each append divides its records evenly among them.
+    pub logs: usize,
+    /// The number of records in one run.
+    pub records: usize,
+    /// Whether the log is closed and opened again before it is read.
+    pub reopens: bool,
+}
+
+/// The timed part of a row.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Operation {
+    /// Each append returns when the operating system has its records, so that they survive a crash of the process.
+    Append,
+    /// Each append returns when its records are synced, so that they survive a power failure.
+    DurableAppend,
+    /// Reads the log from the oldest record to the newest.
+    Iterate,
+    /// Reads the log from the newest record to the oldest.
+    Reverse,
+    /// Reads every record once by its position, in random order.
+    Get,
+}
+
+use Operation::{Append, DurableAppend, Get, Iterate, Reverse};
+
+pub const ROWS: [Row; 15] = [
+    Row::new("append 100 B batch 1", Append, 100, 1, 64_000),
+    Row::new("append 1 KiB batch 1", Append, 1024, 1, 48_000),
+    Row::new("append 100 B batch 100", Append, 100, 100, 160_000),
+    Row::new("append 1 KiB batch 100", Append, 1024, 100, 48_000),
+    Row::new("durable 1 KiB batch 1", DurableAppend, 1024, 1, 800),
+    Row::new("durable 1 KiB batch 100", DurableAppend, 1024, 100, 24_000),
+    Row { threads: 32, ..Row::new("durable 32 threads", DurableAppend, 1024, 1, 5_120) },
+    Row { logs: 200, ..Row::new("durable 200 logs", DurableAppend, 1024, 1000, 96_000) },
+    Row::new("iterate 100 B", Iterate, 100, 100, 160_000),
+    Row::new("iterate 1 KiB", Iterate, 1024, 100, 48_000),
+    Row::new("reverse 100 B batch 1", Reverse, 100, 1, 64_000),
+    Row::new("reverse 100 B batch 100", Reverse, 100, 100, 160_000),
+    Row::new("get 100 B", Get, 100, 1, 48_000),
+    Row::new("get 1 KiB", Get, 1024, 1, 32_000),
+    Row { reopens: true, ..Row::new("get 100 B reopened", Get, 100, 1, 48_000) },
+];
+
+impl Row {
+    const fn new(
+        name: &'static str,
+        operation: Operation,
+        record_bytes: usize,
+        batch_records: usize,
+        records: usize,
+    ) -> Self {
+        Self { name, operation, record_bytes, batch_records, threads: 1, logs: 1, records, reopens: false }
+    }
+
+    /// Returns the row with an eighth of its records.
+    pub fn quick(self) -> Self {
+        Self { records: self.records / 8, ..self }
+    }
+
+    pub fn is_write(&self) -> bool {
+        matches!(self.operation, Append | DurableAppend)
+    }
+
+    pub fn is_durable(&self) -> bool {
+        self.operation == DurableAppend
+    }
+
+    pub fn payload_bytes(&self) -> usize {
+        self.records * self.record_bytes
+    }
+}
