@@ -50,7 +50,11 @@ impl Partition {
             let is_beyond_log = offset >= offsets.log_end.max(view.log_start);
             (!is_beyond_log).then(|| self.read_below(view, offsets, offset..offsets.log_end, 0)).transpose()
         })?;
-        Ok(fetched.and_then(|fetched| records_in(&fetched, offset..offset.plus(1)).next()))
+        let mut found = None;
+        if let Some(fetched) = fetched {
+            for_each_record(&fetched, &(offset..offset.plus(1)), |record| found = Some(record));
+        }
+        Ok(found)
     }
 
     /// Returns the oldest record, or `None` if there is none. See [`Partition::get`] for which records are visible.
@@ -152,14 +156,11 @@ impl Partition {
     }
 }
 
-/// Returns the visible records of `fetched` whose offsets are in `range`.
-fn records_in(fetched: &FetchData, range: Range<Offset>) -> impl Iterator<Item = OwnedRecord> {
-    let batches = fetched.non_aborted_batches().filter(|batch| !batch.header().is_control());
-    let records = batches.flat_map(move |batch| {
-        let mut records = batch.owned_records();
-        std::iter::from_fn(move || records.next_from(range.start))
-    });
-    records.take_while(move |record| record.offset() < range.end)
+/// Passes the visible records of `fetched` whose offsets are in `range` to `visit`.
+fn for_each_record(fetched: &FetchData, range: &Range<Offset>, mut visit: impl FnMut(OwnedRecord)) {
+    for batch in fetched.non_aborted_batches().filter(|batch| !batch.header().is_control()) {
+        batch.for_each_owned_record(range, &mut visit);
+    }
 }
 
 /// A double-ended iterator over records, returned by [`Partition::range`].
@@ -221,7 +222,8 @@ impl RecordRange<'_> {
             Side::Front => self.start = Some(covered.end),
             Side::Back => self.end = covered.start,
         }
-        self.buffer(side).extend(records_in(&fetched, covered));
+        let buffer = self.buffer(side);
+        for_each_record(&fetched, &covered, |record| buffer.push_back(record));
         self.fetch_bytes = (self.fetch_bytes * 4).clamp(MIN_FETCH_BYTES, MAX_FETCH_BYTES);
         Ok(())
     }

@@ -5,6 +5,7 @@
 
 use std::fmt;
 use std::iter::FusedIterator;
+use std::ops::Range;
 use std::slice;
 
 use bytes::Bytes;
@@ -15,7 +16,7 @@ use crate::record::compression;
 use crate::record::control::ControlRecord;
 use crate::record::decode::{self, Records};
 use crate::record::header::{BatchHeader, HEADER_BYTES, verify_checksum};
-use crate::record::owned::OwnedRecords;
+use crate::record::owned::{OwnedRecord, OwnedRecords};
 use crate::types::{Compression, Offset};
 
 /// Validated record batches in log order.
@@ -280,6 +281,25 @@ impl<'a> Batch<'a> {
     pub fn owned_records(&self) -> OwnedRecords {
         let stored = || self.bytes.slice_ref(self.bytes().get(HEADER_BYTES..).unwrap_or_default());
         OwnedRecords::new(&self.entry.header, self.entry.decompressed.clone().unwrap_or_else(stored))
+    }
+
+    /// Passes the records whose offsets are in `offsets` to `visit`. This is faster than [`Self::owned_records`],
+    /// because no state is kept between records.
+    #[inline]
+    pub(crate) fn for_each_owned_record(&self, offsets: &Range<Offset>, mut visit: impl FnMut(OwnedRecord)) {
+        let (buffer, end) = match &self.entry.decompressed {
+            Some(decompressed) => (decompressed, decompressed.len()),
+            None => (self.bytes, self.entry.start + self.bytes().len()),
+        };
+        let mut records = self.records();
+        let mut start = end - records.remaining_bytes();
+        while let Some(record) = records.next().filter(|record| record.offset() < offsets.end) {
+            let next = end - records.remaining_bytes();
+            if record.offset() >= offsets.start {
+                visit(OwnedRecord::new(buffer.slice(start..next), record.resolved()));
+            }
+            start = next;
+        }
     }
 
     /// Returns the first record of a control batch, or `None` for a data batch or a batch emptied by compaction.

@@ -36,6 +36,12 @@ pub struct OwnedRecord {
 }
 
 impl OwnedRecord {
+    /// Creates a record from its validated encoding.
+    #[inline]
+    pub(super) const fn new(encoded: Bytes, resolved: ResolvedFields) -> Self {
+        Self { encoded, resolved }
+    }
+
     /// Borrows the record as a [`RecordView`], so that the same code can process owned and borrowed records.
     #[inline]
     #[must_use]

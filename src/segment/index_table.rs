@@ -13,6 +13,8 @@ use std::marker::PhantomData;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use bytes::Bytes;
+
 use super::append_only_vec::AppendOnlyVec;
 use super::files::{FileKind, SegmentFiles};
 use crate::sync::atomic::{AtomicUsize, Ordering};
@@ -79,18 +81,8 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
 
     /// Binary-searches for the last entry that satisfies `predicate`, which must hold for a prefix of the entries.
     pub(super) fn find_last(&self, predicate: impl Fn(&E) -> bool) -> io::Result<Option<E>> {
-        let in_memory = self.memory.len();
-        let mut low = 0;
-        let mut high = in_memory;
-        while low < high {
-            let middle = usize::midpoint(low, high);
-            match self.memory.get(middle) {
-                Some(words) if predicate(&Self::decode_words(words)) => low = middle + 1,
-                _ => high = middle,
-            }
-        }
-        match low.checked_sub(1) {
-            Some(i) => Ok(self.memory.get(i).map(Self::decode_words)),
+        match search(self.memory.len(), |i| self.memory.get(i).map(Self::decode_words), &predicate) {
+            Some(entry) => Ok(Some(entry)),
             None => self.find_last_on_disk(predicate),
         }
     }
@@ -100,12 +92,11 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
         let (mut low, mut high) = (0, self.on_disk);
         while high - low > entries_per_block {
             let middle = usize::midpoint(low, high);
-            let entries = self.read(middle, 1)?;
-            if entries.first().is_some_and(&predicate) { low = middle } else { high = middle }
+            if predicate(&E::parse(&self.read_bytes(middle, 1)?)) { low = middle } else { high = middle }
         }
-        let entries = self.read(low, high - low)?;
-        let count = entries.partition_point(predicate);
-        Ok(count.checked_sub(1).and_then(|i| entries.get(i).copied()))
+        // Parsing the whole block would take longer than reading the batch that the caller is looking for.
+        let block = self.read_bytes(low, high - low)?;
+        Ok(search(high - low, |i| block.chunks_exact(E::BYTES).nth(i).map(E::parse), predicate))
     }
 
     /// Returns all entries. The file-only entries are omitted if they cannot be read.
@@ -117,13 +108,18 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
 
     /// Reads `count` entries from the file, starting at index `first`.
     fn read(&self, first: usize, count: usize) -> io::Result<Vec<E>> {
-        let Some((files, kind)) = self.file.as_ref().filter(|_| count > 0) else { return Ok(Vec::new()) };
+        Ok(self.read_bytes(first, count)?.chunks_exact(E::BYTES).map(E::parse).collect())
+    }
+
+    /// Like [`Self::read`], without parsing the entries.
+    fn read_bytes(&self, first: usize, count: usize) -> io::Result<Bytes> {
+        let Some((files, kind)) = self.file.as_ref().filter(|_| count > 0) else { return Ok(Bytes::new()) };
         let Some(file) = files.open_index(*kind)? else { return Err(io::ErrorKind::NotFound.into()) };
         let bytes = file.read((first * E::BYTES) as u64..((first + count) * E::BYTES) as u64)?;
         if bytes.len() < count * E::BYTES {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        Ok(bytes.chunks_exact(E::BYTES).map(E::parse).collect())
+        Ok(bytes)
     }
 
     fn decode_words(words: [u64; WORDS]) -> E {
@@ -192,4 +188,14 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
         }
         table
     }
+}
+
+/// Returns the last of `len` sorted entries that satisfies `predicate`.
+fn search<E>(len: usize, entry_at: impl Fn(usize) -> Option<E>, predicate: impl Fn(&E) -> bool) -> Option<E> {
+    let (mut low, mut high) = (0, len);
+    while low < high {
+        let middle = usize::midpoint(low, high);
+        if entry_at(middle).as_ref().is_some_and(&predicate) { low = middle + 1 } else { high = middle }
+    }
+    entry_at(low.checked_sub(1)?)
 }

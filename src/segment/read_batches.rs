@@ -3,6 +3,8 @@
 //! One file read is usually enough. Another is needed only if the target batch is unusually far from its index entry,
 //! or larger than the requested size. The pass stops at the first invalid batch and reports the reason.
 
+use std::hint::black_box;
+
 use bytes::Bytes;
 
 use super::bounds::{Decoding, ReadBounds, SegmentBatches};
@@ -19,6 +21,9 @@ use crate::types::Offset;
 const MAX_DECOMPRESSED_BYTES_PER_READ: usize = 16 << 20;
 /// Extra bytes to read, to allow for skipping to the target batch and peeking at the next header.
 const READ_AHEAD_BYTES: u64 = 4096;
+const CACHE_LINE_BYTES: usize = 64;
+/// Larger batches are skipped with so few cache misses that prefetching all their bytes would cost more.
+const MAX_PREFETCHED_BATCH_BYTES: u64 = 512;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ReadRequest<'a> {
@@ -118,10 +123,27 @@ impl BatchCollector<'_> {
         self.check_index_entry(&header)?;
         if header.last_offset() >= self.request.from {
             self.add_batch(header)?;
+        } else if self.position == self.chunk_start {
+            self.prefetch_skipped_batches(&header);
         }
         self.expected = self.request.validator.expected_after(&header);
         self.position += header.size();
         Ok(())
+    }
+
+    /// Loads the batches up to the requested one into the CPU cache, assuming that they resemble `first`.
+    ///
+    /// The position of each header depends on the previous one, so skipping small batches would wait for one cache miss
+    /// after another. These loads are independent, so their misses overlap.
+    fn prefetch_skipped_batches(&self, first: &BatchHeader) {
+        if first.size() > MAX_PREFETCHED_BATCH_BYTES {
+            return;
+        }
+        let offsets_per_batch = first.next_offset().0 - first.base_offset().0;
+        let batches = (self.request.from.0 - first.base_offset().0) / offsets_per_batch + 1;
+        let bytes = usize::try_from(batches.saturating_mul(first.size()).min(READ_AHEAD_BYTES)).unwrap_or_default();
+        let lines = self.buffered().iter().step_by(CACHE_LINE_BYTES).take(bytes / CACHE_LINE_BYTES + 1);
+        black_box(lines.fold(0, |folded, byte| folded ^ byte));
     }
 
     /// Buffers the next `len` bytes, or the rest of the segment. All collected batches must share one chunk, so once

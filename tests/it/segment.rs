@@ -4,9 +4,10 @@ use std::io::IoSlice;
 use std::path::Path;
 use std::sync::Arc;
 
+use taffrail::record::BatchHeader;
 use taffrail::segment::SegmentConfig;
-use taffrail::storage::MemoryStorage;
-use taffrail::{Offset, Segment};
+use taffrail::storage::{FileStorage, MemoryStorage, Storage};
+use taffrail::{BatchBuilder, Offset, Record, Segment, Timestamp};
 
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
 
@@ -31,4 +32,27 @@ fn overlapping_sync_makes_txn_index_durable() {
     });
     segment.sync().unwrap();
     hooks.clear_hooks();
+}
+
+#[test]
+fn sealed_index_of_several_blocks_finds_the_closest_entry() {
+    let directory = tempfile::tempdir().unwrap();
+    let storage: Arc<dyn Storage> = Arc::new(FileStorage::new());
+    let config = SegmentConfig::default();
+    let mut segment = Segment::create(&storage, directory.path(), Offset(0), &config, Timestamp(0)).unwrap();
+    let value = [7; 2100];
+    for offset in 0..3000 {
+        let mut batch = BatchBuilder::new();
+        batch.base_offset(Offset(offset));
+        batch.push(&Record::new(&value)).unwrap();
+        let bytes = batch.encode().unwrap();
+        segment.append(bytes, &[BatchHeader::parse(bytes).unwrap()]).unwrap();
+    }
+    let batch_bytes = segment.size() / 3000;
+    segment.seal().unwrap();
+    // Every second batch has an entry, and 512 entries fill a block.
+    let index = segment.offset_index();
+    for offset in 0..3000 {
+        assert_eq!(index.lookup(Offset(offset)).position, offset / 2 * 2 * batch_bytes, "{offset}");
+    }
 }

@@ -45,6 +45,28 @@ fn long_ranges_meet_in_the_middle_on_disk() {
 }
 
 #[test]
+fn get_returns_each_value_before_and_after_reopening() {
+    let directory = tempfile::tempdir().unwrap();
+    let value = |offset: u64| offset.to_string().repeat(usize::try_from(offset % 50).unwrap());
+    let open = || Partition::open(directory.path(), PartitionConfig::new()).unwrap();
+    let check = |partition: Partition| {
+        for offset in 0..3000 {
+            let record = partition.get(Offset(offset)).unwrap().unwrap();
+            assert_eq!((record.offset(), record.value_str()), (Offset(offset), Some(&*value(offset))));
+        }
+    };
+    let (partition, mut batch) = (open(), BatchBuilder::new());
+    for offset in 0..3000 {
+        batch.push(&Record::new(&value(offset))).unwrap();
+        if offset % 3 != 1 {
+            let _unsynced = partition.append(&mut batch).unwrap();
+        }
+    }
+    check(partition);
+    check(open());
+}
+
+#[test]
 fn offsets_outside_the_log() {
     let partition = open(&MemoryStorage::new(1), config());
     assert_eq!([partition.first(), partition.last(), partition.get(Offset(0))].map(offset), [None; 3]);
