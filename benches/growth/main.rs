@@ -11,8 +11,6 @@
 //!
 //! Files are created in a temporary directory; set `TMPDIR` to choose the file system.
 
-#![expect(clippy::cast_precision_loss, reason = "casts only compute displayed times")]
-
 mod cluster;
 mod log;
 mod measure;

@@ -147,6 +147,9 @@ pub(crate) fn index_entries(directory: &Path, count: u32) -> Result<Costs> {
     }
     let mut random = fastrand::Rng::with_seed(1);
     let mut any_offset = || Offset(random.u64(..u64::from(count)));
+    // Mapping a page on its first use costs more than a fetch, so read everything once.
+    let read_all = |log: &Fixture<'_>| assert!(log.partition.range(..).count() >= count as usize);
+    read_all(&log);
     let mut costs =
         vec![("append", median(|| log.append())?), ("fetch, active segment", median(|| log.fetch(any_offset()))?)];
     costs.push(("open", medians(3, || Ok([log.reopen(false)?]))?[0]));
@@ -155,8 +158,7 @@ pub(crate) fn index_entries(directory: &Path, count: u32) -> Result<Costs> {
         log.reopen(true)?;
         Ok([time(|| log.fetch(any_offset()))?.0])
     })?;
-    // Load the rest of the segment into the page cache.
-    assert!(log.partition.range(..).count() >= count as usize);
+    read_all(&log);
     costs.extend([
         ("fetch, sealed segment", median(|| log.fetch(any_offset()))?),
         ("first fetch after open (cold)", first_fetch),

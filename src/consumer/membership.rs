@@ -14,7 +14,7 @@ use crate::group::{
     AssignmentChanges, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, MemberConfig, MemberIdentity,
     MemberStateMachine, OffsetsOwner, PartitionSet, Subscription,
 };
-use crate::node::{COMPLETION_POLL_INTERVAL, LocalMember, NextDeadline, Node, PendingReply};
+use crate::node::{COMPLETION_POLL_INTERVAL, LocalMember, LocalMemberId, Node, PendingReply};
 use crate::random::Random;
 use crate::sync::{self, Mutex, Signal};
 
@@ -30,11 +30,13 @@ pub(crate) struct MembershipManager {
     /// The number of polls that revoked or lost partitions. It changes only while `member` is locked.
     release_count: AtomicU64,
     /// The heartbeats awaiting a response, with their sequence numbers.
-    in_flight: Mutex<VecDeque<(u64, Arc<PendingReply<HeartbeatResponse>>)>>,
+    in_flight: Mutex<InFlight>,
     /// Wakes the consumer when a response arrives.
     signal: sync::Arc<Signal>,
-    next_deadline: NextDeadline,
+    id: LocalMemberId,
 }
+
+type InFlight = VecDeque<(u64, Arc<PendingReply<HeartbeatResponse>>)>;
 
 impl MembershipManager {
     /// Creates a member and sends its first heartbeat.
@@ -45,7 +47,8 @@ impl MembershipManager {
         let member = MemberStateMachine::new(now, settings, Random::seeded(seed));
         let (member, in_flight) = (Mutex::new(member), Mutex::new(VecDeque::new()));
         let (node, signal) = (Arc::clone(node), sync::Arc::clone(signal));
-        let membership = Arc::new(Self {
+        let membership = Arc::new_cyclic(|this: &Weak<Self>| Self {
+            id: node.groups().members().register(&group, Weak::clone(this) as _),
             node,
             group,
             send_lock: Mutex::new(()),
@@ -53,9 +56,7 @@ impl MembershipManager {
             release_count: AtomicU64::new(0),
             in_flight,
             signal,
-            next_deadline: NextDeadline::never(),
         });
-        membership.node.groups().members().register(Arc::downgrade(&membership) as _);
         membership.send_heartbeats(now);
         Ok(membership)
     }
@@ -154,7 +155,17 @@ impl MembershipManager {
     /// arrive after a leave request.
     fn abandon_heartbeats_before(&self, sequence: u64) {
         if !self.node.groups().is_standalone() {
-            self.in_flight.lock().retain(|(other, _)| *other >= sequence);
+            self.update_in_flight(|in_flight| in_flight.retain(|(other, _)| *other >= sequence));
+        }
+    }
+
+    /// Changes the heartbeats in flight, and tells the node whether to check this member for responses.
+    fn update_in_flight(&self, change: impl FnOnce(&mut InFlight)) {
+        let mut in_flight = self.in_flight.lock();
+        let was_empty = in_flight.is_empty();
+        change(&mut in_flight);
+        if in_flight.is_empty() != was_empty {
+            self.node.groups().members().set_awaiting(self.id, was_empty);
         }
     }
 
@@ -164,7 +175,7 @@ impl MembershipManager {
         let next_response_check = needs_poll.then(|| now.after(COMPLETION_POLL_INTERVAL));
         let deadline = self.member.lock().deadline().into_iter().chain(next_response_check).min();
         if let Some(deadline) = deadline {
-            self.node.groups().members().schedule(self, deadline);
+            self.node.groups().members().schedule(self.id, deadline);
         }
     }
 
@@ -174,14 +185,6 @@ impl MembershipManager {
 }
 
 impl LocalMember for MembershipManager {
-    fn group(&self) -> &str {
-        &self.group
-    }
-
-    fn next_deadline(&self) -> &NextDeadline {
-        &self.next_deadline
-    }
-
     fn send_heartbeats(&self, now: MonotonicTime) {
         loop {
             let _send_guard = self.send_lock.lock();
@@ -194,7 +197,7 @@ impl LocalMember for MembershipManager {
                 continue;
             }
             match self.node.groups().begin_heartbeat(heartbeat) {
-                Ok(reply) => self.in_flight.lock().push_back((sequence, Arc::new(reply))),
+                Ok(reply) => self.update_in_flight(|in_flight| in_flight.push_back((sequence, Arc::new(reply)))),
                 Err(error) => self.member.lock().handle_response(now, sequence, Err(error)),
             }
         }
@@ -204,12 +207,14 @@ impl LocalMember for MembershipManager {
 
     fn process_responses(&self, now: MonotonicTime) {
         let mut responses = Vec::new();
-        self.in_flight.lock().retain(|(sequence, reply)| match reply.try_take() {
-            Some(response) => {
-                responses.push((*sequence, response));
-                false
-            }
-            None => true,
+        self.update_in_flight(|in_flight| {
+            in_flight.retain(|(sequence, reply)| match reply.try_take() {
+                Some(response) => {
+                    responses.push((*sequence, response));
+                    false
+                }
+                None => true,
+            });
         });
         if responses.is_empty() {
             return;
@@ -238,6 +243,7 @@ impl Drop for MembershipManager {
         if let Some(leave) = self.close_locally(CloseReason::ConsumerClosed) {
             self.node.groups().members().queue_leave(leave);
         }
+        self.node.groups().members().unregister(&self.group, self.id);
     }
 }
 
@@ -287,7 +293,8 @@ mod tests {
     /// Asserts that neither the per-member nor the shared deadline is later than a member's actual deadline.
     fn assert_deadlines_scheduled(node: &Node, members: &[Arc<MembershipManager>]) {
         for member in members {
-            let (actual, scheduled) = (member.member.lock().deadline().unwrap(), member.next_deadline.get().unwrap());
+            let actual = member.member.lock().deadline().unwrap();
+            let scheduled = node.groups().members().deadline_of(member.id).unwrap();
             assert!(scheduled <= actual, "scheduled for {scheduled:?}, but the deadline is {actual:?}");
             assert!(node.groups().members().deadline().unwrap() <= scheduled);
             let has_in_flight = !member.in_flight.lock().is_empty();

@@ -70,7 +70,7 @@ impl LocalTopics {
         self.version.fetch_add(1, Ordering::AcqRel);
         self.changed.notify();
         self.scheduler.notify_listeners();
-        self.scheduler.wake();
+        self.scheduler.activate_all();
     }
 }
 

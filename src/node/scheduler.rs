@@ -31,9 +31,11 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 
+use super::client_tasks::ClientTasks;
 use super::environment::Environment;
-use super::executor::{BoxFuture, Executor, MAX_SCANS, join_all};
+use super::executor::{Executor, MAX_SCANS, join_all};
 use super::flush_queue::FlushQueue;
+use super::scheduled_task::ScheduledTask;
 use crate::clock::{Clock, ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
 use crate::sync::{self, Event, Mutex, Signal, signal_waker};
@@ -60,25 +62,6 @@ const MAX_FRAMES_PER_TICK: usize = 1024;
 /// The timer thread's pause between runs while it is busy. The thread counts as awake during the pause, so producers
 /// need not wake it. A wake-up costs more than appending a record.
 const COALESCE_DELAY: Duration = Duration::from_micros(200);
-
-/// A task that the scheduler runs at its deadline.
-pub(crate) trait ScheduledTask: Send + Sync {
-    /// Returns the next time to run, or `None` if idle. The task must call [`Scheduler::wake`] whenever this
-    /// becomes earlier.
-    fn deadline(&self) -> Option<MonotonicTime>;
-
-    /// Runs the task. It must not block on other nodes or on readers.
-    fn run(&self, now: ClockReading);
-
-    /// Finishes work that needs other nodes. Called only in a cluster, before the node is marked as closed. The future
-    /// is dropped after the shutdown timeout.
-    fn drain(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async {})
-    }
-
-    /// Flushes pending work at shutdown. Later client calls must return [`Error::Closed`].
-    fn close(&self) {}
-}
 
 /// Recurring work that blocks on I/O, and therefore has its own thread.
 pub(super) trait Worker: Send + Sync {
@@ -124,7 +107,7 @@ pub(super) struct NodeTasks {
 pub(crate) struct Scheduler {
     env: Arc<Environment>,
     background_threads: bool,
-    client_tasks: Mutex<Vec<Weak<dyn ScheduledTask>>>,
+    client_tasks: ClientTasks,
     node_tasks: OnceLock<NodeTasks>,
     executor: Arc<Executor>,
     listeners: Arc<Event>,
@@ -173,7 +156,7 @@ impl Scheduler {
         Self {
             env,
             background_threads,
-            client_tasks: Mutex::new(Vec::new()),
+            client_tasks: ClientTasks::default(),
             node_tasks: OnceLock::new(),
             executor,
             listeners,
@@ -207,7 +190,7 @@ impl Scheduler {
     pub(super) fn drain(self: &Arc<Self>) {
         let (Ok(()), Some(cluster)) = (self.env.check_open(), self.env.cluster()) else { return };
         let deadline = self.executor.now().after(cluster.shutdown_timeout);
-        let tasks: Vec<_> = self.live_client_tasks().into_iter().chain(self.coordinators()).collect();
+        let tasks: Vec<_> = self.client_tasks.all().into_iter().chain(self.coordinators()).collect();
         let drained = join_all(tasks.iter().map(|task| task.drain()).collect());
         drop(self.block_on(self.executor.timeout_at(deadline, drained)));
     }
@@ -216,7 +199,7 @@ impl Scheduler {
     /// `ControllerClient`'s admin lock, because the threads may be waiting for it.
     pub(super) fn close(&self) {
         self.coordinators().for_each(|coordinator| coordinator.close());
-        self.live_client_tasks().iter().for_each(|task| task.close());
+        self.client_tasks.all().iter().for_each(|task| task.close());
         self.notify_listeners();
         self.stop_threads();
     }
@@ -227,7 +210,19 @@ impl Scheduler {
 
     /// Runs `task` at each of its deadlines until it is dropped.
     pub(crate) fn register(&self, task: Weak<dyn ScheduledTask>) {
-        self.client_tasks.lock().push(task);
+        self.client_tasks.register(task);
+        self.wake();
+    }
+
+    /// Reports the new deadline of a task that [activates itself](ScheduledTask::activates_itself).
+    pub(crate) fn activate(&self, task: &Weak<dyn ScheduledTask>) {
+        self.client_tasks.activate(task);
+        self.wake();
+    }
+
+    /// Makes the scheduler check the deadlines of all tasks.
+    pub(super) fn activate_all(&self) {
+        self.client_tasks.activate_all();
         self.wake();
     }
 
@@ -380,12 +375,6 @@ impl Scheduler {
         })
     }
 
-    fn live_client_tasks(&self) -> Vec<Arc<dyn ScheduledTask>> {
-        let mut tasks = self.client_tasks.lock();
-        tasks.retain(|task| task.strong_count() > 0);
-        tasks.iter().filter_map(Weak::upgrade).collect()
-    }
-
     fn coordinators(&self) -> impl Iterator<Item = Arc<dyn ScheduledTask>> {
         self.node_tasks.get().into_iter().flat_map(|tasks| &tasks.coordinators).filter_map(Weak::upgrade)
     }
@@ -401,7 +390,7 @@ impl Scheduler {
     }
 
     fn next_timer_deadline(&self) -> Option<MonotonicTime> {
-        let tasks = self.live_client_tasks().into_iter().chain(self.running_coordinators());
+        let tasks = self.client_tasks.active().into_iter().chain(self.running_coordinators());
         tasks.filter_map(|task| task.deadline()).chain(self.executor.deadline()).min()
     }
 
@@ -409,7 +398,7 @@ impl Scheduler {
     fn run_expired_timers(&self, now: ClockReading) -> bool {
         let is_expired =
             |task: &Arc<dyn ScheduledTask>| task.deadline().is_some_and(|deadline| deadline <= now.monotonic);
-        let expired: Vec<_> = self.live_client_tasks().into_iter().filter(is_expired).collect();
+        let expired: Vec<_> = self.client_tasks.active().into_iter().filter(is_expired).collect();
         for task in &expired {
             task.run(now);
         }

@@ -22,6 +22,7 @@ use std::ops::Range;
 
 use super::partition_dir::PartitionDir;
 use super::published::LogSegments;
+use super::segment_swap;
 use crate::error::{Error, Result};
 use crate::record::header::BatchHeader;
 use crate::record::rewrite::BatchRewriter;
@@ -61,7 +62,7 @@ impl BatchSplit {
         rewriter.skip_compression_above(config.max_decompressed_bytes);
         let bytes = rewriter.finish()?;
         let header = BatchHeader::parse(bytes).map_err(|reason| Error::InvalidBatch { position: 0, reason })?;
-        let mut segment = Segment::create_cleaned(&dir.storage, &dir.path, original.start, config)?;
+        let mut segment = segment_swap::create(dir, original.start, config)?;
         segment.append(bytes, &[header])?;
         segment.seal()?;
         segment.sync()?;

@@ -121,15 +121,15 @@ impl ExportSource {
         let storage = &target.storage;
         let target_path =
             |segment: &SegmentReader, suffix| target.join(&format!("{:020}.{suffix}", segment.base_offset().0));
-        let Some((active, sealed)) = self.view.segments.split_last() else { return Ok(()) };
-        for segment in sealed {
+        let Some(active) = self.view.segments.last() else { return Ok(()) };
+        for segment in self.view.segments.range(0..self.view.segments.len() - 1) {
             let link_path = target_path(segment, "log");
             let writer = writer.lock();
             self.check_unchanged(&writer)?;
             storage.link(&segment.path(), &link_path).map_err(|error| Error::io("link", segment.path(), error))?;
         }
         active.copy_range(0..self.active_bytes, &target_path(active, "log"), storage)?;
-        for segment in &self.view.segments {
+        for segment in self.view.segments.iter() {
             segment.copy_txn_index(self.end, &target_path(segment, "txnindex"), storage)?;
         }
         Ok(())

@@ -152,7 +152,7 @@ impl<'a> IntegrityCheck<'a> {
             && (!self.unsynced_writes_survived || !report.is_intact())
             && let Some(writer) = &self.dir.manifest
         {
-            writer.retract(&readers_of(&state.segments), &[], self.manifest.synced_offset.min(state.end))?;
+            writer.retract(sizes_of(&state.segments), &[], self.manifest.synced_offset.min(state.end))?;
         }
         Ok(())
     }
@@ -172,7 +172,11 @@ impl<'a> IntegrityCheck<'a> {
         report.restarted_at = findings.restarted_at.or(report.restarted_at);
         if let Some(writer) = &self.dir.manifest {
             let synced_offset = synced_offset.max(self.manifest.synced_offset.min(state.end));
-            writer.record_segments(&readers, synced_offset, Some(&self.manifest).filter(|_| report.clean_shutdown));
+            writer.record_segments(
+                sizes_of(&state.segments),
+                synced_offset,
+                Some(&self.manifest).filter(|_| report.clean_shutdown),
+            );
         }
     }
 }
@@ -203,4 +207,8 @@ fn is_restored(state: &RecoveryState, range: &CorruptRange) -> Result<bool> {
         }
     }
     Ok(has_batches)
+}
+
+fn sizes_of(segments: &[Segment]) -> Vec<(Offset, u64)> {
+    segments.iter().map(|segment| (segment.base_offset(), segment.size())).collect()
 }

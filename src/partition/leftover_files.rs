@@ -69,10 +69,11 @@ pub(super) fn clean_up_directory(
     changed |= swapped;
     let entries = if swapped { dir.list()? } else { entries };
     let segment_files: Vec<_> = entries.iter().filter_map(as_segment_file).collect();
+    let log_bases: BTreeSet<_> = segment_files.iter().map(|(base, _)| *base).collect();
     for entry in &entries {
         let index_base =
             [".index", ".timeindex", ".txnindex"].iter().find_map(|suffix| parse_base_offset(&entry.name, suffix));
-        if index_base.is_some_and(|base| !segment_files.iter().any(|(other, _)| *other == base)) {
+        if index_base.is_some_and(|base| !log_bases.contains(&base)) {
             dir.remove(&entry.name)?;
             changed = true;
         }

@@ -2,6 +2,7 @@
 //!
 //! The *view* (`LogSegments`) is the immutable list of segments that is published to readers.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use super::health::Health;
 use super::partition_dir::{PartitionDir, parse_base_offset};
 use super::pending_deletes::PendingDeletes;
 use super::published::{LogSegments, PublishedState};
+use super::segment_list::SegmentList;
 use super::segment_swap;
 use crate::clock::{Clock, MonotonicTime};
 use crate::config::PartitionConfig;
@@ -32,6 +34,8 @@ pub(super) struct LocalLog {
     segment_config: SegmentConfig,
     /// Segments below the log start offset whose rename to `.deleted` must be retried.
     failed_deletes: Vec<Arc<SegmentReader>>,
+    /// Whether a failed creation or deletion may have left a `.log` file that is not in the view.
+    may_have_stray_segments: bool,
     /// Makes the `.<n>.deleted` file names unique.
     delete_sequence: u64,
     /// The number of bytes appended since the partition was opened, or since [`Self::restart_preallocation`].
@@ -61,6 +65,7 @@ impl LocalLog {
             files,
             segment_config: SegmentConfig::from(config),
             failed_deletes: Vec::new(),
+            may_have_stray_segments: false,
             delete_sequence: 0,
             appended_bytes: 0,
             last_activity: (handles.published.log_end(), now),
@@ -83,7 +88,7 @@ impl LocalLog {
     pub(super) fn set_config(&mut self, config: &PartitionConfig) {
         self.segment_config = SegmentConfig::from(config);
         self.files.active.limit_size(self.segment_config.segment_bytes);
-        for segment in &self.published.view().segments {
+        for segment in self.published.view().segments.iter() {
             segment.set_max_decompressed_bytes(config.max_decompressed_bytes);
         }
     }
@@ -144,6 +149,7 @@ impl LocalLog {
         let dir = &self.dir;
         let created = self.clock.wall();
         let next = Segment::create(&dir.storage, &dir.path, base, &self.segment_config, created);
+        self.may_have_stray_segments |= next.is_err();
         // If the empty segment was deleted, no segment is left to append to.
         let next = next.map_err(|error| if is_empty { self.health.poison(error) } else { error })?;
         self.files.directory_dirty = !mutants::is_enabled(mutants::SKIPPED_DIRECTORY_SYNC);
@@ -159,7 +165,7 @@ impl LocalLog {
     pub(super) fn delete_empty_active(&mut self) -> Result<()> {
         let empty = Arc::clone(self.files.active.reader());
         self.mark_segments_deleted(std::slice::from_ref(&empty))?;
-        self.published.update_view(|view| view.segments.retain(|segment| !Arc::ptr_eq(segment, &empty)));
+        self.published.update_view(|view| view.segments.truncate(view.segments.len() - 1));
         Ok(())
     }
 
@@ -231,7 +237,8 @@ impl LocalLog {
     }
 
     fn remove_from_unsynced(&mut self, segments: &[Arc<SegmentReader>]) {
-        self.files.unsynced.retain(|segment| !segments.iter().any(|other| Arc::ptr_eq(segment, other)));
+        let removed: BTreeSet<_> = segments.iter().map(Arc::as_ptr).collect();
+        self.files.unsynced.retain(|segment| !removed.contains(&Arc::as_ptr(segment)));
     }
 
     /// Deletes segments that are no longer in the published view. Their deletion has already taken effect, so a failed
@@ -275,7 +282,7 @@ impl LocalLog {
             trace::info(&self.dir.path, || format!("deleting segment at offset {base}"));
             result = result.and(segment.mark_deleted(self.delete_sequence));
         }
-        self.pending_deletes.prune();
+        self.may_have_stray_segments |= result.is_err();
         result
     }
 
@@ -296,40 +303,37 @@ impl LocalLog {
 
     /// Durably removes the segments that start after `new_end`, and the batches from `boundary` onwards. The two differ
     /// if `new_end` is inside a batch. Returns the remaining segments for the caller to publish.
-    pub(super) fn truncate(
-        &mut self,
-        view: &LogSegments,
-        new_end: Offset,
-        boundary: Offset,
-    ) -> Result<Vec<Arc<SegmentReader>>> {
-        let retained_count = view.segments.partition_point(|segment| segment.base_offset() <= new_end);
-        let (retained, deleted) = view.segments.split_at(retained_count);
+    pub(super) fn truncate(&mut self, view: &LogSegments, new_end: Offset, boundary: Offset) -> Result<SegmentList> {
+        let mut retained = view.segments.clone();
+        retained.truncate(view.segments.partition_point(|base| base <= new_end));
+        let deleted: Vec<_> = view.segments.range(retained.len()..view.segments.len()).cloned().collect();
         self.remove_stray_segments(view)?;
-        self.delete_newest_first(deleted)?;
+        self.delete_newest_first(&deleted)?;
         match retained.last() {
             None => self.create_first_segment(new_end)?,
             Some(new_active) => self.truncate_segment(new_active, boundary)?,
         }
         self.index_unloaded = false;
-        let sealed = retained.iter().take(retained_count.saturating_sub(1));
-        Ok(sealed.chain([self.active()]).cloned().collect())
+        retained.set_last(Arc::clone(self.active()));
+        Ok(retained)
     }
 
     /// Durably replaces the last batch of the log with the `.cleaned` segment `next`, which ends at `new_end`.
     /// Publishes and returns the new list of segments. See [`batch_split`](super::batch_split) for the steps.
-    pub(super) fn replace_last_batch(&mut self, next: Segment, new_end: Offset) -> Result<Vec<Arc<SegmentReader>>> {
+    pub(super) fn replace_last_batch(&mut self, next: Segment, new_end: Offset) -> Result<SegmentList> {
         segment_swap::remove_stale_files(&self.dir, std::slice::from_ref(&next))?;
         segment_swap::commit(&self.dir, std::slice::from_ref(&next))?;
         let base = next.base_offset();
         let mut previous = std::mem::replace(&mut self.files.active, next);
         let mut segments = self.published.view().segments.clone();
-        segments.pop();
         let keeps_previous = previous.base_offset() < base;
         if keeps_previous {
             previous.hide_from(base)?;
-            segments.push(Arc::clone(previous.reader()));
+            segments.set_last(Arc::clone(previous.reader()));
+            segments.push(Arc::clone(self.active()));
+        } else {
+            segments.set_last(Arc::clone(self.active()));
         }
-        segments.push(Arc::clone(self.active()));
         self.published.update_view_and_lower_all(new_end, |view| view.segments.clone_from(&segments));
         if keeps_previous {
             previous.seal()?;
@@ -343,10 +347,13 @@ impl LocalLog {
 
     /// Removes the files of deleted segments whose rename failed, so that they cannot reappear after the new log end.
     pub(super) fn remove_stray_segments(&self, view: &LogSegments) -> Result<()> {
+        if !self.may_have_stray_segments {
+            return Ok(());
+        }
         let mut removed_any = false;
         for entry in self.dir.list()? {
             let base = parse_base_offset(&entry.name, ".log");
-            if base.is_some_and(|base| !view.segments.iter().any(|segment| segment.base_offset() == base)) {
+            if base.is_some_and(|base| view.segments.find(base).is_none()) {
                 self.dir.remove(&entry.name)?;
                 removed_any = true;
             }
@@ -399,11 +406,10 @@ impl LocalLog {
     }
 
     fn publish_swapped(&self, old: &[Arc<SegmentReader>], new: &[Segment]) {
-        let is_old = |segment: &Arc<SegmentReader>| old.iter().any(|replaced| Arc::ptr_eq(segment, replaced));
         self.published.update_view(|view| {
-            let index = view.segments.iter().position(is_old).unwrap_or_default();
-            view.segments.retain(|segment| !is_old(segment));
-            view.segments.splice(index..index, new.iter().map(|segment| Arc::clone(segment.reader())));
+            if let Some(index) = old.first().and_then(|first| view.segments.index_of(first)) {
+                view.segments.replace(index..index + old.len(), new.iter().map(|segment| Arc::clone(segment.reader())));
+            }
         });
     }
 }

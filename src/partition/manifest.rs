@@ -89,8 +89,7 @@ impl Manifest {
             .collect()
     }
 
-    fn new(storage: &dyn Storage, segments: &[Arc<SegmentReader>], synced_offset: Offset) -> Self {
-        let mut segments: Vec<_> = segments.iter().map(|segment| (segment.base_offset(), segment.size())).collect();
+    fn new(storage: &dyn Storage, mut segments: Vec<(Offset, u64)>, synced_offset: Offset) -> Self {
         if let Some((_, active_size)) = segments.last_mut() {
             *active_size = 0;
         }
@@ -106,16 +105,18 @@ impl Manifest {
         Ok(manifest)
     }
 
-    fn encode(&self, min_size: usize) -> Vec<u8> {
+    /// Returns the two frames, which together have at least `min_size` bytes.
+    fn encode(&self, min_size: usize) -> [Vec<u8>; 2] {
         let mut bytes = Vec::new();
         put_string(&self.boot_id, &mut bytes);
         bytes.extend(u32::try_from(self.segments.len()).unwrap_or(u32::MAX).to_be_bytes());
-        for (base, size) in &self.segments {
-            bytes.extend(base.0.to_be_bytes());
-            bytes.extend(size.to_be_bytes());
+        let start = bytes.len();
+        bytes.resize(start + self.segments.len() * 16, 0);
+        for (entry, (base, size)) in bytes[start..].as_chunks_mut().0.iter_mut().zip(&self.segments) {
+            *entry = (u128::from(base.0) << 64 | u128::from(*size)).to_be_bytes();
         }
         bytes.resize(bytes.len().max(min_size.saturating_sub(FIRST_FRAME_BYTES + framed::HEADER_BYTES)), 0);
-        [first_frame(self.synced_offset), framed::frame(VERSION, &bytes)].concat()
+        [first_frame(self.synced_offset), framed::frame(VERSION, &bytes)]
     }
 }
 
@@ -142,7 +143,7 @@ impl ManifestWriter {
 
     /// Writes the list of segments and the synced offset. `stored` is the file's current content, if known. The write
     /// is skipped if nothing would change.
-    pub(super) fn record_segments(&self, segments: &[Arc<SegmentReader>], synced: Offset, stored: Option<&Manifest>) {
+    pub(super) fn record_segments(&self, segments: Vec<(Offset, u64)>, synced: Offset, stored: Option<&Manifest>) {
         let mut synced_offset = self.synced_offset.lock();
         *synced_offset = synced.max(*synced_offset);
         let manifest = Manifest::new(&*self.storage, segments, *synced_offset);
@@ -158,14 +159,14 @@ impl ManifestWriter {
     /// written.
     pub(super) fn retract(
         &self,
-        segments: &[Arc<SegmentReader>],
+        segments: Vec<(Offset, u64)>,
         replaced: &[Arc<SegmentReader>],
         synced: Offset,
     ) -> Result<()> {
         let mut manifest = Manifest::new(&*self.storage, segments, synced);
-        for (base, size) in &mut manifest.segments {
-            if replaced.binary_search_by_key(base, |segment| segment.base_offset()).is_ok() {
-                *size = 0;
+        for segment in replaced {
+            if let Ok(index) = manifest.segments.binary_search_by_key(&segment.base_offset(), |(base, _)| *base) {
+                manifest.segments[index].1 = 0;
             }
         }
         let mut synced_offset = self.synced_offset.lock();
@@ -221,7 +222,7 @@ impl ManifestWriter {
             file.truncate(0)?;
         }
         let size = usize::try_from(file.len()?).unwrap_or_default();
-        file.write(0, &[IoSlice::new(&manifest.encode(size))]).map(|()| file)
+        file.write(0, &manifest.encode(size).each_ref().map(|frame| IoSlice::new(frame))).map(|()| file)
     }
 
     fn remove(&self) -> io::Result<()> {

@@ -137,8 +137,14 @@ impl MetadataStore {
     }
 
     /// Returns the leader epochs as they will be after `chunk` is appended. A conflicting local epoch without records
-    /// is dropped.
-    pub(super) fn epochs_after_append(&self, chunk: &[BatchHeader]) -> Result<LeaderEpochCache> {
+    /// is dropped. Returns `None` if the chunk only continues the latest epoch.
+    pub(super) fn epochs_after_append(&self, chunk: &[BatchHeader]) -> Result<Option<LeaderEpochCache>> {
+        if let Some(&(latest, start)) = self.current.epochs.entries().last()
+            && start <= self.published.log_end()
+            && chunk.iter().all(|header| header.leader_epoch() == Some(latest))
+        {
+            return Ok(None);
+        }
         let mut epochs = self.current.epochs.clone();
         let first = chunk.iter().find_map(BatchHeader::leader_epoch);
         // A failed append may have left an epoch that starts after the log end offset.
@@ -161,15 +167,18 @@ impl MetadataStore {
                 return Err(Error::InvalidBatch { position: 0, reason });
             }
         }
-        Ok(epochs)
+        Ok(Some(epochs))
     }
 
     /// Returns the offset after the last record. This is below the log end offset if an empty active segment follows a
     /// gap.
     fn end_of_records(&self) -> Result<Offset> {
         let (view, end) = (self.published.view(), self.published.log_end());
-        match view.segments.as_slice() {
-            [.., previous, active] if active.size() == 0 => Ok(previous.end_offset_before(end)?.max(view.log_start)),
+        let mut newest = view.segments.iter().rev();
+        match (newest.next(), newest.next()) {
+            (Some(active), Some(previous)) if active.size() == 0 => {
+                Ok(previous.end_offset_before(end)?.max(view.log_start))
+            }
             _ => Ok(end),
         }
     }

@@ -71,6 +71,7 @@ mod replica_api;
 mod retention;
 mod retention_manager;
 mod role;
+mod segment_list;
 mod segment_repair;
 mod segment_split;
 mod segment_swap;

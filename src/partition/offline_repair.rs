@@ -55,7 +55,7 @@ pub(crate) fn repair_partition(
         }
     }
     partition.acknowledge_corruption()?;
-    for segment in &partition.inner.published.view().segments {
+    for segment in partition.inner.published.view().segments.iter() {
         // Using an index rebuilds it if it is missing.
         segment.indexed_position(Offset::MAX)?;
         segment.largest_timestamp()?;

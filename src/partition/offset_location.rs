@@ -101,7 +101,7 @@ impl Partition {
             };
             Ok(OffsetLocation {
                 lag_bytes: lag,
-                bytes_after_segment: view.segments.iter().skip(index + 1).map(|segment| segment.size()).sum(),
+                bytes_after_segment: view.size_bytes().saturating_sub(view.segments.bytes_before(index + 1)),
                 segment_bytes: segment.size(),
                 segment_max_timestamp: Some(max_timestamp),
                 ..location
@@ -126,7 +126,7 @@ impl Partition {
 /// Returns the number of log bytes before `offset`, rounded down to an index entry.
 fn byte_position(view: &LogSegments, offset: Offset) -> Result<u64> {
     let index = view.segment_index(offset);
-    let preceding_bytes: u64 = view.segments.iter().take(index).map(|segment| segment.size()).sum();
+    let preceding_bytes = view.segments.bytes_before(index);
     let Some(segment) = view.segments.get(index) else { return Ok(preceding_bytes) };
     Ok(preceding_bytes + segment.approximate_position(offset)?)
 }

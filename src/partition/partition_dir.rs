@@ -76,7 +76,7 @@ use crate::storage::directory::{
 };
 use crate::storage::{DirEntry, LockMode, Storage, StorageLock};
 use crate::sync::Mutex;
-use crate::sync::atomic::{AtomicBool, Ordering};
+use crate::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use crate::trace;
 use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
 
@@ -163,6 +163,9 @@ pub(super) struct PartitionDir {
     is_creating: AtomicBool,
     /// Set while the leader epoch checkpoint lacks changes that recovery could not write on a full disk.
     has_deferred_epochs: AtomicBool,
+    /// The number of `.cleaned` segments created since the last successful swap (see `segment_swap.rs`).
+    /// It starts at one, so that the first swap looks for leftovers.
+    pub(super) cleaned_segments: AtomicUsize,
     pub(super) corruption: CorruptionTracker,
     /// Maintains `segments.taffrail`. `None` under `Handling::Fail`, which does not use that file.
     pub(super) manifest: Option<ManifestWriter>,
@@ -222,6 +225,7 @@ impl PartitionDir {
             initial_entries: Mutex::new(Some(entries)),
             has_deferred_epochs: AtomicBool::new(false),
             is_creating: AtomicBool::new(false),
+            cleaned_segments: AtomicUsize::new(1),
         })
     }
 
@@ -257,6 +261,7 @@ impl PartitionDir {
             had_lock_file,
             has_deferred_epochs: AtomicBool::new(false),
             is_creating: AtomicBool::new(is_creating),
+            cleaned_segments: AtomicUsize::new(1),
             initial_entries: Mutex::new(Some(entries)),
         })
     }

@@ -24,7 +24,12 @@ impl PendingDeletes {
 
     pub(super) fn add(&self, segment: &Arc<SegmentReader>, now: MonotonicTime) {
         let pending = PendingDelete { reader: Arc::downgrade(segment), bytes: segment.size(), deleted_at: now };
-        self.segments.lock().push(pending);
+        let mut segments = self.segments.lock();
+        // Pruning only instead of growing keeps the deletion of many segments linear.
+        if segments.len() == segments.capacity() {
+            segments.retain(|segment| segment.reader.strong_count() > 0);
+        }
+        segments.push(pending);
     }
 
     /// Forgets the segments whose last reader has been dropped.

@@ -270,6 +270,9 @@ impl ProducerStateManager {
     /// Drops the transaction index checksums of `old`, which do not apply to the segments that replace them.
     pub(super) fn prepare_swap(&mut self, old: &[Arc<SegmentReader>]) {
         self.files.txn_checksums.remove(&self.dir, old);
+        for segment in old {
+            self.files.snapshots.recheck(segment.base_offset());
+        }
     }
 
     /// Updates the checksums and snapshots once `new` has been swapped in.

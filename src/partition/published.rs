@@ -13,11 +13,12 @@
 //! - Reads stop at the high watermark or last stable offset, unless they request [`ReadLimit::LogEnd`].
 
 use std::fmt;
-use std::sync::{Arc, OnceLock};
+use std::sync::OnceLock;
 
 use super::partition_dir::PartitionDir;
+use super::segment_list::SegmentList;
 use crate::error::{Error, Result};
-use crate::segment::{ReadBounds, SegmentReader};
+use crate::segment::ReadBounds;
 use crate::sync::atomic::{AtomicU64, Ordering};
 use crate::sync::{self, ArcCell, Event};
 use crate::types::{LeaderEpoch, Offset, Timestamp, TopicPartition};
@@ -26,7 +27,7 @@ use crate::types::{LeaderEpoch, Offset, Timestamp, TopicPartition};
 #[derive(Clone, Debug, Default)]
 pub(super) struct LogSegments {
     /// Ascending by base offset; empty only if a roll has deleted the sole, empty segment and not yet replaced it.
-    pub(super) segments: Vec<Arc<SegmentReader>>,
+    pub(super) segments: SegmentList,
     /// The first offset that may be read.
     pub(super) log_start: Offset,
     /// Start offset of each leader epoch, in ascending order.
@@ -38,7 +39,7 @@ pub(super) struct LogSegments {
 impl LogSegments {
     /// Returns the index of the last segment whose base offset is at or below `offset`, or 0 if there is none.
     pub(super) fn segment_index(&self, offset: Offset) -> usize {
-        self.segments.partition_point(|segment| segment.base_offset() <= offset).saturating_sub(1)
+        self.segments.partition_point(|base| base <= offset).saturating_sub(1)
     }
 
     /// Fails if `offset` is below the log start offset.
@@ -63,7 +64,8 @@ impl LogSegments {
 
     /// Returns the start of the first leader epoch after `offset`, or [`Offset::MAX`] if there is none.
     pub(super) fn epoch_end(&self, offset: Offset) -> Offset {
-        self.epochs.iter().map(|(_, start)| *start).find(|start| *start > offset).unwrap_or(Offset::MAX)
+        let next = self.epochs.get(self.epochs.partition_point(|(_, start)| *start <= offset));
+        next.map_or(Offset::MAX, |(_, start)| *start)
     }
 
     /// Returns the bounds for reading the segment at `index` below `up_to`.
@@ -102,7 +104,7 @@ impl LogSegments {
 
     /// Returns the total size of the segments, excluding indexes.
     pub(super) fn size_bytes(&self) -> u64 {
-        self.segments.iter().map(|segment| segment.size()).sum()
+        self.segments.bytes_before(self.segments.len())
     }
 }
 

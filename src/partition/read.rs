@@ -684,16 +684,18 @@ fn apply_abort_markers(fetched: &FetchData, aborted: &mut [bool]) {
 fn collect_aborted_transactions(view: &LogSegments, fetched: &FetchData) -> Result<Vec<AbortedRange>> {
     let first_offset = fetched.batches.iter().next().map_or(fetched.fetch_offset, |batch| batch.header().base_offset());
     let mut entries = Vec::new();
-    for segment in view.segments.iter().skip(view.segment_index(first_offset)) {
-        for entry in segment.aborted_transactions()?.iter() {
-            if entry.last_offset >= first_offset && entry.first_offset < fetched.next_offset {
-                let AbortedTransaction { producer_id, first_offset, last_offset, .. } = *entry;
+    let mut index = view.segments.skip_without_aborts(view.segment_index(first_offset))?;
+    while let Some(segment) = view.segments.get(index) {
+        for entry in segment.txn_index()?.entries_from(first_offset) {
+            if entry.first_offset < fetched.next_offset {
+                let AbortedTransaction { producer_id, first_offset, last_offset, .. } = entry;
                 entries.push(AbortedRange { producer_id, first_offset, last_offset });
             }
             if entry.last_stable_offset >= fetched.next_offset {
                 return Ok(entries);
             }
         }
+        index = view.segments.skip_without_aborts(index + 1)?;
     }
     Ok(entries)
 }
@@ -704,10 +706,8 @@ fn search_by_timestamp(
     max_offset: Offset,
     timestamp: Timestamp,
 ) -> Result<Option<OffsetAndTimestamp>> {
-    for (index, segment) in view.segments.iter().enumerate() {
-        if segment.base_offset() >= max_offset {
-            break;
-        }
+    let mut index = view.segments.skip_older(0, timestamp)?;
+    while let Some(segment) = view.segments.get(index).filter(|segment| segment.base_offset() < max_offset) {
         let limits = ReadBounds { log_end_offset: offsets.log_end, ..view.read_bounds(index, max_offset) };
         if segment.largest_timestamp()?.is_some_and(|largest| largest >= timestamp)
             && let Some((timestamp, offset, leader_epoch)) =
@@ -716,6 +716,7 @@ fn search_by_timestamp(
             return Ok(Some(OffsetAndTimestamp { timestamp, offset, leader_epoch }));
         }
         segment.check_complete(view.log_start, &limits)?;
+        index = view.segments.skip_older(index + 1, timestamp)?;
     }
     Ok(None)
 }

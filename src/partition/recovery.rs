@@ -32,6 +32,7 @@ use super::producer_state_manager::ProducerFiles;
 use super::published::{LogOffsets, LogSegments};
 use super::recovery_report::{RecoveryReport, TruncatedTail};
 use super::replay::{RecoveryState, readers_of};
+use super::segment_list::SegmentList;
 use super::segment_split;
 use super::snapshot_files::SnapshotFiles;
 use super::txn_index_checksums::TxnIndexChecksums;
@@ -343,8 +344,9 @@ impl LogLoader<'_> {
 
     /// Opens a segment, reusing an existing reader unless its file was replaced or deleted.
     fn open_segment(&self, base: Offset, len: u64) -> Result<Segment> {
-        let find_open = || self.open_segments.iter().find(|reader| reader.base_offset() == base);
-        match find_open().filter(|reader| !self.replaced.contains(&base) && !reader.is_deleted()) {
+        let index = self.open_segments.binary_search_by_key(&base, |reader| reader.base_offset()).ok();
+        let open = index.map(|index| &self.open_segments[index]);
+        match open.filter(|reader| !self.replaced.contains(&base) && !reader.is_deleted()) {
             Some(reader) => Segment::reopen_for_append(reader),
             None => Segment::load(&self.dir.storage, &self.dir.path, base, len, self.segment_config),
         }
@@ -617,13 +619,13 @@ impl LogLoader<'_> {
             report,
             ..
         } = state;
-        let readers = readers_of(&segments);
+        let readers = SegmentList::from(readers_of(&segments));
         snapshots.prune(self.dir, &readers);
         if flags.has_transactions && !report.clean_shutdown {
             txn_checksums.record_active(self.dir, &readers);
         }
-        let sealed = readers.iter().take(readers.len().saturating_sub(1));
-        let unsynced = if synced_offset < log_end { sealed.skip(from.0).cloned().collect() } else { Vec::new() };
+        let sealed = from.0..readers.len().saturating_sub(1);
+        let unsynced = if synced_offset < log_end { readers.range(sealed).cloned().collect() } else { Vec::new() };
         // A clean shutdown syncs the directory, and so does `sync_recovered` except under `Durability::Os`.
         let directory_dirty = !report.clean_shutdown && self.config.durability == Durability::Os;
         let active = segments.pop().ok_or(Error::Internal("recovery left no active segment"))?;

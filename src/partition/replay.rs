@@ -7,6 +7,7 @@ use super::corruption_tracker::Handling;
 use super::partition_dir::{PartitionDir, PartitionFlags};
 use super::producer_state::{ProducerState, parse_control_record};
 use super::recovery_report::{CorruptRange, RecoveryReport};
+use super::segment_list::SegmentList;
 use super::snapshot_files::SnapshotFiles;
 use super::txn_index_checksums::TxnIndexChecksums;
 use crate::epochs::LeaderEpochCache;
@@ -183,10 +184,10 @@ impl RecoveryState {
     /// Rebuilds the producer state up to `end` from the newest snapshot. If a transaction index is invalid, first
     /// replays from its segment to repair it.
     pub(super) fn rebuild_producers(&mut self, dir: &PartitionDir, end: Offset) -> Result<()> {
-        let readers = readers_of(&self.segments);
+        let readers = SegmentList::from(readers_of(&self.segments));
         if let Some(first_invalid) = self.first_invalid_txn_index(&readers)? {
             self.replay_producers(dir, &readers, first_invalid, end)?;
-            self.txn_checksums.record_rebuilt(dir, &readers);
+            self.txn_checksums.record_rebuilt(dir, &readers.to_vec());
         }
         self.replay_producers(dir, &readers, end, end)
     }
@@ -196,7 +197,7 @@ impl RecoveryState {
     fn replay_producers(
         &mut self,
         dir: &PartitionDir,
-        readers: &[Arc<SegmentReader>],
+        readers: &SegmentList,
         max_snapshot_offset: Offset,
         end: Offset,
     ) -> Result<()> {
@@ -228,7 +229,7 @@ impl RecoveryState {
     }
 
     /// Returns the base offset of the first segment whose transaction index needs rebuilding.
-    fn first_invalid_txn_index(&self, readers: &[Arc<SegmentReader>]) -> Result<Option<Offset>> {
+    fn first_invalid_txn_index(&self, readers: &SegmentList) -> Result<Option<Offset>> {
         for reader in readers.iter().filter(|_| self.flags.has_transactions) {
             if self.txn_checksums.needs_rebuild(reader)? {
                 return Ok(Some(reader.base_offset()));
@@ -245,14 +246,18 @@ impl RecoveryState {
 }
 
 /// Returns the index of the segment that contains `offset`, or 0 if it precedes all segments.
-fn segment_index(readers: &[Arc<SegmentReader>], offset: Offset) -> usize {
-    readers.partition_point(|reader| reader.base_offset() <= offset).saturating_sub(1)
+fn segment_index(readers: &SegmentList, offset: Offset) -> usize {
+    readers.partition_point(|base| base <= offset).saturating_sub(1)
 }
 
 /// Returns whether the segment's transaction index contains every entry in `aborted`.
 fn is_indexed(reader: &SegmentReader, aborted: &[AbortedTransaction]) -> Result<bool> {
     match reader.aborted_transactions() {
-        Ok(indexed) => Ok(aborted.iter().all(|entry| indexed.contains(entry))),
+        Ok(indexed) => Ok(aborted.iter().all(|entry| {
+            indexed
+                .binary_search_by_key(&entry.last_offset, |other| other.last_offset)
+                .is_ok_and(|index| indexed[index] == *entry)
+        })),
         Err(Error::CorruptFile { .. }) => Ok(false),
         Err(error) => Err(error),
     }
@@ -294,7 +299,7 @@ fn replay_segment(
 pub(super) fn rebuild_producers(
     dir: &PartitionDir,
     snapshots: &mut SnapshotFiles,
-    readers: &[Arc<SegmentReader>],
+    readers: &SegmentList,
     end: Offset,
     high_watermark: Offset,
     now: Timestamp,
@@ -302,7 +307,7 @@ pub(super) fn rebuild_producers(
     let (snapshot_offset, mut producers) = snapshots.read_newest(dir, end)?.unwrap_or_default();
     producers.reset_last_seen(now);
     restore_uncommitted(&mut producers, dir, snapshots, readers, high_watermark..snapshot_offset, now)?;
-    for reader in readers.iter().skip(segment_index(readers, snapshot_offset)) {
+    for reader in readers.range(segment_index(readers, snapshot_offset)..readers.len()) {
         replay_segment(dir, &mut producers, reader, snapshot_offset..end, now)?;
     }
     Ok(producers)
@@ -315,7 +320,7 @@ fn restore_uncommitted(
     producers: &mut ProducerState,
     dir: &PartitionDir,
     snapshots: &mut SnapshotFiles,
-    readers: &[Arc<SegmentReader>],
+    readers: &SegmentList,
     range: Range<Offset>,
     now: Timestamp,
 ) -> Result<()> {
@@ -325,7 +330,7 @@ fn restore_uncommitted(
     // Returns the state at `range.end`, and whether a transaction marker was replayed.
     let replay = |from: Offset, mut state: ProducerState| -> Result<(ProducerState, bool)> {
         let mut has_marker = false;
-        for reader in readers.iter().skip(segment_index(readers, from)) {
+        for reader in readers.range(segment_index(readers, from)..readers.len()) {
             reader.for_each_batch(from, range.end, &mut |header, bytes| {
                 has_marker |= header.is_control();
                 state.apply(header, parse_control_record(header, bytes), now);

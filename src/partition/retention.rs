@@ -138,24 +138,33 @@ impl DeletionLimits {
     }
 }
 
-/// Selects the segments to delete. `max_timestamp` returns the largest timestamp of the segment at an index, and is
+/// Returns the leading segments that `limits` allow to be deleted. `segments` must end with the active one.
+pub(super) fn deletable(
+    segments: impl ExactSizeIterator<Item = SegmentSummary>,
+    limits: DeletionLimits,
+) -> impl Iterator<Item = SegmentSummary> {
+    let count = segments.len();
+    segments.enumerate().map_while(move |(index, segment)| {
+        let is_empty_active = index + 1 == count && segment.bytes == 0;
+        (!is_empty_active && limits.can_delete(&segment)).then_some(segment)
+    })
+}
+
+/// Selects the segments to delete, given their total size. `max_timestamp` returns the largest timestamp of the segment at an index, and is
 /// only called if the decision depends on age.
 pub(super) fn plan(
-    segments: &[SegmentSummary],
+    segments: impl ExactSizeIterator<Item = SegmentSummary>,
+    total_bytes: u64,
     policy: RetentionPolicy,
     limits: DeletionLimits,
     now: Timestamp,
     mut max_timestamp: impl FnMut(usize) -> Result<Timestamp>,
 ) -> Result<DeletionPlan> {
     let mut plan = DeletionPlan::new();
-    let mut remaining_bytes: u64 = segments.iter().map(|segment| segment.bytes).sum();
+    let mut remaining_bytes = total_bytes;
     let mut excess = policy.max_bytes.and_then(|retention_bytes| remaining_bytes.checked_sub(retention_bytes));
     let cutoff = policy.max_age.map(|age| now.0.saturating_sub(i64::try_from(age.as_millis()).unwrap_or(i64::MAX)));
-    for (index, segment) in segments.iter().enumerate() {
-        let is_empty_active = index + 1 == segments.len() && segment.bytes == 0;
-        if is_empty_active || !limits.can_delete(segment) {
-            break;
-        }
+    for (index, segment) in deletable(segments, limits).enumerate() {
         let remaining_excess = excess.and_then(|excess| excess.checked_sub(segment.bytes));
         let reason = if segment.end_offset <= limits.log_start {
             DeletionReason::BelowLogStart
@@ -195,6 +204,17 @@ mod tests {
             bytes: *bytes,
         };
         sizes.iter().enumerate().map(summary).collect()
+    }
+
+    fn plan(
+        segments: &[SegmentSummary],
+        policy: RetentionPolicy,
+        limits: DeletionLimits,
+        now: Timestamp,
+        max_timestamp: impl FnMut(usize) -> Result<Timestamp>,
+    ) -> Result<DeletionPlan> {
+        let total_bytes = segments.iter().map(|segment| segment.bytes).sum();
+        super::plan(segments.iter().copied(), total_bytes, policy, limits, now, max_timestamp)
     }
 
     fn limits(high_watermark: u64) -> DeletionLimits {

@@ -17,9 +17,8 @@ use super::snapshot_files;
 use super::writer::{PendingDeletion, Writer};
 use crate::error::{Error, Result};
 use crate::mutants;
-use crate::segment::SegmentReader;
 use crate::storage::checkpoint::{lacked_space, skip_if_disk_full};
-use crate::sync::{self, Mutex, MutexGuard};
+use crate::sync::{Mutex, MutexGuard};
 use crate::trace;
 use crate::types::{Offset, Timestamp};
 
@@ -112,19 +111,20 @@ impl RetentionManager {
         mut predicate: impl FnMut(&SegmentSummary) -> bool,
     ) -> Result<Vec<DeletedSegment>> {
         self.health.check_writable()?;
-        let (old_view, candidates) = self.deletable_segments()?;
-        let count = candidates.iter().take_while(|summary| predicate(summary)).count();
+        let (old_view, offsets) = self.published.load();
+        let accepted: Vec<_> =
+            self.deletable_segments(&old_view, offsets.log_end).take_while(|summary| predicate(summary)).collect();
         let _removal = self.removal_lock.lock();
         let writer = self.lock_writer()?;
         writer.check_leader(/* expected epoch */ None)?;
-        let (view, deletable) = self.deletable_segments()?;
-        let pairs = candidates.iter().zip(&deletable).zip(old_view.segments.iter().zip(&view.segments));
-        let unchanged = pairs
+        let view = self.published.view();
+        let deletable = self.deletable_segments(&view, self.published.log_end());
+        let pairs = accepted.iter().zip(deletable).zip(old_view.segments.iter().zip(view.segments.iter()));
+        let count = pairs
             .take_while(|((old_summary, summary), (old_segment, segment))| {
-                old_summary == summary && Arc::ptr_eq(old_segment, segment)
+                *old_summary == summary && Arc::ptr_eq(old_segment, segment)
             })
             .count();
-        let count = count.min(unchanged);
         drop((old_view, view)); // lets each deletion free its space at once
 
         let start = self.published.view().log_start;
@@ -169,9 +169,9 @@ impl RetentionManager {
     pub(super) fn quota_candidates(&self, max_bytes: u64, now: Timestamp) -> Result<Vec<(Timestamp, SegmentSummary)>> {
         self.health.check_writable()?;
         self.dir.check_online()?;
-        let (view, summaries) = self.deletable_segments()?;
+        let (view, offsets) = self.published.load();
         let (mut candidates, mut bytes, mut newest) = (Vec::new(), 0, Timestamp(i64::MIN));
-        for (index, summary) in summaries.into_iter().enumerate() {
+        for (index, summary) in self.deletable_segments(&view, offsets.log_end).enumerate() {
             if bytes >= max_bytes {
                 break;
             }
@@ -189,7 +189,10 @@ impl RetentionManager {
         if !writer.config().cleanup_policy.deletes() {
             return Ok(Vec::new());
         }
-        let count = self.deletable_segments()?.1.iter().take_while(|summary| summary.base_offset < end).count();
+        let count = self
+            .deletable_segments(&self.published.view(), self.published.log_end())
+            .take_while(|summary| summary.base_offset < end)
+            .count();
         let start = self.published.view().log_start;
         self.delete_oldest_segments(writer, &vec![DeletionReason::Quota; count], start)
     }
@@ -229,25 +232,23 @@ impl RetentionManager {
         // A follower deletes only what is below the leader's log start offset.
         let policy = if writer.is_follower() { RetentionPolicy::default() } else { RetentionPolicy::from(config) };
         let view = self.published.view();
-        let summaries = self.segment_summaries();
+        let summaries = summaries_of(&view, self.published.log_end());
         let age = config.retention.age.unwrap_or_default();
         let cutoff = now.0.saturating_sub(i64::try_from(age.as_millis()).unwrap_or(i64::MAX));
         let largest = |index: usize| view.largest_timestamp(&self.dir, index, Timestamp(cutoff), now);
         let limits = self.deletion_limits();
         let limits =
             DeletionLimits { group_hold: GroupHold::from_config(config, progress, limits.high_watermark), ..limits };
-        retention::plan(&summaries, policy, limits, now, largest)
+        retention::plan(summaries, view.size_bytes(), policy, limits, now, largest)
     }
 
-    /// Returns the current list of segments, and summaries of the leading ones that are eligible for deletion.
-    fn deletable_segments(&self) -> Result<(sync::Arc<LogSegments>, Vec<SegmentSummary>)> {
-        let (view, offsets) = self.published.load();
-        let mut summaries = summaries_of(&view, offsets.log_end);
-        let delete_all = RetentionPolicy { max_bytes: Some(0), max_age: None };
-        let count =
-            retention::plan(&summaries, delete_all, self.deletion_limits(), Timestamp(0), |_| Ok(Timestamp(0)))?.len();
-        summaries.truncate(count);
-        Ok((view, summaries))
+    /// Returns the leading segments that are eligible for deletion. `end` is the log end offset.
+    fn deletable_segments<'v>(
+        &self,
+        view: &'v LogSegments,
+        end: Offset,
+    ) -> impl Iterator<Item = SegmentSummary> + use<'v> {
+        retention::deletable(summaries_of(view, end), self.deletion_limits())
     }
 
     fn deletion_limits(&self) -> DeletionLimits {
@@ -259,19 +260,15 @@ impl RetentionManager {
         }
     }
 
-    fn segment_summaries(&self) -> Vec<SegmentSummary> {
-        summaries_of(&self.published.view(), self.published.log_end())
-    }
-
     /// Advances the log start offset to `start` and deletes the segments below it.
     fn advance_log_start(&self, writer: MutexGuard<'_, Writer>, start: Offset) -> Result<()> {
         if start <= self.published.view().log_start {
             return Ok(());
         }
-        let summaries = self.segment_summaries();
-        let is_below_start = |summary: &&SegmentSummary| summary.end_offset <= start;
-        let mut count = summaries.iter().take_while(is_below_start).count();
-        if count == summaries.len() && summaries.last().is_some_and(|active| active.bytes == 0) {
+        let is_below_start = |summary: &SegmentSummary| summary.end_offset <= start;
+        let mut count =
+            summaries_of(&self.published.view(), self.published.log_end()).take_while(is_below_start).count();
+        if count == self.published.view().segments.len() && writer.active_size() == 0 {
             count -= 1; // keep an empty active segment
         }
         self.delete_oldest_segments(writer, &vec![DeletionReason::BelowLogStart; count], start).map(drop)
@@ -285,9 +282,10 @@ impl RetentionManager {
         reasons: &[DeletionReason],
         start: Offset,
     ) -> Result<Vec<DeletedSegment>> {
-        let summaries = self.segment_summaries();
+        let summaries: Vec<_> =
+            summaries_of(&self.published.view(), self.published.log_end()).take(reasons.len()).collect();
         drop(writer);
-        let result = self.delete_segments(summaries.get(..reasons.len()).unwrap_or(&summaries), start);
+        let result = self.delete_segments(&summaries, start);
         let view = self.published.view();
         let first_kept = view.segments.first().map(|segment| segment.base_offset());
         let count = summaries.iter().take_while(|summary| Some(summary.base_offset) < first_kept).count();
@@ -352,7 +350,11 @@ impl RetentionManager {
     /// Returns the number of segments in `planned`, less the last one if it was active and has grown since.
     fn count_unchanged(&self, planned: &[SegmentSummary]) -> usize {
         let view = self.published.view();
-        planned.iter().zip(&view.segments).take_while(|(summary, segment)| summary.bytes == segment.size()).count()
+        planned
+            .iter()
+            .zip(view.segments.iter())
+            .take_while(|(summary, segment)| summary.bytes == segment.size())
+            .count()
     }
 
     /// Makes a deletion durable, without holding the writer lock.
@@ -383,11 +385,10 @@ impl RetentionManager {
     }
 }
 
-fn summaries_of(view: &LogSegments, end: Offset) -> Vec<SegmentSummary> {
-    let summarize = |(index, segment): (usize, &Arc<SegmentReader>)| SegmentSummary {
-        base_offset: segment.base_offset(),
-        end_offset: view.next_base(index).unwrap_or(end),
-        bytes: segment.size(),
-    };
-    view.segments.iter().enumerate().map(summarize).collect()
+fn summaries_of(view: &LogSegments, end: Offset) -> impl ExactSizeIterator<Item = SegmentSummary> {
+    (0..view.segments.len()).map(move |index| {
+        let (base_offset, bytes) =
+            view.segments.get(index).map_or((end, 0), |segment| (segment.base_offset(), segment.size()));
+        SegmentSummary { base_offset, end_offset: view.next_base(index).unwrap_or(end), bytes }
+    })
 }

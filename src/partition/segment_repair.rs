@@ -79,7 +79,7 @@ impl SegmentRepair {
             return forget_segment(partition, base).map(|()| None);
         };
         let config = SegmentConfig::from(writer.config());
-        let mut output = CleanedSegmentWriter::new(&inner.dir.storage, &inner.dir.path, base, config)?;
+        let mut output = CleanedSegmentWriter::new(&inner.dir, base, config)?;
         let aborted = match original.aborted_transactions() {
             Err(Error::CorruptFile { .. }) => None,
             Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => None,
@@ -149,7 +149,7 @@ impl SegmentRepair {
         drop(copies.iter().try_for_each(|copy| copy.copy_modified_time(&self.original)));
         let _removal = inner.lock_removals()?;
         let mut writer = inner.lock_writer()?;
-        let is_current = inner.published.view().segments.iter().any(|segment| Arc::ptr_eq(segment, &self.original));
+        let is_current = inner.published.view().segments.index_of(&self.original).is_some();
         if !is_current || writer.rewind_count() != self.rewind_count {
             return Err(Error::LogChanged { offset: base });
         }
@@ -174,8 +174,7 @@ impl SegmentRepair {
     }
 
     fn index_in(&self, view: &LogSegments) -> Result<usize> {
-        let index = view.segments.iter().position(|segment| Arc::ptr_eq(segment, &self.original));
-        index.ok_or(Error::LogChanged { offset: self.remaining.start })
+        view.segments.index_of(&self.original).ok_or(Error::LogChanged { offset: self.remaining.start })
     }
 }
 

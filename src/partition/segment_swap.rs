@@ -19,12 +19,26 @@
 //! A failure in step 1 is rolled back. A later failure poisons the partition, and reopening completes the swap. The old
 //! files are kept until their last reader is dropped.
 
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
+
 use super::partition_dir::{PartitionDir, file_base_offset};
 use crate::error::Result;
-use crate::segment::Segment;
+use crate::segment::{Segment, SegmentConfig};
+use crate::types::Offset;
+
+/// Creates an empty `.cleaned` segment.
+pub(super) fn create(dir: &PartitionDir, base: Offset, config: &SegmentConfig) -> Result<Segment> {
+    dir.cleaned_segments.fetch_add(1, Ordering::Relaxed);
+    Segment::create_cleaned(&dir.storage, &dir.path, base, config)
+}
 
 /// Removes all `.cleaned` and `.swap` files except the `.cleaned` files of `new`.
 pub(super) fn remove_stale_files(dir: &PartitionDir, new: &[Segment]) -> Result<()> {
+    // Listing takes time proportional to the number of segments, so skip it if there has been no other attempt.
+    if dir.cleaned_segments.load(Ordering::Relaxed) == new.len() {
+        return Ok(());
+    }
     for entry in dir.list()? {
         let cleaned = entry.name.strip_suffix(".cleaned");
         let base = cleaned.or_else(|| entry.name.strip_suffix(".swap")).and_then(file_base_offset);
@@ -72,16 +86,20 @@ pub(super) fn install(dir: &PartitionDir, new: &[Segment]) -> Result<()> {
     }
     dir.sync_directory()?;
     new.iter().try_for_each(Segment::install_indexes)?;
+    dir.cleaned_segments.store(0, Ordering::Relaxed);
     dir.sync_directory()
 }
 
 /// Returns whether the `.log` renames can share one directory sync. With several segments, each needs an index file
 /// for recovery to recognize it. An index that is empty or could not be written may have no file.
 fn can_batch_renames(dir: &PartitionDir, new: &[Segment]) -> Result<bool> {
-    let names: Vec<_> = dir.list()?.into_iter().map(|entry| entry.name).collect();
+    if new.len() < 2 {
+        return Ok(true);
+    }
+    let names: BTreeSet<_> = dir.list()?.into_iter().map(|entry| entry.name).collect();
     let has_index = |segment: &Segment| {
         let swap_name = |extension: &str| format!("{:020}.{extension}.swap", segment.base_offset().0);
         [swap_name("index"), swap_name("timeindex")].iter().any(|name| names.contains(name))
     };
-    Ok(new.len() < 2 || new.iter().all(has_index))
+    Ok(new.iter().all(has_index))
 }

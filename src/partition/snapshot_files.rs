@@ -21,13 +21,12 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
 
 use super::partition_dir::{PartitionDir, parse_base_offset};
 use super::producer_state::{ProducerState, ProducerStateEntry};
+use super::segment_list::SegmentList;
 use super::snapshot_codec;
 use crate::error::{Error, Result};
-use crate::segment::SegmentReader;
 use crate::storage::DirEntry;
 use crate::storage::checkpoint;
 use crate::trace;
@@ -42,6 +41,8 @@ pub(super) struct SnapshotFiles {
     offsets: BTreeSet<Offset>,
     /// The subset of `offsets` that may not be synced.
     unsynced: BTreeSet<Offset>,
+    /// The subset of `offsets` that is not known to be at the base offset of a sealed segment.
+    unchecked: BTreeSet<Offset>,
 }
 
 /// A transaction marker that compaction removes because its transaction has no records left.
@@ -64,8 +65,8 @@ impl SnapshotFiles {
     /// Collects the snapshots in a directory listing.
     pub(super) fn from_entries(entries: &[DirEntry]) -> Self {
         let files = entries.iter().filter(|entry| !entry.is_directory);
-        let offsets = files.filter_map(|entry| parse_base_offset(&entry.name, ".snapshot")).collect();
-        Self { offsets, unsynced: BTreeSet::new() }
+        let offsets: BTreeSet<_> = files.filter_map(|entry| parse_base_offset(&entry.name, ".snapshot")).collect();
+        Self { unchecked: offsets.clone(), offsets, unsynced: BTreeSet::new() }
     }
 
     pub(super) fn newest(&self) -> Option<Offset> {
@@ -81,7 +82,9 @@ impl SnapshotFiles {
     }
 
     pub(super) fn mark_synced(&mut self, offsets: &[Offset]) {
-        self.unsynced.retain(|offset| !offsets.contains(offset));
+        for offset in offsets {
+            self.unsynced.remove(offset);
+        }
     }
 
     /// Returns the newest valid snapshot at or below `end`, with its offset. Deletes any corrupt ones it encounters.
@@ -159,6 +162,7 @@ impl SnapshotFiles {
         })?;
         self.offsets.insert(offset);
         self.unsynced.insert(offset);
+        self.unchecked.insert(offset);
         Ok(())
     }
 
@@ -181,15 +185,25 @@ impl SnapshotFiles {
 
     /// Deletes snapshots that are not at a segment's base offset. Keeps the newest, and also the newest synced one in
     /// case of a power loss. The next call retries failed deletions.
-    pub(super) fn prune(&mut self, dir: &PartitionDir, segments: &[Arc<SegmentReader>]) {
-        let newest = self.newest();
-        let newest_synced = self.offsets.iter().copied().rfind(|offset| !self.unsynced.contains(offset));
-        let is_base = |offset: Offset| segments.binary_search_by_key(&offset, |segment| segment.base_offset()).is_ok();
-        let is_kept = |offset: Offset| [newest, newest_synced].contains(&Some(offset)) || is_base(offset);
-        let obsolete: Vec<_> = self.offsets.iter().copied().filter(|offset| !is_kept(*offset)).collect();
+    pub(super) fn prune(&mut self, dir: &PartitionDir, segments: &SegmentList) {
+        let first = segments.first().map_or(Offset::MAX, |segment| segment.base_offset());
+        self.unchecked.extend(self.offsets.range(..first));
+        self.unchecked.retain(|offset| segments.find(*offset).is_none_or(|index| index + 1 == segments.len()));
+        let newest_synced = || self.offsets.iter().copied().rfind(|offset| !self.unsynced.contains(offset));
+        let is_kept = |offset: Offset| {
+            segments.find(offset).is_some()
+                || self.newest() == Some(offset)
+                || !self.unsynced.contains(&offset) && newest_synced() == Some(offset)
+        };
+        let obsolete: Vec<_> = self.unchecked.iter().copied().filter(|offset| !is_kept(*offset)).collect();
         for offset in obsolete {
             self.remove(dir, offset);
         }
+    }
+
+    /// Makes [`Self::prune`] check the snapshot at `offset`, whose segment is being replaced.
+    pub(super) fn recheck(&mut self, offset: Offset) {
+        self.unchecked.extend(self.offsets.get(&offset));
     }
 
     fn remove(&mut self, dir: &PartitionDir, offset: Offset) {
@@ -204,6 +218,7 @@ impl SnapshotFiles {
     /// Forgets a snapshot whose file no longer exists.
     pub(super) fn untrack(&mut self, offset: Offset) {
         self.offsets.remove(&offset);
+        self.unchecked.remove(&offset);
         self.unsynced.remove(&offset);
     }
 }

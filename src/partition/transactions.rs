@@ -3,7 +3,7 @@
 //! A transaction is unstable from its first record until the high watermark passes its marker. The last stable offset
 //! is the lowest first offset of any unstable transaction, capped at the high watermark.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 
 use crate::mutants;
 use crate::types::Offset;
@@ -14,8 +14,8 @@ pub(super) struct UnstableTransactions {
     /// First offset of each open transaction, which identifies it uniquely.
     ongoing: BTreeSet<Offset>,
     /// First offset and marker offset of completed transactions whose marker is not yet below the high watermark, in
-    /// marker order.
-    unreplicated: Vec<(Offset, Offset)>,
+    /// marker order. A transaction is left out if one that ends later starts earlier, so the first offsets ascend too.
+    unreplicated: VecDeque<(Offset, Offset)>,
 }
 
 impl UnstableTransactions {
@@ -27,7 +27,8 @@ impl UnstableTransactions {
     /// if there is none.
     pub(super) fn complete(&mut self, first_offset: Offset, marker_offset: Offset) -> Offset {
         self.ongoing.remove(&first_offset);
-        self.unreplicated.push((first_offset, marker_offset));
+        while self.unreplicated.pop_back_if(|(other, _)| *other >= first_offset).is_some() {}
+        self.unreplicated.push_back((first_offset, marker_offset));
         self.last_stable_after(first_offset, marker_offset)
     }
 
@@ -43,10 +44,28 @@ impl UnstableTransactions {
 
     /// Prunes transactions whose marker is below `high_watermark`, and returns the last stable offset.
     pub(super) fn update_last_stable(&mut self, high_watermark: Offset) -> Offset {
-        self.unreplicated.retain(|(_, marker_offset)| *marker_offset >= high_watermark);
-        let unreplicated = self.unreplicated.iter().map(|(first_offset, _)| *first_offset);
+        while self.unreplicated.pop_front_if(|(_, marker_offset)| *marker_offset < high_watermark).is_some() {}
+        let unreplicated = self.unreplicated.front().map(|(first_offset, _)| *first_offset);
         let ongoing = self.ongoing.first().copied().filter(|_| !mutants::is_enabled(mutants::LSO_IGNORES_OPEN_TXN));
         let first_unstable = ongoing.into_iter().chain(unreplicated).min();
         first_unstable.map_or(high_watermark, |first_offset| first_offset.min(high_watermark))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn earlier_transaction_that_ends_last_holds_back_the_last_stable_offset() {
+        let mut transactions = UnstableTransactions::default();
+        for (first, marker) in [(1, 2), (3, 4), (0, 5), (6, 7)] {
+            transactions.begin(Offset(first));
+            transactions.complete(Offset(first), Offset(marker));
+        }
+        assert_eq!(transactions.unreplicated, [(Offset(0), Offset(5)), (Offset(6), Offset(7))]);
+        let last_stable =
+            [3, 5, 6, 7, 8].map(|high_watermark| transactions.update_last_stable(Offset(high_watermark)).0);
+        assert_eq!(last_stable, [0, 0, 6, 6, 8]);
     }
 }

@@ -21,6 +21,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::partition_dir::PartitionDir;
+use super::segment_list::SegmentList;
 use crate::error::{Error, Result};
 use crate::segment::{AbortedTransaction, Segment, SegmentReader};
 use crate::storage::checkpoint::framed;
@@ -36,7 +37,11 @@ const MAX_FILE_BYTES: u64 = ENTRY_BYTES as u64 * 1_000_000;
 
 /// Transaction index checksums, keyed by segment base offset.
 #[derive(Debug, Default)]
-pub(super) struct TxnIndexChecksums(BTreeMap<Offset, IndexChecksum>);
+pub(super) struct TxnIndexChecksums {
+    by_segment: BTreeMap<Offset, IndexChecksum>,
+    /// Whether the file lacks changes.
+    is_dirty: bool,
+}
 
 /// Checksum of the first `count` entries of a transaction index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,19 +86,19 @@ impl TxnIndexChecksums {
             let count = u32::from_be_bytes([*c0, *c1, *c2, *c3]);
             (Offset(base), IndexChecksum { count, checksum: u32::from_be_bytes([*s0, *s1, *s2, *s3]) })
         };
-        Self(entries.iter().map(parse_entry).collect())
+        Self { by_segment: entries.iter().map(parse_entry).collect(), is_dirty: false }
     }
 
     fn encode(&self) -> Vec<u8> {
         let encode_entry = |(base, checksum): (&Offset, &IndexChecksum)| {
-            [&base.0.to_be_bytes()[..], &checksum.count.to_be_bytes(), &checksum.checksum.to_be_bytes()].concat()
+            (u128::from(base.0) << 64 | u128::from(checksum.count) << 32 | u128::from(checksum.checksum)).to_be_bytes()
         };
-        self.0.iter().flat_map(encode_entry).collect()
+        self.by_segment.iter().map(encode_entry).collect::<Vec<_>>().into_flattened()
     }
 
     /// Returns whether `entries` match the checksum of the segment at `base`, or `None` if it has none.
     pub(super) fn matches(&self, base: Offset, entries: &[AbortedTransaction]) -> Option<bool> {
-        let checksum = self.0.get(&base)?;
+        let checksum = self.by_segment.get(&base)?;
         Some(entries.get(..checksum.count as usize).is_some_and(|prefix| IndexChecksum::compute(prefix) == *checksum))
     }
 
@@ -109,65 +114,68 @@ impl TxnIndexChecksums {
     /// Removes the checksums of segments that compaction is about to replace, since compaction drops index entries
     /// along with the aborted records.
     pub(super) fn remove(&mut self, dir: &PartitionDir, segments: &[Arc<SegmentReader>]) {
-        let previous = self.0.clone();
         for segment in segments {
-            self.0.remove(&segment.base_offset());
+            self.set(segment.base_offset(), &[]);
         }
-        self.write_if_changed(dir, previous);
+        self.write_if_dirty(dir);
     }
 
     /// Records the checksums of segments written by compaction.
     pub(super) fn record_cleaned(&mut self, dir: &PartitionDir, cleaned: &[Segment]) {
-        let previous = self.0.clone();
         for reader in cleaned.iter().map(Segment::reader) {
             if let Ok(entries) = reader.aborted_transactions() {
                 self.set(reader.base_offset(), &entries);
             }
         }
-        self.write_if_changed(dir, previous);
+        self.write_if_dirty(dir);
     }
 
     /// Sets the checksum of one segment. An empty index gets no entry.
     fn set(&mut self, base: Offset, entries: &[AbortedTransaction]) {
-        if entries.is_empty() {
-            self.0.remove(&base);
-        } else {
-            self.0.insert(base, IndexChecksum::compute(entries));
-        }
+        let checksum = (!entries.is_empty()).then(|| IndexChecksum::compute(entries));
+        let previous = match checksum {
+            Some(checksum) => self.by_segment.insert(base, checksum),
+            None => self.by_segment.remove(&base),
+        };
+        self.is_dirty |= previous != checksum;
     }
 
-    /// Records the checksum of the active segment and drops those of deleted segments.
-    pub(super) fn record_active(&mut self, dir: &PartitionDir, segments: &[Arc<SegmentReader>]) {
-        let Some(active) = segments.last() else { return };
+    /// Records the checksum of the active segment, and drops those of segments deleted from either end of the log.
+    pub(super) fn record_active(&mut self, dir: &PartitionDir, segments: &SegmentList) {
+        let (Some(first), Some(active)) = (segments.first(), segments.last()) else { return };
         let Ok(entries) = active.aborted_transactions() else { return };
-        let previous = self.0.clone();
-        let segment_exists =
-            |base: &Offset| segments.binary_search_by_key(base, |segment| segment.base_offset()).is_ok();
-        self.0.retain(|base, _| segment_exists(base));
+        let count = self.by_segment.len();
+        self.by_segment.extract_if(..first.base_offset(), |_, _| true).for_each(drop);
+        self.by_segment.extract_if(active.base_offset().plus(1).., |_, _| true).for_each(drop);
+        self.is_dirty |= self.by_segment.len() < count;
         self.set(active.base_offset(), &entries);
-        self.write_if_changed(dir, previous);
+        self.write_if_dirty(dir);
     }
 
     /// Recomputes the existing checksums after indexes have been rebuilt.
     pub(super) fn record_rebuilt(&mut self, dir: &PartitionDir, segments: &[Arc<SegmentReader>]) {
-        let previous = self.0.clone();
         for segment in segments {
             if let (Some(checksum), Ok(entries)) =
-                (self.0.get_mut(&segment.base_offset()), segment.aborted_transactions())
+                (self.by_segment.get_mut(&segment.base_offset()), segment.aborted_transactions())
             {
-                *checksum = IndexChecksum::compute(&entries);
+                let previous = std::mem::replace(checksum, IndexChecksum::compute(&entries));
+                self.is_dirty |= previous != *checksum;
             }
         }
-        self.write_if_changed(dir, previous);
+        self.write_if_dirty(dir);
     }
 
-    /// Writes the file if the checksums differ from `previous`. On failure, logs a warning and reverts to `previous`.
-    fn write_if_changed(&mut self, dir: &PartitionDir, previous: BTreeMap<Offset, IndexChecksum>) {
-        if self.0 != previous
-            && let Err(error) = dir.write_unsynced(FILE_NAME, &framed::frame(VERSION, &self.encode()))
-        {
-            trace::warn(&dir.join(FILE_NAME), || format!("failed to write transaction index checksums: {error}"));
-            self.0 = previous;
+    /// Writes the file if it lacks changes. On failure, logs a warning and leaves the write to the next call.
+    fn write_if_dirty(&mut self, dir: &PartitionDir) {
+        if self.is_dirty {
+            match dir.write_unsynced(FILE_NAME, &framed::frame(VERSION, &self.encode())) {
+                Ok(()) => self.is_dirty = false,
+                Err(error) => {
+                    trace::warn(&dir.join(FILE_NAME), || {
+                        format!("failed to write transaction index checksums: {error}")
+                    });
+                }
+            }
         }
     }
 }

@@ -372,7 +372,7 @@ impl Writer {
             flags.has_producers = true;
         }
         self.metadata.update_flags(flags)?;
-        self.metadata.update_epochs(epochs)?;
+        epochs.map_or(Ok(()), |epochs| self.metadata.update_epochs(epochs))?;
         self.make_room(first.base_offset(), bytes, chunk)
     }
 
@@ -494,10 +494,11 @@ impl Writer {
     /// after `end` as lost.
     fn retract_from(&self, end: Offset) -> Result<()> {
         let (Some(manifest), view) = (&self.dir.manifest, self.published.view()) else { return Ok(()) };
-        let kept = &view.segments[..view.segments.partition_point(|segment| segment.base_offset() < end)];
+        let mut kept = view.segments.sizes();
+        kept.truncate(view.segments.partition_point(|base| base < end));
         // Offset gaps can make the log end anywhere in the last kept segment, so record at most that segment's base
         // offset as synced.
-        let synced = kept.last().map_or(Offset::ZERO, |last| last.base_offset().min(self.flush.recovery_point()));
+        let synced = kept.last().map_or(Offset::ZERO, |(base, _)| (*base).min(self.flush.recovery_point()));
         manifest.retract(kept, &[], synced)
     }
 
@@ -505,7 +506,7 @@ impl Writer {
     fn record_segments(&mut self) {
         self.update_quota();
         if let Some(manifest) = &self.dir.manifest {
-            manifest.record_segments(&self.published.view().segments, self.flush.recovery_point(), None);
+            manifest.record_segments(self.published.view().segments.sizes(), self.flush.recovery_point(), None);
         }
     }
 
@@ -750,13 +751,14 @@ impl Writer {
         self.dir.write_checkpoint(CheckpointKind::HighWatermark, lowest)?;
         self.metadata.truncate_cleaner_checkpoint(view, lowest)?;
         self.log.remove_stray_segments(view)?;
-        self.log.delete_newest_first(&view.segments)?;
+        self.log.delete_newest_first(&view.segments.to_vec())?;
         self.forget_corruption_from(Offset::ZERO)?;
         self.producers.clear()?;
         self.metadata.set_truncated_epochs(self.metadata.epochs_after_restart(start))?;
         self.dir.write_checkpoint(CheckpointKind::LogStart, start)?;
         self.log.create_first_segment(start)?;
-        let (segments, epochs) = (vec![Arc::clone(self.log.active())], self.metadata().epochs.entries().to_vec());
+        let (segments, epochs) =
+            (vec![Arc::clone(self.log.active())].into(), self.metadata().epochs.entries().to_vec());
         let view = LogSegments { segments, log_start: start, epochs, contiguous: view.contiguous };
         self.published.replace(view, LogOffsets { log_end: start, high_watermark: start, last_stable: start });
         self.producers.record_txn_index_checksum(self.metadata.flags());
@@ -850,14 +852,14 @@ impl Writer {
     /// start offset. Returns `false` if that is not possible.
     pub(super) fn delete_first_segment(&mut self) -> Result<bool> {
         let view = self.published.view();
-        let [first, next, ..] = view.segments.as_slice() else { return Ok(false) };
+        let (Some(first), Some(next)) = (view.segments.first(), view.segments.get(1)) else { return Ok(false) };
         // Only the cluster's metadata log fails on corruption. It cannot be replayed from an arbitrary segment, so its
         // segments must not be deleted one at a time.
         if self.dir.fails_on_corruption() {
             return Ok(false);
         }
         if let Some(manifest) = &self.dir.manifest {
-            manifest.retract(&view.segments[1..], &[], self.flush.recovery_point())?;
+            manifest.retract(view.segments.sizes().split_off(1), &[], self.flush.recovery_point())?;
         }
         if self.metadata.flags().has_producers {
             self.producers.ensure_durable_snapshot(next.base_offset())?;
@@ -919,7 +921,7 @@ impl Writer {
     fn publish_log_start(&self, count: usize, start: Offset) {
         let epochs = self.metadata().epochs.entries().to_vec();
         self.published.update_view(|view| {
-            view.segments.drain(..count);
+            view.segments.remove_first(count);
             view.log_start = start;
             view.epochs = epochs;
         });
@@ -954,7 +956,7 @@ impl Writer {
         let flags = self.metadata.flags();
         self.metadata.update_flags(PartitionFlags { has_gaps: has_gaps || flags.has_gaps, ..flags })?;
         if let Some(manifest) = &self.dir.manifest {
-            manifest.retract(&self.published.view().segments, old, self.flush.recovery_point())?;
+            manifest.retract(self.published.view().segments.sizes(), old, self.flush.recovery_point())?;
         }
         self.producers.prepare_swap(old);
         self.log.swap_segments(old, new)?;
@@ -1056,7 +1058,7 @@ impl Writer {
             config: &self.config,
             segment_config: &SegmentConfig::from(&self.config),
             clock: &*self.clock,
-            open_segments: &previous_view.segments,
+            open_segments: &previous_view.segments.to_vec(),
             replaced: &mut self.replaced_segments,
             clean_shutdown: false,
             replicated: self.role.is_some(),

@@ -30,12 +30,14 @@ pub(super) struct RecordAccumulator {
 impl RecordAccumulator {
     pub(super) fn new(context: &Arc<ProducerContext>) -> Arc<Self> {
         let linger_queue = Arc::new(LingerQueue::new(context.config.linger));
-        Arc::new(Self {
+        let accumulator = Arc::new(Self {
             context: Arc::clone(context),
             linger_queue,
             #[cfg(feature = "async")]
             is_reclaim_queued: AtomicBool::new(false),
-        })
+        });
+        context.linger_task.get_or_init(|| Arc::downgrade(&accumulator) as _);
+        accumulator
     }
 
     /// Creates the queue for one partition of `topic`.
@@ -197,6 +199,10 @@ impl RecordAccumulator {
 impl ScheduledTask for RecordAccumulator {
     fn deadline(&self) -> Option<MonotonicTime> {
         self.linger_queue.deadline()
+    }
+
+    fn activates_itself(&self) -> bool {
+        true
     }
 
     fn run(&self, now: ClockReading) {

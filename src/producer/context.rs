@@ -1,6 +1,6 @@
 //! State shared by a producer's partition queues: configuration, identity, buffer pool and failures.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use super::buffer_pool::BufferPool;
 use super::builder::ProducerConfig;
@@ -8,7 +8,7 @@ use super::transaction_manager::TransactionManager;
 use crate::error::{CloseReason, Error, Result};
 use crate::node::executor::Task;
 use crate::node::produce::ProduceClient;
-use crate::node::{ClientThread, Node};
+use crate::node::{ClientThread, Node, ScheduledTask};
 use crate::sync::Mutex;
 use crate::types::{Acks, ProducerId};
 
@@ -23,6 +23,8 @@ pub(super) struct ProducerContext {
     pub(super) client: ProduceClient,
     /// Set by the first send with a callback, or when an async producer is opened.
     pub(super) thread: OnceLock<ProducerThread>,
+    /// The task that flushes batches when their linger time expires.
+    pub(super) linger_task: OnceLock<Weak<dyn ScheduledTask>>,
     failures: Mutex<Failures>,
 }
 
@@ -58,6 +60,7 @@ impl ProducerContext {
             txn_manager,
             buffer_pool: BufferPool::new(config.buffer_memory),
             thread: OnceLock::new(),
+            linger_task: OnceLock::new(),
             failures: Mutex::default(),
             producer_id,
             config,

@@ -197,6 +197,10 @@ impl ScheduledTask for ProducerMetadata {
             .then_some(MonotonicTime(0))
     }
 
+    fn activates_itself(&self) -> bool {
+        true
+    }
+
     fn run(&self, _now: ClockReading) {
         self.evict_deleted();
     }

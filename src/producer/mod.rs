@@ -363,13 +363,10 @@ impl Producer {
         timestamp: Timestamp,
         accepted: AcceptedRecord,
     ) -> Result<Delivery> {
-        let AcceptedRecord { batch, index, bytes, full_batch, must_wake_scheduler } = accepted;
+        let AcceptedRecord { batch, index, bytes, full_batch } = accepted;
         let delivery = Delivery::new(batch, index, timestamp);
         if is_sticky {
             route.update_sticky(&self.context.config, partition, bytes, full_batch.is_some());
-        }
-        if must_wake_scheduler {
-            self.context.node.scheduler().wake();
         }
         if let Some(batch_id) = full_batch {
             route.queue(partition)?.flush_full_batch(batch_id);

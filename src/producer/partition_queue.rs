@@ -98,8 +98,6 @@ pub(super) struct AcceptedRecord {
     pub(super) bytes: usize,
     /// Set if the record filled its batch.
     pub(super) full_batch: Option<BatchId>,
-    /// Whether the record opened a batch whose linger time expires before the linger queue's previous deadline.
-    pub(super) must_wake_scheduler: bool,
 }
 
 impl PartitionQueue {
@@ -178,7 +176,6 @@ impl PartitionQueue {
         buffer: &mut Option<Buffer>,
     ) -> Result<PushResult> {
         let open_batch = &mut self.batches.lock().open;
-        let mut must_wake_scheduler = false;
         let batch = match &mut *open_batch {
             Some(batch) if !self.has_room(batch, record, timestamp) => {
                 return Ok(PushResult::BatchFull(batch.completion.id));
@@ -186,9 +183,7 @@ impl PartitionQueue {
             Some(batch) => batch,
             slot => {
                 let Some(buffer) = buffer.take() else { return Ok(PushResult::NeedsBuffer) };
-                let (batch, is_earliest_deadline) = self.new_batch(buffer, compression)?;
-                must_wake_scheduler = is_earliest_deadline;
-                slot.insert(batch)
+                slot.insert(self.new_batch(buffer, compression)?)
             }
         };
         let size_before = batch.buffer.builder.size_bytes();
@@ -208,7 +203,6 @@ impl PartitionQueue {
             index,
             bytes: size - size_before,
             full_batch,
-            must_wake_scheduler,
         }))
     }
 
@@ -225,23 +219,23 @@ impl PartitionQueue {
         self.batch_size(batch.compression).min(batch.buffer.capacity())
     }
 
-    /// Opens a batch. Also returns whether the scheduler must be woken to meet the batch's linger deadline.
-    fn new_batch(self: &Arc<Self>, mut buffer: Buffer, compression: Compression) -> Result<(ProducerBatch, bool)> {
+    /// Opens a batch and starts its linger timer.
+    fn new_batch(self: &Arc<Self>, mut buffer: Buffer, compression: Compression) -> Result<ProducerBatch> {
         buffer.builder = std::mem::take(&mut buffer.builder).compression(compression);
         let now = self.context.node.clock().monotonic();
         let (id, is_earliest_deadline) =
             self.linger_queue.insert(now, self).ok_or_else(|| self.context.closed_error())?;
+        if is_earliest_deadline && let Some(task) = self.context.linger_task.get() {
+            self.context.node.scheduler().activate(task);
+        }
         // Threads waiting for memory can flush the new batch to reclaim its buffer.
         self.context.buffer_pool.notify();
-        Ok((
-            ProducerBatch {
-                buffer,
-                completion: BatchCompletion::new(self, id),
-                compression,
-                filled_by_one_record: false,
-            },
-            is_earliest_deadline,
-        ))
+        Ok(ProducerBatch {
+            buffer,
+            completion: BatchCompletion::new(self, id),
+            compression,
+            filled_by_one_record: false,
+        })
     }
 
     /// Discards a batch whose first record was rejected.

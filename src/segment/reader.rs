@@ -99,7 +99,7 @@ impl SegmentReader {
         decoding: Decoding,
     ) -> Result<SegmentBatches> {
         let mut read = self.search().read(from, max_bytes, bounds, decoding)?;
-        if read.end_of_segment && self.is_incomplete.load(Ordering::Relaxed) {
+        if read.end_of_segment && self.is_incomplete() {
             match read.batches.iter().next_back().map(|batch| batch.header().next_offset()) {
                 Some(end) => (read.next_offset, read.end_of_segment) = (end, false),
                 None => self.check_complete(from, bounds)?,
@@ -114,9 +114,13 @@ impl SegmentReader {
         self.is_incomplete.store(true, Ordering::Relaxed);
     }
 
+    pub(crate) fn is_incomplete(&self) -> bool {
+        self.is_incomplete.load(Ordering::Relaxed)
+    }
+
     /// Fails if batches at or after `from` are known to be missing.
     pub(crate) fn check_complete(&self, from: Offset, bounds: &ReadBounds<'_>) -> Result<()> {
-        let Some(end) = bounds.next_base_offset.filter(|_| self.is_incomplete.load(Ordering::Relaxed)) else {
+        let Some(end) = bounds.next_base_offset.filter(|_| self.is_incomplete()) else {
             return Ok(());
         };
         Err(self.log.corrupt_error(self.size(), self.end_offset_before(end)?.max(from)..end, Corruption::Missing))
@@ -492,7 +496,7 @@ impl SegmentReader {
     }
 
     /// Returns the transaction index, loading it on first use.
-    pub(super) fn txn_index(&self) -> Result<Arc<TxnIndex>> {
+    pub(crate) fn txn_index(&self) -> Result<Arc<TxnIndex>> {
         self.txn_cache.get(&self.log)
     }
 

@@ -144,6 +144,11 @@ impl TxnIndex {
         (0..self.len()).filter_map(|i| self.get(i)).collect()
     }
 
+    /// Returns the entries whose marker is at or after `offset`.
+    pub(crate) fn entries_from(&self, offset: Offset) -> impl Iterator<Item = AbortedTransaction> {
+        (self.count_before(offset)..self.len()).filter_map(|i| self.get(i))
+    }
+
     /// Returns the last entry, if any.
     #[must_use]
     pub fn last(&self) -> Option<AbortedTransaction> {
@@ -167,7 +172,7 @@ impl TxnIndex {
     #[must_use]
     pub fn overlapping(&self, from: Offset, up_to: Offset) -> Vec<AbortedTransaction> {
         let mut overlapping = Vec::new();
-        for entry in (self.count_before(from)..self.len()).filter_map(|i| self.get(i)) {
+        for entry in self.entries_from(from) {
             if entry.first_offset < up_to {
                 overlapping.push(entry);
             }

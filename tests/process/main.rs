@@ -13,6 +13,7 @@ mod compaction_memory;
 mod compatibility;
 mod directory_lock;
 mod file_storage;
+mod growth;
 mod heap;
 mod idle_memory;
 mod isolation;

@@ -38,7 +38,7 @@ use crate::state_machine::ProducerIdentity;
 use crate::sync::Mutex;
 use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
 
-pub(crate) use local_members::{LocalMember, LocalMembers};
+pub(crate) use local_members::{LocalMember, LocalMemberId, LocalMembers};
 
 /// The heartbeat interval during a rebalance in a cluster. It is short, because members on other nodes learn of
 /// assignment changes only from heartbeat responses.

@@ -20,7 +20,8 @@ use crate::node::metadata_cache::MetadataCache;
 use crate::node::producer_ids::ProducerIdManager;
 use crate::node::router::{Leader, Router};
 use crate::node::runtime::{CoordinatorRuntime, shard_index};
-use crate::node::scheduler::{ScheduledTask, Scheduler};
+use crate::node::scheduled_task::ScheduledTask;
+use crate::node::scheduler::Scheduler;
 use crate::protocol::{
     AddPartitionsToTxnRequest, AddPartitionsToTxnTopic, AddPartitionsToTxnTransaction, EndTxnRequest,
     InitProducerIdRequest, group_by_topic,

@@ -104,7 +104,7 @@ impl CopyPass {
     /// Copies one chunk, or returns the current group if it is complete.
     pub(super) fn step<'p>(
         &mut self,
-        dir: &PartitionDir,
+        dir: &Arc<PartitionDir>,
         plan: &'p CompactionPlan,
         io_buffer_size: u64,
     ) -> Result<CopyStatus<'p>> {
@@ -168,7 +168,7 @@ impl CopyPass {
     }
 
     /// Starts the next group, or returns `None` if no sources remain.
-    fn start_next_group(&mut self, dir: &PartitionDir, plan: &CompactionPlan) -> Result<Option<SegmentGroup>> {
+    fn start_next_group(&mut self, dir: &Arc<PartitionDir>, plan: &CompactionPlan) -> Result<Option<SegmentGroup>> {
         let sources = plan.sources.get(..self.source_count).unwrap_or_default();
         let Some(first) = sources.get(self.next_source) else { return Ok(None) };
         let mut candidates = Vec::new();
@@ -184,7 +184,7 @@ impl CopyPass {
         let end_index = self.next_source + first_group_len(&candidates, &plan.segment_config);
         let has_batches = |index: &usize| sources.get(*index).is_some_and(|source| source.size() > 0);
         let last_non_empty = (self.next_source..end_index).rev().find(has_batches).unwrap_or(self.next_source);
-        let output = CleanedSegmentWriter::new(&dir.storage, &dir.path, first.base_offset(), plan.segment_config)?;
+        let output = CleanedSegmentWriter::new(dir, first.base_offset(), plan.segment_config)?;
         let group = SegmentGroup {
             start_index: self.next_source,
             end_index,

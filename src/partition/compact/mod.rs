@@ -476,12 +476,9 @@ impl Cleaner {
             return Ok(StepResult::Finished(CompactionStopReason::Interrupted));
         }
         let view = self.published.view();
-        let index =
-            view.segments.iter().position(|segment| old.first().is_some_and(|first| Arc::ptr_eq(first, segment)));
-        let is_unchanged = |index: usize| {
-            let current = view.segments.get(index..index + old.len()).unwrap_or_default();
-            current.len() == old.len() && current.iter().zip(old).all(|(a, b)| Arc::ptr_eq(a, b))
-        };
+        let index = old.first().and_then(|first| view.segments.index_of(first));
+        let is_unchanged =
+            |index: usize| (index..).zip(old).all(|(index, segment)| view.segments.index_of(segment) == Some(index));
         match index {
             Some(index) if is_unchanged(index) => {
                 writer.swap_segments(old, &group.new, &group.removed_markers)?;

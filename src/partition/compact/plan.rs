@@ -156,8 +156,9 @@ impl Planner {
 
     /// Returns the sealed segment that follows `selection`, if `min.compaction.lag.ms` applies to it.
     pub(super) fn next_delayed_segment(&self, selection: CleanableRange) -> Option<&SegmentReader> {
-        let (_, sealed) = self.view.segments.split_last().filter(|_| !self.config.min_compaction_lag.is_zero())?;
-        sealed.iter().map(Arc::as_ref).find(|segment| segment.base_offset() == selection.first_uncleanable)
+        let segments = &self.view.segments;
+        let index = segments.find(selection.first_uncleanable).filter(|index| index + 1 < segments.len())?;
+        segments.get(index).map(Arc::as_ref).filter(|_| !self.config.min_compaction_lag.is_zero())
     }
 
     /// Returns the cleanable range at `now`, or `None` if the cleanup policy does not compact.
@@ -170,9 +171,8 @@ impl Planner {
         if !self.config.cleanup_policy.compacts() {
             return Ok(None);
         }
-        let size_of_segment =
-            |segment: &Arc<SegmentReader>| SegmentSize { base: segment.base_offset(), bytes: segment.size() };
-        let segments: Vec<_> = self.view.segments.iter().map(size_of_segment).collect();
+        let segments: Vec<_> =
+            self.view.segments.sizes().into_iter().map(|(base, bytes)| SegmentSize { base, bytes }).collect();
         let policy = CompactionPolicy::from(&self.config);
         let min_lag_ms = i64::try_from(policy.min_lag.as_millis()).unwrap_or(i64::MAX);
         let cutoff = Timestamp(now.0.saturating_sub(min_lag_ms).saturating_add(1));
@@ -188,14 +188,14 @@ impl Planner {
         selection: CleanableRange,
         now: WallBounds,
     ) -> Result<Option<CompactionPlan>> {
-        let count = self.view.segments.partition_point(|segment| segment.base_offset() < selection.first_uncleanable);
+        let count = self.view.segments.partition_point(|base| base < selection.first_uncleanable);
         let count = count.min(self.view.segments.len().saturating_sub(1));
-        let sources = self.view.segments.get(..count).unwrap_or_default().to_vec();
+        let sources: Vec<_> = self.view.segments.range(0..count).cloned().collect();
         if sources.iter().all(|segment| segment.size() == 0) {
             return Ok(None);
         }
         let mut entries = Vec::new();
-        for segment in &self.view.segments {
+        for segment in self.view.segments.iter() {
             entries.extend(
                 segment
                     .aborted_transactions()?

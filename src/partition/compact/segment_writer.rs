@@ -4,13 +4,13 @@
 //! outgrow that segment, in which case a new segment starts at the next batch. Writes are buffered, and synced
 //! periodically to keep the final fsync short.
 
-use std::path::Path;
 use std::sync::Arc;
 
+use super::super::partition_dir::PartitionDir;
+use super::super::segment_swap;
 use crate::error::Result;
 use crate::record::header::BatchHeader;
 use crate::segment::{AbortedTransaction, RollParams, Segment, SegmentConfig, SegmentReader};
-use crate::storage::Storage;
 use crate::types::{Offset, Timestamp};
 
 const MAX_UNSYNCED_BYTES: u64 = 32 << 20;
@@ -18,8 +18,7 @@ const MAX_UNSYNCED_BYTES: u64 = 32 << 20;
 /// A buffered writer for `.cleaned` segments.
 #[derive(Debug)]
 pub(in crate::partition) struct CleanedSegmentWriter {
-    storage: Arc<dyn Storage>,
-    directory: Box<Path>,
+    dir: Arc<PartitionDir>,
     config: SegmentConfig,
     /// Full segments, already synced.
     sealed: Vec<Segment>,
@@ -34,18 +33,12 @@ pub(in crate::partition) struct CleanedSegmentWriter {
 
 impl CleanedSegmentWriter {
     /// Creates a writer with an empty segment at `base`.
-    pub(in crate::partition) fn new(
-        storage: &Arc<dyn Storage>,
-        directory: &Path,
-        base: Offset,
-        config: SegmentConfig,
-    ) -> Result<Self> {
+    pub(in crate::partition) fn new(dir: &Arc<PartitionDir>, base: Offset, config: SegmentConfig) -> Result<Self> {
         Ok(Self {
-            storage: Arc::clone(storage),
-            directory: directory.into(),
+            dir: Arc::clone(dir),
             config,
             sealed: Vec::new(),
-            current: Segment::create_cleaned(storage, directory, base, &config)?,
+            current: segment_swap::create(dir, base, &config)?,
             unsynced_bytes: 0,
             buffer: Vec::new(),
             headers: Vec::new(),
@@ -137,7 +130,7 @@ impl CleanedSegmentWriter {
 
     /// Seals and syncs the current segment, and starts a new one at `base`.
     fn roll(&mut self, base: Offset) -> Result<()> {
-        let next = Segment::create_cleaned(&self.storage, &self.directory, base, &self.config)?;
+        let next = segment_swap::create(&self.dir, base, &self.config)?;
         let mut previous = std::mem::replace(&mut self.current, next);
         previous.seal()?;
         previous.sync()?;

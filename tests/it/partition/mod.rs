@@ -12,6 +12,7 @@ mod export;
 mod export_without_metadata;
 mod fetch_lifetime;
 mod follower_append;
+mod growth;
 mod invalid_input;
 mod leader_epochs;
 mod linked_segments;

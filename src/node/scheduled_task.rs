@@ -1,0 +1,31 @@
+//! The interface between the scheduler and the components that have deadlines.
+
+use super::executor::BoxFuture;
+use crate::clock::{ClockReading, MonotonicTime};
+#[cfg(doc)]
+use crate::error::Error;
+
+/// A task that the scheduler runs at its deadline.
+pub(crate) trait ScheduledTask: Send + Sync {
+    /// Returns the next time to run, or `None` if idle. The task must call `Scheduler::wake` whenever this
+    /// becomes earlier.
+    fn deadline(&self) -> Option<MonotonicTime>;
+
+    /// Returns whether the task calls `Scheduler::activate` instead of `Scheduler::wake`, so that the scheduler can
+    /// ignore it while it is idle. A change of the topics activates it too. Its [`Self::deadline`] must take no locks.
+    fn activates_itself(&self) -> bool {
+        false
+    }
+
+    /// Runs the task. It must not block on other nodes or on readers.
+    fn run(&self, now: ClockReading);
+
+    /// Finishes work that needs other nodes. Called only in a cluster, before the node is marked as closed. The future
+    /// is dropped after the shutdown timeout.
+    fn drain(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
+
+    /// Flushes pending work at shutdown. Later client calls must return [`Error::Closed`].
+    fn close(&self) {}
+}

@@ -1,0 +1,379 @@
+//! The list of a partition's segments, which the writer copies for every change that it publishes.
+//!
+//! Sealed segments are kept in shared blocks, so a roll or a deletion copies one block and the pointers to the others.
+//! Sealed segments do not change, so their sizes, largest timestamps and whether they have aborted transactions are
+//! cached, per segment and per block. A sum or a search then visits each block instead of each segment.
+//!
+//! A segment must not change while it is not the last of the published list. Truncation therefore publishes a list
+//! that ends with the truncated segment before anything is appended to it.
+
+use std::ops::Range;
+use std::sync::{Arc, OnceLock};
+
+use crate::error::Result;
+use crate::segment::SegmentReader;
+use crate::types::{Offset, Timestamp};
+
+/// The number of segments in every block but the first and the last. It is small in debug builds, so that tests
+/// use many blocks.
+const BLOCK_LEN: usize = if cfg!(debug_assertions) { 4 } else { 64 };
+
+/// Segments in ascending order of base offset.
+#[derive(Clone, Debug, Default)]
+pub(super) struct SegmentList {
+    /// All segments but the last. No block is empty.
+    blocks: Vec<Arc<Block>>,
+    sealed_count: usize,
+    sealed_bytes: u64,
+    last: Option<Arc<SegmentReader>>,
+}
+
+#[derive(Debug)]
+struct Block {
+    entries: Vec<Entry>,
+    bytes: u64,
+    /// The maximum of the entries' values.
+    cache: Cache,
+}
+
+/// A sealed segment.
+#[derive(Clone, Debug)]
+struct Entry {
+    reader: Arc<SegmentReader>,
+    base_offset: Offset,
+    bytes: u64,
+    cache: Cache,
+}
+
+/// Values that take I/O to compute, and are set by the first search that needs them.
+#[derive(Clone, Debug, Default)]
+struct Cache {
+    largest_timestamp: OnceLock<Option<Timestamp>>,
+    has_aborts: OnceLock<bool>,
+}
+
+impl SegmentList {
+    pub(super) fn len(&self) -> usize {
+        self.sealed_count + usize::from(self.last.is_some())
+    }
+
+    pub(super) fn get(&self, index: usize) -> Option<&Arc<SegmentReader>> {
+        if index == self.sealed_count { self.last() } else { self.entry(index).map(|entry| &entry.reader) }
+    }
+
+    pub(super) fn first(&self) -> Option<&Arc<SegmentReader>> {
+        self.get(0)
+    }
+
+    pub(super) const fn last(&self) -> Option<&Arc<SegmentReader>> {
+        self.last.as_ref()
+    }
+
+    pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = &Arc<SegmentReader>> {
+        self.range(0..self.len())
+    }
+
+    /// Returns the segments whose indexes are in `range`.
+    pub(super) fn range(&self, range: Range<usize>) -> impl DoubleEndedIterator<Item = &Arc<SegmentReader>> {
+        range.filter_map(|index| self.get(index))
+    }
+
+    pub(super) fn to_vec(&self) -> Vec<Arc<SegmentReader>> {
+        self.iter().cloned().collect()
+    }
+
+    /// Returns the number of leading segments whose base offset satisfies `predicate`, like [`slice::partition_point`].
+    pub(super) fn partition_point(&self, predicate: impl Fn(Offset) -> bool) -> usize {
+        if self.last().is_none_or(|last| predicate(last.base_offset())) {
+            return self.len();
+        }
+        let count = self.blocks.partition_point(|block| predicate(block.entries[0].base_offset));
+        count.checked_sub(1).map_or(0, |block| {
+            self.block_start(block) + self.blocks[block].entries.partition_point(|entry| predicate(entry.base_offset))
+        })
+    }
+
+    /// Returns the index of the segment that starts at `base`.
+    pub(super) fn find(&self, base: Offset) -> Option<usize> {
+        let index = self.partition_point(|other| other < base);
+        self.get(index).is_some_and(|segment| segment.base_offset() == base).then_some(index)
+    }
+
+    /// Returns the index of `segment`, unless it has been deleted or replaced.
+    pub(super) fn index_of(&self, segment: &Arc<SegmentReader>) -> Option<usize> {
+        let is_same = |index: &usize| self.get(*index).is_some_and(|current| Arc::ptr_eq(current, segment));
+        self.find(segment.base_offset()).filter(is_same)
+    }
+
+    /// Returns the base offset and size of each segment.
+    pub(super) fn sizes(&self) -> Vec<(Offset, u64)> {
+        debug_assert!(self.entries().all(|entry| entry.bytes == entry.reader.size()), "a sealed segment has changed");
+        let mut sizes = Vec::with_capacity(self.len());
+        for block in &self.blocks {
+            sizes.extend(block.entries.iter().map(|entry| (entry.base_offset, entry.bytes)));
+        }
+        sizes.extend(self.last().map(|last| (last.base_offset(), last.size())));
+        sizes
+    }
+
+    /// Returns the total size of the first `count` segments, excluding indexes.
+    pub(super) fn bytes_before(&self, count: usize) -> u64 {
+        if count >= self.sealed_count {
+            return self.sealed_bytes + self.last().filter(|_| count > self.sealed_count).map_or(0, |last| last.size());
+        }
+        let (block, position) = self.locate(count);
+        let entries = self.blocks[block].entries[..position].iter().map(|entry| entry.bytes);
+        self.blocks[..block].iter().map(|block| block.bytes).chain(entries).sum()
+    }
+
+    /// Returns the index of the first segment from `start` onwards that a search for `timestamp` must visit. It skips
+    /// sealed segments whose records are all older, unless they are known to lack records.
+    pub(super) fn skip_older(&self, start: usize, timestamp: Timestamp) -> Result<usize> {
+        let largest = |segment: &SegmentReader| {
+            if segment.is_incomplete() { Ok(Some(Timestamp(i64::MAX))) } else { segment.largest_timestamp() }
+        };
+        self.skip_below(start, Some(timestamp), |cache| &cache.largest_timestamp, largest)
+    }
+
+    /// Returns the index of the first segment from `start` onwards that is not sealed or has aborted transactions.
+    pub(super) fn skip_without_aborts(&self, start: usize) -> Result<usize> {
+        self.skip_below(start, true, |cache| &cache.has_aborts, |segment| Ok(!segment.txn_index()?.is_empty()))
+    }
+
+    /// Skips the sealed segments from `start` onwards whose value is below `limit`.
+    fn skip_below<T: Copy + Ord + Default>(
+        &self,
+        start: usize,
+        limit: T,
+        cell: impl Fn(&Cache) -> &OnceLock<T>,
+        compute: impl Fn(&SegmentReader) -> Result<T>,
+    ) -> Result<usize> {
+        if start >= self.sealed_count {
+            return Ok(start);
+        }
+        let (first_block, first_position) = self.locate(start);
+        for (index, block) in self.blocks.iter().enumerate().skip(first_block) {
+            if cell(&block.cache).get().is_some_and(|max| *max < limit) {
+                continue;
+            }
+            let skipped = if index == first_block { first_position } else { 0 };
+            let mut max = T::default();
+            for (position, entry) in block.entries.iter().enumerate().skip(skipped) {
+                let cached = cell(&entry.cache);
+                let value = match cached.get() {
+                    Some(value) => *value,
+                    None => compute(&entry.reader).map(|value| *cached.get_or_init(|| value))?,
+                };
+                if value >= limit {
+                    return Ok(self.block_start(index) + position);
+                }
+                max = max.max(value);
+            }
+            if skipped == 0 {
+                cell(&block.cache).get_or_init(|| max);
+            }
+        }
+        Ok(self.sealed_count)
+    }
+
+    /// Appends a segment. The previous last segment must have been sealed.
+    pub(super) fn push(&mut self, segment: Arc<SegmentReader>) {
+        if let Some(sealed) = self.last.replace(segment) {
+            self.extend_sealed([Entry::new(sealed)]);
+        }
+    }
+
+    /// Replaces the last segment, or adds the first.
+    pub(super) fn set_last(&mut self, segment: Arc<SegmentReader>) {
+        self.last = Some(segment);
+    }
+
+    /// Keeps the first `count` segments.
+    pub(super) fn truncate(&mut self, count: usize) {
+        let Some(last) = count.checked_sub(1) else { return *self = Self::default() };
+        if last < self.sealed_count {
+            self.last = self.split_off_sealed(last).next().map(|entry| entry.reader);
+        }
+    }
+
+    /// Removes the first `count` segments.
+    pub(super) fn remove_first(&mut self, count: usize) {
+        if count >= self.sealed_count {
+            let last = self.last.take().filter(|_| count == self.sealed_count);
+            *self = Self { last, ..Self::default() };
+        } else if count > 0 {
+            let (block, position) = self.locate(count);
+            self.sealed_bytes -= self.bytes_before(count);
+            self.sealed_count -= count;
+            self.blocks.drain(..block);
+            self.blocks[0] = Block::new(self.blocks[0].entries[position..].to_vec());
+        }
+    }
+
+    /// Replaces the sealed segments in `range` with `new`.
+    pub(super) fn replace(&mut self, range: Range<usize>, new: impl ExactSizeIterator<Item = Arc<SegmentReader>>) {
+        let new = new.map(Entry::new);
+        if new.len() != range.len() {
+            let later = self.split_off_sealed(range.start).skip(range.len());
+            return self.extend_sealed(new.chain(later));
+        }
+        // The later segments keep their indexes, so their blocks stay.
+        for (index, entry) in range.zip(new) {
+            let (block, position) = self.locate(index);
+            let mut entries = self.blocks[block].entries.clone();
+            self.sealed_bytes = self.sealed_bytes - entries[position].bytes + entry.bytes;
+            entries[position] = entry;
+            self.blocks[block] = Block::new(entries);
+        }
+    }
+
+    /// Removes and returns the sealed segments from index `start` onwards, which must exist.
+    fn split_off_sealed(&mut self, start: usize) -> impl Iterator<Item = Entry> + use<> {
+        let (block, position) = self.locate(start);
+        (self.sealed_bytes, self.sealed_count) = (self.bytes_before(start), start);
+        let removed = self.blocks.split_off(block);
+        if position > 0 {
+            self.blocks.push(Block::new(removed[0].entries[..position].to_vec()));
+        }
+        removed.into_iter().flat_map(|block| block.entries.clone()).skip(position)
+    }
+
+    fn extend_sealed(&mut self, new: impl IntoIterator<Item = Entry>) {
+        let partial = self.blocks.pop_if(|block| block.entries.len() < BLOCK_LEN);
+        let mut entries = partial.map(|block| block.entries.clone()).unwrap_or_default();
+        for entry in new {
+            self.sealed_count += 1;
+            self.sealed_bytes += entry.bytes;
+            entries.push(entry);
+            if entries.len() == BLOCK_LEN {
+                self.blocks.push(Block::new(std::mem::take(&mut entries)));
+            }
+        }
+        if !entries.is_empty() {
+            self.blocks.push(Block::new(entries));
+        }
+    }
+
+    fn entries(&self) -> impl Iterator<Item = &Entry> {
+        self.blocks.iter().flat_map(|block| &block.entries)
+    }
+
+    fn entry(&self, index: usize) -> Option<&Entry> {
+        let (block, position) = self.locate(index);
+        self.blocks.get(block)?.entries.get(position)
+    }
+
+    /// Returns the block of the sealed segment at `index`, and its position in that block.
+    fn locate(&self, index: usize) -> (usize, usize) {
+        match index.checked_sub(self.block_start(1)) {
+            Some(later) => (1 + later / BLOCK_LEN, later % BLOCK_LEN),
+            None => (0, index),
+        }
+    }
+
+    /// Returns the index of the first segment of a block.
+    fn block_start(&self, block: usize) -> usize {
+        let first_len = self.blocks.first().map_or(0, |first| first.entries.len());
+        block.checked_sub(1).map_or(0, |full_blocks| first_len + full_blocks * BLOCK_LEN)
+    }
+}
+
+impl From<Vec<Arc<SegmentReader>>> for SegmentList {
+    fn from(mut segments: Vec<Arc<SegmentReader>>) -> Self {
+        let mut list = Self { last: segments.pop(), ..Self::default() };
+        list.extend_sealed(segments.into_iter().map(Entry::new));
+        list
+    }
+}
+
+impl Block {
+    fn new(mut entries: Vec<Entry>) -> Arc<Self> {
+        entries.shrink_to_fit();
+        Arc::new(Self { bytes: entries.iter().map(|entry| entry.bytes).sum(), entries, cache: Cache::default() })
+    }
+}
+
+impl Entry {
+    fn new(reader: Arc<SegmentReader>) -> Self {
+        Self { base_offset: reader.base_offset(), bytes: reader.size(), reader, cache: Cache::default() }
+    }
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+    use crate::config::PartitionConfig;
+    use crate::record::header::BatchHeader;
+    use crate::record::{BatchBuilder, Record};
+    use crate::segment::{AbortedTransaction, Segment, SegmentConfig};
+    use crate::storage::MemoryStorage;
+    use crate::types::ProducerId;
+
+    /// Creates a segment with a random size and timestamp. One in eight has an aborted transaction.
+    fn segment(base: Offset, random: &mut fastrand::Rng) -> Arc<SegmentReader> {
+        let (storage, config) = (MemoryStorage::new(1).shared(), SegmentConfig::from(&PartitionConfig::new()));
+        storage.create_directory(Path::new("/log")).unwrap();
+        let mut segment = Segment::create(&storage, Path::new("/log"), base, &config, Timestamp(0)).unwrap();
+        let mut batch = BatchBuilder::new();
+        batch.base_offset(base);
+        batch.push(&Record::new(&vec![0; random.usize(..50)]).timestamp(Timestamp(random.i64(0..100)))).unwrap();
+        let bytes = batch.encode().unwrap();
+        segment.append(bytes, &[BatchHeader::parse(bytes).unwrap()]).unwrap();
+        if random.u8(..8) == 0 {
+            let (producer_id, last_stable_offset) = (ProducerId(1), base.plus(1));
+            let aborted = AbortedTransaction { producer_id, first_offset: base, last_offset: base, last_stable_offset };
+            segment.append_aborted_transaction(aborted).unwrap();
+        }
+        Arc::clone(segment.reader())
+    }
+
+    fn assert_matches(list: &SegmentList, model: &[Arc<SegmentReader>], timestamp: Timestamp) {
+        let sizes: Vec<_> = model.iter().map(|segment| (segment.base_offset(), segment.size())).collect();
+        assert_eq!((list.len(), &list.sizes()), (model.len(), &sizes));
+        assert!(list.get(model.len()).is_none() && list.get(model.len() + 1).is_none());
+        assert_eq!(list.bytes_before(model.len()), sizes.iter().map(|(_, size)| size).sum::<u64>());
+        for (index, segment) in model.iter().enumerate().rev() {
+            assert_eq!(list.index_of(segment), Some(index));
+            assert_eq!(list.partition_point(|base| base <= segment.base_offset()), index + 1);
+            assert_eq!(list.bytes_before(index), sizes[..index].iter().map(|(_, size)| size).sum::<u64>());
+            let first = |matches: &dyn Fn(&SegmentReader) -> bool| {
+                (index..model.len()).find(|other| matches(&model[*other])).unwrap_or(model.len() - 1)
+            };
+            let newer = first(&|other| other.largest_timestamp().unwrap() >= Some(timestamp));
+            assert_eq!(list.skip_older(index, timestamp).unwrap(), newer);
+            let aborting = first(&|other| !other.aborted_transactions().unwrap().is_empty());
+            assert_eq!(list.skip_without_aborts(index).unwrap(), aborting);
+        }
+    }
+
+    #[test]
+    fn list_behaves_like_a_vector() {
+        let mut random = fastrand::Rng::with_seed(1);
+        let (mut list, mut model) = (SegmentList::default(), Vec::<Arc<SegmentReader>>::new());
+        for step in 0..1000 {
+            let count = random.usize(..=model.len());
+            match random.u8(..20) {
+                0 => (list.truncate(count), model.truncate(count)).0,
+                1 => (list.remove_first(count), drop(model.drain(..count))).0,
+                2 => list = SegmentList::from(model.clone()),
+                3..=6 if count + 1 < model.len() => {
+                    let range = count..random.usize(count + 1..model.len().min(count + 4));
+                    let (start, end) = (model[range.start].base_offset(), model[range.end].base_offset());
+                    let bases = (start.0..end.0).step_by(usize::try_from((end.0 - start.0).div_ceil(3)).unwrap());
+                    let new: Vec<_> =
+                        bases.take(random.usize(1..=3)).map(|base| segment(Offset(base), &mut random)).collect();
+                    list.replace(range.clone(), new.iter().cloned());
+                    model.splice(range, new);
+                }
+                _ => {
+                    let segment = segment(Offset(step * 100), &mut random);
+                    list.push(Arc::clone(&segment));
+                    model.push(segment);
+                }
+            }
+            assert_matches(&list, &model, Timestamp(random.i64(70..110)));
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! Tests that frequent operations do not copy state that grows with a partition's history.
+//!
+//! Such a copy performs no I/O, so these tests compare the peak heap usage after a short and a long history.
+
+use taffrail::clock::{Clock as _, ManualClock};
+use taffrail::config::Durability;
+use taffrail::record::{EndTxnMarker, TransactionResult, TransactionVersion};
+use taffrail::storage::MemoryStorage;
+use taffrail::types::{LeaderEpoch, ProducerEpoch, ProducerId, Sequence};
+use taffrail::{Partition, PartitionConfig, ReadOptions, Timestamp};
+
+use crate::heap;
+use crate::support::child::isolated;
+use crate::support::wal;
+
+fn peak_bytes<T>(work: impl FnOnce() -> T) -> usize {
+    heap::reset_thread();
+    work();
+    heap::thread_peak_bytes()
+}
+
+/// Asserts that `measure` allocates about as much for a history of 1,000 as for one of 10.
+fn assert_independent_of_history(measure: impl Fn(u16) -> usize) {
+    let (short, long) = (measure(10), measure(1000));
+    assert!(long <= short + 1024, "{short} bytes grew to {long}");
+}
+
+fn open() -> Partition {
+    wal::open(&MemoryStorage::new(1), PartitionConfig::new().durability(Durability::Os))
+}
+
+#[test]
+fn retention_check_does_not_copy_the_segment_list() {
+    isolated(|| {
+        assert_independent_of_history(|segments| {
+            let partition = open();
+            for _ in 0..segments {
+                wal::append(&partition, 1, "value");
+                partition.roll().unwrap();
+            }
+            let now = ManualClock::at(Timestamp(1_000_000)).now();
+            peak_bytes(|| assert_eq!(partition.maintain(now).unwrap().deleted_segments, []))
+        });
+    });
+}
+
+#[test]
+fn fetch_does_not_copy_the_transaction_index() {
+    isolated(|| {
+        assert_independent_of_history(|aborts| {
+            let (partition, producer_id, producer_epoch) = (open(), ProducerId(1), ProducerEpoch(0));
+            let (result, timestamp) = (TransactionResult::Aborted, Timestamp(1));
+            let marker = EndTxnMarker { result, producer_id, producer_epoch, coordinator_epoch: 0, timestamp };
+            let mut last = partition.log_end_offset();
+            for sequence in 0..aborts {
+                let mut batch = wal::batch(1, "value");
+                batch.producer(producer_id, producer_epoch, Sequence(sequence.into()));
+                batch.transactional(true);
+                last = partition.append(&mut batch).unwrap().offsets.start;
+                partition.append_marker(&marker, TransactionVersion::V1).unwrap().wait().unwrap();
+            }
+            let fetch = || partition.read(last, ReadOptions::new().max_bytes(1)).unwrap();
+            // A read can allocate as much as the distance from the last index entry, which is at most 4 KiB.
+            peak_bytes(|| assert_eq!(fetch().iter().count(), 0)).max(8192)
+        });
+    });
+}
+
+#[test]
+fn follower_append_does_not_copy_the_leader_epochs() {
+    isolated(|| {
+        assert_independent_of_history(|epochs| {
+            let partition = open();
+            let append = |epoch: u16| {
+                let batch = wal::leader_batch(partition.log_end_offset().0, "value", epoch.into());
+                drop(partition.append_as_follower(&batch, LeaderEpoch(epoch.into())).unwrap());
+            };
+            (1..=epochs).for_each(append);
+            // The storage's own buffers grow during some appends.
+            (0..5).map(|_| peak_bytes(|| append(epochs))).min().unwrap()
+        });
+    });
+}
