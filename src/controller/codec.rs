@@ -1,7 +1,7 @@
 //! Binary encoding of controller events.
 //!
-//! Integers are big-endian. The number before a field is its size in bytes.
-//! A `string` is a 2-byte length followed by UTF-8.
+//! Integers are big-endian. The number before a field is its size in bytes. A `string` is a 2-byte length followed by
+//! UTF-8. In the list of payloads, the first number of each row is the kind.
 //!
 //! ```text
 //!  byte  0  1  version: 0
@@ -89,10 +89,11 @@ const OUT_OF_SYNC: u8 = 0;
 const IN_SYNC: u8 = 1;
 const ELIGIBLE: u8 = 2;
 const OFFLINE: u8 = 3;
-/// A flag in the replica count of a partition.
+/// The bit that is set in a partition's encoded replica count if a reassignment follows the replicas.
 const HAS_REASSIGNMENT: u32 = 1 << 31;
 
-/// Returns the size of an [`Event::PartitionsChanged`] in a log entry, including its 4-byte length.
+/// Returns the size of an [`Event::PartitionsChanged`] in a log entry, including its 4-byte length. Assumes that none
+/// of the partitions is being reassigned.
 pub(super) fn partitions_changed_bytes(partitions: u32, replication_factor: u32) -> u64 {
     // The header has 26 bytes: length, version, kind, topic id and count. See the module docs for the other sizes.
     26 + u64::from(partitions) * (24 + 5 * u64::from(replication_factor))

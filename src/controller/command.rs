@@ -40,7 +40,8 @@ pub(crate) enum Command {
     /// Replaces a topic's configuration. The partition count must not change. In a cluster, the replication factor must
     /// not change either, and an unset replication factor or minimum ISR size keeps its current value.
     SetTopicConfig { name: String, config: TopicConfig },
-    /// Registers a topic found in the log directory. It retains all records until its configuration is set.
+    /// Adds a topic whose partitions were found in the log directory, but are missing from the metadata. The topic
+    /// retains all records until its configuration is set.
     ImportTopic { name: String, id: TopicId, partitions: u32 },
     /// Confirms that a deleted topic's directories are gone.
     CompleteDeletion { id: TopicId },
@@ -51,12 +52,14 @@ pub(crate) enum Command {
     /// Registers a node, which stays fenced until it has applied its own registration. A retry returns the same node
     /// epoch.
     ///
-    /// `may_have_lost_data` means that the node may have lost unsynced writes. A new directory id means that it has
-    /// lost all of its records. The affected replicas cannot be elected cleanly until they have rejoined the ISR.
+    /// `may_have_lost_data` means that the node may have lost unsynced writes. A directory id that differs from the
+    /// previous registration means that the node has lost all of its records. In both cases, the affected replicas
+    /// cannot be elected cleanly until they have rejoined the ISR.
     RegisterNode { registration: Registration, may_have_lost_data: bool },
     /// Extends a node's session. `metadata_version` is the version of the image that the node has applied.
     ///
-    /// `shutting_down` moves the node's leaderships and fences it until it registers again.
+    /// If `shutting_down` is set, the controller moves the node's leaderships to other nodes, and fences the node until
+    /// it registers again.
     Heartbeat { node: NodeId, node_epoch: u64, metadata_version: u64, shutting_down: bool },
     /// Fences the nodes whose sessions have expired. The active controller submits this command itself when the
     /// earliest session expires.
@@ -74,7 +77,8 @@ pub(crate) enum Command {
     ReportReplicas { node: NodeId, node_epoch: u64, reports: Vec<ReplicaReport> },
     /// Gives an offline partition a leader that may lack committed records. An outdated command is ignored.
     ElectUncleanLeader(UncleanElection),
-    /// Records offsets that were lost in the unclean election that started the leader epoch `epoch`.
+    /// Records offsets that were lost in the unclean election that started the leader epoch `epoch`. `partition` is the
+    /// topic id and the partition index.
     ReportLoss { partition: (TopicId, u32), epoch: LeaderEpoch, first_offset: Offset, end_offset: Option<Offset> },
     /// Clears a partition's loss report, provided that its latest unclean election started the leader epoch `epoch`.
     AcknowledgeLoss { partition: (TopicId, u32), epoch: LeaderEpoch },
@@ -99,7 +103,8 @@ pub(crate) enum Reply {
     PartitionCount { count: u32 },
     /// The node is registered. Images whose version is at least `node_epoch` reflect the registration.
     Registered { node_epoch: u64 },
-    /// The heartbeat was accepted. Images whose version is at least `metadata_version` reflect it.
+    /// The heartbeat was accepted. Images whose version is at least `metadata_version` include any changes that the
+    /// heartbeat caused.
     Heartbeat { is_fenced: bool, metadata_version: u64 },
     /// The new state of each partition, in request order.
     PartitionsAltered { results: Vec<Result<PartitionState, IsrRejection>> },
@@ -120,7 +125,7 @@ pub(crate) struct Registration {
     /// A random id that is stored in the node's log directory.
     pub(crate) directory_id: [u8; 16],
     pub(crate) rack: Option<String>,
-    /// Whether the node holds no replicas.
+    /// Whether the node acts only as a client, and is therefore never assigned replicas.
     pub(crate) client_only: bool,
     /// How long the node may go without a heartbeat before it is fenced.
     pub(crate) session_timeout: Duration,
@@ -149,7 +154,8 @@ pub(crate) struct IsrChange {
     pub(crate) partition: u32,
     pub(crate) leader_epoch: LeaderEpoch,
     pub(crate) partition_epoch: u32,
-    /// Each member with the node epoch of its latest fetch (KIP-903). Only current members may omit the epoch.
+    /// Each member with the node epoch of its latest fetch (KIP-903). The epoch can be `None` only for a replica that
+    /// is already in the ISR.
     pub(crate) isr: Vec<(NodeId, Option<u64>)>,
 }
 
@@ -169,7 +175,7 @@ pub(crate) enum IsrRejection {
     InvalidUpdateVersion,
     /// The sender is not the leader, or the ISR is not a set of replicas that contains the leader.
     InvalidRequest,
-    /// A member is fenced or offline, or has registered again since its fetch.
+    /// A member of the proposed ISR is fenced or offline, or its node has registered again since its latest fetch.
     IneligibleReplica(NodeId),
 }
 

@@ -142,11 +142,12 @@ fn check_single_replica(config: &TopicConfig) -> Result<()> {
     }
 }
 
-/// Registers a topic found on disk. As in Kafka, name collisions are allowed for topics that already exist.
+/// Adds a topic that was found on disk but is missing from the metadata. Unlike a new topic's name, its name is allowed
+/// to differ from another only in `.` and `_`, because Kafka also tolerates that for existing topics.
 fn import_topic(image: &MetadataImage, name: String, id: TopicId, partitions: u32) -> ControllerResult {
     if image.is_cluster() {
-        // A cluster does not import directories, because they may belong to a topic that was deleted while their node
-        // was down.
+        // A cluster does not add topics that it finds on disk, because such a topic may have been deleted while the
+        // node was down.
         return Err(Error::UnknownTopic { name });
     }
     check_name_and_id(image, &name, id)?;
@@ -187,6 +188,8 @@ fn set_topic_config(image: &MetadataImage, topic: &TopicImage, config: TopicConf
         let reason = "internal topics must use the compact policy".to_owned();
         return Err(Error::InvalidConfig { setting: "cleanup.policy", reason });
     }
+    // An unchanged configuration needs no event, except on a topic that was found on disk: the event clears its
+    // `imported` flag.
     if config == topic.config && !topic.imported {
         return Ok((Vec::new(), Reply::Done));
     }

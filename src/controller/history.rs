@@ -1,13 +1,14 @@
 //! Detects a metadata log that was rolled back, for example by restoring a voter from a backup.
 //!
-//! Comparing image versions is not enough, because new events soon bring such a log back to its former version.
-//! However, a voter registers with a random incarnation id whenever it starts, so a log that was rolled back has
-//! different registrations at the same versions. The image remembers the most recent registrations for this comparison.
+//! The version of a metadata image is the number of events applied to it. Comparing versions is not enough, because new
+//! events soon bring a rolled-back log to its former version. However, a voter registers with a random incarnation id
+//! whenever it starts, so a log that was rolled back has different registrations at the same versions. The image
+//! remembers the most recent registrations for this comparison.
 
 use std::collections::VecDeque;
 
-/// The number of registrations to remember. A rollback cannot be detected from a position that is older than all of
-/// them.
+/// The number of registrations to remember. An image that is older than all of these registrations cannot be used to
+/// detect a rollback.
 const MAX_REGISTRATIONS: usize = 1024;
 
 /// Identifies a metadata image and the events that led to it.

@@ -50,7 +50,8 @@ pub(crate) struct TopicImage {
     /// The configuration, including the partition count. In a cluster, the replication factor and the minimum ISR size
     /// are always set.
     pub(crate) config: TopicConfig,
-    /// Whether the topic was found on disk and has not been configured since.
+    /// Whether the topic was added to the metadata because its partitions were found on disk, and its configuration has
+    /// not been set since.
     pub(crate) imported: bool,
     /// The state of each partition. Empty in a standalone log.
     pub(crate) partitions: Vec<PartitionImage>,
@@ -103,8 +104,8 @@ impl TopicImage {
 
     /// Replaces the partition at `index`, or appends it if `index` is the next unused one. Ignores any other index.
     fn set_partition(&mut self, index: u32, partition: PartitionImage) {
-        // `Durability::Auto` syncs only while a partition has a single target replica. Check the target instead of the
-        // replication factor, which changes only after a reassignment is complete.
+        // `Durability::Auto` stops syncing as soon as a reassignment to more than one replica starts. The replication
+        // factor changes only when that reassignment is complete, so check the target replicas instead.
         self.always_synced &=
             partition.target_replicas().len() == 1 || self.config.effective_durability() == Durability::Sync;
         if let Some(existing) = self.partitions.get_mut(index as usize) {
@@ -133,6 +134,7 @@ impl MetadataImage {
         self.version
     }
 
+    /// Returns this image's version and latest registration, which `includes` can later check for a rollback.
     pub(crate) fn position(&self) -> MetadataPosition {
         let incarnation_id = self.history.incarnation_at(self.version).unwrap_or_default();
         MetadataPosition { version: self.version, incarnation_id }
@@ -174,7 +176,7 @@ impl MetadataImage {
         self.nodes().filter(|node| !node.registration.client_only && !self.is_cordoned(node.registration.id))
     }
 
-    /// Returns `true` if a node must not receive new replicas.
+    /// Returns `true` if an operator has cordoned the node, that is, excluded it from receiving new replicas.
     pub(crate) fn is_cordoned(&self, id: NodeId) -> bool {
         self.cordoned_nodes.contains(&id)
     }
@@ -201,7 +203,7 @@ impl MetadataImage {
         self.topics().flat_map(|topic| &topic.partitions).filter(|partition| partition.reassignment.is_some()).count()
     }
 
-    /// Returns a node's epoch if the node is active.
+    /// Returns a node's epoch (Kafka's broker epoch) if the node is active, that is, neither fenced nor shut down.
     pub(crate) fn active_node_epoch(&self, id: NodeId) -> Option<u64> {
         self.node(id).filter(|node| node.is_active()).map(|node| node.epoch)
     }
@@ -222,7 +224,8 @@ impl MetadataImage {
         self.node(id).filter(|node| node.epoch == epoch).ok_or(Error::StaleNodeEpoch { node: id })
     }
 
-    /// Gives every active node a full session, because the time of its last heartbeat is unknown.
+    /// Starts a session with the full timeout for every active node, because a new controller does not know the time of
+    /// the node's last heartbeat.
     pub(super) fn restart_sessions(&mut self, now: MonotonicTime) {
         self.sessions = Sessions::default();
         for node in self.nodes.values().filter(|node| node.is_active()) {
@@ -230,9 +233,10 @@ impl MetadataImage {
         }
     }
 
-    /// Shortens a node's session by `silence`, the time for which the node has already been unresponsive. This lets a
-    /// new controller fence its failed predecessor as quickly as any other node. At least half of the session timeout
-    /// remains, so that a running node has time to find the new controller.
+    /// Shortens a node's session by `silence`, the time for which the node has already been unresponsive. A new
+    /// controller uses this for the node of the previous controller, which would otherwise be fenced later than other
+    /// failed nodes. At least half of the session timeout remains, so that a running node has time to find the new
+    /// controller.
     pub(crate) fn shorten_session(&mut self, id: NodeId, silence: Duration, now: MonotonicTime) {
         if let Some(node) = self.nodes.get(&id) {
             let timeout = node.registration.session_timeout;

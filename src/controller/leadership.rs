@@ -10,7 +10,8 @@ use super::{
 use crate::mutants;
 use crate::types::{NodeId, PartitionState, TopicId};
 
-/// The partitions that one command changes. A later change of a partition builds on the earlier one.
+/// The partitions that one command changes. If the command changes a partition twice, the second change starts from the
+/// result of the first.
 struct Changes<'a> {
     image: &'a MetadataImage,
     active_nodes: Vec<NodeId>,
@@ -77,6 +78,7 @@ fn check_isr_change(
     let state = &partition.state;
     let is_member = |node: NodeId| request.isr.iter().any(|(member, _)| *member == node);
     let is_set_of_replicas = || state.replicas.iter().filter(|node| is_member(**node)).count() == request.isr.len();
+    // A member without a node epoch is accepted only if it is already in the ISR.
     let is_eligible = |(node, epoch): &(NodeId, Option<u64>)| match epoch {
         Some(_) => image.active_node_epoch(*node) == *epoch && !partition.offline_replicas.contains(node),
         None => state.isr.contains(node),
@@ -115,8 +117,9 @@ pub(super) fn report_replicas(
                     ReplicaCondition::Offline | ReplicaCondition::Incomplete => change.disqualify(node),
                 }
                 change.set_offline(node, condition == ReplicaCondition::Offline);
-                // A report does not change the node epoch. Start a new leader epoch instead, so that a fetch from
-                // before the failure cannot bring the replica back into the ISR.
+                // A fetch from before the failure must not bring the replica back into the ISR. After a restart, the
+                // new node epoch invalidates such a fetch. A report leaves the node epoch unchanged, so start a new
+                // leader epoch instead.
                 change.bump_leader_epoch();
             });
         }
@@ -139,8 +142,11 @@ pub(super) fn elect_preferred_leaders(image: &MetadataImage) -> (Vec<Event>, Rep
 /// Adapts a topic's partitions to a new minimum ISR size.
 ///
 /// Lowering the minimum clears the eligible leader replicas (ELR, KIP-966) of each partition whose high watermark can
-/// now advance. Every partition also gets a new partition epoch. Otherwise, a leader that has not yet seen a raised
-/// minimum could move a replica to the ELR and then commit records without it.
+/// now advance.
+///
+/// Every partition also gets a new partition epoch, which invalidates ISR changes that are based on the old minimum.
+/// Otherwise, a leader that has not seen a raised minimum yet could shrink the ISR below it. The controller would put
+/// the removed replica in the ELR, while the leader kept committing records without that replica.
 pub(super) fn change_min_isr(image: &MetadataImage, topic: &TopicImage, min_isr: u32) -> Option<Event> {
     change_topic(topic, min_isr, &image.active_nodes(), &|_, change| change.bump_partition_epoch())
 }

@@ -35,16 +35,18 @@ pub(super) fn register(
     registration.session_timeout = registration.session_timeout.min(MAX_SESSION_TIMEOUT);
     let node = registration.id;
     let previous = image.node(node);
+    // An identical registration is a retry.
     if let Some(previous) = previous.filter(|previous| previous.registration == registration) {
         return Ok((Vec::new(), Reply::Registered { node_epoch: previous.epoch }));
     }
-    // Only a node with a different directory can be a duplicate. A directory is locked while in use, so a registration
-    // from the same directory proves that the previous incarnation has stopped.
+    // Detect a second process that uses the same node id. Such a process must have a different directory: a directory
+    // is locked while in use, so a registration from the same directory proves that the previous incarnation has
+    // stopped.
     let is_new_directory = previous.is_some_and(|node| node.registration.directory_id != registration.directory_id);
     if is_new_directory && image.sessions.is_live(node, now) {
-        // A node that keeps receiving `DuplicateNodeId` stops. Return that error only if the previous incarnation has
-        // contacted this controller. Otherwise the previous incarnation is only presumed to be running, so the new node
-        // should retry.
+        // `DuplicateNodeId` makes the new node stop if the error persists, so return it only if the previous
+        // incarnation has contacted this controller. Otherwise the previous incarnation is only presumed to be running,
+        // so the new node should retry.
         let is_presumed = image.sessions.is_presumed(node);
         return Err(if is_presumed { Error::NodeUnavailable { node } } else { Error::DuplicateNodeId { node } });
     }
@@ -55,7 +57,7 @@ pub(super) fn register(
     active_nodes.retain(|other| *other != node);
     let mut events = vec![Event::NodeRegistered { registration, epoch: node_epoch }];
     events.extend(change_partitions(image, &active_nodes, &|topic, change| {
-        change.set_offline(node, false);
+        change.set_offline(node, /* is_offline */ false);
         if is_new_directory {
             change.disqualify_empty(node);
         } else if may_have_lost_data && !topic.always_synced {
@@ -107,7 +109,8 @@ pub(super) fn heartbeat(
     } else {
         image.sessions.renew(&node.registration, now);
     }
-    // Heartbeats also serve as a periodic trigger for adding replicas to the internal topics.
+    // A heartbeat that does not change the status serves as a periodic trigger for adding replicas to the internal
+    // topics.
     let events = if status == node.status { grow_internal_topics(image) } else { set_status(image, &[id], status) };
     let metadata_version = image.version_after(&events);
     Ok((events, Reply::Heartbeat { is_fenced: status != NodeStatus::Active, metadata_version }))
@@ -121,6 +124,7 @@ pub(super) fn fence_expired(image: &mut MetadataImage, now: MonotonicTime) -> Ve
     if expired.is_empty() { Vec::new() } else { set_status(image, &expired, NodeStatus::Fenced) }
 }
 
+/// Returns the events that give `nodes` the new status, and that update the ISRs and leaders to match.
 fn set_status(image: &MetadataImage, nodes: &[NodeId], status: NodeStatus) -> Vec<Event> {
     let mut active_nodes = image.active_nodes();
     active_nodes.retain(|node| !nodes.contains(node));

@@ -22,7 +22,8 @@
 //! - Topic ids are unique, including those of topics pending deletion.
 //! - Producer id blocks never overlap.
 //! - A rejected command changes nothing.
-//! - The events of one command take effect together. An image between two of them must not be published.
+//! - The events of one command take effect together. An image that reflects only some of those events must not be
+//!   published.
 
 mod codec;
 mod command;
@@ -65,6 +66,7 @@ type ControllerResult = Result<(Vec<Event>, Reply)>;
 /// A change to the cluster metadata. Events refer to topics by id, because ids, unlike names, are never reused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Event {
+    /// Sets the cluster id.
     Formatted {
         cluster_id: String,
     },
@@ -72,6 +74,7 @@ pub(crate) enum Event {
         name: String,
         id: TopicId,
         config: TopicConfig,
+        /// Whether the topic was found on disk instead of being created by a request.
         imported: bool,
     },
     PartitionsAdded {
@@ -92,6 +95,7 @@ pub(crate) enum Event {
     ProducerIdsAllocated {
         next: ProducerId,
     },
+    /// Turns a standalone log into a cluster. `log_id` is the random id of its metadata log.
     ClusterEnabled {
         log_id: [u8; 16],
     },
@@ -104,6 +108,7 @@ pub(crate) enum Event {
         node: NodeId,
         status: NodeStatus,
     },
+    /// Sets whether a node is excluded from receiving new replicas.
     NodeCordoned {
         node: NodeId,
         is_cordoned: bool,
@@ -113,6 +118,7 @@ pub(crate) enum Event {
         node: NodeId,
         directory_id: [u8; 16],
     },
+    /// Replaces the range of offsets that partition `index` may have lost in unclean elections.
     LossReportChanged {
         id: TopicId,
         index: u32,

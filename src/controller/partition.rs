@@ -2,8 +2,8 @@
 //!
 //! Every member of the ISR and of the eligible leader replicas (ELR, KIP-966) has all committed records. A replica that
 //! leaves the ISR enters the ELR only if the remaining ISR is smaller than `min.insync.replicas`. No record can then be
-//! committed without that replica: the leader waits for it until the ISR change arrives, and afterwards stops advancing
-//! the high watermark.
+//! committed without that replica. Until the leader learns of the ISR change, it still waits for the replica.
+//! Afterwards, its ISR is too small to advance the high watermark.
 //!
 //! Invariants:
 //!
@@ -22,7 +22,8 @@ use crate::types::{LeaderEpoch, NodeId, PartitionState};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PartitionImage {
     pub(crate) state: PartitionState,
-    /// The replica to elect if the ISR and the ELR are empty: the latest leader, unless its directory was replaced.
+    /// The replica to elect if the ISR and the ELR are empty: normally the latest leader. If that replica loses all of
+    /// its records, or is removed by a reassignment, another replica takes its place here.
     pub(crate) last_known_leader: NodeId,
     /// The replicas that their nodes reported as unusable.
     pub(crate) offline_replicas: Vec<NodeId>,
@@ -38,7 +39,7 @@ pub(crate) struct Reassignment {
     pub(crate) target: Vec<NodeId>,
     /// The new replicas, each with the version of the first image that lists it.
     pub(crate) added: BTreeMap<NodeId, u64>,
-    /// The bytes per second that the leader's node may send to new replicas.
+    /// The limit on the bytes per second that the leader's node sends to new replicas, if any.
     pub(crate) throttle: Option<NonZeroU64>,
 }
 
@@ -116,8 +117,8 @@ impl<'a> PartitionChange<'a> {
     pub(super) fn reassign(&mut self, target: &[NodeId], throttle: Option<NonZeroU64>, version: u64) {
         let (original, state) = (self.current.assigned_replicas(), &self.current.state);
         let mut added = self.next.reassignment.take().map_or_else(BTreeMap::new, |running| running.added.clone());
-        // Drop the replicas that only the previous target needed. Electable ones stay until the reassignment is
-        // complete, because they may have to become the leader.
+        // Drop the added replicas that only the previous target needed. As an exception, electable replicas stay until
+        // the reassignment is complete, because they may have to become the leader.
         added.retain(|node, _| target.contains(node) || self.current.is_electable(*node));
         added.extend(target.iter().filter(|node| !state.replicas.contains(node)).map(|node| (*node, version)));
         self.set_replicas(original.iter().chain(added.keys()).copied().collect());
@@ -135,7 +136,8 @@ impl<'a> PartitionChange<'a> {
         is_safe
     }
 
-    /// Switches to the target replicas and their preferred leader, if the new ones are in sync.
+    /// Switches to the target replicas and their preferred leader, once the added replicas in the target are in sync
+    /// and the other replicas can be removed safely.
     fn try_complete_reassignment(&mut self) {
         let Some(reassignment) = self.next.reassignment.clone() else { return };
         let (Reassignment { target, added, .. }, isr) = (&*reassignment, &self.next.state.isr);
@@ -227,7 +229,8 @@ impl<'a> PartitionChange<'a> {
         self.next.last_known_leader = node;
     }
 
-    /// Invalidates the fetches and ISR changes that are based on the current state.
+    /// Invalidates the fetches and ISR changes that are based on the current state. Repeated calls increment the epoch
+    /// only once.
     pub(super) fn bump_leader_epoch(&mut self) {
         self.next.state.leader_epoch = LeaderEpoch(self.current.state.leader_epoch.0.saturating_add(1));
     }

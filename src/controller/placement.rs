@@ -1,9 +1,9 @@
 //! Chooses the replicas of new partitions.
 //!
 //! Placement depends only on the image. Preferred leaders are spread evenly within the topic, and then across topics.
-//! Each follower goes to the rack with the fewest replicas of its partition, and there to the node with the fewest
-//! replicas overall. As in Kafka, a fenced node is used only if it is needed to reach the replication factor or to
-//! spread the replicas over the racks.
+//! Each follower goes to the rack with the fewest replicas of its partition, and within that rack to the node with the
+//! fewest replicas overall. As in Kafka, a fenced node is used only if it is needed to reach the replication factor or
+//! to spread the replicas over the racks.
 
 use std::collections::BTreeMap;
 
@@ -16,9 +16,11 @@ struct Candidate {
     id: NodeId,
     /// Identifies the rack by its lowest node id. A node without a rack counts as a rack of its own.
     rack: NodeId,
+    /// The position of the node among the nodes of its rack, in id order.
     index_in_rack: usize,
     is_fenced: bool,
     leader_count_in_topic: usize,
+    /// The number of partitions, in all topics, whose preferred leader is this node.
     leader_count: usize,
     replica_count: usize,
 }
@@ -28,7 +30,7 @@ struct Assignment {
     /// Indexes of candidates, starting with the preferred leader.
     replicas: Vec<usize>,
     /// The candidate at which the search for followers starts. It differs among the partitions of one leader, so that
-    /// several nodes take over if that leader fails.
+    /// they get different followers. If that leader fails, its partitions then move to several nodes instead of one.
     search_start: usize,
 }
 

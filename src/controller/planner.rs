@@ -98,6 +98,7 @@ impl PlannedPartition<'_> {
     }
 }
 
+/// A kind of load that is balanced: holding a replica of a partition, or being its preferred leader.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Role {
     Replica,
@@ -112,6 +113,7 @@ struct Load {
     by_topic: BTreeMap<TopicId, BTreeSet<usize>>,
 }
 
+/// Selects the partitions that balancing is allowed to change.
 type Filter = fn(&PlannedPartition<'_>) -> bool;
 
 impl<'a> Planner<'a> {
@@ -187,7 +189,8 @@ impl<'a> Planner<'a> {
     fn balance(&mut self, role: Role, filter: Filter) {
         let mut nodes = self.assignable.clone();
         nodes.retain(|node| self.is_active(*node));
-        // Pairs of nodes without a possible move are not searched again until all other pairs are exhausted.
+        // `exhausted` holds the pairs of nodes for which no move was found. Later moves can change that, so these pairs
+        // are searched again once no other pair is left.
         let (mut exhausted, mut has_moved) = (BTreeSet::new(), false);
         loop {
             nodes.sort_by_key(|node| (self.load(role, *node), *node));
@@ -213,8 +216,8 @@ impl<'a> Planner<'a> {
 
     /// Returns the moves, as (partition, source, destination), that shift one unit of load from `from` to `to`.
     ///
-    /// If no leadership can move directly, two moves through a third node have the same effect. Replicas only move
-    /// directly, because each move copies a log.
+    /// If no leadership can move directly, `from` passes one leadership to a third node, which passes another to `to`.
+    /// Replicas never take this detour, because each move of a replica copies a log.
     fn find_moves(
         &self,
         role: Role,

@@ -102,11 +102,11 @@ pub(super) fn grow_internal_topics(image: &MetadataImage) -> Vec<Event> {
     let mut partitions = topics_to_grow().flat_map(|topic| &topic.partitions);
     if partitions.any(|partition| partition.target_replicas().len() < default as usize) {
         let targets = planner::plan_internal_topics(image).into_iter().map(|(name, target)| (name, Some(target)));
-        // If the metadata would become too large, the topics keep their replicas.
+        // Ignore a failure, such as the metadata becoming too large. The topics then keep their current replicas.
         return alter(image, &targets.collect(), None).map_or_else(|_| Vec::new(), |(events, _)| events);
     }
-    // Earlier versions added replicas to internal topics without a reassignment. Raise the replication factor of such a
-    // topic once those replicas are in sync.
+    // Earlier releases of this crate added replicas to internal topics without a reassignment. Raise the replication
+    // factor of such a topic once those replicas are in sync.
     let is_in_sync = |topic: &&TopicImage| topic.partitions.iter().all(|it| it.state.isr.len() >= default as usize);
     topics_to_grow().filter(is_in_sync).flat_map(|topic| update_replica_counts(image, topic)).collect()
 }
@@ -135,11 +135,12 @@ pub(super) fn update_resized_topics(image: &MetadataImage, events: &mut Vec<Even
     events.extend(topics.flat_map(|topic| update_replica_counts(&next, topic)));
 }
 
-/// Sets a topic's replication factor to the lowest replica count of its partitions. If the new factor has a higher
-/// default `min.insync.replicas`, also raises the topic's setting to that default.
+/// Sets a topic's replication factor to the lowest replica count of its partitions. The default of
+/// `min.insync.replicas` depends on the replication factor. If that default rises, the topic's setting is raised to it
+/// as well.
 ///
-/// Replicas that a running reassignment has added are not counted, so that a higher minimum never makes writes wait for
-/// them.
+/// Replicas that a running reassignment has added are not counted, so that a raised `min.insync.replicas` never blocks
+/// writes while those replicas catch up.
 fn update_replica_counts(image: &MetadataImage, topic: &TopicImage) -> Vec<Event> {
     let counts = topic.partitions.iter().map(|partition| partition.assigned_replicas().len());
     let factor = counts.min().and_then(|count| u32::try_from(count).ok());

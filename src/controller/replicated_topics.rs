@@ -112,11 +112,13 @@ pub(super) fn default_replication_factor(image: &MetadataImage) -> u32 {
     assignable_node_count(image).min(DEFAULT_REPLICATION_FACTOR)
 }
 
-/// Returns 2 if that still tolerates the failure of one replica, and otherwise 1.
+/// Returns the default `min.insync.replicas`: 2 if writes can then continue after the failure of one replica, and
+/// otherwise 1.
 pub(super) const fn default_min_isr(replication_factor: u32) -> u32 {
     if replication_factor >= 3 { 2 } else { 1 }
 }
 
+/// Validates a configuration, and rejects the settings that a cluster does not support.
 fn check_config(config: &TopicConfig) -> Result<()> {
     let (setting, reason) = match () {
         () if config.partition.high_watermark_mode == HighWatermarkMode::Manual => {

@@ -1,7 +1,8 @@
 //! Binary encoding of a [`MetadataImage`] snapshot.
 //!
 //! The content is wrapped in the checksummed frame of `.taffrail` files (see [`framed`]). A standalone log writes
-//! version 1. The number before a field is its size in bytes.
+//! version 1 of the format, shown below. The image version in it is the number of events applied. The number before a
+//! field is its size in bytes.
 //!
 //! ```text
 //!  8  image version
@@ -15,7 +16,7 @@
 //!
 //! ```text
 //!  after each topic   1  always synced (0 or 1)
-//!                     .. one partition for each partition in the config
+//!                     .. a `partition` for each of the topic's partitions
 //!  at the end         16 metadata log id
 //!                     4  node count; for each, in id order: registration, 8 node epoch, 1 status
 //!                     4  count of recently deleted topics; for each, oldest first: 16 id

@@ -4,9 +4,10 @@ use super::partition::PartitionChange;
 use super::{Event, LossReport, MetadataImage, UncleanElection};
 use crate::types::{LeaderEpoch, Offset, TopicId};
 
-/// Elects the replica that was chosen by comparing the replicas' logs. Returns `None` if the topic does not allow the
-/// election, if the partition has a leader, if the chosen replica is unavailable, or if the leader epoch or the chosen
-/// node's epoch has changed since the comparison.
+/// Elects the replica that was chosen by comparing the replicas' logs. Returns `None` if the election is automatic and
+/// the topic does not enable unclean elections. Also returns `None` if the choice is outdated: the partition has a
+/// leader, the chosen replica is unavailable, or the leader epoch or the chosen node's epoch has changed since the
+/// comparison.
 pub(super) fn elect(image: &MetadataImage, election: &UncleanElection) -> Option<Vec<Event>> {
     let UncleanElection { topic_id: id, partition: index, leader_epoch, node, node_epoch, .. } = *election;
     let topic = image.topic_by_id(id)?;

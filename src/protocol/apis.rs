@@ -5,7 +5,8 @@
 use super::message::MessageType;
 use super::{Request, messages, request};
 
-/// Returns `true` for the requests that transfer records. Other requests may overtake them in the transport.
+/// Returns `true` for the requests that transfer records. The transport is allowed to deliver other requests ahead of
+/// these.
 pub(crate) const fn is_bulk(api_key: i16) -> bool {
     matches!(
         api_key,
@@ -14,7 +15,7 @@ pub(crate) const fn is_bulk(api_key: i16) -> bool {
             | messages::FetchSnapshotRequest::API_KEY
             | messages::RepairFetchRequest::API_KEY
             | messages::ReplicaFetchRequest::API_KEY
-            // This request is small, but should not overtake the fetch that it interrupts.
+            // This request has no records. It is included so that it does not overtake the fetch that it interrupts.
             | messages::InterruptFetchRequest::API_KEY
     )
 }

@@ -73,6 +73,7 @@ impl<'a> Decoder<'a> {
         &mut self.error_details
     }
 
+    /// Reads the next `N` bytes.
     pub(super) fn fixed<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
         let mut bytes = [0; N];
         self.input.copy_to(&mut bytes)?;
@@ -137,7 +138,8 @@ impl<'a> Decoder<'a> {
         }
     }
 
-    /// Reads a size, and calls `read` with exactly that much input, all of which it must consume.
+    /// Reads a size in bytes, and calls `read` with the input limited to that size. Fails unless `read` consumes all of
+    /// it.
     pub(super) fn sized(&mut self, read: impl FnOnce(&mut Self) -> Result<(), DecodeError>) -> Result<(), DecodeError> {
         let size = self.unsigned_varint()?;
         let after = self.input.remaining.checked_sub(size).ok_or(TRUNCATED)?;

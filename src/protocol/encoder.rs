@@ -53,6 +53,7 @@ impl Encoder {
         self.buffer.extend_from_slice(bytes);
     }
 
+    /// Writes a byte string. A large one is not copied, but becomes a chunk of the encoded message.
     pub(super) fn put_shared(&mut self, bytes: &Bytes) {
         if bytes.len() < MIN_SHARED_BYTES {
             self.put(bytes);
@@ -84,6 +85,7 @@ impl Encoder {
         write(self);
         let end = self.buffer.len();
         let shared_size: usize = self.shared[first_shared..].iter().map(|(_, bytes)| bytes.len()).sum();
+        // The size is known only now, so append it and then rotate it to the front.
         self.put_unsigned_varint(end - start + shared_size);
         let prefix_size = self.buffer.len() - end;
         self.buffer[start..].rotate_right(prefix_size);

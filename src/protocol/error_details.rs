@@ -62,7 +62,7 @@ pub(super) fn put_variant(name: &'static str, fields: &[&dyn Detail], out: &mut 
     }
 }
 
-/// Implements [`Detail`] for an enum. Variants that match the pattern after `except` are encoded as nothing.
+/// Implements [`Detail`] for an enum. For variants that match the pattern after `except`, no bytes are written.
 macro_rules! variants {
     ($type:ty { $($variant:ident $({ $($field:ident),* })? $(($value:ident))?,)* } $(except $other:pat)?) => {
         impl Detail for $type {
@@ -195,7 +195,8 @@ conversions! {
         IO_KINDS.get(v.0).map(|kind| Self::new(io::Error::new(*kind, v.1)));
 }
 
-/// Kinds are sent as indexes into this list, because error numbers differ between operating systems.
+/// The kind of an I/O error is sent as an index into this list. The raw OS error number is not sent, because error
+/// numbers differ between operating systems.
 const IO_KINDS: &[io::ErrorKind] = &[
     io::ErrorKind::Other,
     io::ErrorKind::InvalidInput,
@@ -281,7 +282,8 @@ impl Detail for &'static str {
 
 /// Gives received strings a static lifetime by leaking each distinct one once.
 ///
-/// A correct peer sends only the literals in its source code, which fit within the limits.
+/// The limits below bound the memory that a faulty peer can leak. A correct peer never reaches them, because it sends
+/// only the string literals in its source code.
 struct InternTable(BTreeSet<&'static str>);
 
 impl InternTable {

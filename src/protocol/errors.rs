@@ -5,7 +5,8 @@
 //! details. An error whose details are missing or not understood becomes [`Error::Remote`].
 //!
 //! Entries are matched to codes by their order. Adding an error field to a released message therefore needs a new
-//! message version. This applies even to a tagged field, because an older node would skip the code but not its entry.
+//! message version. This applies even to a tagged field, because an older node would skip the unknown field, and then
+//! match that field's entry to the next code.
 
 use std::sync::Arc;
 
@@ -23,7 +24,8 @@ const MAX_DEPTH: u8 = 4;
 /// Once the side table has this size, further errors keep only their code.
 const MAX_TABLE_BYTES: usize = 4 << 20;
 
-/// The error codes that are retriable in Kafka or in this crate. They classify errors that arrive without details.
+/// The error codes that are retriable in Kafka or in this crate. The list decides whether an error that arrives without
+/// details is retriable.
 const RETRIABLE_CODES: &[i16] = &[
     2, 3, 5, 6, 7, 8, 9, 13, 14, 15, 16, 19, 20, 41, 51, 56, 70, 71, 72, 74, 75, 77, 78, 80, 83, 84, 88, 89, 95, 100,
     103, 106, 107, 113, 122, 123, 133,
@@ -109,6 +111,7 @@ fn take_entry(input: &mut DetailReader<'_>) -> Option<Error> {
     Some(detailed.unwrap_or_else(|| from_code(input.from, code)))
 }
 
+/// Returns the error for a code that the node `from` sent without usable details.
 fn from_code(from: NodeId, code: i16) -> Error {
     if code == BROKER_NOT_AVAILABLE {
         return Error::NodeUnavailable { node: from };
@@ -127,8 +130,8 @@ macro_rules! error_codes {
         fn error_code(error: &Error) -> i16 {
             match error {
                 $($(Error::$variant { .. })|+ => $name,)*
-                // The receiver would wrongly conclude that its own log is closed, forked or locked. These errors are
-                // therefore sent without details, and arrive as `NodeUnavailable`.
+                // These errors are sent without details, and arrive as `NodeUnavailable`. If they arrived unchanged,
+                // the receiver would wrongly conclude that its own log is closed, forked or locked.
                 Error::Closed { .. } | Error::Forked | Error::Locked { .. } => BROKER_NOT_AVAILABLE,
                 Error::Remote { code: 0, .. } => UNKNOWN_SERVER_ERROR,
                 Error::Remote { code, .. } => *code,

@@ -28,6 +28,8 @@ pub(crate) trait Field: Debug {
     /// Replaces the default value with the one from the input.
     fn read(&mut self, decoder: &mut Decoder<'_>) -> Result<(), DecodeError>;
 
+    /// Writes the value as the payload of a tagged field. This differs from `write` only for an optional struct, which
+    /// then has no prefix byte.
     fn write_tagged(&self, encoder: &mut Encoder) {
         self.write(encoder);
     }
@@ -41,8 +43,9 @@ pub(crate) trait Field: Debug {
     fn randomize(&mut self, _: &mut Sampler) {}
 }
 
-/// A type `T` for which `Option<T>` is a field.
+/// A type `T` for which `Option<T>` also implements `Field`.
 pub(crate) trait Nullable: Field + Sized {
+    /// How `None` is encoded.
     const NULL: Null = Null::Marker;
 }
 
@@ -186,7 +189,7 @@ impl Field for Bytes {
     }
 
     fn read(&mut self, decoder: &mut Decoder<'_>) -> Result<(), DecodeError> {
-        // Null records mean the same as empty ones.
+        // Kafka's `records` fields can be null. Treat null as an empty byte string.
         if !decoder.skip_prefix(Self::NULL.bytes(decoder.is_flexible())) {
             *self = decoder.bytes()?;
         }

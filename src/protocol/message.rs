@@ -13,7 +13,7 @@ use crate::types::NodeId;
 /// A request or a response.
 pub(crate) trait Message: Field + Default + Clone + Send + Sync + 'static {
     const FORMAT: Format;
-    /// The version that peers use, which is the newest.
+    /// The version in which nodes send this message: the newest one that is supported.
     const VERSION: i16 = *Self::FORMAT.versions.end();
 
     /// Encodes the message in [`Self::VERSION`].
@@ -21,8 +21,9 @@ pub(crate) trait Message: Field + Default + Clone + Send + Sync + 'static {
         Self::FORMAT.encode(self, Self::VERSION)
     }
 
-    /// Decodes a message of [`Self::VERSION`]. `body` may be split into chunks anywhere. `error_details` is the
-    /// sender's [`Encoded::error_details`]; if it is empty, errors keep only their code.
+    /// Decodes a message of [`Self::VERSION`]. `from` is the node that sent it. `body` can be split into chunks
+    /// anywhere. `error_details` is the sender's [`Encoded::error_details`]; if it is empty, errors keep only their
+    /// code.
     fn decode(from: NodeId, body: &[Bytes], error_details: &[u8]) -> Result<Self, DecodeError> {
         let mut message = Self::default();
         Self::FORMAT.decode(&mut message, Self::VERSION, from, body, error_details)?;

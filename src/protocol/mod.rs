@@ -46,7 +46,8 @@ pub(crate) use message::{Format, Message, Request, request};
 pub(crate) use messages::*;
 pub(crate) use schema::structs;
 
-/// Groups adjacent entries of the same topic, as messages nest them. Keeps the order of all entries.
+/// Groups adjacent entries of the same topic, because messages list their partitions under each topic. Keeps the order
+/// of all entries.
 pub(crate) fn group_by_topic<K: PartialEq, T>(
     entries: impl IntoIterator<Item = (K, T)>,
 ) -> impl Iterator<Item = (K, Vec<T>)> {

@@ -35,7 +35,8 @@ impl Sampler {
         self.values.truncate(count);
     }
 
-    /// Passes random integers of decreasing bit width to `accept` until it returns `Some`.
+    /// Passes random integers of decreasing bit width to `accept` until it returns `Some`, which means that the integer
+    /// is valid for the field. Records that integer.
     pub(super) fn integer(&mut self, accept: &mut dyn FnMut(i128) -> Option<()>) {
         for bits in [63, 31, 15, 7, 1] {
             let candidate = self.random.below(1 << bits).into();

@@ -94,7 +94,8 @@ pub(crate) struct FieldSpec {
     pub(crate) name: &'static str,
     pub(crate) versions: RangeInclusive<i16>,
     pub(crate) tag: Option<usize>,
-    /// Whether the declaration specifies a default. A tagged field that has one is always written.
+    /// Whether the declaration specifies a default. A tagged field with such a default is always written, because
+    /// `Field::is_initial` compares only with the default of the field's type.
     pub(crate) has_custom_default: bool,
 }
 

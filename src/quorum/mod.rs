@@ -45,8 +45,8 @@ pub type QuorumFactory = dyn Fn(&QuorumContext<'_>) -> Result<Box<dyn MetadataQu
 pub struct QuorumContext<'a> {
     /// The identity of this node.
     pub local: ReplicaKey,
-    /// The nodes that create the quorum, or an empty list if this directory was not formatted as one of them. The
-    /// voter set in the log takes precedence.
+    /// The voters with which the quorum is first created. Empty if this node's directory was not formatted for one of
+    /// those voters. Once the log has a voter set, that set takes precedence.
     pub initial_voters: &'a [NodeId],
     /// The stored log.
     pub log: &'a RaftLog,
@@ -88,7 +88,7 @@ pub struct QuorumContext<'a> {
 ///    its old identity, even if it was formatted as an initial voter again.
 pub trait MetadataQuorum: fmt::Debug + Send {
     /// Advances the quorum's timers to `now`, which never decreases. The node calls this at the
-    /// [`deadline`](Self::deadline), and before it passes on new messages or requests.
+    /// [`deadline`](Self::deadline), and before it gives the quorum new messages or requests.
     fn tick(&mut self, now: MonotonicTime);
 
     /// Processes a message that node `from` emitted as [`Output::Send`].
@@ -122,7 +122,7 @@ pub trait MetadataQuorum: fmt::Debug + Send {
     }
 
     /// Reports that the committed entries up to `last_included` were replaced by the durable `snapshot`. The quorum
-    /// sends it to the members that lack those entries.
+    /// sends the snapshot to the members that lack those entries.
     fn on_snapshot_created(&mut self, last_included: EntryId, snapshot: Bytes);
 
     /// Reports that every [`Persist`] up to and including `seq` is durable. Duplicate and out-of-order reports are

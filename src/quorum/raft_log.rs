@@ -8,8 +8,8 @@
 //!
 //! Once a snapshot is durable, the whole Raft log is appended again ([`RaftLog::records`]) and the log start offset
 //! advances to that copy. After a crash, the log start offset can revert to the start of its segment, so a replay may
-//! begin at any record before the copy. [`RaftLogLoader::finish`] checks that a snapshot marker covers the entries
-//! missing at the start.
+//! begin at any record before the copy, and miss the first entries. [`RaftLogLoader::finish`] checks that a *snapshot
+//! marker* covers those entries. A marker is a record that names the last entry in a snapshot.
 //!
 //! Invariants:
 //!
@@ -97,8 +97,8 @@ impl RaftLog {
         RaftRecord::Snapshot(last_included, self.voter_set_before(last_included.index.plus(1)).cloned())
     }
 
-    /// Returns the records that reproduce this log, for rewriting it after a snapshot. They may span several batches,
-    /// because a partial rewrite is harmless.
+    /// Returns the records that reproduce this log, for rewriting it after a snapshot. The records need not be written
+    /// in one atomic batch, because a partial rewrite is harmless.
     pub(crate) fn records(&self) -> impl Iterator<Item = RaftRecord> {
         let entries = self.entries.iter().cloned().map(RaftRecord::Entry);
         let snapshot = self.snapshot.map(|last_included| self.snapshot_marker(last_included));

@@ -12,14 +12,17 @@ use crate::types::Offset;
 pub(super) struct FollowerProgress {
     /// The node epoch (Kafka's broker epoch) of the latest fetch.
     node_epoch: u64,
-    /// The follower's durable offset, or `None` unless its latest fetch matched the leader's log.
+    /// The follower's durable offset. `None` if the follower has not fetched yet, or if its latest fetch did not match
+    /// the leader's log.
     durable_offset: Option<Offset>,
     /// `None` while the whole log is durable on the follower.
     lag: Option<Lag>,
 }
 
-/// The deadline by which a follower must replicate the records that it lacks. Two deadlines are enough to bound the age
-/// of the oldest such record, so the time of each append need not be stored.
+/// The deadline by which a follower must replicate the records that it lacks.
+///
+/// Storing the time of each append would be too costly, so the missing records form two groups: those before `target`,
+/// and those from `target` onwards. The deadline of each group is no later than its oldest record requires.
 #[derive(Clone, Copy, Debug)]
 struct Lag {
     /// The offset that the follower must reach by `deadline` to stay in sync.

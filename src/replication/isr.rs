@@ -15,10 +15,11 @@ pub(super) const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Kafka's replication protocol: a record is committed once it is durable on every in-sync replica.
 ///
-/// - A follower is removed from the ISR when it has lacked a record for [`ReplicationContext::max_lag`]. It returns
-///   when it is within that limit again and has every record that may be committed.
+/// - A follower is removed from the ISR when it has lacked a record for [`ReplicationContext::max_lag`]. It rejoins
+///   when it is within that limit again and has every record that may have been committed.
 /// - While a change is pending, the high watermark waits for the members of both the old and the new ISR (KIP-497). It
-///   also waits for other followers that are within the lag limit, so that they can join under continuous load.
+///   also waits for followers outside the ISR that are within the lag limit. Under continuous load, they could
+///   otherwise never reach the high watermark and join.
 /// - The high watermark does not advance while the ISR is below its minimum size (KIP-966).
 ///
 /// With a single replica, the high watermark is the durable offset.
@@ -126,15 +127,18 @@ struct Leader {
     max_lag: Duration,
     /// `None` if this node is not active.
     node_epoch: Option<u64>,
-    /// The log end offset when this leader was elected. An earlier leader may have committed any record below it.
+    /// The log end offset when this leader was elected. Any record below it might have been committed by an earlier
+    /// leader.
     epoch_start_offset: Offset,
     /// The latest high watermark that `poll` returned. The log may not have applied it yet.
     high_watermark: Offset,
+    /// Whether the ISR is large enough for the high watermark to advance.
     has_min_isr: bool,
     followers: Vec<Follower>,
     proposal: Proposal,
 }
 
+/// The progress of the leader's request to change the ISR. At most one request is pending at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Proposal {
     Idle,
@@ -216,8 +220,9 @@ impl Leader {
         let needs_change = |follower: &Follower| match follower.membership {
             Membership::Member => !follower.belongs_in_isr(required_offset, now),
             Membership::Outside => follower.belongs_in_isr(required_offset, now),
-            // An earlier proposal may still succeed until the partition epoch changes. Force that change by proposing
-            // even an unchanged ISR.
+            // An earlier proposal to add this follower can still succeed until the partition epoch changes, so the high
+            // watermark has to wait for the follower. Force a new partition epoch by proposing an ISR, even an
+            // unchanged one.
             Membership::Proposed | Membership::InDoubt => true,
         };
         if self.proposal != Proposal::Idle || !self.followers.iter().any(needs_change) {
@@ -234,8 +239,8 @@ impl Leader {
         Some(isr)
     }
 
-    /// Handles the outcome of the pending proposal. After `Accepted` or `Stale`, it stays pending until the new
-    /// metadata arrives. Otherwise the leader backs off before it proposes again.
+    /// Handles the outcome of the pending proposal. After `Accepted` or `Stale`, the proposal stays pending until the
+    /// new metadata arrives. Otherwise the leader backs off before it proposes again.
     fn finish_proposal(&mut self, outcome: IsrOutcome, now: MonotonicTime) {
         let membership = match outcome {
             IsrOutcome::Accepted | IsrOutcome::Stale => return,
@@ -269,7 +274,7 @@ struct Follower {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Membership {
     Outside,
-    /// Added by the pending proposal only.
+    /// Not in the ISR yet. The pending proposal adds it, and no earlier proposal can.
     Proposed,
     /// Added by a proposal whose outcome is unknown.
     InDoubt,

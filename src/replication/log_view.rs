@@ -67,7 +67,7 @@ impl LogView<'_> {
         }
     }
 
-    /// Returns `true` if the follower's records cannot be compared with this log: they end at its log start offset, and
+    /// Returns `true` if the follower's records cannot be compared with this log: they end where this log starts, and
     /// this log no longer has their last leader epoch. The follower must discard such records, because they may have
     /// diverged and would become visible if the follower were elected.
     fn is_unverifiable(&self, position: &FetchPosition) -> bool {

@@ -42,8 +42,9 @@ pub use log_view::LogView;
 ///   log is never truncated.
 /// - Fetches and responses belong to the current leader epoch. A follower's fetches arrive in order, and a response
 ///   arrives only if the follower's log still ends at the offset that it fetched.
-/// - Fetch sessions are incremental (KIP-227). A fetch is certain to arrive only when the follower's position, its node
-///   epoch or the leader epoch has changed, so silence does not mean failure. A fetch may also be repeated.
+/// - Fetch sessions are incremental (KIP-227). The leader is guaranteed a new fetch only after the follower's position,
+///   its node epoch (Kafka's broker epoch) or the leader epoch has changed. A follower that sends no fetches has
+///   therefore not necessarily failed. The same fetch can also arrive more than once.
 /// - Each [`IsrChange`] is sent at most once and gets one [`IsrOutcome`], unless the leader epoch changes first. The
 ///   outcome may arrive after newer metadata.
 ///
@@ -55,15 +56,15 @@ pub use log_view::LogView;
 ///    nothing about the follower's log, and neither does one from an earlier leader epoch.
 /// 2. **Propose safely.** A proposed ISR contains the leader and only assigned replicas. A new member must have shown,
 ///    under the node epoch in the proposal, that every committed record is durable on it. Any record from an earlier
-///    leader epoch may be committed, even if it is above the local high watermark.
+///    leader epoch might already be committed, even if it is above the local high watermark.
 /// 3. **Keep logs identical.** A follower appends only if its log is a prefix of the leader's. Its high watermark and
 ///    log start offset advance no further than the leader's.
 /// 4. **Keep committed records.** A follower never removes a committed record that the leader still has.
 /// 5. **Make progress.** While all nodes are healthy, every record is committed, every follower reaches the leader's
 ///    offsets, and every replica returns to the ISR. The controller removes fenced nodes from the ISR, but only the
 ///    leader adds them again.
-/// 6. **Become idle.** A deadline is in the future. Once there is nothing left to do, there are no deadlines and no
-///    proposals.
+/// 6. **Become idle.** Every deadline that `poll` returns must be in the future. Once there is nothing left to do,
+///    there are no deadlines and no proposals.
 /// 7. **Never block or panic**, whatever a peer sends. Methods run under the replica's lock.
 ///
 /// # Examples
@@ -129,7 +130,7 @@ pub trait Replication: Send + fmt::Debug + 'static {
     /// [`LeaderOutput::deadline`].
     fn poll(&mut self, log: &LogView<'_>, now: MonotonicTime) -> LeaderOutput;
 
-    /// On a leader, returns `true` if the high watermark may wait for `follower`. The
+    /// On a leader, returns `true` if a slow `follower` could hold back the high watermark. The
     /// [throttle](crate::admin::ReassignmentPlan::throttle) of a reassignment never applies to such a follower.
     ///
     /// The default implementation returns `true`, so nothing is throttled.
@@ -177,7 +178,7 @@ pub struct PartitionMetadata<'a> {
     pub state: &'a PartitionState,
     /// The minimum size of the ISR (Kafka: `min.insync.replicas`).
     pub min_insync_replicas: usize,
-    /// The nodes that may be in an ISR, with their node epochs: those that are neither fenced nor shutting down.
+    /// The nodes that are neither fenced nor shutting down, with their node epochs. Only these nodes can be in an ISR.
     ///
     /// A node gets a higher epoch each time it registers with the controller (Kafka: broker epoch).
     pub active_nodes: &'a BTreeMap<NodeId, u64>,

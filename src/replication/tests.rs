@@ -123,12 +123,12 @@ impl Leader {
         decision
     }
 
-    /// Delivers a valid fetch from `node`, whose log is durable up to `offset`.
+    /// Delivers a valid fetch in node epoch 1 from `node`, whose log is durable up to `offset`.
     fn fetch(&mut self, node: u32, offset: u64) {
         assert_eq!(self.receive_fetch(node, 1, position(offset, offset)), FetchDecision::Serve);
     }
 
-    /// Reports an outcome and waits for the backoff.
+    /// Reports the outcome of `change`, and advances the clock past the retry backoff.
     fn finish(&mut self, change: &IsrChange, outcome: IsrOutcome) {
         self.protocol.on_isr_outcome(change, outcome, self.now);
         self.poll();
@@ -158,6 +158,7 @@ impl Leader {
     }
 }
 
+/// Returns the position of a follower whose log ends at `offset`, and is durable below `durable`.
 fn position(offset: u64, durable: u64) -> FetchPosition {
     FetchPosition { offset: Offset(offset), durable_offset: Offset(durable), ..FetchPosition::default() }
 }

@@ -33,13 +33,13 @@ use crate::types::{Offset, ProducerEpoch, ProducerId, Timestamp};
 /// 1. **Only events change persistent state.** `decide` may update transient state such as deadlines, but discarding
 ///    its events must leave the persistent state unchanged.
 /// 2. **Replay is deterministic.** The same events in the same order produce the same state, on any node and at any
-///    time. A time that affects the state is part of the event.
+///    time. If the state depends on a timestamp, the event must contain that timestamp.
 /// 3. **`apply` cannot fail.** It ignores references to entities that no longer exist.
 /// 4. **Actions depend only on the state.** They are idempotent and reappear after a replay. They run once the events
 ///    that caused them are committed, and repeat until an event records their completion.
 /// 5. **Deadlines are not persisted.** `on_loaded` restarts them after a replay.
-/// 6. **Input bytes are untrusted.** `decode` and `restore` never panic or allocate based on an unchecked length.
-///    Any value that they accept survives another encode and decode unchanged.
+/// 6. **Input bytes are untrusted.** `decode` and `restore` never panic or allocate based on an unchecked length. If
+///    they accept an input, then encoding the result and decoding it again must give the same value.
 pub(crate) trait StateMachine {
     /// A request to the state machine.
     type Command;

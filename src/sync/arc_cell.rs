@@ -44,7 +44,8 @@ mod loom_tests {
     use super::super::atomic::{AtomicU64, Ordering};
     use super::ArcCell;
 
-    /// An append publishes the snapshot before the end offset, so a reader that sees the offset also sees the snapshot.
+    /// Models a log append, which publishes a snapshot of the log's segments before the end offset, so a reader that
+    /// sees the offset also sees the snapshot.
     #[test]
     fn loom_snapshot_covers_published_offset() {
         loom::model(|| {
@@ -62,7 +63,7 @@ mod loom_tests {
         });
     }
 
-    /// A truncation lowers the end offset before it publishes the shorter snapshot.
+    /// Models a log truncation, which lowers the end offset before it publishes the shorter snapshot.
     #[test]
     fn loom_reader_never_reads_past_truncation() {
         loom::model(|| {

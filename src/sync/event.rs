@@ -1,18 +1,22 @@
 //! Blocks threads until a condition on atomically published state holds.
 //!
-//! Without waiters, a notification costs one read-modify-write and one load. A waiter increments `waiters`, increments
-//! `sequence`, and then checks the state. A publisher changes the state, increments `sequence`, and then checks
-//! `waiters`. The two increments of `sequence` are ordered, so the later thread sees the earlier thread's write and no
-//! wake-up is lost. This is cheaper than a full fence.
+//! A *publisher* is a thread that changes the state, and a *waiter* is one that blocks on it. Without waiters, a
+//! notification costs one read-modify-write and one load.
+//!
+//! A waiter increments `waiters`, increments `sequence`, and then checks the state. A publisher changes the state,
+//! increments `sequence`, and then checks `waiters`. The two increments of `sequence` are ordered, so the later thread
+//! sees the earlier thread's write and no wake-up is lost. Incrementing `sequence` is cheaper than a full memory fence,
+//! which would have the same effect.
 //!
 //! A publisher that changes the state under a lock can call [`Event::has_waiters`] under that lock, and skip the
-//! notification if there are none. A waiter must then perform a *handshake*: after incrementing `waiters`, it acquires
-//! the publisher's lock once, and then checks the state. The handshake uses `try_lock` with a short backoff, so the
-//! waiter's timeout is honoured even if the publisher holds the lock during slow I/O.
+//! notification if there are no waiters. A waiter must then perform a *handshake*: after incrementing `waiters`, it
+//! acquires the publisher's lock once, and then checks the state. Either the publisher takes the lock later and sees
+//! the waiter, or it took the lock earlier and the waiter sees the change. The handshake uses `try_lock` with a short
+//! backoff, so the waiter's timeout is honoured even if the publisher holds the lock during slow I/O.
 //!
-//! To wait for several events, register one [`Signal`] with each, check the state, and wait on the signal. Such a
-//! *listener* costs the publisher as much as a waiter. A listener can have a *token*, which tells the owner of the signal
-//! which of the events fired.
+//! To wait for several events, register one [`Signal`] with each, check the state, and wait on the signal. Each such
+//! registration is a *listener*, and costs the publisher as much as a waiter. A listener can have a *token*: a number
+//! that tells the owner of the signal which of the events fired.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -24,12 +28,13 @@ use super::{Arc, Condvar, Mutex, MutexGuard, wait_for};
 /// The delay between attempts to acquire the publisher's lock.
 const HANDSHAKE_BACKOFF: Duration = Duration::from_millis(1);
 
+/// Tries to acquire the publisher's lock without blocking, and returns `true` if it succeeded.
 type Handshake = Box<dyn Fn() -> bool + Send + Sync>;
 
 /// An auto-resetting flag that one thread waits on and any thread can raise.
 pub(crate) struct Signal {
     raised: Mutex<bool>,
-    /// The handshakes from [`Event::listen`] that have not succeeded yet.
+    /// The handshakes from [`Event::listen`] that have not succeeded yet, each with its listener's token.
     pending_handshakes: Mutex<Vec<(Handshake, Option<usize>)>>,
     /// The tokens of the listeners whose events may have fired since the last [`Self::take_tokens`].
     tokens: Mutex<BTreeSet<usize>>,
@@ -93,7 +98,7 @@ impl Signal {
         let mut handshakes = self.pending_handshakes.lock();
         let had_pending = !handshakes.is_empty();
         handshakes.retain(|(try_handshake, token)| {
-            // Until its handshake has succeeded, a listener can miss a change.
+            // Until its handshake has succeeded, a listener can miss a change, so report its event as possibly fired.
             self.add_token(*token);
             !try_handshake()
         });

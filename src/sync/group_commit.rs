@@ -2,8 +2,8 @@
 //!
 //! Each waiter has a *target*: the offset below which it needs the log to be synced. A waiter that finds no sync in
 //! progress becomes the *leader* of the next sync (unrelated to partition leadership). It syncs everything written so
-//! far without holding the lock, publishes the synced offset, and wakes the others. Each of them either has reached its
-//! target offset or leads the next sync.
+//! far without holding the lock, publishes the synced offset, and wakes the others. Those whose targets are now synced
+//! return. One of the rest leads the next sync.
 //!
 //! ```text
 //!  waiter A   lock  idle -> lead         sync(): end = 7       lock  synced = 7, notify
@@ -13,8 +13,8 @@
 //!
 //! Invariants:
 //!
-//! - After a failure, every target above the synced offset returns that error until [`GroupCommit::reset`]. A waiter
-//!   whose target is already synced still succeeds, even if it led the failed sync.
+//! - After a failure, every wait for a target above the synced offset returns that error until [`GroupCommit::reset`].
+//!   A waiter whose target is already synced still succeeds, even if it led the failed sync.
 //! - The synced offset does not advance after a failure, because a successful sync of one file proves nothing about the
 //!   file that failed.
 //! - A truncation or reopen can happen during a sync. Each is a *reset*, and the period between two resets is a
@@ -94,7 +94,8 @@ impl GroupCommit {
         mut publish: impl FnMut(u64),
         mut lock_resets: impl FnMut() -> G,
     ) -> Result<()> {
-        // Load the generation second: if it is unchanged, the offset belongs to that generation.
+        // Load the synced offset before the generation. If the generation is then still unchanged, no reset happened
+        // before the offset was loaded.
         if self.synced_offset() >= target && self.generation() == generation {
             return Ok(());
         }
@@ -114,6 +115,7 @@ impl GroupCommit {
             let result = sync();
             std::mem::forget(guard);
             state = self.state.lock();
+            // A reset happened during the sync. Publish only the offsets that it left unchanged.
             if self.generation() != sync_generation {
                 drop(state);
                 let reset_guard = lock_resets();

@@ -1,7 +1,7 @@
 //! Synchronization primitives.
 //!
-//! Locks, `Arc` and atomics come from `parking_lot` and `std`, or from `loom` under `--cfg loom`. These types are built
-//! on them and checked with loom:
+//! Locks, `Arc` and atomics come from `parking_lot` and `std`, or from `loom` under `--cfg loom`. The following types
+//! are built on those primitives and checked with loom:
 //!
 //! - [`Event`] waits for a condition on atomic state, and [`Signal`] waits for any of several events.
 //! - [`GroupCommit`] shares one fsync among concurrent waiters.
@@ -117,7 +117,7 @@ mod primitives {
     }
 }
 
-/// A mutex that can be used in a `static`. Loom does not see it, so use it only for process-wide counters, not to
-/// coordinate threads.
+/// A mutex that can be used in a `static`. Loom does not see it, so use it only to protect process-wide data such as
+/// counters and caches, not to coordinate threads.
 pub(crate) use parking_lot::Mutex as StaticMutex;
 pub(crate) use primitives::{Arc, Condvar, Mutex, MutexGuard, RwLock, atomic, wait_for};

@@ -35,7 +35,7 @@ impl Notify {
         NotifyGuard { notify: self.clone(), key }
     }
 
-    /// Calls `check` now and after every notification, until it returns a value.
+    /// Calls `check` now and after every notification, until it returns `Some`.
     pub(crate) async fn until<T>(&self, mut check: impl FnMut() -> Option<T>) -> T {
         if let Some(value) = check() {
             return value;

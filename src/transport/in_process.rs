@@ -74,8 +74,9 @@ impl InProcessNetwork {
 pub struct InProcessTransport {
     network: InProcessNetwork,
     node: NodeId,
-    /// Keeps the channel open until `close`. Without it, `recv` would return immediately once the node has joined again
-    /// with a new transport.
+    /// Keeps the channel open until `close`. When the node joins again with a new transport, the network drops its own
+    /// sender. Without this second sender, `recv` on the old transport would then return immediately instead of
+    /// waiting.
     sender: Mutex<Option<Sender<(NodeId, Frame)>>>,
     receiver: Receiver<(NodeId, Frame)>,
     queued_bytes: Arc<AtomicUsize>,

@@ -28,8 +28,8 @@ pub const MAX_BATCH_BYTES: usize = 64 << 20;
 
 /// The size of the largest frame that a node sends or accepts: 128 MiB (Kafka: `socket.request.max.bytes`).
 ///
-/// This leaves room for a batch of [`MAX_BATCH_BYTES`] that has grown during compaction. A transport that reads a
-/// frame's length from the network should check it against this limit before allocating memory.
+/// The limit is twice [`MAX_BATCH_BYTES`], because a batch can grow when compaction rewrites it. A transport that reads
+/// a frame's length from the network should check it against this limit before allocating memory.
 pub const MAX_FRAME_BYTES: usize = 2 * MAX_BATCH_BYTES;
 
 /// One node's connection to the other nodes of its cluster.
@@ -98,8 +98,8 @@ pub const MAX_FRAME_BYTES: usize = 2 * MAX_BATCH_BYTES;
 pub trait Transport: Send + Sync + fmt::Debug + 'static {
     /// Queues `frame` for the node `to`. Drops it if that node is unknown or unreachable, or if the queue is full.
     ///
-    /// Any thread may call this method, also while another one is in [`recv`](Self::recv). It must not call back into
-    /// the [`Log`](crate::Log).
+    /// Any thread can call this method, even while another thread is in [`recv`](Self::recv). The implementation must
+    /// not call back into the [`Log`](crate::Log).
     fn send(&self, to: NodeId, frame: Frame);
 
     /// Returns the next frame and its sender, or `None` if none arrives within `timeout`. Does not block if `timeout`

@@ -1,7 +1,8 @@
 //! Polls briefly for a message before a thread blocks.
 //!
 //! Waking a blocked thread can take longer than a nearby node needs to respond, so the thread first yields and polls a
-//! few times. On a busy machine, however, a yield can cost a whole time slice. A slow yield therefore pauses polling.
+//! few times. On a busy machine, however, a yield can cost a whole time slice. After a slow yield, the thread therefore
+//! blocks without polling for a while.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -24,7 +25,8 @@ pub(crate) struct Spinner {
 }
 
 impl Spinner {
-    /// Calls `poll` at least once, and returns its first value. Returns `None` if the caller should block instead.
+    /// Calls `poll` at least once, and returns the first `Some` that it produces. Returns `None` if the caller should
+    /// block instead.
     pub(crate) fn spin<T>(&self, clock: &dyn Clock, mut poll: impl FnMut() -> Option<T>) -> Option<T> {
         poll().or_else(|| (0..MAX_YIELDS).take_while(|_| self.try_yield(clock)).find_map(|_| poll()))
     }

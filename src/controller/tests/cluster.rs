@@ -43,7 +43,7 @@ impl Cluster {
         cluster
     }
 
-    /// Creates three nodes and the topic `t`. The methods below refer to its first partition.
+    /// Creates three nodes and the topic `t`. The methods below that concern a partition refer to partition 0 of `t`.
     pub(super) fn with_topic(config: TopicConfig) -> Self {
         let mut cluster = Self::new(3);
         cluster.run(create("t", 1, config)).unwrap();
@@ -93,11 +93,11 @@ impl Cluster {
     }
 
     pub(super) fn restart(&mut self, node: u32) {
-        self.register_again(node, false);
+        self.register_again(node, /* may_have_lost_data */ false);
     }
 
     pub(super) fn restart_after_power_loss(&mut self, node: u32) {
-        self.register_again(node, true);
+        self.register_again(node, /* may_have_lost_data */ true);
     }
 
     /// Registers a new incarnation with the same directory, and unfences it.
@@ -116,11 +116,11 @@ impl Cluster {
     }
 
     pub(super) fn heartbeat(&mut self, node: u32) {
-        self.send_heartbeat(node, self.image.version(), false);
+        self.send_heartbeat(node, self.image.version(), /* shutting_down */ false);
     }
 
     pub(super) fn shut_down(&mut self, node: u32) {
-        self.send_heartbeat(node, self.image.version(), true);
+        self.send_heartbeat(node, self.image.version(), /* shutting_down */ true);
     }
 
     pub(super) fn send_heartbeat(&mut self, node: u32, metadata_version: u64, shutting_down: bool) -> Reply {

@@ -61,6 +61,7 @@ impl Model {
         drop(self.cluster.reassign((!self.random.one_in(3)).then_some(target)));
     }
 
+    /// Makes `node` lose records, and tells the controller through a new registration or a replica report.
     fn lose_data(&mut self, node: u32) {
         self.complete_replicas.remove(&node);
         self.views.remove(&node);
@@ -75,8 +76,8 @@ impl Model {
         }
     }
 
-    /// Adds `follower` to the ISR, or removes it. The reply updates the leader's view of the partition state, but not
-    /// of the minimum ISR size.
+    /// Asks to remove `follower` from the ISR if the leader's view has it as a member, and otherwise to add it. The
+    /// reply updates the leader's view of the partition state, but not of the minimum ISR size.
     fn change_isr(&mut self, leader: u32, follower: u32) {
         let Some((view, _)) = self.views.get_mut(&leader) else { return };
         let isr: Vec<_> = (1..=NODES).filter(|node| view.isr.contains(&NodeId(*node)) != (*node == follower)).collect();

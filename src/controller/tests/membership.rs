@@ -9,11 +9,20 @@ fn node_is_fenced_until_it_has_caught_up() {
     let mut cluster = Cluster::new(0);
     assert_eq!(cluster.register(registration(1)).unwrap(), Reply::Registered { node_epoch: 2 });
     // The node has caught up once its metadata version (the second argument) reaches its node epoch.
-    assert_eq!(cluster.send_heartbeat(1, 1, false), Reply::Heartbeat { is_fenced: true, metadata_version: 2 });
-    assert_eq!(cluster.send_heartbeat(1, 2, false), Reply::Heartbeat { is_fenced: false, metadata_version: 3 });
+    assert_eq!(
+        cluster.send_heartbeat(1, 1, /* shutting_down */ false),
+        Reply::Heartbeat { is_fenced: true, metadata_version: 2 }
+    );
+    assert_eq!(
+        cluster.send_heartbeat(1, 2, /* shutting_down */ false),
+        Reply::Heartbeat { is_fenced: false, metadata_version: 3 }
+    );
     // Delayed duplicates change nothing.
     assert_eq!(cluster.register(registration(1)).unwrap(), Reply::Registered { node_epoch: 2 });
-    assert_eq!(cluster.send_heartbeat(1, 1, false), Reply::Heartbeat { is_fenced: false, metadata_version: 3 });
+    assert_eq!(
+        cluster.send_heartbeat(1, 1, /* shutting_down */ false),
+        Reply::Heartbeat { is_fenced: false, metadata_version: 3 }
+    );
 }
 
 #[test]
@@ -24,7 +33,7 @@ fn duplicate_node_id_is_rejected_while_the_session_is_live() {
     cluster.reload();
     // A new controller does not know whether the registered node is still running, so the error is retriable.
     assert_eq!(cluster.register(other.clone()).unwrap_err().kind(), crate::error::ErrorKind::Retriable);
-    cluster.send_heartbeat(1, 2, false);
+    cluster.send_heartbeat(1, 2, /* shutting_down */ false);
     assert!(matches!(cluster.register(other.clone()), Err(Error::DuplicateNodeId { .. })));
     cluster.advance(SESSION_TIMEOUT);
     cluster.register(other).unwrap();

@@ -289,10 +289,10 @@ fn samples() -> (Vec<Event>, MetadataImage) {
     };
     let events = vec![
         Event::Formatted { cluster_id: CLUSTER_ID.to_owned() },
-        created("a", 1, false),
-        created("b", 2, true),
-        created("c", 3, false),
-        created("d", 4, false),
+        created("a", 1, /* imported */ false),
+        created("b", 2, /* imported */ true),
+        created("c", 3, /* imported */ false),
+        created("d", 4, /* imported */ false),
         Event::PartitionsAdded { id: id(1), total: 9 },
         Event::ConfigChanged { id: id(1), config: TopicConfig::new().partitions(9) },
         Event::TopicDeleted { id: id(3) },
@@ -354,6 +354,7 @@ fn decode_detects_truncation_and_never_panics() {
             assert!(MetadataImage::decode(&bytes[..length]).is_err(), "{length} bytes of {event:?}");
         }
         assert_eq!(MetadataImage::decode(&[&bytes[..], &[0]].concat()), Err("unexpected trailing bytes: 1".to_owned()));
+        // Change each byte to each of its 255 other values.
         for index in 0..bytes.len() * 255 {
             let mut flipped = bytes.clone();
             flipped[index / 255] ^= u8::try_from(index % 255 + 1).unwrap();

@@ -6,8 +6,8 @@ use super::cluster::{Cluster, enable_cluster, registration};
 use super::*;
 use crate::config::HighWatermarkMode;
 
-/// Returns, for each node, the number of partitions that list it among their first `positions` replicas. A value of 1
-/// counts preferred leaders, and the replication factor counts all replicas.
+/// Returns, for each node, the number of partitions that list it among their first `positions` replicas. Pass 1 to
+/// count preferred leaders, or the replication factor to count all replicas.
 fn load(cluster: &Cluster, positions: usize) -> Vec<usize> {
     let partitions = || cluster.image.topics().flat_map(|topic| &topic.partitions);
     let count = |id| partitions().filter(|partition| partition.state.replicas[..positions].contains(&id)).count();

@@ -21,6 +21,7 @@ structs! {
         configs: Vec<ConfigEntry>,
         /// The sender chooses the id, so that the controller can recognize a retry.
         topic_id: Option<TopicId> [tag 10000],
+        /// Whether a node is creating a coordinator's state topic, which applications cannot create.
         is_internal: bool [tag 10001],
     }
 
@@ -116,6 +117,7 @@ structs! {
         resource_type: i8,
         resource_name: String,
         configs: Vec<ConfigEntry>,
+        /// The topic's partition count. It is part of a topic's configuration in this crate, but must not change here.
         num_partitions: u32 [tag 10000],
         replication_factor: Option<u32> [tag 10001],
     }
@@ -149,6 +151,7 @@ structs! {
         throttle_time: Duration,
         error: Option<Error>,
         replica_election_results: Vec<ReplicaElectionResult>,
+        /// The number of partitions whose leader changed.
         elected_count: usize [tag 10000],
     }
 

@@ -22,6 +22,7 @@ structs! {
         log_dirs: Vec<[u8; 16]>,
         previous_broker_epoch: Option<u64>,
         session_timeout: Duration [tag 10000],
+        /// Whether the node acts only as a client, and is therefore never assigned replicas.
         client_only: bool [tag 10001],
         /// Whether the node may have lost unsynced writes, for example in a power failure.
         may_have_lost_data: bool [tag 10002],
@@ -51,6 +52,7 @@ structs! {
     struct BrokerHeartbeatRequest {
         broker_id: NodeId,
         broker_epoch: u64,
+        /// The version of the metadata image that the node has applied. Unlike in Kafka, this is not a log offset.
         current_metadata_offset: Option<u64>,
         want_fence: bool,
         want_shut_down: bool,
@@ -127,15 +129,18 @@ structs! {
         replicas: Vec<ReportedReplica>,
     }
 
+    /// If no flag is set, the replica is usable but may lack records at the end of its log.
     struct ReportedReplica {
         topic_id: TopicId,
         partition: u32,
         is_offline: bool,
+        /// Whether the replica has lost all of its records.
         is_empty: bool [tag 10000],
         is_corrupt: bool [tag 10001],
     }
 
     struct ReportReplicasResponse {
+        /// Metadata images with at least this version reflect the reports.
         metadata_version: u64,
     }
 
@@ -156,7 +161,8 @@ structs! {
         /// The version of the latest committed image.
         metadata_version: u64,
         entries: Vec<MetadataEntry>,
-        /// Set if the first entry is available only as part of this snapshot.
+        /// Set if the entry at the requested `start` has been replaced by a snapshot, which the node must fetch
+        /// instead.
         snapshot_id: Option<SnapshotId> [tag 0],
         /// Whether the controller's metadata log lacks events that the requesting node has already seen.
         is_rolled_back: bool [tag 1],

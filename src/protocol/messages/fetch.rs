@@ -51,7 +51,7 @@ structs! {
     struct RepairFetchRequest {
         topic_id: TopicId,
         partition: u32,
-        /// The leader epoch of the requested offsets. Without one, only committed batches are returned.
+        /// The leader epoch of the requested offsets. If it is `None`, only committed batches are returned.
         leader_epoch: Option<LeaderEpoch>,
         start_offset: Offset,
         end_offset: Offset,
@@ -172,8 +172,8 @@ structs! {
         current_leader_epoch: Option<LeaderEpoch>,
         /// A timestamp, or −1 for the latest offset, −2 for the earliest, and −3 for the largest timestamp.
         timestamp: i64,
-        /// Whether a negative `timestamp` is an ordinary timestamp instead of one of the special values above. If set,
-        /// the latest offset is returned when no record matches.
+        /// Whether `timestamp` is an ordinary timestamp even if it is negative, instead of one of the special values
+        /// above. The flag also makes the leader return the latest offset if no record matches.
         is_search: bool [tag 10000],
     }
 

@@ -22,7 +22,7 @@ structs! {
         topic_partitions: Option<Vec<TopicPartitions>>,
         /// Increases with each heartbeat of the member.
         sequence: u64 [tag 10000],
-        /// The coordinator instance that sent the member's latest response.
+        /// The coordinator instance from which the member received its latest response.
         last_incarnation: Option<CoordinatorIncarnation> [tag 10001],
         session_timeout: Option<Duration> [tag 10002],
         client_id: String [tag 10003],
@@ -31,7 +31,9 @@ structs! {
 
     /// Identifies a coordinator instance by the time at which it was loaded.
     struct CoordinatorIncarnation {
+        /// The time on the wall clock.
         wall: Timestamp,
+        /// The time on the monotonic clock, in nanoseconds.
         monotonic: u64,
     }
 
@@ -92,8 +94,10 @@ structs! {
         assignment: DescribedAssignment,
         target_assignment: DescribedAssignment,
         member_type: i8 = -1,
+        /// The partitions that the member must revoke before it receives new ones.
         revoking: Vec<TopicPartitions> [tag 10000],
-        /// 0 if stable, 1 with unrevoked partitions, and 2 with unreleased partitions.
+        /// 0 if the member is stable, 1 if it has yet to revoke partitions, and 2 if it waits for other members to
+        /// release partitions.
         state: i8 [tag 10001],
         /// Whether another member has taken over this static member's instance id.
         is_replaced: bool [tag 10002],

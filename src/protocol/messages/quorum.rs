@@ -48,13 +48,14 @@ structs! {
         member_epoch: Option<LeaderEpoch>,
     }
 
-    /// Asks a node to create a metadata log, unless it has one.
+    /// Prepares a node for joining the quorum: asks it to create its own copy of the metadata log, unless it has one.
     struct JoinQuorumRequest {}
 
     struct JoinQuorumResponse {
         directory_id: [u8; 16],
     }
 
+    /// Asks the controller to add a node to the voters, or to remove it.
     struct ChangeVotersRequest {
         node_id: NodeId,
         is_removal: bool,

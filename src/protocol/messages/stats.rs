@@ -16,7 +16,8 @@ structs! {
         /// If set, requests the `LocationData` of this offset instead of the statistics of the whole partition.
         committed_offset: Option<Offset>,
         committed_leader_epoch: Option<LeaderEpoch>,
-        /// An offset for which the client has cached `LocationData::next_timestamp`, so the leader need not read it.
+        /// An offset for which the client has cached `LocationData::next_timestamp`. The leader need not read that
+        /// timestamp from its log again.
         cached_offset: Option<Offset>,
     }
 
@@ -33,6 +34,7 @@ structs! {
         bytes: u64,
         /// The size of the deleted segments whose files remain because readers still use them.
         pending_delete_bytes: u64,
+        /// The time since the oldest of those segments was deleted.
         oldest_pending_delete_ms: Option<u64>,
         log_start_offset: Offset,
         log_end_offset: Offset,
@@ -66,6 +68,7 @@ structs! {
         log_end_offset: Offset,
         /// The truncation point, if the log was truncated below the committed offset.
         truncated_at: Option<Offset>,
+        /// The approximate size of the records between the committed offset and the last stable offset.
         lag_bytes: u64,
         /// The total size of the segments after the one that contains the committed offset.
         bytes_after_segment: u64,

@@ -1,9 +1,9 @@
 //! Learns the directory ids of the initial voters. A voter is identified by its node id and the random id of its log
 //! directory, but the configuration lists only node ids.
 //!
-//! The *founder* is the initial voter that has entries from a single-node quorum, or else the one with the lowest node
-//! id. It asks all the others for their directory ids, and writes the first voter set. A node responds only while its
-//! log is empty, so existing metadata is never overwritten.
+//! One initial voter, the *founder*, asks all the others for their directory ids and writes the first voter set. If a
+//! voter has entries from a single-node quorum, it is the founder. Otherwise the voter with the lowest node id is. A
+//! node responds only while its log is empty, so existing metadata is never overwritten.
 //!
 //! The founder waits for all voters. A majority would not be enough: in an existing quorum, a reformatted voter and a
 //! voter that has not received any entries yet both have empty logs, so together they could create a second quorum. The
@@ -28,8 +28,8 @@ pub(super) struct Discovery {
 }
 
 impl Discovery {
-    /// Returns `None` if the node already belongs to a quorum, or if it is not an initial voter, has an empty log, and
-    /// must therefore wait for a leader to add it.
+    /// Returns `None` if the node already belongs to a quorum. Also returns `None` for a node that has an empty log and
+    /// is not an initial voter, because such a node must wait for a leader to add it.
     pub(super) fn new(context: &QuorumContext<'_>) -> Option<Self> {
         let has_entries = context.log.last_entry_id().is_some();
         let is_initial_voter = context.initial_voters.contains(&context.local.node_id);
@@ -87,6 +87,7 @@ impl Discovery {
             return;
         }
         self.responses.insert(from.node_id, from);
+        // Start another round if this one is complete but does not repeat the previous round's result.
         if self.awaited_voters().next().is_none() && self.responses != self.previous_responses {
             self.previous_responses = std::mem::take(&mut self.responses);
             self.request.round = round.wrapping_add(1);

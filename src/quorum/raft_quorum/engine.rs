@@ -24,13 +24,14 @@ use crate::types::Offset;
 
 /// The number of ticks in the election timeout.
 pub(super) const ELECTION_TICKS: u16 = 50;
+/// The number of ticks between a leader's heartbeats.
 pub(super) const HEARTBEAT_TICKS: u16 = 10;
 const MAX_APPENDS_IN_FLIGHT: usize = 16;
 /// The largest term increase that one message may cause. It exceeds the number of elections that a member can plausibly
 /// miss. Without a limit, one bad message could use up all the epochs.
 const MAX_TERM_INCREASE: u64 = 1 << 22;
 
-/// One instance of the Raft algorithm. Every change must be followed by [`Engine::flush`].
+/// One instance of the Raft algorithm. Every call that changes its state must be followed by [`Engine::flush`].
 pub(super) struct Engine {
     node: RawNode<LogStore>,
     local: ReplicaKey,
@@ -85,7 +86,8 @@ impl Engine {
         &self.voter_set
     }
 
-    /// Returns the latest voter set that is known to be committed. The initial voter set is returned even before then.
+    /// Returns the latest voter set that is known to be committed. As an exception, the first voter set is returned
+    /// even while it is uncommitted, because there is no earlier one.
     pub(super) fn committed_voter_set(&self, high_watermark: Offset) -> &VoterSet {
         let uncommitted = self.voter_set_index.filter(|index| *index >= high_watermark);
         uncommitted.and_then(|index| self.log().voter_set_before(index)).unwrap_or(&self.voter_set)
@@ -109,6 +111,7 @@ impl Engine {
         self.is_leader() && self.node.raft.commit_to_current_term() && self.node.raft.lead_transferee.is_none()
     }
 
+    /// Returns `true` on a leader that accepts proposals and whose latest voter set is committed.
     pub(super) fn can_change_voters(&self) -> bool {
         self.accepts_proposals() && self.voter_set_index.is_none_or(|index| index.0 < self.node.raft.raft_log.committed)
     }
@@ -194,21 +197,22 @@ impl Engine {
                 require(!conflicts, "the snapshot conflicts with the committed entries")?;
                 self.received_voter_set = decode_voter_set(&message.context)?;
                 self.is_removed = false;
-                // The `raft` crate ignores a snapshot that does not list this node, such as one from before it was
-                // added. `flush` replaces this placeholder with the real members.
+                // The `raft` crate ignores a snapshot that does not list this node, such as a snapshot from before the
+                // node was added. List just the sender and this node for now. `flush` then loads the real members.
                 let members = message.mut_snapshot().mut_metadata().mut_conf_state();
                 (members.voters, members.learners) = (vec![to_raft_id(from)], vec![raft.id]);
             }
             MessageType::MsgTimeoutNow if self.is_removed => return Ok(()),
             _ => {}
         }
-        // The only possible error is a late response from a former member.
+        // Ignore the result: `step` fails only for a late response from a former member.
         drop(self.node.step(message));
         Ok(())
     }
 
     /// Returns `true` if `message` is a heartbeat whose commit index shows that this node has lost an acknowledged
-    /// entry. This happens if the last write was corrupted on disk, because recovery truncates it like a torn write.
+    /// entry. An entry can be lost if the last write was corrupted on disk, because recovery mistakes it for a torn
+    /// write and truncates it.
     pub(super) fn has_lost_entries(&self, message: &Message) -> bool {
         let log = &self.node.raft.raft_log;
         message.msg_type == MessageType::MsgHeartbeat
@@ -230,8 +234,8 @@ impl Engine {
 
     /// Handles a leader's notice that this node is not a member as of the committed entry at `index` and `term`.
     ///
-    /// The node stops starting elections only if its log is behind that entry. It could not win an election then, so
-    /// even an outdated notice is harmless.
+    /// The node obeys the notice, and starts no more elections, only if its log is behind that entry. A node that lacks
+    /// a committed entry cannot win an election anyway, so obeying an outdated notice is harmless.
     pub(super) fn on_removed(&mut self, term: u64, index: u64) {
         let log = &self.node.raft.raft_log;
         if !self.is_leader() && (log.last_term(), log.last_index()) < (term, index) {
@@ -268,7 +272,8 @@ impl Engine {
         }
     }
 
-    /// Resumes appends to a member that has been sent a snapshot. If the snapshot was lost, it is then sent again.
+    /// Resumes appends to a member that has been sent a snapshot. If the member never received the snapshot, it rejects
+    /// those appends, and the leader sends the snapshot again.
     pub(super) fn finish_snapshot(&mut self, member: ReplicaKey) {
         let id = to_raft_id(member);
         if self.node.raft.prs().get(id).is_some_and(|progress| progress.state == ProgressState::Snapshot) {

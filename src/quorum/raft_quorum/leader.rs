@@ -16,8 +16,8 @@ pub(super) struct LeaderState {
     now: MonotonicTime,
     /// The time of each member's latest response. A removed member stays here until it is notified of its removal.
     last_contact: BTreeMap<ReplicaKey, MonotonicTime>,
-    /// The index that a learner must reach to become a voter: the end of the log at the latest heartbeat. The current
-    /// end would be unsuitable, because a learner may never reach it under load.
+    /// The index that a learner must reach to become a voter: the end of the leader's log at the latest heartbeat. The
+    /// current end would be unsuitable, because under load it can stay ahead of a learner forever.
     catch_up_target: Offset,
 }
 
@@ -53,8 +53,8 @@ impl LeaderState {
         removed.map(|(key, _)| key).collect()
     }
 
-    /// Returns the voter set that results from `change`. Fails if that set is invalid, or if the voters change and no
-    /// majority of the new ones is reachable.
+    /// Returns the voter set that results from `change`. Fails if that set is invalid, or if it has different voters
+    /// and a majority of its voters is not reachable.
     pub(super) fn plan(&self, current: &VoterSet, change: VoterChange) -> Result<VoterSet, VoterChangeError> {
         let mut next = current.clone();
         match change {

@@ -19,7 +19,7 @@ use crate::quorum::{
 };
 use crate::types::{LeaderEpoch, NodeId, Offset};
 
-/// This node's part in the quorum. Every change must be followed by [`Member::flush`].
+/// This node's part in the quorum. Every call that changes its state must be followed by [`Member::flush`].
 pub(super) struct Member {
     local: ReplicaKey,
     engine: Engine,
@@ -80,7 +80,8 @@ impl Member {
         let last_tick = self.last_tick.unwrap_or(now);
         let elapsed_ticks =
             u32::try_from(now.since(last_tick).as_nanos() / self.tick_interval.as_nanos()).unwrap_or(u32::MAX);
-        // After a long pause, only one timeout fires, so that peers have time to respond before the next.
+        // After a long pause, advance only as far as the first timeout and drop the remaining ticks. Peers then have
+        // time to respond before the next timeout.
         let ticks = elapsed_ticks.min(self.engine.ticks_until_timeout().unwrap_or(0));
         self.last_tick =
             Some(if ticks < elapsed_ticks { now } else { last_tick.after(self.tick_interval.saturating_mul(ticks)) });
@@ -98,7 +99,8 @@ impl Member {
         for (to, chunk) in self.outgoing.on_heartbeat() {
             self.send(to, &Body::Chunk(chunk));
         }
-        // Raft pauses appends to a member that it has sent a snapshot. Resume them once no transfer is in progress.
+        // The `raft` crate pauses appends to a member after sending it a snapshot. Resume the appends once no chunks
+        // are being sent to that member.
         for member in self.engine.voter_set().clone().members().filter(|member| !self.outgoing.is_sending_to(*member)) {
             self.engine.finish_snapshot(member);
         }
@@ -158,6 +160,7 @@ impl Member {
             (MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse, Some(leader)) if is_member => {
                 leader.on_response(header.from);
             }
+            // A non-member that asks for votes has missed its removal, so notify it.
             (MessageType::MsgRequestPreVote, _) if !is_member && self.engine.can_change_voters() => {
                 self.notify_removed(header.from);
             }

@@ -17,7 +17,8 @@
 //! hint; and a flag for a rejection or a leadership transfer. An append continues with the term, voter set and payload
 //! of each entry. A snapshot continues with its voter set and content.
 //!
-//! The `raft` crate panics on many malformed messages. Decoding rejects those that are invalid in any state.
+//! The `raft` crate panics on many malformed messages. Decoding rejects the messages that are invalid regardless of the
+//! recipient's state. `Engine::step` checks the others against the log.
 
 use bytes::{BufMut, Bytes};
 use raft::eraftpb::{Entry, Message, MessageType};
@@ -30,10 +31,10 @@ const VERSION: u8 = 0;
 pub(super) const HEADER_BYTES: usize = 57;
 /// An upper bound for the size of a message without its entries or chunk data.
 pub(super) const MESSAGE_OVERHEAD_BYTES: usize = 128;
-/// The maximum size of the entries in an append that has more than one.
+/// The maximum total size of the entries in an append. An append with a single entry can exceed it.
 pub(super) const MAX_APPEND_BYTES: usize = 1 << 20;
-/// The number of empty entries that fit in an append, plus one, because the `raft` crate may add an entry that it has
-/// not passed to storage yet.
+/// The most entries that a valid append can have. This is the number of empty entries that fit in `MAX_APPEND_BYTES`,
+/// plus one, because the `raft` crate can add an entry that it has not passed to storage yet.
 const MAX_ENTRIES_PER_MESSAGE: usize = MAX_APPEND_BYTES / ENTRY_OVERHEAD_BYTES + 1;
 /// The limits on received indexes and terms are low enough that incrementing them cannot overflow.
 const MAX_INDEX: u64 = 1 << 62;

@@ -38,8 +38,8 @@ use crate::types::{LeaderEpoch, NodeId, Offset};
 /// outputs.
 ///
 /// - **Creation.** The quorum forms only when all initial voters are running, so that their directory ids can be
-///   recorded. At most one may have a log from a [`SingleNodeQuorum`](super::SingleNodeQuorum), which the others
-///   then copy.
+///   recorded. At most one of them is allowed to have a log from a [`SingleNodeQuorum`](super::SingleNodeQuorum). The
+///   others then copy that log.
 /// - **Elections.** A leader sends five heartbeats per election timeout. A voter that misses them for 1 to 1.5 timeouts
 ///   starts an election, but only if a majority would vote for it (pre-vote, KIP-996). A leader that cannot reach a
 ///   majority steps down within two timeouts. A leader that resigns hands over without waiting for a timeout.
@@ -50,8 +50,8 @@ use crate::types::{LeaderEpoch, NodeId, Offset};
 ///
 /// # Dependencies
 ///
-/// Elections and log replication are implemented by version 0.7 of the [`raft`](https://docs.rs/raft) crate. Its types
-/// appear neither in this API, nor on disk, nor in messages. It has these costs:
+/// Elections and log replication are implemented by version 0.7 of the [`raft`](https://docs.rs/raft) crate. That
+/// crate's types appear neither in this API, nor on disk, nor in messages. The dependency has these costs:
 ///
 /// - It adds about 34 crates to the build, and its last release was in March 2023.
 /// - Its build script runs `protoc`. A copy is bundled for Linux. On Apple silicon, version 3.x must be installed.

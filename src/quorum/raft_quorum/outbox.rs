@@ -10,7 +10,7 @@ use bytes::Bytes;
 use crate::quorum::{Entry, EntryId, HardState, Output, Persist, PersistSeq, RaftLog, VoterSet};
 use crate::types::{LeaderEpoch, NodeId, Offset};
 
-/// Messages are dropped while this many outputs wait for a sync.
+/// New messages are dropped while this many outputs are waiting for a sync. Raft retransmits them.
 const MAX_WAITING: usize = 4096;
 
 /// The state that the quorum announces to the node.

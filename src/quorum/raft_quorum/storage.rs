@@ -25,7 +25,7 @@ impl raft::Storage for LogStore {
         let stored = self.log.hard_state();
         let mut state = RaftState::default();
         state.hard_state.term = to_term(stored.epoch);
-        // The stored vote lacks the directory id, so the candidate's Raft id cannot be rebuilt. Use an even
+        // The stored vote lacks the directory id, so the candidate's Raft id cannot be rebuilt. Use an even number as a
         // placeholder. Real members have odd ids (see `to_raft_id`), so no candidate matches it, and this node grants
         // no further vote in the stored term.
         state.hard_state.vote = stored.vote.map_or(raft::INVALID_ID, |node| (u64::from(node.0) << 32) | 2);

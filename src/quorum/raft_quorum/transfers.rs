@@ -1,4 +1,5 @@
-//! Sends snapshots and large entries in chunks. The leader has one unacknowledged chunk per member.
+//! Sends snapshots and large entries in chunks. The leader sends a member the next chunk only after the previous one is
+//! acknowledged.
 
 use std::collections::BTreeMap;
 
@@ -52,7 +53,9 @@ impl OutgoingTransfers {
         chunk
     }
 
-    /// Returns the next chunk if the recipient has made progress. The position decreases if the recipient restarts.
+    /// Records that the recipient has the bytes before `position`, and returns the next chunk if that is progress. A
+    /// recipient that has restarted reports a lower position. The transfer then resumes from there after a heartbeat
+    /// interval.
     pub(super) fn on_response(&mut self, from: ReplicaKey, id: u64, position: usize) -> Option<Chunk> {
         let transfer = self.transfers.get_mut(&from).filter(|transfer| transfer.id == id)?;
         if position >= transfer.bytes.len() {

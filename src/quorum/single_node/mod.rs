@@ -130,8 +130,8 @@ impl SingleNodeQuorum {
         self.next_persist().map(Output::Persist)
     }
 
-    /// Returns `true` once the vote is durable. Syncing the vote also makes the entries from before the restart
-    /// durable, because they are in the same log.
+    /// Returns `true` once the vote is durable. Commits wait for the vote because entries from before a restart may be
+    /// unsynced. They are in the same log as the vote, so syncing the vote makes them durable too.
     const fn can_commit(&self) -> bool {
         matches!(self.state, ElectionState::Elected | ElectionState::Leader)
     }

@@ -3,8 +3,8 @@
 //! After the handshake, the connecting node sends frames, each preceded by its length as a big-endian `u32`. A length
 //! of zero is a keep-alive message. The accepting node sends only keep-alive messages, which are single zero bytes.
 //!
-//! A socket operation blocks for at most one keep-alive interval, so one thread can both transfer frames and handle the
-//! keep-alive messages in the opposite direction.
+//! A socket operation blocks for at most one keep-alive interval. The thread that sends or receives the frames can
+//! therefore also handle the keep-alive messages that travel in the opposite direction.
 
 use std::io::{self, BufReader, ErrorKind, IoSlice, Read, Write};
 use std::net::TcpStream;
@@ -16,6 +16,7 @@ use crate::clock::{Clock, MonotonicTime, SystemClock};
 use crate::transport::{Frame, MAX_FRAME_BYTES};
 use crate::types::NodeId;
 
+/// The number of keep-alive intervals in one connection timeout.
 const KEEP_ALIVES_PER_TIMEOUT: u32 = 5;
 const READ_BUFFER_BYTES: usize = 64 << 10;
 /// The most memory that is allocated for a frame before any of its bytes have arrived.
@@ -30,7 +31,7 @@ pub(super) struct Connection {
     tls: Option<super::tls::TlsStream>,
     phase: Phase,
     timeout: Duration,
-    /// The connection fails at this time. Received bytes extend it, except during the handshake.
+    /// The connection fails at this time. Receiving bytes postpones the deadline, except during the handshake.
     deadline: MonotonicTime,
     keep_alive_interval: Duration,
     next_keep_alive: MonotonicTime,
@@ -203,6 +204,7 @@ impl FrameReader {
     /// Waits for the next frame.
     pub(super) fn read(&mut self) -> io::Result<Frame> {
         let mut header = [0; 4];
+        // Skip keep-alive messages, which have a length of zero.
         while header == [0; 4] {
             self.0.read_exact(&mut header)?;
         }

@@ -11,7 +11,8 @@
 //! ```
 //!
 //! Integers are big-endian. A bulk connection carries the frames that transfer records, and a control connection all
-//! others. The nodes exchange their timeouts so that keep-alive messages satisfy the shorter one.
+//! others. The nodes exchange their timeouts so that both send keep-alive messages often enough for the shorter
+//! timeout.
 
 use std::io::{self, IoSlice, Read};
 use std::time::Duration;
@@ -74,6 +75,7 @@ pub(super) fn read_request(connection: &mut Connection, settings: &Settings) -> 
     Ok(Request { from, priority, timeout })
 }
 
+/// Sends the response, which accepts the connection if `error` is `None`, and otherwise rejects it.
 pub(super) fn respond(connection: &mut Connection, settings: &Settings, error: Option<&io::Error>) -> io::Result<()> {
     let reason = error.map(ToString::to_string).unwrap_or_default();
     let len = u8::try_from(reason.len()).unwrap_or(u8::MAX);

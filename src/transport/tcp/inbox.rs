@@ -10,7 +10,8 @@ use crate::sync::{Condvar, Mutex, wait_for};
 use crate::transport::Frame;
 use crate::types::NodeId;
 
-/// After this many control frames in a row, a bulk frame goes first, so that one peer cannot stop all replication.
+/// After this many control frames in a row, a bulk frame goes first, so that a peer that floods this node with control
+/// frames cannot stop all replication.
 const MAX_CONSECUTIVE_CONTROL_FRAMES: usize = 64;
 
 /// Returns control frames before bulk frames, and serves the peers in round-robin order.

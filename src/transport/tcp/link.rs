@@ -103,9 +103,10 @@ impl Shared {
             drop(self.update(|state| (state.socket.take(), std::mem::take(&mut state.queue))));
             self.report(Some(&error.to_string()));
 
-            // Add 0 to 20% at random.
+            // Lengthen the backoff by 0 to 20% at random.
             let jitter = backoff / 100 * u32::try_from(random.below(21)).unwrap_or(0);
-            // The initial backoff is never skipped, so that a peer cannot cause a busy loop.
+            // Always wait for `initial_backoff`. `skip_backoff` cancels only the rest of the wait, so that a peer
+            // cannot cause a busy loop.
             drop(self.wait(initial_backoff, |_| false));
             let remaining = backoff.saturating_add(jitter).saturating_sub(initial_backoff);
             self.wait(remaining, |state| state.should_skip_backoff).should_skip_backoff = false;
@@ -113,7 +114,7 @@ impl Shared {
         }
     }
 
-    /// Tries each address of the peer's host name. The error has the reason for every address.
+    /// Tries each address that the peer's host name resolves to. If all fail, the error lists the reason for each.
     fn connect(&self) -> io::Result<FrameWriter> {
         let mut errors = Vec::new();
         for address in self.address.to_socket_addrs().map_err(with_context("cannot resolve the host name"))? {
@@ -130,7 +131,8 @@ impl Shared {
     fn connect_to(&self, address: SocketAddr) -> io::Result<FrameWriter> {
         self.settings.check_security(address)?;
         let socket = Arc::new(TcpStream::connect_timeout(&address, self.settings.connection_timeout)?);
-        // If nothing listens on a local port, the system can choose it as the source and connect the socket to itself.
+        // If the peer's address is local and nothing listens on it, the system can pick the same port as the source
+        // port. The socket is then connected to itself, which counts as a refused connection.
         let is_own_socket = socket.local_addr()? == address;
         let mut state = self.state.lock();
         if is_own_socket || state.is_closed {

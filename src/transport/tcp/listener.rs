@@ -23,7 +23,9 @@ use crate::trace;
 const MAX_HANDSHAKES: usize = 64;
 /// The pause after running out of file descriptors or threads.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(20);
+/// The longest time that `close` spends on each of its steps: waking the accepting thread, and waiting for it to stop.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The minimum time between log messages about rejected connections.
 const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(super) struct Listener {
@@ -87,7 +89,7 @@ impl Listener {
 
     /// Stops the threads. Call [`Peers::close`] first, which closes the established connections.
     pub(super) fn close(&self) {
-        // The only portable way to interrupt `accept` is to connect.
+        // Connect to the listener, because that is the only portable way to interrupt `accept`.
         let _connection = (!self.shared.is_closed.swap(true, Ordering::AcqRel)).then(|| {
             let mut address = self.address;
             if address.ip().is_unspecified() {

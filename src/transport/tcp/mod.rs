@@ -7,7 +7,8 @@
 //! send ──► Link (queue, thread) ──► Connection ──► Listener (thread per connection) ──► Inbox ──► recv
 //! ```
 //!
-//! The lock of [`Peers`] is acquired first. No other locks are nested, and none is held during blocking I/O.
+//! Lock order: other locks can be acquired while the lock of [`Peers`] is held, but never the reverse. No other locks
+//! are nested, and no lock is held during blocking I/O.
 
 mod connection;
 mod handshake;
@@ -45,8 +46,8 @@ pub use tls::TlsConfig;
 /// [Bulk frames](Frame::is_bulk) have their own connections and queues, so records do not delay heartbeats. Each peer
 /// takes four connections and four threads. See the [deployment guide](crate::guide::deployment).
 ///
-/// Pass an [`Arc`] to [`LogBuilder::cluster`](crate::LogBuilder::cluster) to keep access to [`Self::status`] and
-/// [`Self::set_peer`]. Closing the log closes the transport and frees its port.
+/// Wrap the transport in an [`Arc`] before passing it to [`LogBuilder::cluster`](crate::LogBuilder::cluster) to keep
+/// access to [`Self::status`] and [`Self::set_peer`]. Closing the log closes the transport and frees its port.
 ///
 /// # Examples
 ///
@@ -143,8 +144,8 @@ impl TcpTransportBuilder {
     /// Adds a peer that listens on `address`, given as `host:port`. A host name is resolved on every connection
     /// attempt.
     ///
-    /// Every node needs every other node as a peer, and rejects connections from nodes that are not its peers. The
-    /// node's own id is ignored, so all nodes can use the same list.
+    /// Every node needs every other node as a peer, and rejects connections from nodes that are not its peers. A peer
+    /// with the node's own id is ignored, so all nodes can use the same list.
     pub fn peer(mut self, node: NodeId, address: impl fmt::Display) -> Self {
         self.peers.insert(node, address.to_string());
         self

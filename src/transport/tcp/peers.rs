@@ -110,8 +110,9 @@ impl Peers {
             return Err(io::Error::other(format!("node {from} is not a peer of node {node}; add it with set_peer")));
         };
         let incoming = &mut peer.incoming[priority as usize];
-        // Keep the newest connection. After a stall, the listener accepts the peer's abandoned connections together
-        // with its current one, and their handshakes can finish in any order.
+        // Keep the newest connection. If this node stalls, the peer times out and reconnects. The listener later
+        // accepts the peer's abandoned connections together with its current one, and their handshakes can finish in
+        // any order.
         if incoming.as_ref().is_ok_and(|current| current.connection_id > connection_id) {
             return Err(io::Error::other(format!("node {from} has a newer connection")));
         }

@@ -17,8 +17,8 @@ use crate::types::NodeId;
 /// The certificates and private key of one node, for [`TcpTransportBuilder::tls`](super::TcpTransportBuilder::tls).
 ///
 /// Connections use TLS 1.3. The certificate of node 7 must have the DNS name `taffrail-node-7` as a subject alternative
-/// name, and be valid for both server and client authentication. Both ends of a connection check this name. It is never
-/// resolved, and host names are not checked, so a node can move without a new certificate.
+/// name, and be valid for both server and client authentication. Both ends of a connection check this name. The name is
+/// never looked up in DNS, and the peers' host names are not checked, so a node can move without a new certificate.
 ///
 /// Use a separate certificate authority (CA) for each cluster. The [deployment guide](crate::guide::deployment#tls)
 /// shows how to create the files.
@@ -110,8 +110,8 @@ impl fmt::Debug for TlsConfig {
 
 /// A TLS session on a socket. Reading also advances the TLS handshake.
 ///
-/// Unlike `rustls::Stream`, a read succeeds while writes are blocked, and reads from the socket at most once. This lets
-/// the caller enforce a deadline against a peer that sends one byte at a time.
+/// Unlike `rustls::Stream`, a read succeeds even while writes are blocked. Each call to `read` also reads from the
+/// socket at most once, which lets the caller enforce a deadline against a peer that sends one byte at a time.
 pub(super) struct TlsStream {
     session: rustls::Connection,
     socket: Arc<TcpStream>,
