@@ -28,8 +28,9 @@
 //!  partitions = [uuid topic id, [i32] partition indexes]
 //! ```
 //!
-//! `string?` is a nullable string. Records of unknown types are skipped and stay in the log. For types 2 and 4, only
-//! tombstones are decoded ([`UnusedRecord`]); they are written when the group is deleted.
+//! `string?` is a nullable string. Records of unknown types are skipped and stay in the log. The coordinator does not
+//! use types 2 and 4 ([`UnusedRecord`]), so it decodes only their tombstones. It writes such a tombstone when it
+//! deletes a group, in case Kafka wrote the record.
 //!
 //! Decoded offsets, epochs and partition indexes are never negative. An unknown assignor decodes as `None`, and a
 //! negative timeout as zero. A decoded partition is never both assigned and pending revocation.
@@ -64,6 +65,7 @@ const EXPIRING_OFFSET_VERSION: i16 = 1;
 const FLEXIBLE_OFFSET_VERSION: i16 = 4;
 const TOPIC_ID_TAG: u32 = 0;
 const GROUP_RECORD_VERSION: i16 = 0;
+/// The member epoch that Kafka stores for a static member that has left temporarily.
 const STATIC_LEAVE_EPOCH: i32 = -2;
 
 pub(super) fn encode(event: &Event) -> CoordinatorRecord {

@@ -102,7 +102,7 @@ fn commit_events(
     offsets: Vec<(TopicPartition, OffsetAndMetadata)>,
 ) -> Vec<Event> {
     let event = |(partition, offset): (TopicPartition, OffsetAndMetadata)| {
-        // A negative leader epoch decodes as `None`, so normalize it to match the replayed state.
+        // A negative leader epoch decodes as `None`. Store `None` now, so that the state is the same after a replay.
         let leader_epoch = offset.leader_epoch.filter(|epoch| epoch.0 >= 0);
         let offset = OffsetAndMetadata { leader_epoch, ..offset };
         let topic_id = state.topic_id(&partition.topic);
@@ -113,7 +113,8 @@ fn commit_events(
     offsets.into_iter().map(event).collect()
 }
 
-/// Checks that the committer is a member at its current epoch, or a non-member of an empty group.
+/// Checks that the committer is a member at its current epoch. A commit without a member identity is accepted only if
+/// the group has no members.
 fn check_committer(group: &str, entry: Option<&GroupEntry>, identity: Option<&MemberIdentity>) -> Result<()> {
     let Some(identity) = identity else {
         let has_members = entry.is_some_and(|entry| entry.consumer_group.has_members());
@@ -143,7 +144,7 @@ fn check_committer(group: &str, entry: Option<&GroupEntry>, identity: Option<&Me
     }
 }
 
-/// Checks that `offsets` can be stored in one batch.
+/// Checks that each entry of `offsets` is valid, and that all of them fit in one batch.
 pub(crate) fn check_offsets(group: &str, offsets: &[(TopicPartition, OffsetAndMetadata)]) -> Result<()> {
     let mut bytes = 0_usize;
     for (partition, offset) in offsets {

@@ -17,6 +17,7 @@ pub(super) struct ConsumerGroup {
     epoch: Option<Epoch>,
     /// Time of the last epoch bump. For an empty group, this is when the last member left.
     epoch_timestamp: Option<Timestamp>,
+    /// The group epoch that the target assignment was computed for.
     target_epoch: Option<Epoch>,
     members: BTreeMap<String, ConsumerGroupMember>,
     /// Maps each instance id to the member id of its owner. If several members have the same instance id, the owner is
@@ -155,7 +156,8 @@ impl ConsumerGroup {
         current.reconcile(target, owned, |candidates| self.free_partitions(member_id, candidates))
     }
 
-    /// Returns the tombstones that delete the group, excluding those for its members and offsets.
+    /// Returns the tombstones that delete the group, excluding those for its members and offsets. A group without epoch
+    /// records may be a classic group that Kafka wrote, so it gets the tombstone for that record type.
     pub(super) fn tombstones(&self, group: &str) -> Vec<Event> {
         let group = || group.to_owned();
         if self.epoch().is_none() && self.target_epoch().is_none() {

@@ -33,7 +33,8 @@ pub(super) fn decide(state: &mut GroupCoordinatorShard, now: ClockReading, comma
     }
 }
 
-/// Installs `config` and restarts the sessions of members that have sent no heartbeat since the coordinator was loaded.
+/// Installs `config`. Members that have sent no heartbeat since the coordinator was loaded have not been granted a
+/// session timeout yet, so their sessions restart with the configured timeout.
 fn configure(state: &mut GroupCoordinatorShard, config: GroupConfig) {
     state.transient.config = config;
     let member_timers = state.transient.timers.values_mut().flat_map(|member_timers| member_timers.values_mut());

@@ -9,9 +9,9 @@
 //! In all three cases an explicit expire timestamp, set by an old client, overrides the retention period. Nothing
 //! expires while the group is rebalancing or has pending transactional offsets.
 //!
-//! An offset expires only if the coordinator has been running for the whole retention period. The log does not record
-//! when a coordinator was available, so any time before it was loaded may have been downtime, during which no consumer
-//! could join.
+//! Downtime must not count towards the retention period, because no consumer can join during it. The log does not
+//! record downtime, so an offset expires only if the coordinator has been running for a whole retention period since it
+//! was loaded.
 
 use super::commits::offset_tombstone;
 use super::offsets::OffsetCommit;
@@ -36,7 +36,7 @@ pub(super) fn expire(state: &mut GroupCoordinatorShard, now: ClockReading) -> Ve
         }
     }
     state.transient.resolver = resolver;
-    state.schedule_expiry(now, events.len() <= MAX_RECORDS_PER_COMMAND);
+    state.schedule_expiry(now, /* is_done */ events.len() <= MAX_RECORDS_PER_COMMAND);
     events.truncate(MAX_RECORDS_PER_COMMAND);
     events
 }

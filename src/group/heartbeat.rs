@@ -186,8 +186,9 @@ fn keep_alive(
     if has_changed {
         check_details(&details)?;
     }
-    // Trust the owned partitions only if the member has had a response from this incarnation, that is, since the
-    // coordinator was last loaded. Any other heartbeat may be stale.
+    // Sequence numbers are lost when the coordinator is reloaded, so a heartbeat from before the reload cannot be
+    // recognized as stale. Therefore trust the reported partitions only if the member has had a response from this
+    // incarnation, that is, since the last load.
     let owned = (report.last_incarnation == Some(state.transient.incarnation)).then_some(&report.owned);
     if missed_epoch_bump || !has_changed && consumer_group.is_target_current() {
         let next_assignment = if missed_epoch_bump { None } else { consumer_group.next_assignment(&member_id, owned) };
@@ -230,8 +231,9 @@ fn keep_alive(
     Ok((staged.into_events(), reply))
 }
 
-/// Validates the member epoch and returns whether the member missed its last epoch bump. Reconciliation pauses until
-/// such a member catches up.
+/// Validates the member epoch. Returns `true` if the member still uses its previous epoch, because it missed the
+/// response with the current one. The caller then skips reconciliation, so that the member cannot fall two epochs
+/// behind.
 fn check_epoch(
     group: &str,
     member_id: &str,
@@ -377,7 +379,8 @@ fn affects_target(old: &MemberDetails, new: &MemberDetails) -> bool {
     old.subscription != new.subscription || old.assignor != new.assignor
 }
 
-/// Reduces `details` to what the member record stores: whole milliseconds and no session timeout.
+/// Reduces `details` to what the member record stores: rounds the rebalance timeout down to whole milliseconds, and
+/// drops the session timeout.
 fn to_persisted(details: MemberDetails) -> MemberDetails {
     let millis = u64::try_from(details.rebalance_timeout.as_millis()).unwrap_or(u64::MAX);
     MemberDetails { session_timeout: None, rebalance_timeout: Duration::from_millis(millis), ..details }
@@ -396,7 +399,7 @@ impl TransientState {
         self.timers.get(group)?.get(member_id)
     }
 
-    /// Renews the member's session. Must not be called for a heartbeat whose sequence number is not the highest so far.
+    /// Renews the member's session. Call this only for the heartbeat with the member's highest sequence number so far.
     fn renew_session(&mut self, group: &str, member_id: &str, report: &MemberReport, session_timeout: Duration) {
         let group_timers = self.timers.entry(group.to_owned()).or_default();
         let previous = group_timers.get(member_id);

@@ -14,8 +14,8 @@
 //! Independently of the consumer's polls, the node calls [`MemberStateMachine::poll_heartbeat`] at
 //! [`MemberStateMachine::deadline`], sends the request, and passes the result to
 //! [`MemberStateMachine::handle_response`]. An unanswered heartbeat is retried with a new sequence number, and
-//! responses to earlier ones are ignored. Retries back off, because otherwise every response slower than the heartbeat
-//! interval would be ignored.
+//! responses to earlier heartbeats are ignored. Retries back off: at a fixed interval, a response that takes longer
+//! than the interval would always arrive after the next retry and be ignored.
 //!
 //! The consumer calls [`MemberStateMachine::on_poll`] at the start of each poll, applies the returned changes, and
 //! reads only from [`MemberStateMachine::readable`]. [`MemberStateMachine::pending_changes`] announces revocations, so
@@ -51,7 +51,8 @@ const INITIAL_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay before the next heartbeat after a retriable error.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Maximum number of times that the response timeout is doubled.
+/// Maximum number of times that the wait for a response doubles. The wait starts at one heartbeat interval, and doubles
+/// with each retry.
 const MAX_BACKOFF_EXPONENT: u32 = 10;
 
 /// Configuration of a [`MemberStateMachine`].
@@ -101,7 +102,7 @@ pub(crate) struct MemberStateMachine {
     retries: u32,
     /// The partitions that the consumer owns as of its last poll.
     owned: PartitionSet,
-    /// The assignment from the latest response.
+    /// The assignment from the latest response. Polls bring `owned` in line with it.
     offered: PartitionSet,
     /// Caches `owned != offered`.
     has_pending_changes: bool,
@@ -272,8 +273,8 @@ impl MemberStateMachine {
         AssignmentChanges { lost: self.lost.clone(), ..self.assignment_diff(now) }
     }
 
-    /// Returns the partitions owned as of the last poll, or `None` if they may have been reassigned or a loss has not
-    /// been reported to the consumer yet.
+    /// Returns the partitions owned as of the last poll. Returns `None` if the member has no valid lease, because the
+    /// partitions may have been reassigned. Also returns `None` until a poll has reported any lost partitions.
     pub(crate) fn readable(&self, now: MonotonicTime) -> Option<&PartitionSet> {
         (self.has_valid_lease(now) && self.lost.is_empty()).then_some(&self.owned)
     }
@@ -292,8 +293,8 @@ impl MemberStateMachine {
 
     /// Returns why the group does not accept `member_id`, which is the current id or an earlier one.
     ///
-    /// The coordinator does not remember why it removed a member, so the cause is inferred from the lease that expired
-    /// first.
+    /// The coordinator does not remember why it removed a member, so the cause is inferred from which expired first:
+    /// the session timeout or the time allowed for a revocation.
     pub(crate) fn diagnose(&self, now: MonotonicTime, member_id: &str) -> MembershipProblem {
         if member_id != self.id || !matches!(self.state, State::Joined(_)) {
             return self.last_problem;
@@ -341,7 +342,8 @@ impl MemberStateMachine {
         self.pending_leave.take()
     }
 
-    /// Returns when to call [`Self::poll_heartbeat`] next, or `None` if only the consumer can make progress.
+    /// Returns when to call [`Self::poll_heartbeat`] next, or `None` if the member is stale, failed or closed and has
+    /// nothing to send.
     pub(crate) fn deadline(&self) -> Option<MonotonicTime> {
         match self.state {
             _ if self.pending_leave.is_some() => Some(MonotonicTime::default()),
@@ -412,7 +414,8 @@ impl MemberStateMachine {
         self.next_heartbeat = expedited.map_or(sent_at.after(self.heartbeat_interval), |deadline| {
             deadline.min(sent_at.after(self.heartbeat_interval))
         });
-        // Partitions that were offered but never acquired can be released without a poll.
+        // The heartbeat may have reported partitions that the consumer never acquired and that are no longer assigned.
+        // Releasing those needs no poll, so send the next heartbeat immediately.
         if !reported.is_subset(&self.owned.union(&self.offered)) {
             self.next_heartbeat = now;
         }

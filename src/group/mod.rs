@@ -7,7 +7,8 @@
 //! # Epochs
 //!
 //! The group epoch increases when the members, subscriptions or subscribed topics change. A target assignment is
-//! computed for one group epoch. A member's epoch is that of the target it has been reconciled to.
+//! computed for one group epoch. A member's epoch is that of the target it has been reconciled to. During
+//! reconciliation, a member moves through these phases:
 //!
 //! ```text
 //!  Stable ── nothing to revoke, all partitions free ──► Stable, at the target epoch
@@ -17,8 +18,9 @@
 //!
 //! # Exclusive ownership
 //!
-//! A partition is assigned only if no member has it assigned or pending revocation. A partition is released when its
-//! member's heartbeats stop reporting it, or when that member leaves or exceeds the session or rebalance timeout.
+//! A partition is given to a member only if no other member has it assigned or pending revocation. A partition is
+//! released when its member's heartbeats stop reporting it, or when that member leaves or exceeds the session or
+//! rebalance timeout.
 //!
 //! The network can delay, duplicate and reorder heartbeats, and the coordinator can be reloaded. Each reload starts a
 //! new `Incarnation`. To rule out stale heartbeats, a heartbeat releases partitions only if two conditions hold: its
@@ -41,9 +43,9 @@
 //! # Static membership
 //!
 //! Members with an instance id keep their partitions across a restart. [`HeartbeatIntent::LeaveTemporarily`] reserves
-//! the assignment for one session timeout, and the next member to join with that instance id takes it over. If the
-//! previous member is still active, it is fenced and the new member takes over its target assignment. The partitions
-//! move once the fenced member leaves or its session expires.
+//! the assignment for one session timeout, and the next member to join with that instance id takes the assignment over.
+//! If the previous member has not left, it is fenced and the new member takes over only its target assignment. The
+//! partitions move once the fenced member leaves or its session expires.
 //!
 //! # Offsets
 //!
@@ -52,9 +54,9 @@
 //! rebalance, or while the group has pending transactional offsets.
 //!
 //! In a cluster, a coordinator can miss the deletion of a topic. Each offset therefore stores its topic id, and is
-//! ignored and deleted if the topic now has another id. A coordinator's metadata is never older than that of the
-//! coordinators before it, so an unknown topic id cannot belong to a topic that is too new for the coordinator to know.
-//! It belongs to a deleted topic.
+//! ignored and deleted if the topic now has another id. A stored topic id that the coordinator does not know always
+//! belongs to a deleted topic, never to a new one, because a coordinator's metadata is never older than that of the
+//! coordinators before it.
 //!
 //! Classic group records (key type 2) and unknown records are skipped and stay in the log. A classic group therefore
 //! has offsets but no members.
@@ -233,7 +235,8 @@ pub(crate) enum Event {
     TargetAssignment { group: String, member_id: String, partitions: Option<PartitionSet> },
     /// A member's current assignment (key type 8).
     CurrentAssignment { group: String, member_id: String, current: Option<CurrentAssignment> },
-    /// A tombstone for a record that Kafka may have written (key types 2 and 4).
+    /// A tombstone for a record that this coordinator never writes, but that Kafka may have written (key types 2 and
+    /// 4).
     UnusedRecordTombstone { group: String, record_type: UnusedRecord },
 }
 
@@ -261,8 +264,8 @@ impl StateMachine for GroupCoordinatorShard {
 
     fn decide(&mut self, now: ClockReading, command: Command) -> Decision<Event, Result<Reply>> {
         self.transient.clock.step(now.monotonic);
-        // If the wall clock has jumped, the true time is uncertain. Expire by the earliest possible time and stamp
-        // commits with the latest, so that no offset expires early.
+        // If the wall clock has jumped, the true time is uncertain. Use the earliest possible time to check for expiry,
+        // and the latest possible time as the commit timestamp, so that no offset expires early.
         let bounds = self.transient.jump_detector.observe(now);
         let wall = if matches!(command, Command::Expire) { bounds.earliest } else { bounds.latest };
         let now = ClockReading { wall, ..now };

@@ -1,7 +1,7 @@
 //! A group's committed offsets and pending transactional offsets.
 //!
-//! A transactional offset takes effect when its transaction commits, unless the committed offset was written later in
-//! the log. It is discarded if the transaction aborts.
+//! A transactional offset takes effect when its transaction commits, unless the partition already has a committed
+//! offset whose record comes later in the log. If the transaction aborts, its offsets are discarded.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,9 +25,11 @@ pub(crate) struct OffsetAndMetadata {
 pub(crate) struct OffsetCommit {
     pub(crate) value: OffsetAndMetadata,
     pub(crate) commit_timestamp: Timestamp,
-    /// An explicit expiry time set by an old client. The record version that stores it has no leader epoch.
+    /// An explicit expiry time set by an old Kafka client. An offset with this field has no leader epoch, because no
+    /// record version stores both.
     pub(crate) expire_timestamp: Option<Timestamp>,
-    /// The id of the topic at the time of the commit. Only a cluster uses it.
+    /// The id of the topic at the time of the commit. Only clusters use this field, to recognize offsets of a topic
+    /// that was deleted and recreated.
     pub(crate) topic_id: Option<TopicId>,
 }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::types::TopicId;
 
-/// A set of partitions. No topic maps to an empty set.
+/// A set of partitions. A topic is in the map only if it has at least one partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PartitionSet(BTreeMap<TopicId, BTreeSet<u32>>);
 

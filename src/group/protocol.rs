@@ -77,8 +77,8 @@ pub(crate) struct MemberDetails {
     pub(crate) session_timeout: Option<Duration>,
 }
 
-/// Selects the named topics, which need not exist yet, and all non-internal topics whose entire name matches the
-/// pattern.
+/// The topics that a member subscribes to: those named in `topics`, which need not exist yet, and all non-internal
+/// topics whose entire name matches `pattern`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Subscription {
     pub(crate) topics: BTreeSet<String>,
@@ -102,7 +102,7 @@ pub enum Assignor {
     /// Assigns each topic separately, in ranges.
     ///
     /// If topics have always had the same partition count and subscribers, partitions with the same index go to the
-    /// same member. That member can then join the topics by key.
+    /// same member. That member can then join the records of these topics by key.
     Range,
 }
 
@@ -165,8 +165,8 @@ pub struct TransactionOffsets {
     pub(crate) member: Option<MemberIdentity>,
     /// `None` if the consumer has not joined a group.
     pub(crate) owner: Option<Arc<dyn OffsetsOwner>>,
-    /// Set if the consumer knows that it is not a group member. The error gives the reason, which the coordinator's
-    /// rejection does not include.
+    /// Set if the consumer knows that it is not a group member. The coordinator rejects such a commit without saying
+    /// why the member was removed, so this error supplies the reason.
     pub(crate) membership_error: Option<Error>,
     pub(crate) offsets: Vec<(TopicPartition, OffsetAndMetadata)>,
     /// The topic id of each entry in `offsets`.
@@ -180,8 +180,9 @@ pub struct TransactionOffsets {
 
 /// The group member from which [`TransactionOffsets`] were taken.
 ///
-/// Every rebalance advances the epochs of all members. If a member keeps its partitions, its transaction need not
-/// abort: the offset commit is retried with the new member epoch.
+/// Every rebalance advances the epochs of all members, so the coordinator rejects offsets that were taken before it. If
+/// the member has kept its partitions, the transaction need not abort: this trait supplies the new member epoch, with
+/// which the offset commit is retried.
 pub(crate) trait OffsetsOwner: Send + Sync + fmt::Debug {
     /// Waits until the member has a newer identity than `stale`, and returns it. Returns `None` if there is none by
     /// `deadline`, or if the member has released a partition since the offsets were taken.

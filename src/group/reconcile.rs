@@ -1,7 +1,7 @@
 //! Reconciles a member to its target assignment one step at a time, like Kafka's `CurrentAssignmentBuilder`.
 //!
-//! - If the member owns partitions outside its target, it becomes `Unrevoked` and keeps its epoch. It receives nothing
-//!   until it has revoked all of them.
+//! - If the member owns partitions outside its target, it becomes `Unrevoked` and keeps its epoch. It receives no new
+//!   partitions until it has revoked all those outside its target.
 //! - Otherwise it moves to the target epoch and receives the target partitions that are free. It becomes `Unreleased`
 //!   if other members still hold some, and `Stable` if not.
 
@@ -81,7 +81,8 @@ impl CurrentAssignment {
         let owns_any = |partitions: &PartitionSet| {
             !partitions.is_empty() && owned.is_none_or(|owned| owned.intersects(partitions))
         };
-        // A stable member at the target epoch can differ from its target only if records are corrupt.
+        // Nothing changes if the member has reached its target, or has yet to finish a revocation. The partitions are
+        // compared as well as the epoch, because corrupt records can make them differ from the target.
         if self.is_reconciled_to(target.epoch) && self.assigned == *target.partitions || owns_any(&self.revoking) {
             return None;
         }

@@ -34,7 +34,8 @@ impl StagedGroup {
         self.events.push(event);
     }
 
-    /// Applies `event` to the copy without recording it. A later event for the same key must follow.
+    /// Applies `event` to the copy without adding it to the staged events. The caller must later push an event with the
+    /// same record key, so that the log matches the copy.
     pub(super) fn apply_unrecorded(&mut self, event: &Event) {
         // The event has no offset yet. `Offset::MAX` orders it after all existing records.
         self.consumer_group.apply(Offset::MAX, Some(self.timestamp), event);

@@ -54,9 +54,10 @@ pub(super) struct TransientState {
     pub(super) uses_topic_ids: bool,
     /// Deleted topics whose offsets have yet to be removed.
     pub(super) deleted_topics: BTreeSet<String>,
-    /// Whether the groups still need to be checked against the topic metadata.
+    /// Whether a sweep is unfinished. A sweep updates the groups and their offsets after a change of the topic
+    /// metadata.
     pub(super) needs_sweep: bool,
-    /// Groups whose membership or assignments changed.
+    /// Groups whose membership or assignments changed since the last call to `take_changed_groups`.
     changed_groups: BTreeSet<String>,
     /// Time of the next check for expired members.
     pub(super) next_tick: MonotonicTime,

@@ -34,8 +34,9 @@ pub(super) fn update_topics(
             removed.map(|(name, _)| name.clone()).collect()
         }
     };
-    // An unfinished sweep may still list a topic that has since been recreated. Drop such a topic from the list if its
-    // old offsets are gone, so that the sweep does not delete offsets committed for the new topic.
+    // An unfinished sweep may have left a topic in `deleted_topics` that has since been recreated. Drop such a topic
+    // from `deleted_topics` if its old offsets are gone, so that the sweep does not delete offsets committed for the
+    // new topic.
     let mut unfinished = std::mem::take(&mut state.transient.deleted_topics);
     unfinished.retain(|name| !topics.0.contains_key(name) || state.has_offsets_for_topic(name));
     state.transient.deleted_topics.extend(unfinished.into_iter().chain(deleted));
@@ -60,7 +61,8 @@ pub(super) fn tick(state: &mut GroupCoordinatorShard, now: ClockReading) -> Vec<
     let mut events = remove_expired_members(state, now.wall);
     let budget = MAX_RECORDS_PER_COMMAND.saturating_sub(events.len());
     if state.transient.needs_sweep {
-        // Member removals must be applied before the sweep inspects the groups.
+        // The sweep must see the groups without the removed members. The removals are not applied yet, so if there are
+        // any, the sweep waits for the next tick.
         if events.is_empty() {
             events.extend(sweep(state, now.wall, budget));
         }
@@ -88,15 +90,15 @@ fn remove_expired_members(state: &mut GroupCoordinatorShard, timestamp: Timestam
             continue;
         }
         let mut staged = StagedGroup::new(group, state.group(group).map(|group| &group.consumer_group), timestamp);
-        let mut has_changed = false;
+        let mut needs_rebalance = false;
         for member_id in expired {
             if staged.consumer_group.member(&member_id).is_some() {
-                has_changed |= !staged.consumer_group.is_replaced(&member_id);
+                needs_rebalance |= !staged.consumer_group.is_replaced(&member_id);
                 staged.remove_member(&member_id);
             }
             removed.push((group.clone(), member_id));
         }
-        if has_changed {
+        if needs_rebalance {
             staged.bump_group_epoch();
         }
         events.extend(staged.into_events());

@@ -31,7 +31,7 @@ pub(crate) struct AssignableTopic {
     pub(crate) partitions: u32,
     /// The replica racks of each partition. May be empty or incomplete if racks are unknown.
     pub(crate) racks: Vec<BTreeSet<String>>,
-    /// Internal topics never match a pattern.
+    /// Whether this is an internal topic. Internal topics never match a pattern.
     pub(crate) is_internal: bool,
 }
 

@@ -27,7 +27,8 @@ pub(super) fn check_name(name: &str, empty_reason: &'static str, too_long_reason
     }
 }
 
-/// Validates a member's details, except for the session timeout, which the coordinator may shorten.
+/// Validates a member's details, except for the session timeout. That is validated separately, after the coordinator
+/// has capped it.
 pub(crate) fn check_details(details: &MemberDetails) -> Result<()> {
     let MemberDetails { instance_id, rack, client_id, client_host, subscription, .. } = details;
     let too_long_reason = "instance id, rack, client id and client host must not exceed 32,767 bytes";

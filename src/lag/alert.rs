@@ -12,9 +12,11 @@ use crate::types::{Offset, TopicPartition};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum RetentionMargin {
-    /// A fraction of the topic's retention time or retention size, whichever is reached first. With
-    /// `Retention::hold_for_groups`, the size of the held records must also be within this fraction of the hold's byte
-    /// limit.
+    /// A fraction of the topic's retention time or retention size, whichever is reached first. For example, 0.25 raises
+    /// the alert when a quarter of either limit is left.
+    ///
+    /// If `Retention::hold_for_groups` keeps the unread records past these limits, the alert also waits until at most
+    /// this fraction of the hold's byte limit is left.
     Fraction(Ratio),
     /// A fixed time before the next unread record can be deleted.
     Duration(Duration),
@@ -81,8 +83,8 @@ pub enum LagAlert {
         /// The reason the offset is invalid.
         reason: InvalidOffset,
     },
-    /// One partition has received a disproportionate share of its topic's records for a full window, for example
-    /// because of a hot key.
+    /// One partition has received a disproportionate share of its topic's records for the monitor's full averaging
+    /// window, for example because of a hot key.
     ///
     /// Not raised again until the condition has cleared.
     #[non_exhaustive]
@@ -182,7 +184,7 @@ impl fmt::Display for LagAlert {
     }
 }
 
-/// Formats a duration of a minute or more in its two largest units.
+/// Formats a duration in its two largest units, such as `3 h 20 min`. Durations below a minute use the `Debug` format.
 struct HumanDuration(Duration);
 
 impl fmt::Display for HumanDuration {

@@ -4,7 +4,8 @@
 //! configured warning threshold (`RetentionMargin`): a group with less headroom than that is inside the margin.
 //!
 //! `NearRetentionLimit` is raised only when a group enters the margin in a partition that has no active alert.
-//! `UnreadRecordsDeleted` and `InvalidOffset` are raised on entry from any other state. Recovery raises no alert.
+//! `UnreadRecordsDeleted` and `InvalidOffset` are raised whenever their condition begins, even if another alert is
+//! active. Recovery raises no alert.
 //!
 //! Retention deletes whole segments, so the headroom changes in steps and a group that is catching up may cross the
 //! margin repeatedly. To avoid flapping, the alert clears only when the headroom exceeds the margin by 25%.
@@ -42,7 +43,8 @@ pub(super) struct AlertTracker {
 impl AlertTracker {
     /// Updates the partition's state and returns an alert if the change calls for one.
     ///
-    /// A partition without a committed offset never alerts, because its start offset is up to the consumer.
+    /// A partition without a committed offset never alerts, because the monitor cannot know where the consumer will
+    /// start reading.
     pub(super) fn update(&mut self, group: &str, lag: &PartitionLag, zone: MarginZone) -> Option<LagAlert> {
         let key = (group.to_owned(), lag.partition.clone());
         let previous = self.states.get(&key).copied();

@@ -51,11 +51,12 @@ pub(super) struct LagCheck {
     settings: Arc<MonitorSettings>,
     now: ClockReading,
     topics: sync::Arc<Topics>,
-    /// Omits internal topics, and partitions whose leader is unavailable.
+    /// The statistics from each partition's leader. Omits internal topics, and partitions whose leader is unavailable.
     partitions: BTreeMap<TopicPartition, LeaderStats>,
     /// Produce rates of each topic, indexed by partition.
     rates: BTreeMap<Arc<str>, Vec<Option<Rate>>>,
-    /// Keyed by group. Omits groups whose offsets could not be fetched.
+    /// Each group's committed offsets, and an entry for each offset that its partition's leader could locate. Omits
+    /// groups whose offsets could not be fetched.
     offsets: BTreeMap<String, (CommittedOffsets, Vec<PartitionEntry>)>,
     /// The monitored groups, or `None` if they could not be listed.
     groups: Option<BTreeSet<String>>,
@@ -124,8 +125,9 @@ impl LagCheck {
         )
     }
 
-    /// Queues the [retention losses](MonitorState::seen_losses) that the partition leaders reported, unless they were
-    /// seen before or predate the monitor.
+    /// Adds the [retention losses](MonitorState::seen_losses) that the partition leaders reported to `queue`, from
+    /// which they become `HoldExceeded` alerts. Skips losses that an earlier check has seen, or that happened before
+    /// the monitor started.
     pub(super) fn queue_losses(&self, state: &mut MonitorState, monitor_age: Duration, queue: &RetentionLossQueue) {
         let topic_ids: BTreeSet<_> = self.topics.values().map(|topic| topic.id).collect();
         state.seen_losses.retain(|(topic_id, ..), _| topic_ids.contains(topic_id));

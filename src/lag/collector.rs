@@ -77,8 +77,9 @@ impl<'a> LagTarget<'a> {
     /// Returns the retention limits that apply at `position`.
     fn retention_limits(&self, holds: &HeldGroupOffsets, position: Offset) -> RetentionLimits {
         let hold = holds.min_committed(self.topic, self.partition);
-        // The hold protects the record at `position` if a group with a hold has not consumed it yet. `min_offset` is
-        // `None` if the offset of such a group is unknown, in which case all records are protected.
+        // The hold protects the record at `position` if a group listed in the hold has not consumed the record yet.
+        // `min_offset` is the lowest committed offset of those groups. It is `None` if any of their offsets is unknown,
+        // in which case all records are protected.
         let is_held = hold.is_some_and(|hold| hold.min_offset.is_none_or(|offset| offset <= position));
         RetentionLimits::new(&self.topic.config, self.group, is_held)
     }
@@ -108,7 +109,10 @@ pub(super) async fn fetch_offsets(
     groups: &BTreeSet<String>,
 ) -> Vec<(String, crate::group::CommittedOffsets)> {
     let deadline = node.partitions().deadline(RetryPolicy::BestEffort);
-    let fetches = groups.iter().map(|group| node.groups().fetch_offsets_async(group, None, false, deadline)).collect();
+    let fetches = groups
+        .iter()
+        .map(|group| node.groups().fetch_offsets_async(group, None, /* require_stable */ false, deadline))
+        .collect();
     let results = join_all(fetches).await;
     groups.iter().zip(results).filter_map(|(group, offsets)| Some((group.clone(), offsets.ok()?))).collect()
 }

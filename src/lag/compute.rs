@@ -36,7 +36,8 @@ pub(super) struct RetentionLimits {
 }
 
 impl RetentionLimits {
-    /// Returns the limits for the next unread record of `group`. `is_held` means that another group's hold covers it.
+    /// Returns the limits for the next unread record of `group`. `is_held` means that a retention hold covers that
+    /// record on behalf of some group. If `group` itself is listed in the hold, the record always counts as covered.
     pub(super) fn new(config: &TopicConfig, group: &str, is_held: bool) -> Self {
         let config = config.partition_config();
         if !config.cleanup_policy.deletes() {
@@ -59,6 +60,7 @@ struct Headroom {
 }
 
 impl Headroom {
+    /// Returns whether at most `fraction` of the limit is left, and the limit will be reached at the current rate.
     fn is_within(self, fraction: crate::config::Ratio) -> bool {
         self.time_to_limit.is_some() && !fraction.is_exceeded_by(self.remaining, self.limit)
     }
@@ -106,8 +108,9 @@ impl RetentionHeadroom {
         Self { age, size, hold }
     }
 
-    /// Returns the time until the age or size limit is reached, or until the hold is full if that is later. Returns
-    /// `None` if the record is never deleted at the current produce rate.
+    /// Returns the time until the age or size limit is reached, whichever comes first. If a hold covers the record and
+    /// reaches its byte limit later than that, returns the time until then instead. Returns `None` if the record is
+    /// never deleted at the current produce rate.
     pub(super) fn time_to_deletion(&self) -> Option<Duration> {
         let retention_time =
             [self.age, self.size].into_iter().flatten().filter_map(|headroom| headroom.time_to_limit).min()?;

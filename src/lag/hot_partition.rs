@@ -11,8 +11,10 @@ use crate::types::TopicPartition;
 /// Below this rate a topic counts as idle, because it has too few records to compare its partitions.
 const MIN_RECORDS_PER_SECOND: f64 = 10.0;
 
+/// The state of a partition that is above the threshold.
 #[derive(Clone, Copy, Debug)]
 struct HotState {
+    /// When the partition rose above the threshold.
     since: MonotonicTime,
     is_reported: bool,
 }

@@ -83,7 +83,10 @@ pub struct PartitionLag {
     /// the log end offset, it may be too low by the same amount.
     pub bytes: u64,
     /// The time lag: the current time minus the timestamp of the next unread record. `None` if there is no such record
-    /// or it cannot be read. If more than 16 MiB of aborted records come first, one of them supplies the timestamp.
+    /// or it cannot be read.
+    ///
+    /// Aborted records are skipped, but only up to 16 MiB of them. If there are more, the timestamp of an aborted
+    /// record is used.
     pub time: Option<Duration>,
     /// The recent append rate. `None` until a [`LagMonitor`] has taken two samples.
     pub produce_rate: Option<Rate>,
@@ -96,7 +99,7 @@ pub struct PartitionLag {
     ///
     /// Zero if the lag does not exceed the records produced in the last two sampling periods, which is normal for a
     /// group that keeps up. A sampling period is a twelfth of the monitor's [`window`](LagMonitorBuilder::window), or
-    /// its interval if that is longer.
+    /// the monitor's check interval if that is longer.
     pub time_to_catch_up: Option<Duration>,
     /// Estimated time until retention can delete the next unread record.
     ///
@@ -105,9 +108,11 @@ pub struct PartitionLag {
     /// - By age: the segment's largest indexed timestamp plus `retention.ms`, minus the current time.
     /// - By size: `retention.bytes` minus the size of all later segments, divided by the produce rate.
     ///
-    /// If [`Retention::hold_for_groups`](crate::config::Retention::hold_for_groups) covers the record, the time until
-    /// the hold is full is used when it is longer. The record may survive longer than estimated, because earlier
-    /// segments with newer timestamps and [`Partition::pin`](crate::Partition::pin) are ignored.
+    /// If [`Retention::hold_for_groups`](crate::config::Retention::hold_for_groups) covers the record, the estimate is
+    /// at least the time until the hold reaches its byte limit.
+    ///
+    /// The record may survive longer than estimated, because the estimate ignores two things that delay deletion:
+    /// earlier segments with newer timestamps, and [`Partition::pin`](crate::Partition::pin).
     ///
     /// `None` if nothing is unread, retention is unlimited, or the estimate depends on a produce rate that is zero or
     /// unknown.
@@ -128,8 +133,8 @@ pub struct PartitionLag {
 pub enum InvalidOffset {
     /// The offset is beyond the log end offset. As in Kafka, such an offset can be committed.
     ///
-    /// Polls return [`Error::OffsetOutOfRange`](crate::Error::OffsetOutOfRange) until the log reaches it, unless the
-    /// consumer's [`OffsetResetPolicy`](crate::consumer::OffsetResetPolicy) resets the position.
+    /// Polls return [`Error::OffsetOutOfRange`](crate::Error::OffsetOutOfRange) until the log reaches the offset,
+    /// unless the consumer's [`OffsetResetPolicy`](crate::consumer::OffsetResetPolicy) resets the position.
     #[non_exhaustive]
     BeyondLogEnd {
         /// The log end offset.

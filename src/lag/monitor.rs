@@ -26,6 +26,7 @@ use crate::sync::{self, Mutex, Signal};
 use crate::trace;
 use crate::types::TopicPartition;
 
+/// The value of `MonitorTask::next_check` that marks the monitor as stopped.
 const NEVER: u64 = u64::MAX;
 
 type AlertCallback = Box<dyn FnMut(&LagAlert) + Send>;
@@ -65,7 +66,8 @@ impl LagMonitorBuilder {
         self
     }
 
-    /// Sets the time between checks. A margin shorter than this may be crossed without a warning. Default: 1 second.
+    /// Sets the time between checks. If the margin is shorter than this, records can be deleted before any check has
+    /// raised a warning. Default: 1 second.
     pub const fn interval(mut self, interval: Duration) -> Self {
         self.settings.interval = interval;
         self
@@ -101,11 +103,11 @@ impl LagMonitorBuilder {
 
     /// Sets the callback for alerts.
     ///
-    /// The callback runs on a thread that belongs to this monitor, so it delays only the next check. Without background
-    /// threads, it runs in [`Log::tick`](crate::Log::tick). The callback may use or close the log. If it panics, it is
-    /// not called again.
+    /// The callback runs on a thread that belongs to this monitor, so a slow callback delays only the monitor's next
+    /// check. Without background threads, it runs in [`Log::tick`](crate::Log::tick). The callback may use or close the
+    /// log. If it panics, it is not called again.
     ///
-    /// Default: none. With the `tracing` and `metrics` features, alerts are logged and counted either way.
+    /// Default: none. With the `tracing` and `metrics` features, alerts are logged and counted even without a callback.
     pub fn on_alert(mut self, callback: impl FnMut(&LagAlert) + Send + 'static) -> Self {
         self.callback = Some(Box::new(callback));
         self
@@ -151,8 +153,9 @@ impl LagMonitorBuilder {
 
 /// Monitors the lag of consumer groups until it is dropped.
 ///
-/// In a cluster, a monitor on any node covers all groups and partitions. A check skips those whose coordinator or
-/// leader does not respond within two seconds. A partition's rates start over when its leader changes.
+/// In a cluster, a monitor on any node covers all groups and partitions. A check skips each group whose coordinator,
+/// and each partition whose leader, does not respond within two seconds. A partition's rates start over when its leader
+/// changes.
 ///
 /// ```
 /// use taffrail::lag::LagAlert;
@@ -196,6 +199,7 @@ pub(super) struct MonitorTask {
     callback: Mutex<Option<AlertCallback>>,
     /// The `MonotonicTime` of the next check, or `NEVER` once the monitor is stopped.
     next_check: AtomicU64,
+    /// Set during `run`, so that checks never overlap or nest.
     running: AtomicBool,
 }
 
@@ -218,6 +222,7 @@ impl Wake for CheckWaker {
 
 impl Drop for MonitorTask {
     fn drop(&mut self) {
+        // Wake the monitor's thread, so that it sees that the task is gone and exits.
         self.waker.signal.raise();
     }
 }

@@ -14,6 +14,7 @@ use crate::node::{StoredLog, StoredTopic};
 use crate::partition::{AppendTotals, ReadOnlyPartition};
 use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
 
+/// The sliding window over which rates are averaged.
 const RATE_WINDOW: Duration = Duration::from_secs(60);
 
 /// A group's progress in one partition.
@@ -22,8 +23,8 @@ pub(crate) struct StoredProgress {
     pub(crate) committed: Option<Offset>,
     /// The leader epoch that was stored with the committed offset.
     pub(crate) leader_epoch: Option<LeaderEpoch>,
-    /// The lowest offset that is kept past the retention limits until certain groups have read it, if the topic uses
-    /// `Retention::hold_for_groups`.
+    /// If the topic uses `Retention::hold_for_groups`, the lowest committed offset of the listed groups. Records from
+    /// this offset on are kept past the retention limits.
     pub(crate) held_from: Option<Offset>,
 }
 

@@ -1,7 +1,8 @@
 //! Computes the growth rate of a counter over a sliding window.
 //!
 //! Samples are ordered by time. About one is kept per *sampling period*, which is the window divided by
-//! `SAMPLES_PER_WINDOW`. Only the first sample can be older than the window.
+//! `SAMPLES_PER_WINDOW`. Samples that fall out of the window are dropped, except for the newest of them, which marks
+//! the start of the window.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -127,8 +128,8 @@ mod tests {
         assert_eq!(rate(&series, 600).map(|rate| rate.0.round()), Some(10.0));
     }
 
-    /// The sampling period is 5 s. The last three assertions count from the samples at 10 s, 15 s and 15 s, because the
-    /// sample at 24 s replaces the one at 22 s.
+    /// The sampling period is 5 s. With samples every 5 s up to 20 s, the count starts at the sample at 10 s. A sample
+    /// at 22 s moves the start to 15 s. A sample at 24 s replaces the one at 22 s, so the start stays at 15 s.
     #[test]
     fn recent_records_covers_last_two_periods() {
         assert_eq!(series([]).recent_records(), 0);

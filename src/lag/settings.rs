@@ -10,9 +10,12 @@ use crate::error::{Error, Result};
 pub(super) struct MonitorSettings {
     /// `None` monitors all groups.
     pub(super) groups: Option<BTreeSet<String>>,
+    /// The time between checks.
     pub(super) interval: Duration,
+    /// The sliding window over which rates are averaged.
     pub(super) window: Duration,
     pub(super) margin: RetentionMargin,
+    /// The multiple of its topic's mean record rate above which a partition is hot. `None` disables the detection.
     pub(super) hot_partition_threshold: Option<f64>,
 }
 

@@ -10,9 +10,9 @@ use crate::types::{LeaderEpoch, NodeId, Offset, TopicId, TopicPartition};
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ClusterDescription {
-    /// The node that runs the controller. It may be down.
+    /// The last known controller node. It may currently be down.
     pub controller: NodeId,
-    /// The voters and their progress.
+    /// The metadata quorum: its voters and their replication progress.
     pub quorum: QuorumDescription,
     /// All registered nodes, sorted by id.
     pub nodes: Vec<NodeDescription>,
@@ -61,13 +61,14 @@ pub struct DataLoss {
     /// The first offset that may be lost, which is where the elected replica's log ended. It decreases if another
     /// replica comes back online with a log that diverges earlier.
     ///
-    /// It is `None` if the controller elected the last known leader, until that node reports where its log ended.
+    /// If the controller elected the last known leader, it does not know where that node's log ended. This field is
+    /// then `None` until the node reports the offset.
     pub first_offset: Option<Offset>,
     /// The offset after the last record that a replica has removed to match the new leader. Some of the removed records
     /// may never have been committed.
     ///
-    /// It is `None` until such a replica comes back online, and stays `None` if nothing was lost or no replica with the
-    /// lost records has survived.
+    /// This field is `None` until a replica with such records comes back online. It stays `None` if nothing was lost,
+    /// or if no replica with the lost records has survived.
     pub end_offset: Option<Offset>,
 }
 

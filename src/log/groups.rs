@@ -136,7 +136,7 @@ pub enum OffsetResetTarget {
 
 pub(super) fn describe(node: &Node, name: &str) -> Result<GroupDescription> {
     let description = node.groups().describe(name)?;
-    let offsets = node.groups().fetch_offsets(name, None, false)?.into_iter();
+    let offsets = node.groups().fetch_offsets(name, None, /* require_stable */ false)?.into_iter();
     let is_unknown = |(id, _)| node.local_topics().get_by_id(id).is_err();
     if description.members.iter().flat_map(|member| member.target.topics()).any(is_unknown) {
         node.sync_metadata();
@@ -157,7 +157,7 @@ pub(super) fn reset_offsets(
     let current_offsets = node.groups().committed_offsets(name)?;
     let selected = match selector {
         PartitionSelector::All => {
-            // A group without offsets may not exist at all, which is an error.
+            // If there are no offsets, the group might not exist. `describe` returns an error in that case.
             if current_offsets.is_empty() {
                 node.groups().describe(name)?;
             }

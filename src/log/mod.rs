@@ -79,8 +79,9 @@ pub struct Log {
 #[derive(Debug)]
 struct LogInner {
     node: Arc<Node>,
-    /// The storage that the application supplied. Backups use it instead of the node's wrapper around it, so that a
-    /// full backup disk cannot use up the log's [disk reserve](LogBuilder::disk_reserve_bytes).
+    /// The storage that the application supplied. The node wraps it in a layer that releases the [disk
+    /// reserve](LogBuilder::disk_reserve_bytes) when a disk is full. Backups bypass that layer, so that a full backup
+    /// disk cannot use up the reserve.
     storage: Arc<dyn Storage>,
     monitors: Arc<MonitorRegistry>,
 }
@@ -192,7 +193,7 @@ impl LogBuilder {
     /// reserve. Kafka has no equivalent.
     ///
     /// On a full disk, the log uses this space to commit offsets, and to reconfigure and delete topics. Appends that
-    /// need space fail until the reserve is complete again. See the [runbook](crate::guide::runbook#disk-full).
+    /// need space fail until the reserve is back at its full size. See the [runbook](crate::guide::runbook#disk-full).
     pub const fn disk_reserve_bytes(mut self, bytes: u64) -> Self {
         self.disk_reserve_bytes = bytes;
         self
@@ -289,7 +290,7 @@ impl LogBuilder {
     /// otherwise to [`SingleNodeQuorum`](crate::quorum::SingleNodeQuorum). All voters must use the same protocol.
     ///
     /// `factory` is called when the node opens or creates its metadata log, and after a storage error. It must not call
-    /// into the log. Its error is reported as [`Error::InvalidConfig`].
+    /// into the log. An error that it returns is reported as [`Error::InvalidConfig`].
     pub fn quorum<F>(mut self, factory: F) -> Self
     where
         F: Fn(&QuorumContext<'_>) -> std::result::Result<Box<dyn MetadataQuorum>, String> + Send + Sync + 'static,
@@ -363,8 +364,11 @@ impl LogBuilder {
     /// After an unclean shutdown the partitions are recovered, in parallel if background threads are enabled.
     ///
     /// Topics that are in the directory but not in the cluster metadata, such as those copied from a Kafka broker, are
-    /// imported. An imported topic retains all records until [`Log::set_topic_config`] is called for it.
-    /// A node in a cluster imports nothing, and moves such partitions to directories whose names end in `-stray`.
+    /// *imported*: they are added to the metadata. Their original settings are unknown, so an imported topic retains
+    /// all records until [`Log::set_topic_config`] is called for it.
+    ///
+    /// A node in a cluster imports nothing. Instead, it moves such partitions to directories whose names end in
+    /// `-stray`.
     ///
     /// # Errors
     ///
@@ -372,8 +376,8 @@ impl LogBuilder {
     /// - [`Error::InvalidLogDir`] if the path is a partition directory, or has unrelated subdirectories but no log.
     /// - [`Error::InvalidLogDir`] if the directory belongs to a Kafka broker or has an unfinished import. See
     ///   [`LogBuilder::import_from_kafka`].
-    /// - [`Error::InvalidLogDir`] if a sole voter is not formatted, the directory belongs to another node id, or it was
-    ///   created as a standalone log and is opened in a cluster, or the reverse.
+    /// - [`Error::InvalidLogDir`] if this node is the only voter and is not formatted, or if the directory belongs to
+    ///   another node id. Also if a standalone log is opened as a node of a cluster, or the reverse.
     /// - [`Error::InvalidName`] or [`Error::InvalidConfig`] if the cluster id or a setting is invalid.
     /// - [`Error::InconsistentClusterId`] if the directory belongs to another cluster.
     /// - [`Error::InconsistentTopicId`] if the partition directories of a topic have different topic ids.
@@ -613,8 +617,8 @@ impl Log {
     /// Creates a topic unless it already exists.
     ///
     /// An existing topic is not changed. Its partition count must match `config`, because the count determines the
-    /// partition of each key; other differences are only reported. If you call this at startup, update the count after
-    /// using [`Log::add_partitions`].
+    /// partition of each key; other differences are only reported. If you call this at every startup, update the count
+    /// in `config` after using [`Log::add_partitions`].
     ///
     /// # Errors
     ///
@@ -661,7 +665,8 @@ impl Log {
         reports.filter(|(_, recovery)| !recovery.is_intact()).collect()
     }
 
-    /// Returns the partitions that had no directory when [`Log::open`] imported their topic. They start empty.
+    /// Returns the partitions that had no directory when [`Log::open`] imported their topic, that is, found the topic
+    /// on disk and added it to the metadata. These partitions start empty.
     ///
     /// Later opens do not report them again. The partition count is inferred from the highest-numbered directory, so
     /// missing partitions above it cannot be detected, except in internal topics. [`LogBuilder::import_from_kafka`]
@@ -691,7 +696,8 @@ impl Log {
     /// Replaces a topic's entire configuration.
     ///
     /// To change one setting, start with the configuration from [`Log::describe_topic`]. Segment and index settings
-    /// apply from the next segment. For an imported topic, this call enables retention.
+    /// apply from the next segment. A topic that was imported from existing directories retains all records until this
+    /// call configures it.
     ///
     /// # Examples
     ///
@@ -1153,11 +1159,13 @@ impl Log {
     /// unlocks the directory. All handles return [`Error::Closed`] afterwards. Dropping the last clone of the `Log`
     /// does the same, but only logs errors.
     ///
-    /// A node of a cluster first waits up to [`ClusterConfig::shutdown_timeout()`] for its clients' pending requests,
-    /// and then up to one heartbeat interval for the controller to move its leaderships. With several voters, it waits
-    /// up to two election timeouts if that is longer, and an active controller also hands over to another voter.
-    /// Neither timeout is an error, so call [`Producer::close`](crate::Producer::close) first to learn whether all
-    /// records were acknowledged.
+    /// A node of a cluster first waits up to [`ClusterConfig::shutdown_timeout()`] for its clients' pending requests.
+    /// It then waits up to one heartbeat interval for the controller to move its partition leaderships to other nodes.
+    /// With several voters, the second wait lasts up to two election timeouts if that is longer. If the node is the
+    /// active controller, it also hands that role over to another voter.
+    ///
+    /// A wait that times out is not an error, so call [`Producer::close`](crate::Producer::close) first to learn
+    /// whether all records were acknowledged.
     ///
     /// # Errors
     ///
@@ -1179,8 +1187,8 @@ impl Log {
     /// Starts to move the partitions in `plan` to their new replicas (KIP-455), without waiting for the moves.
     ///
     /// Each partition stays available. Once its new replicas are in sync, the old ones are deleted, and the first
-    /// replica becomes the leader if it is in sync. A partition that is already moving gets the plan's target and
-    /// throttle.
+    /// replica of the target becomes the leader if it is in sync. A partition that is already moving gets the plan's
+    /// target and throttle.
     ///
     /// # Errors
     ///
@@ -1223,8 +1231,8 @@ impl Log {
     ///
     /// If one partition is rejected, none is changed.
     ///
-    /// - [`Error::InvalidReassignment`] if a new replica has all committed records, and fewer than
-    ///   `min_insync_replicas` of the original ones are in sync.
+    /// - [`Error::InvalidReassignment`] if cancelling would put committed records at risk: a new replica has all of
+    ///   them, and fewer than `min_insync_replicas` of the original replicas are in sync.
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if a partition does not exist.
     pub fn cancel_reassignments(&self, partitions: impl IntoIterator<Item = impl Into<TopicPartition>>) -> Result<()> {
         let targets = partitions.into_iter().map(|partition| (partition.into(), None)).collect();
@@ -1270,8 +1278,9 @@ impl Log {
 
     /// Starts the plan of [`Self::plan_replication_factor`] without a throttle, and returns it.
     ///
-    /// An increased factor appears in the topic's configuration once all partitions have reached it. When the factor
-    /// grows from below three to three or more, a `min_insync_replicas` of 1 then becomes 2, as for a new topic.
+    /// An increased factor appears in the topic's configuration once all partitions have reached it. If the factor was
+    /// below three and is now three or more, a `min_insync_replicas` of 1 becomes 2 at the same time. This matches the
+    /// default for a new topic.
     ///
     /// # Errors
     ///

@@ -19,8 +19,8 @@ pub struct QuorumDescription {
     pub high_watermark: Offset,
     /// The nodes that elect the leader. A majority of them must store each change.
     pub voters: Vec<QuorumMember>,
-    /// The nodes that become voters once they have caught up. A voter that is replacing its lost metadata log is in
-    /// both lists.
+    /// The nodes that become voters once they have caught up. A voter that lost its metadata log is in both `voters`
+    /// and `learners` while it copies the log again.
     pub learners: Vec<QuorumMember>,
 }
 
@@ -31,7 +31,7 @@ pub struct QuorumMember {
     /// The node id.
     pub id: NodeId,
     /// The number of committed entries that the node has not acknowledged, or `None` if there is no leader or the
-    /// leader does not know it.
+    /// leader does not know the node's progress.
     pub lag: Option<u64>,
 }
 

@@ -29,15 +29,15 @@ use crate::types::{Offset, TopicPartition};
 /// | Standalone, with [`Durability::Os`](crate::config::Durability::Os) | it is written |
 /// | A node of a cluster | it is below the checkpointed high watermark, which lags by up to about 10 seconds |
 ///
-/// The writer records in a file how far each partition is synced. If that offset is unknown or was recorded before a
-/// reboot, all written records are visible. If the writer truncates records that were already returned, the next read
-/// fails with [`Error::LogTruncation`].
+/// The writer records in a file how far each partition is synced. As an exception to the table, all written records are
+/// visible if that offset is unknown or was recorded before a reboot. If the writer truncates records that were already
+/// returned, the next read fails with [`Error::LogTruncation`].
 ///
 /// # Clusters
 ///
-/// The directory of a node has only that node's replicas, and the groups in its replicas of `__consumer_offsets`. Only a
-/// voter stores topic configs, and these can include a change that is not committed yet. On other nodes, the topics
-/// appear as [imported](StoredTopic::imported).
+/// The directory of a node has only that node's replicas, and the groups in its replicas of `__consumer_offsets`. Only
+/// a voter stores topic configs, and these can include a change that is not committed yet. On other nodes, the topics
+/// are inferred from the partition directories, and are therefore marked as [imported](StoredTopic::imported).
 ///
 /// # Examples
 ///
@@ -194,7 +194,8 @@ impl ReadOnlyLog {
 
     fn find_group(&self, topics: &BTreeMap<String, StoredTopic>, name: &str) -> Result<Option<GroupDescription>> {
         let Some(topic) = topics.get(OFFSETS_TOPIC) else { return Ok(None) };
-        // The partition count of an imported topic is only a lower bound, so any partition may have the group.
+        // The group's partition depends on the partition count. For an imported topic, that count is inferred from the
+        // directories and can be too low, so search every partition.
         let expected = partition_for(name, topic.config.partitions);
         for &index in topic.partitions.iter().filter(|index| topic.imported || **index == expected) {
             let query = |command| self.log.query_groups(topic, index, self.clock.now(), command);

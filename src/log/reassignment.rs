@@ -25,7 +25,9 @@ use crate::types::{NodeId, TopicPartition};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReassignmentPlan {
     targets: Targets,
+    /// The limit in bytes per second.
     throttle: Option<u64>,
+    /// The node that the plan moves all replicas off, if any. Starting the plan cordons it.
     drained_node: Option<NodeId>,
 }
 
@@ -47,8 +49,8 @@ impl ReassignmentPlan {
     /// Limits the bytes per second that each node sends to new replicas, in total (Kafka:
     /// `leader.replication.throttled.rate`). Must not be zero. Default: unlimited.
     ///
-    /// The limit ends for a replica once it is within `max_replica_lag` of its leader, and never applies to the
-    /// original replicas. A reassignment may never finish if producers write faster than the limit.
+    /// The limit stops applying to a new replica once that replica is within `max_replica_lag` of its leader. It never
+    /// applies to the original replicas. A reassignment may never finish if producers write faster than the limit.
     #[must_use]
     #[doc(alias = "leader.replication.throttled.rate")]
     pub const fn throttle(mut self, bytes_per_second: u64) -> Self {
@@ -102,8 +104,8 @@ pub struct ReassignmentProgress {
     pub target: Vec<NodeId>,
     /// The [throttle](ReassignmentPlan::throttle) in bytes per second.
     pub throttle: Option<u64>,
-    /// The number of offsets that the slowest target replica has yet to copy, or `None` if the leader is unavailable.
-    /// A replica that has not fetched from the current leader counts as empty.
+    /// The number of offsets that the slowest target replica has yet to copy, or `None` if the leader is unavailable. A
+    /// replica that has not fetched from the current leader is assumed to have copied nothing.
     pub remaining_offsets: Option<u64>,
     /// The approximate size of those records up to the last stable offset, or `None` if the leader is unavailable.
     pub remaining_bytes: Option<u64>,

@@ -35,8 +35,8 @@ pub struct LogStats {
     pub disk_reserve_bytes: u64,
     /// The number of records appended since the log was opened, including transaction markers.
     pub appended_records: u64,
-    /// The number of bytes appended since the log was opened. It is sampled once per second, so data that is compacted
-    /// or deleted sooner is not counted.
+    /// The number of bytes appended since the log was opened. The count is updated once per second, so it misses data
+    /// that is compacted or deleted before the next update.
     pub appended_bytes: u64,
     /// The recent append rate of all non-internal topics, or `None` until a [`LagMonitor`](crate::lag::LagMonitor) has
     /// taken two samples.

@@ -18,8 +18,8 @@ pub struct TopicDescription {
     pub id: TopicId,
     /// The current configuration.
     pub config: TopicConfig,
-    /// Whether the topic was imported from existing directories and has not been configured since. Such a topic retains
-    /// all records.
+    /// Whether the topic was *imported* and has not been configured since. A topic is imported if the log finds its
+    /// partition directories but no metadata for it. Such a topic retains all records.
     pub imported: bool,
     /// The replicas, leader and ISR of each partition, in partition order.
     pub assignments: Vec<PartitionState>,
@@ -80,7 +80,7 @@ pub(super) fn describe_topic(node: &Node, name: &str) -> Result<TopicDescription
         }
     }
     let mut assignments: Vec<_> = metadata.partitions.iter().map(|partition| partition.state.clone()).collect();
-    // The metadata of a standalone log has no assignments.
+    // The metadata of a standalone log has no assignments, so report this node as the only replica of each partition.
     assignments.resize(metadata.config.partitions as usize, PartitionState::new(vec![node.env().node_id()]));
     Ok(TopicDescription {
         name: metadata.name.clone(),

@@ -19,8 +19,8 @@
 //!                 tag 2   2  client transaction version
 //! ```
 //!
-//! A tombstone removes the transactional id. Records with an unknown key version are skipped. Tagged fields with their
-//! default value (-1, -1 and 0) are omitted.
+//! A tombstone removes the transactional id. Records with an unknown key version are skipped. A tagged field is omitted
+//! if it has its default value: -1 for the producer ids, and 0 for the transaction version.
 //!
 //! Decoding rejects negative ids, epochs, timeouts and partition indexes. It merges the partitions of a topic that is
 //! listed twice, and discards partitions in the `Empty` and `Complete` states.

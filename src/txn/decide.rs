@@ -16,6 +16,7 @@ use crate::types::{ProducerEpoch, ProducerId, Timestamp, TopicPartition};
 
 type CommandResult = Result<(Vec<Event>, Reply)>;
 
+/// The maximum number of transactional ids that one `Command::Expire` removes.
 const MAX_EXPIRED_PER_BATCH: usize = 1000;
 /// The maximum length of a string in Kafka's non-flexible encoding.
 const MAX_ID_BYTES: usize = i16::MAX as usize;
@@ -68,8 +69,9 @@ fn init_producer_id(
             let bump_reason = match expected {
                 None => BumpReason::Takeover,
                 Some(expected) if expected == identity(metadata) => BumpReason::OwnerRequest(expected.epoch),
-                // The producer missed the last bump, so return the current identity. If that has the maximum epoch,
-                // which is never given to a producer, the next arm issues a new identity instead.
+                // The producer caused the last epoch bump but never learned the new epoch, so return the current
+                // producer id and epoch. The exception is the maximum epoch, which is never given to a producer. In
+                // that case, the next arm leads to a new producer id.
                 Some(expected) if caused_last_bump(transaction, expected) && !metadata.is_epoch_reserved() => {
                     return Ok((Vec::new(), Reply::Identity(identity(metadata))));
                 }
@@ -185,7 +187,8 @@ fn end_txn(
     Ok((vec![update_event(id, next, Some(BumpReason::OwnerRequest(producer.epoch)))], Reply::Identity(next_identity)))
 }
 
-/// Returns `true` if `producer` is asking to end the transaction that was most recently prepared.
+/// Returns `true` if the transaction that `producer` asks to end has already been prepared, as after a lost reply or a
+/// timeout. A transaction that was aborted because another producer acquired the id does not count.
 fn is_end_retry(transaction: &TransactionEntry, producer: ProducerIdentity) -> bool {
     owns_last_ended_txn(&transaction.metadata, producer) && transaction.bump_reason != BumpReason::Takeover
 }
@@ -198,8 +201,8 @@ fn handle_end_retry(
 ) -> CommandResult {
     let metadata = &transaction.metadata;
     match metadata.state {
-        // After a timeout, a commit reports the timeout. An abort is handled by the arms below, because the timeout
-        // also aborted the transaction.
+        // A request to commit a timed-out transaction fails with the timeout. A request to abort it matches the result
+        // of the timeout, so the arms below treat that request like a retried abort.
         _ if outcome == TransactionResult::Committed && is_timed_out(transaction, producer) => {
             Err(timed_out_error(id, metadata))
         }
@@ -270,6 +273,7 @@ fn abort_timed_out(
 }
 
 fn expire(shard: &mut TransactionCoordinatorShard, now: ClockReading, ids: Vec<String>) -> Vec<Event> {
+    // After a full batch, more ids may have expired, so the next scan stays due.
     if ids.len() < MAX_EXPIRED_PER_BATCH {
         shard.next_expiry = now.monotonic.after(EXPIRY_INTERVAL);
     }
@@ -384,6 +388,7 @@ fn reply_with_identity(id: String, metadata: TransactionMetadata, bump_reason: B
     (vec![update_event(id, metadata, Some(bump_reason))], reply)
 }
 
+/// The result that asks the caller to retry the command with an unused producer id.
 const NEEDS_PRODUCER_ID: (Vec<Event>, Reply) = (Vec::new(), Reply::NeedsProducerId);
 
 const fn identity(metadata: &TransactionMetadata) -> ProducerIdentity {

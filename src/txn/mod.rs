@@ -19,8 +19,9 @@
 //! producer id are exhausted, [`Reply::NeedsProducerId`] asks the caller to supply a new id.
 //!
 //! **Completion.** The result of a prepared transaction is final, so the caller gets its reply before the markers are
-//! written. Marker writes are idempotent. They are repeated, also after a crash, until [`Command::Complete`] confirms
-//! that they are durable. The same steps abort a transaction that times out, or whose id is acquired by a new producer.
+//! written. Marker writes are idempotent. They are repeated, even after a crash, until [`Command::Complete`] confirms
+//! that the markers are durable. The same steps abort a transaction that times out, or whose id is acquired by a new
+//! producer.
 //!
 //! Transactional offset commits need no special handling. The group's offsets partition is added to the transaction and
 //! receives a marker like any other.
@@ -151,8 +152,8 @@ impl StateMachine for TransactionCoordinatorShard {
     type Action = Action;
 
     fn decide(&mut self, now: ClockReading, command: Command) -> Decision<Event, Result<Reply>> {
-        // If the wall clock has jumped, the true time is uncertain. Expire by the earliest possible time and stamp
-        // updates with the latest, so that no id expires early.
+        // If the wall clock has jumped, the true time is uncertain. Use the earliest possible time to check for expiry,
+        // and the latest possible time as the update timestamp, so that no id expires early.
         let bounds = self.jump_detector.observe(now);
         let wall = if matches!(command, Command::Expire { .. }) { bounds.earliest } else { bounds.latest };
         match decide::decide(self, ClockReading { wall, ..now }, command) {

@@ -28,7 +28,8 @@ pub(crate) enum TransactionState {
 impl TransactionState {
     /// Returns `true` if `next` is a valid successor of this state.
     ///
-    /// An abort is also valid in `Empty` and `Complete`, for a transaction without partitions.
+    /// A producer can abort a transaction to which it has added no partitions, so `Prepared(Aborted)` can also follow
+    /// `Empty` and `Complete`.
     pub(super) fn can_transition_to(self, next: Self) -> bool {
         use TransactionResult::{Aborted, Committed};
         match next {
@@ -185,8 +186,8 @@ impl TransactionMetadata {
         self.partitions.iter().flat_map(expand_topic)
     }
 
-    /// Returns `true` if the current identity directly follows `producer`, by one epoch bump or by replacing its
-    /// exhausted producer id.
+    /// Returns `true` if the current producer id and epoch directly follow `producer`, either by one epoch bump or
+    /// because its exhausted producer id was replaced.
     pub(super) fn is_successor_of(&self, producer: ProducerIdentity) -> bool {
         let is_next_epoch =
             self.producer_id == producer.id && i32::from(producer.epoch.0) + 1 == i32::from(self.producer_epoch.0);
@@ -196,8 +197,8 @@ impl TransactionMetadata {
         is_next_epoch || is_rotated_id
     }
 
-    /// Decides whether to commit or abort the transaction that `producer` has left open in `partition`. Returns `None`
-    /// if the coordinator still tracks the transaction and will end it.
+    /// Decides whether to commit or abort a *hanging* transaction: one that `producer` has left open in `partition`.
+    /// Returns `None` if the coordinator still tracks the transaction and will end it.
     pub(crate) fn resolve_hanging_txn(
         &self,
         producer: ProducerIdentity,

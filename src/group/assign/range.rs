@@ -1,11 +1,11 @@
 //! The sticky range assignor, matching Kafka's server-side `RangeAssignor` up to 3.9. (Kafka 4.0 computes each target
 //! from scratch, which moves more partitions than necessary.)
 //!
-//! Each topic is assigned separately. With `n` partitions and `m` subscribers, the quota is `n / m`, and `n mod m`
-//! members get one extra partition. Each member retains its lowest partitions up to the quota. Members that had more
-//! than the quota are the first to get an extra partition, in member order. The remaining partitions go to the other
-//! members in ascending ranges. Topics with the same history of subscribers and partition counts are therefore
-//! co-partitioned.
+//! Each topic is assigned separately. With `n` partitions and `m` subscribers, each member gets a *base share* of
+//! `n / m` partitions, and `n mod m` members get one extra partition. Each member retains its lowest-numbered previous
+//! partitions, up to the base share. Members that had more than the base share are the first to get an extra partition,
+//! in member order. The remaining partitions go to the other members in ascending ranges. Topics with the same history
+//! of subscribers and partition counts are therefore co-partitioned.
 //!
 //! Static members are ordered first, by instance id, followed by dynamic members by member id.
 
@@ -27,6 +27,8 @@ pub(super) fn assign(subscriptions: &[MemberSubscription], topics: &SubscribedTo
     targets
 }
 
+/// Adds the partitions of one topic to `targets`. `members` lists the topic's subscribers in member order, as indexes
+/// into `subscriptions` and `targets`.
 fn assign_topic(
     id: TopicId,
     partitions: u32,
@@ -35,18 +37,18 @@ fn assign_topic(
     targets: &mut [PartitionSet],
 ) {
     let member_count = u32::try_from(members.len()).unwrap_or(u32::MAX).max(1);
-    let (quota, mut extra) = (partitions / member_count, partitions % member_count);
+    let (base_share, mut extra) = (partitions / member_count, partitions % member_count);
     let mut is_assigned = vec![false; partitions as usize];
     let mut unfilled = Vec::new();
     for member in members {
         let owned = subscriptions[*member].previous_target.for_topic(id).filter(|partition| *partition < partitions);
         let owned: Vec<_> = owned.filter(|partition| !is_assigned[*partition as usize]).collect();
-        let mut retained = u32::try_from(owned.len()).unwrap_or(u32::MAX).min(quota);
-        if owned.len() > quota as usize && extra > 0 {
+        let mut retained = u32::try_from(owned.len()).unwrap_or(u32::MAX).min(base_share);
+        if owned.len() > base_share as usize && extra > 0 {
             extra -= 1;
             retained += 1;
         } else {
-            unfilled.push((*member, quota - retained));
+            unfilled.push((*member, base_share - retained));
         }
         for partition in owned.into_iter().take(retained as usize) {
             is_assigned[partition as usize] = true;

@@ -207,14 +207,14 @@ fn partitions_that_no_poll_returned_are_released_without_a_poll() {
 
 #[test]
 fn removed_member_loses_partitions_and_rejoins_with_new_id() {
-    for (error, leaves) in [(unknown_member_error(), false), (fenced_epoch_error(), true)] {
+    for (error, sends_leave) in [(unknown_member_error(), false), (fenced_epoch_error(), true)] {
         let mut client = TestClient::owning(&partition_set("orders", 0..2));
         client.advance_clock(5 * SECOND);
         let before = client.heartbeat().unwrap();
         client.reject(error);
         assert_eq!((client.readable(), client.member.identity()), (None, None));
         let mut request = client.heartbeat().unwrap();
-        if leaves {
+        if sends_leave {
             assert_eq!((&request.member_id, request.intent), (&before.member_id, HeartbeatIntent::Leave));
             request = client.heartbeat().unwrap();
         }
@@ -307,8 +307,9 @@ fn process_suspension_does_not_expire_poll_timer() {
     assert_eq!(client.readable(), Some(partition_set("orders", 0..2)));
 }
 
-/// A slow coordinator or a suspended process can delay the acknowledgement of a revocation. The member must not leave
-/// at the revocation deadline and lose its remaining partitions.
+/// The member has revoked its partitions in time, but a slow coordinator or a suspended process delays the
+/// acknowledgement. The member must stay in the group past the revocation deadline, because leaving would lose its
+/// remaining partitions.
 #[test]
 fn stays_in_group_while_revocation_is_unacknowledged() {
     let mut client = TestClient::owning(&partition_set("orders", 0..2));

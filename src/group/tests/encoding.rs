@@ -22,6 +22,7 @@ fn round_trip(key: &str, value: Option<&str>) -> Event {
     event
 }
 
+/// The key of an offset commit: type 1, group `grp`, topic `orders`, partition 3.
 const OFFSET_KEY: &str = "0001 0003677270 00066f7264657273 00000003";
 
 fn decode_offset_commit(value: &str) -> OffsetCommit {

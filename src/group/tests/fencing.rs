@@ -241,8 +241,9 @@ fn pattern_must_match_the_whole_name_and_skips_internal_topics() {
     assert_eq!(a.owned, partition_set("orders", [0]));
 }
 
-/// Epochs restart when a group is deleted, and a delayed join can revive a removed member id. The original member's
-/// epoch may then match the revived one's, although some of its partitions now belong to another member.
+/// Epochs restart when a group is deleted, and a delayed join can add a removed member id to the recreated group. The
+/// original client's epoch can then happen to be valid again, although some of the partitions that it reports now
+/// belong to another member. The coordinator must still fence that client.
 #[test]
 fn fences_member_reporting_unassigned_partitions() {
     let mut harness = Harness::new(ORDERS);

@@ -19,11 +19,19 @@ fn coordinator_partition_matches_kafka() {
 #[test]
 fn committed_offset_survives_restart() {
     let mut harness = Harness::new(&[("orders", 4)]);
-    assert_eq!(fetch(&mut harness, &["orders"], true).unwrap(), [0; 0], "an unknown group has no offsets");
+    assert_eq!(
+        fetch(&mut harness, &["orders"], /* require_stable */ true).unwrap(),
+        [0; 0],
+        "an unknown group has no offsets"
+    );
     harness.commit(None, "orders", 5).unwrap();
     harness.commit(None, "orders", 3).unwrap();
     harness.restart();
-    assert_eq!(fetch(&mut harness, &["orders", "bills"], true).unwrap(), [3], "a commit may rewind the offset");
+    assert_eq!(
+        fetch(&mut harness, &["orders", "bills"], /* require_stable */ true).unwrap(),
+        [3],
+        "a commit may rewind the offset"
+    );
     let fetch_all = Command::FetchOffsets { group: GROUP.to_owned(), partitions: None, require_stable: false };
     let committed = OffsetCommit {
         value: offset_and_metadata(3),
@@ -85,22 +93,22 @@ fn transactional_offset_is_pending_until_marker() {
         let mut harness = Harness::new(&[("orders", 4), ("bills", 1)]);
         harness.commit(None, "orders", 1).unwrap();
         harness.run(commit_command(None, "orders", 7, Some(producer(1)))).unwrap();
-        assert_eq!(fetch(&mut harness, &["orders"], false).unwrap(), [1]);
-        let unstable = fetch(&mut harness, &["orders"], true).unwrap_err();
+        assert_eq!(fetch(&mut harness, &["orders"], /* require_stable */ false).unwrap(), [1]);
+        let unstable = fetch(&mut harness, &["orders"], /* require_stable */ true).unwrap_err();
         assert!(matches!(&unstable, Error::UnstableOffsetCommit { partition, .. } if partition.topic == "orders"));
         assert_eq!(unstable.kind(), crate::error::ErrorKind::Retriable);
-        assert_eq!(fetch(&mut harness, &["bills"], true).unwrap(), [0; 0]);
+        assert_eq!(fetch(&mut harness, &["bills"], /* require_stable */ true).unwrap(), [0; 0]);
         harness.end_transaction(producer(2), TransactionResult::Committed);
         assert_eq!(
-            fetch(&mut harness, &["orders"], false).unwrap(),
+            fetch(&mut harness, &["orders"], /* require_stable */ false).unwrap(),
             [1],
             "another producer's marker should have no effect"
         );
         harness.restart();
         harness.end_transaction(producer(1), result);
-        assert_eq!(fetch(&mut harness, &["orders"], true).unwrap(), [expected]);
+        assert_eq!(fetch(&mut harness, &["orders"], /* require_stable */ true).unwrap(), [expected]);
         harness.restart();
-        assert_eq!(fetch(&mut harness, &["orders"], true).unwrap(), [expected]);
+        assert_eq!(fetch(&mut harness, &["orders"], /* require_stable */ true).unwrap(), [expected]);
     }
 }
 
@@ -113,8 +121,8 @@ fn latest_commit_in_log_order_wins() {
     harness.end_transaction(producer(2), TransactionResult::Committed);
     harness.end_transaction(producer(1), TransactionResult::Committed);
     assert_eq!(harness.committed_offset("orders"), Some(8));
-    // A commit that does not precede the marker in the log belongs to the next transaction, even if it is applied
-    // first.
+    // A marker ends only the commits at lower log offsets. Any other commit belongs to the next transaction, even if
+    // the coordinator applies it before the marker.
     harness.run(commit_command(None, "orders", 9, Some(producer(1)))).unwrap();
     let marker_offset = Offset(harness.log.len() as u64 - 1);
     harness.coordinator.end_transaction(marker_offset, producer(1), TransactionResult::Committed);

@@ -103,7 +103,8 @@ fn process_suspension_counts_as_one_second() {
     assert_eq!(a.epoch, Epoch(1));
 }
 
-/// Only a tick expires members, and it runs after the commands that have already arrived.
+/// The session deadline of member `a` passes, but its heartbeat is handled before the next tick. Only a tick expires
+/// members, so `a` stays in the group.
 #[test]
 fn members_expire_only_on_tick() {
     let mut harness = Harness::new(ORDERS);
@@ -150,16 +151,16 @@ fn records_per_tick_are_bounded() {
         TestMember::join(&mut harness, id, details(&["orders"]));
     }
     harness.run_for(44 * SECOND);
-    let mut steps = 0;
+    let mut ticks_with_removals = 0;
     for _ in 0..60 {
         harness.advance_clock(SECOND / 4);
         let before = harness.log.len();
         harness.run_due_actions();
         let records = harness.log.len() - before;
         assert!(records <= MAX_RECORDS_PER_COMMAND + 10, "{records}");
-        steps += usize::from(records > 0);
+        ticks_with_removals += usize::from(records > 0);
     }
-    assert_eq!((harness.describe().members.len(), steps), (0, 2));
+    assert_eq!((harness.describe().members.len(), ticks_with_removals), (0, 2));
 }
 
 /// Members and coordinator are suspended together, and resume without a rebalance.

@@ -100,7 +100,8 @@ fn catch_up_time_follows_rate_difference() {
     assert_eq!(lag(&caught_up, None, None).time_to_catch_up, Some(Duration::ZERO));
 }
 
-/// Either all 6,000 unread records were produced recently, or all but one.
+/// A group keeps up if all of its 6,000 unread records were produced recently. With only 5,999 recent records, it does
+/// not.
 #[test]
 fn catch_up_time_is_zero_when_keeping_up() {
     let catch_up = |consumed: f64, recent_records| {
@@ -309,6 +310,7 @@ fn lag_with(remaining_ms: Option<u64>, lost: bool) -> PartitionLag {
     lag
 }
 
+/// Feeds each step to a new tracker in turn, and returns the kind of alert that each step raises, if any.
 fn alert_kinds(steps: &[(PartitionLag, MarginZone)]) -> Vec<Option<&'static str>> {
     let mut tracker = AlertTracker::default();
     steps.iter().map(|(lag, zone)| tracker.update("billing", lag, *zone).map(|alert| alert.kind())).collect()
@@ -316,14 +318,17 @@ fn alert_kinds(steps: &[(PartitionLag, MarginZone)]) -> Vec<Option<&'static str>
 
 #[test]
 fn alerts_once_per_state_change() {
-    let (healthy, near, deleted) =
-        ((lag_with(Some(9), false), OUTSIDE), (lag_with(Some(5), false), INSIDE), (lag_with(Some(0), true), OUTSIDE));
+    let (healthy, near, deleted) = (
+        (lag_with(Some(9), /* lost */ false), OUTSIDE),
+        (lag_with(Some(5), /* lost */ false), INSIDE),
+        (lag_with(Some(0), /* lost */ true), OUTSIDE),
+    );
     let steps = [&healthy, &near, &near, &healthy, &near, &deleted, &deleted, &healthy, &deleted];
     let kinds = alert_kinds(&steps.map(Clone::clone));
     let (near_alert, deleted_alert) = (Some("near_retention_limit"), Some("unread_records_deleted"));
     assert_eq!(kinds, [None, near_alert, None, None, near_alert, deleted_alert, None, None, deleted_alert]);
     // The hysteresis zone neither clears nor raises an alert.
-    let hysteresis = (lag_with(Some(6), false), MarginZone::Hysteresis);
+    let hysteresis = (lag_with(Some(6), /* lost */ false), MarginZone::Hysteresis);
     let steps = [&hysteresis, &near, &hysteresis, &near, &healthy, &hysteresis, &near, &deleted, &hysteresis, &near];
     let kinds = alert_kinds(&steps.map(Clone::clone));
     assert_eq!(kinds, [None, near_alert, None, None, None, None, near_alert, deleted_alert, None, near_alert]);
@@ -333,10 +338,14 @@ fn alerts_once_per_state_change() {
 
 #[test]
 fn invalid_offset_alert_repeats_only_after_recovery() {
-    let (healthy, near, deleted) =
-        ((lag_with(Some(9), false), OUTSIDE), (lag_with(Some(5), false), INSIDE), (lag_with(Some(0), true), OUTSIDE));
-    let invalid_offset =
-        |invalid_offset| (PartitionLag { invalid_offset: Some(invalid_offset), ..lag_with(None, false) }, INSIDE);
+    let (healthy, near, deleted) = (
+        (lag_with(Some(9), /* lost */ false), OUTSIDE),
+        (lag_with(Some(5), /* lost */ false), INSIDE),
+        (lag_with(Some(0), /* lost */ true), OUTSIDE),
+    );
+    let invalid_offset = |invalid_offset| {
+        (PartitionLag { invalid_offset: Some(invalid_offset), ..lag_with(None, /* lost */ false) }, INSIDE)
+    };
     let (truncated, beyond_end) = (
         invalid_offset(InvalidOffset::Truncated { end: Offset(7) }),
         invalid_offset(InvalidOffset::BeyondLogEnd { end: Offset(7) }),
@@ -374,7 +383,7 @@ fn hysteresis_widens_margin_by_a_quarter() {
 #[test]
 fn alert_identifies_group_and_partition() {
     let mut tracker = AlertTracker::default();
-    let near = lag_with(Some(5), false);
+    let near = lag_with(Some(5), /* lost */ false);
     let (group, time_to_deletion) = ("billing".to_owned(), Duration::from_millis(5));
     let expected =
         LagAlert::NearRetentionLimit { group, partition: partition(), time_to_deletion, lag: Box::new(near.clone()) };
@@ -386,7 +395,7 @@ fn alert_identifies_group_and_partition() {
     );
     let (group, lost) = ("billing".to_owned(), Offset(400)..Offset(1_000));
     let expected = LagAlert::UnreadRecordsDeleted { group, partition: partition(), lost };
-    assert_eq!(tracker.update("billing", &lag_with(None, true), OUTSIDE), Some(expected.clone()));
+    assert_eq!(tracker.update("billing", &lag_with(None, /* lost */ true), OUTSIDE), Some(expected.clone()));
     assert_eq!(expected.to_string(), "offsets 400..1000 of orders-2 were deleted before group billing read them");
     let uncommitted = PartitionLag { committed: None, ..near };
     assert_eq!(
@@ -399,7 +408,7 @@ fn alert_identifies_group_and_partition() {
 #[test]
 fn tracker_drops_deleted_groups_and_partitions() {
     let mut tracker = AlertTracker::default();
-    let near = lag_with(Some(5), false);
+    let near = lag_with(Some(5), /* lost */ false);
     let raises_alert = |tracker: &mut AlertTracker| tracker.update("billing", &near, INSIDE).is_some();
     assert!(raises_alert(&mut tracker) && !raises_alert(&mut tracker));
     tracker.retain_partitions("audit", &BTreeSet::new());

@@ -10,6 +10,8 @@ use crate::lag::LagAlert;
 use crate::partition::{Partition, ReadOptions};
 use crate::types::Offset;
 
+/// Returns 100 s of retention, with a hold for `billing` and `audit` that keeps up to `segments` single-record
+/// segments.
 fn retention_with_hold(segments: u64) -> Retention {
     retention_secs(100).hold_for_groups(["billing", "audit"], segments * BATCH_BYTES)
 }

@@ -11,6 +11,7 @@ fn hex(text: &str) -> Vec<u8> {
     digits.chunks(2).map(|pair| u8::from_str_radix(std::str::from_utf8(pair).unwrap(), 16).unwrap()).collect()
 }
 
+/// The record key of the transactional id `tx-1`.
 const KEY: &str = "0000 000474782d31";
 
 fn decode_metadata(value: &str) -> TransactionMetadata {

@@ -65,6 +65,7 @@ impl Fixture {
         identity(self.try_init(None))
     }
 
+    /// Adds a partition to the transaction of the transactional id `tx`.
     fn add(&mut self, producer: ProducerIdentity, topic: &str, partition: u32) -> Result<Reply> {
         let partitions = vec![TopicPartition { topic: topic.to_owned(), partition }];
         self.run(Command::AddPartitions { id: "tx".to_owned(), producer, partitions })
@@ -120,6 +121,7 @@ impl Fixture {
     }
 }
 
+/// Returns the producer id and epoch in `reply`. Panics on any other reply.
 fn identity(reply: Result<Reply>) -> ProducerIdentity {
     match reply {
         Ok(Reply::Identity(identity)) => identity,

@@ -31,6 +31,8 @@ pub(super) fn assert_valid(coordinator: &TransactionCoordinatorShard, event: &Ev
         TransactionState::Ongoing | TransactionState::Complete(_) => assert_eq!((epoch_delta, id_changed), (0, false)),
     }
     assert_eq!(
+        // Only `Ongoing` and `Prepared` have partitions. The exception is a `Prepared` abort of a transaction that had
+        // no partitions.
         metadata.partitions.is_empty(),
         !matches!(metadata.state, TransactionState::Ongoing | TransactionState::Prepared(_))
             || previous.partitions.is_empty() && metadata.state != TransactionState::Ongoing

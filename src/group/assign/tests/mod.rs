@@ -16,6 +16,7 @@ struct TestGroup {
     members: Vec<MemberSubscription>,
 }
 
+/// Returns the id of the test topic with this index.
 fn id(index: usize) -> TopicId {
     TopicId([u8::try_from(index).unwrap() + 1; 16])
 }
@@ -93,6 +94,7 @@ fn loads(targets: &[PartitionSet]) -> Vec<usize> {
     targets.iter().map(PartitionSet::count).collect()
 }
 
+/// Returns the difference between the highest and the lowest load.
 fn load_spread(targets: &[PartitionSet]) -> usize {
     let loads = loads(targets);
     loads.iter().max().unwrap_or(&0) - loads.iter().min().unwrap_or(&0)
@@ -103,6 +105,7 @@ fn count_moves(before: &BTreeMap<(TopicId, u32), String>, after: &BTreeMap<(Topi
     after.iter().filter(|(partition, member)| before.get(partition).is_some_and(|owner| owner != *member)).count()
 }
 
+/// Maps each partition to the id of the member that has it in `previous_target`.
 fn owners(members: &[MemberSubscription]) -> BTreeMap<(TopicId, u32), String> {
     let owned_by = |member: &MemberSubscription| {
         member.previous_target.iter().map(|partition| (partition, member.member_id.clone())).collect::<Vec<_>>()

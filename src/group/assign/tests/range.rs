@@ -1,4 +1,4 @@
-//! Tests that the range assignor matches Kafka's and moves as few partitions as its quotas allow.
+//! Tests that the range assignor matches Kafka's and moves as few partitions as an even split of each topic allows.
 
 use super::*;
 
@@ -21,7 +21,8 @@ fn reference_range(group: &TestGroup) -> Vec<PartitionSet> {
         if count == 0 {
             continue;
         }
-        // Extra partitions go first to members that were above the minimum quota, then to the others in order.
+        // Extra partitions go first to members that were above the base share (the rounded-down average), then to the
+        // others in order.
         let previous: Vec<Vec<u32>> = members
             .iter()
             .map(|index| {
@@ -32,25 +33,29 @@ fn reference_range(group: &TestGroup) -> Vec<PartitionSet> {
                     .collect()
             })
             .collect();
-        let min_quota = partition_count / count;
-        let mut quota = vec![min_quota; count];
+        let base_share = partition_count / count;
+        let mut target_counts = vec![base_share; count];
         let mut extra = partition_count % count;
-        for above_quota in [true, false] {
-            for index in (0..count).filter(|index| (previous[*index].len() > min_quota) == above_quota) {
+        for above_base_share in [true, false] {
+            for index in (0..count).filter(|index| (previous[*index].len() > base_share) == above_base_share) {
                 if extra > 0 {
-                    (quota[index], extra) = (min_quota + 1, extra - 1);
+                    (target_counts[index], extra) = (base_share + 1, extra - 1);
                 }
             }
         }
         let retained_count = |index: usize| {
-            previous[index].len().min(if previous[index].len() > min_quota { quota[index] } else { min_quota })
+            previous[index].len().min(if previous[index].len() > base_share {
+                target_counts[index]
+            } else {
+                base_share
+            })
         };
         let retained: BTreeSet<u32> =
             (0..count).flat_map(|index| previous[index][..retained_count(index)].to_vec()).collect();
         let mut free = (0..topic.partitions).filter(|partition| !retained.contains(partition));
         for index in 0..count {
             let keep = retained_count(index);
-            let added: Vec<_> = free.by_ref().take(quota[index] - keep).collect();
+            let added: Vec<_> = free.by_ref().take(target_counts[index] - keep).collect();
             for partition in previous[index][..keep].iter().chain(&added) {
                 targets[members[index]].insert(*id, *partition);
             }
@@ -87,7 +92,8 @@ fn matches_reference_implementation() {
     }
 }
 
-/// For each topic, members retain up to the minimum quota, plus one while extra partitions remain.
+/// For each topic, members retain up to the base share (the rounded-down average). A member that had more retains one
+/// extra partition, as long as the division's remainder is not used up.
 #[test]
 fn minimizes_moves() {
     for seed in 0..seed_count() {
@@ -105,12 +111,12 @@ fn minimizes_moves() {
         let targets = group.assign(Assignor::Range);
         for (index, count) in counts.iter().enumerate() {
             let (count, members) = (*count as usize, before.len());
-            let (min_quota, extra) = (count / members, count % members);
+            let (base_share, extra) = (count / members, count % members);
             let previous: Vec<_> =
                 before.iter().map(|member| member.previous_target.for_topic(id(index)).count()).collect();
-            let above_quota = previous.iter().filter(|previous| **previous > min_quota).count();
-            let expected =
-                previous.iter().map(|previous| (*previous).min(min_quota)).sum::<usize>() + above_quota.min(extra);
+            let above_base_share = previous.iter().filter(|previous| **previous > base_share).count();
+            let expected = previous.iter().map(|previous| (*previous).min(base_share)).sum::<usize>()
+                + above_base_share.min(extra);
             let pairs = before.iter().zip(&targets);
             let retained = pairs
                 .map(|(member, target)| member.previous_target.intersection(target).for_topic(id(index)).count())

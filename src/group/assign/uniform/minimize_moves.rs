@@ -1,9 +1,10 @@
 //! Undoes unnecessary partition moves after balancing.
 //!
-//! With different subscriptions, balancing may move more partitions than the final loads require. A member's *load* is
+//! If the members have different subscriptions, balancing can move more partitions than necessary. A member's *load* is
 //! its partition count, and a *class* is a set of topics with the same subscribers. The graph below has a node for each
 //! member, each class and each load. The cost of an edge is the change in the number of moved partitions, so a cycle
-//! with a negative cost is a way to move fewer partitions:
+//! with a negative cost is a way to move fewer partitions. The load nodes let a cycle swap the loads of two members,
+//! which leaves the balance unchanged:
 //!
 //! ```text
 //!  edge                  cost     meaning

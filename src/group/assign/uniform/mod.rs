@@ -2,9 +2,10 @@
 //!
 //! 1. Each member retains its previous partitions, if it still subscribes to them.
 //! 2. Each unassigned partition goes to the least loaded subscriber.
-//! 3. While a transfer path leads from a member to one with at least two partitions fewer, one partition moves along
-//!    each edge of the shortest such path. An edge leads from a member to a subscriber of one of its assigned topics.
-//!    When no path is left, neither the maximum nor the minimum load can be improved.
+//! 3. A member can pass a partition to any subscriber of the partition's topic, and a chain of such transfers is a
+//!    *path*. While a path leads from a member to another member with at least two partitions fewer, the transfers of
+//!    the shortest such path are carried out. When no path is left, neither the maximum nor the minimum load can be
+//!    improved.
 //! 4. Unnecessary moves are undone ([`minimize_moves`]).
 //! 5. Pairs of moved partitions are swapped if that places more of them in a rack that has a replica.
 //!
@@ -104,6 +105,8 @@ impl Plan {
         plan
     }
 
+    /// Keeps `partition` with `member`, its previous owner. Does nothing if the partition no longer exists (`None`) or
+    /// already has an owner.
     fn retain(&mut self, member: usize, partition: Option<usize>) {
         if let Some(partition) = partition.filter(|partition| self.partitions[*partition].owner.is_none()) {
             self.partitions[partition].previous_owner = Some(member);

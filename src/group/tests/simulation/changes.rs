@@ -91,8 +91,8 @@ impl Simulation {
         self.commit_log();
     }
 
-    /// Suspends the whole process. Members with more than a second left on their timers must survive, even though no
-    /// heartbeat is handled before the tick.
+    /// Suspends the whole process. The coordinator counts a suspension as one second, so members with more time than
+    /// that left must stay in the group, even though no heartbeat is handled before the next tick.
     pub(super) fn suspend_process(&mut self) {
         let transient = &self.harness.coordinator.transient;
         let end = transient.clock.elapsed() + SECOND;

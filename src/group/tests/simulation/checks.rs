@@ -163,7 +163,7 @@ impl Simulation {
             LogEntry::Record(record, _) => record.key[1] > 1,
             LogEntry::Marker(..) => false,
         });
-        // An empty group may be deleted.
+        // Without live clients, the group is empty and its deletion may write records, so the check does not apply.
         assert!(
             self.live_clients().next().is_none() || records.count() == 0,
             "a stable group wrote membership records"

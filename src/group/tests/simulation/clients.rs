@@ -23,9 +23,9 @@ impl Simulation {
 
     pub(super) fn poll(&mut self, index: usize) {
         let now = self.now();
-        let pause = self.random_delay(if self.faults_stopped { 300 } else { 2_000 });
+        let poll_delay = self.random_delay(if self.faults_stopped { 300 } else { 2_000 });
         let client = &mut self.clients[index];
-        client.next_poll = now.after(pause);
+        client.next_poll = now.after(poll_delay);
         let Some(member) = &mut client.member else { return };
         let pending = member.pending_changes(now);
         match member.on_poll_all_prepared(now) {
@@ -151,7 +151,8 @@ impl Simulation {
         match failure_mode {
             0 => client.paused_until = never,
             1 => client.disconnected_until = never,
-            // A static member would leave temporarily and delay convergence by another session timeout.
+            // Only dynamic members stop polling. A static member would leave temporarily, and so delay convergence by
+            // another session timeout.
             2 if client.instance_id.is_none() => client.next_poll = never,
             3 => return self.stop_client(index),
             _ => return,

@@ -60,6 +60,7 @@ struct Simulation {
     batch_boundaries: BTreeSet<usize>,
     /// Responses waiting for their records to commit, each with the log index at which those records end.
     deferred_responses: Vec<(usize, Packet)>,
+    /// When the high watermark next advances to the end of the log.
     next_commit: MonotonicTime,
     topics: BTreeMap<String, AssignableTopic>,
     topics_created: u8,
@@ -127,6 +128,7 @@ impl Simulation {
         self.harness.now.monotonic
     }
 
+    /// Returns a random duration below `bound` milliseconds.
     fn random_delay(&mut self, bound: usize) -> Duration {
         Duration::from_millis(self.random_below(bound) as u64)
     }
