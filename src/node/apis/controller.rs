@@ -84,8 +84,9 @@ impl Handler {
         let [directory_id] = request.log_dirs[..] else {
             return Err(Error::invalid_request("expected exactly one log directory"));
         };
-        // Reject a node that follows another metadata log, even though its cluster id matches. It must not receive
-        // replicas or replace a node that is down. The node detects the mismatch itself in its next metadata fetch.
+        // Reject a node that follows another metadata log, even though its cluster id matches. Such a node must not
+        // receive replicas, or take over the id of a node that is down. The node detects the mismatch itself in its
+        // next metadata fetch.
         if request.log_id.is_some() && request.log_id != self.service.image().log_id() {
             return Err(Error::NodeUnavailable { node: id });
         }
@@ -101,6 +102,7 @@ impl Handler {
         let reply =
             self.service.execute(Command::Heartbeat { node, node_epoch, metadata_version, shutting_down }).await?;
         let Reply::Heartbeat { is_fenced, .. } = reply else { return Err(UNEXPECTED_REPLY) };
+        // A node epoch is a metadata version, so this checks that the node has applied its own registration.
         let is_caught_up = metadata_version >= node_epoch;
         Ok(BrokerHeartbeatResponse { is_fenced, is_caught_up, should_shut_down: shutting_down, ..Default::default() })
     }
@@ -328,7 +330,8 @@ impl Handler {
         self.service.change_voters(request).await
     }
 
-    /// Returns the result for one item of a request. The outer error fails the whole request.
+    /// Executes the command for one item of a request, such as a topic. The inner result belongs to that item. The
+    /// outer error means that the controller is unavailable, and fails the whole request.
     async fn try_execute(&self, command: Result<Command>) -> Result<Result<Reply>> {
         match async { self.service.execute(command?).await }.await {
             Err(error) if is_unavailable(&error) => Err(error),
@@ -374,6 +377,7 @@ fn decode_config(partitions: u32, replication_factor: Option<u32>, entries: &[Co
     entries.iter().try_fold(config, |config, entry| config.set(&entry.name, entry.value.as_deref().unwrap_or_default()))
 }
 
+/// Returns an error that names `feature` as unsupported, if the request asks for that feature.
 fn reject_if(is_requested: bool, feature: &str) -> Result<()> {
     if is_requested { Err(Error::invalid_request(format!("{feature} is not supported"))) } else { Ok(()) }
 }

@@ -104,12 +104,14 @@ async fn delete(groups: Coordinator, request: DeleteGroupsRequest) -> Result<Del
     Ok(DeleteGroupsResponse::default())
 }
 
+/// Returns the member that commits offsets. A request without an epoch comes from outside the group, and gives `None`.
 fn member(epoch: Option<u32>, member_id: String, instance_id: Option<String>) -> Option<MemberIdentity> {
     Some(MemberIdentity { member_id, instance_id, epoch: Epoch(epoch?) })
 }
 
-/// Flattens the topics of a request into partitions. Drops duplicates and invalid topic names. Each partition gets a
-/// copy of its topic name, so a small request with an overlong name could otherwise use a lot of memory.
+/// Flattens the topics of a request into partitions. Drops duplicates and invalid topic names. The names are checked
+/// because each partition gets a copy of its topic name: a small request with an overlong name could use a lot of
+/// memory.
 fn partitions(topics: impl Iterator<Item = (String, Vec<u32>)>) -> Vec<TopicPartition> {
     let mut partitions = BTreeSet::new();
     for (name, indexes) in topics.filter(|(name, _)| check_topic_name(name).is_ok()) {

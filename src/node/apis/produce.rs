@@ -64,6 +64,7 @@ impl ProduceHandler {
             topics.push((topic_id, batches.collect::<Vec<_>>()));
         }
 
+        // Wait for the first result. The other batches then get at most `MAX_RESULT_DELAY` more.
         self.executor.timeout_at(deadline, poll_fn(|context| poll_results(&mut topics, 1, context))).await;
         let deadline = deadline.min(self.executor.now().after(MAX_RESULT_DELAY));
         self.executor.timeout_at(deadline, poll_fn(|context| poll_results(&mut topics, count, context))).await;

@@ -4,10 +4,10 @@
 //! A backup ends with three passes over all partitions, each of which copies the batches that were appended since the
 //! previous one. The cut lies between the first and the second pass. There are two kinds of dependency:
 //!
-//! - The batches of a transactional producer form a sequence of [`Stage`]s across all partitions. Each one depends on
-//!   all batches of earlier stages.
-//! - An offset commit depends on the records below that offset. For a `read_committed` consumer, it also depends on the
-//!   markers of their transactions.
+//! - The batches of a transactional producer form a sequence of [`Stage`]s across all partitions. Each batch depends on
+//!   all of that producer's batches in earlier stages.
+//! - An offset commit depends on the records below the committed offset. For a `read_committed` consumer, it also
+//!   depends on the markers of those records' transactions.
 
 use std::collections::BTreeMap;
 
@@ -89,8 +89,9 @@ impl Dependencies {
         let stage = match metadata.state {
             TransactionState::Ongoing => (epoch, Phase::Records),
             TransactionState::Prepared(TransactionResult::Committed) => (epoch, Phase::Decision),
-            // The decision to abort does not depend on the transaction's records, which may even be written later. It
-            // therefore shares their stage, which has the previous epoch.
+            // The decision to abort does not depend on the transaction's records, which may even be written later. The
+            // decision therefore gets the same stage as those records. They have the previous epoch, because the
+            // decision bumped it.
             TransactionState::Prepared(TransactionResult::Aborted) => (epoch.saturating_sub(1), Phase::Records),
             TransactionState::Empty | TransactionState::Complete(_) => (epoch, Phase::Completion),
         };
@@ -122,7 +123,8 @@ pub(super) struct Window {
 /// The point at which each partition ends in the backup.
 pub(super) type Cut = BTreeMap<TopicPartition, Boundary>;
 
-/// Returns the latest cut between the first and the second pass that includes every dependency of its batches.
+/// Returns the latest cut between the first and the second pass that includes every dependency of its batches, or
+/// `None` if there is no such cut.
 pub(super) fn find_cut(windows: &BTreeMap<TopicPartition, Window>) -> Option<Cut> {
     // The log does not record the isolation level of consumers, so try the stricter level first. That search fails only
     // if a `read_uncommitted` consumer has committed an offset inside an open transaction.

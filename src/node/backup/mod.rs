@@ -15,10 +15,11 @@
 //! cut exists, because the log itself was in such a state between those passes.
 //!
 //! If compaction changes a new batch before a pass has copied it, or if the topics change, the backup synchronizes and
-//! tries again. The copy therefore never lacks a record that compaction replaced with one after the cut.
+//! tries again. Otherwise, compaction could remove a record in favor of a newer record that lies after the cut, and the
+//! backup would contain neither.
 //!
-//! The replicas on a node of a cluster lag independently, so a consistent cut may not exist. The copy of each one
-//! simply ends at its high watermark.
+//! A node of a cluster is an exception. Its replicas lag independently, so a consistent cut may not exist. The copy of
+//! each replica simply ends at its high watermark.
 
 mod cut;
 mod options;
@@ -47,6 +48,7 @@ use staging::Staging;
 
 pub use options::{BackupOptions, BackupProgress, BackupReport};
 
+/// How many times a backup tries to make a consistent copy before it fails with `Error::LogChanged`.
 const MAX_ATTEMPTS: usize = 100;
 /// The maximum number of dependencies that the three passes may record. Limits their memory to about 200 MiB.
 const MAX_DEPENDENCIES: usize = 1 << 20;
@@ -142,7 +144,8 @@ impl Backup<'_> {
     fn copy_partitions(&mut self, image: &MetadataImage) -> Result<Option<Cut>> {
         self.select_partitions(image)?;
         let (count, mut budget) = (self.copies.len(), MAX_DEPENDENCIES);
-        // The first round can take hours. The second one catches up, which keeps the three passes short.
+        // Synchronize twice. The first round can take hours. The second round copies what was written in the meantime,
+        // which keeps the three passes short.
         for _ in 0..2 {
             for (done, copy) in (1..).zip(self.copies.values_mut()) {
                 copy.synchronize(&mut self.staging)?;
@@ -164,7 +167,7 @@ impl Backup<'_> {
 
     /// Keeps or creates a copy for each partition of `image` that belongs in the backup.
     fn select_partitions(&mut self, image: &MetadataImage) -> Result<()> {
-        let mut earlier = std::mem::take(&mut self.copies);
+        let mut earlier_copies = std::mem::take(&mut self.copies);
         for (topic, name) in all_partitions(image) {
             let topic_id = self.log.source.topic_id(&name)?;
             let visibility = if !self.log.is_cluster_node {
@@ -180,7 +183,7 @@ impl Backup<'_> {
             let topic_id = topic_id.map(|_| topic.id);
             let source =
                 PartitionSource { log: Arc::clone(&self.log.source), name: name.clone(), topic_id, visibility };
-            let copy = earlier.remove(&name).filter(|copy| copy.topic_id == topic.id).unwrap_or_else(|| {
+            let copy = earlier_copies.remove(&name).filter(|copy| copy.topic_id == topic.id).unwrap_or_else(|| {
                 let previous = self.previous.remove(&name.to_string()).unwrap_or_default();
                 PartitionCopy::new(source, topic, &previous, &mut self.staging)
             });

@@ -19,8 +19,8 @@ pub(super) struct PartitionCopy {
     pub(super) log_start: Offset,
     /// Keyed by base offset.
     segments: BTreeMap<Offset, FileCopy>,
-    /// Whether to compare whole segments with the previous backup, instead of only their last batches. Compaction can
-    /// change a segment without moving its last batch.
+    /// Whether to compare whole segments with the previous backup, instead of only their last batches. A compacted
+    /// topic needs this, because compaction can change a segment without moving its last batch.
     needs_full_comparison: bool,
     /// The offsets and open transactions of the source, as of the last scan.
     tail: Tail,
@@ -135,7 +135,8 @@ impl PartitionCopy {
     ) -> Result<()> {
         let (base, path, dir) = (files.segments[index].base_offset, &files.segments[index].path, staging.dir);
         staging.flush()?;
-        // After a read error, copy the segment again. If the source is unreadable, the scan below reports that.
+        // Keep the existing copy only if it is a prefix of the source. If that comparison fails with a read error, copy
+        // the segment again. If the source is unreadable, the scan below reports that.
         let existing =
             self.segments.remove(&base).filter(|copy| self.is_prefix(base, copy, path, dir).unwrap_or(false));
         let copy = self.segments.entry(base).or_insert(existing.unwrap_or_else(|| empty_segment(base, staging)));

@@ -47,7 +47,7 @@ impl<'a> Staging<'a> {
         Ok(())
     }
 
-    /// Stages a small file, unless the previous backup has the same content.
+    /// Adds a small file to the backup. Its bytes are staged, unless the previous backup has the same content.
     pub(super) fn add_file(&mut self, directory: &str, name: &str, bytes: &[u8]) -> Result<BackupFile> {
         let (mut copy, len) = (self.continue_file(FileCopy::default()), bytes.len() as u64);
         match read_all(&*self.dir.storage, &self.dir.path(directory, name), len) {

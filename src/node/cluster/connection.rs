@@ -85,7 +85,8 @@ impl ControllerConnection {
         result
     }
 
-    /// Retries until `deadline` while the controller is unavailable. The request may be executed more than once.
+    /// Sends the request, and retries until `deadline` while the controller is unavailable. The request may be executed
+    /// more than once.
     pub(super) async fn call<R: Request>(&self, request: &R, deadline: MonotonicTime) -> Result<R::Response> {
         let mut backoff = self.router.backoff();
         loop {

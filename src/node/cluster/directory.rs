@@ -35,7 +35,8 @@ impl ClusterDirectory {
         clock: &dyn Clock,
         seed: u64,
     ) -> Result<Self> {
-        // A sole voter must have been formatted. If there are other voters, it can copy the metadata from them.
+        // A sole voter must have been formatted. A node in a cluster with other voters need not be, because it can copy
+        // the metadata from them.
         if config.voters == [node_id] && !log_dir.has_metadata_log && !log_dir.is_in_cluster {
             return Err(log_dir.error(LogDirProblem::NotFormatted));
         }
@@ -48,8 +49,8 @@ impl ClusterDirectory {
         Ok(directory)
     }
 
-    /// Opens the node's metadata log, if it has one. If that log is corrupt and there are other voters, moves it to
-    /// another directory and returns no voter.
+    /// Opens the node's metadata log, if it has one. If that log is corrupt and there are other voters, moves the log
+    /// to another directory and returns `None` in place of the `LocalVoter`.
     pub(in crate::node) fn open_voter(
         &mut self,
         log_dir: &LogDir,
@@ -97,7 +98,8 @@ impl ClusterDirectory {
         Ok((storage, voter))
     }
 
-    /// Creates a voter's metadata log. The last step marks it as formatted, so an interrupted call can be repeated.
+    /// Creates a voter's metadata log. The directory is marked as formatted only in the last step, so an interrupted
+    /// call can be repeated.
     ///
     /// With several voters the log stays empty, and their first leader writes the first entries.
     pub(in crate::node) fn format(
@@ -112,7 +114,11 @@ impl ClusterDirectory {
             return Err(log_dir.error(LogDirProblem::AlreadyFormatted));
         }
         log_dir.remove_clean_shutdown_file()?;
-        let checkpoints = Arc::new(OffsetCheckpoints::open(Arc::clone(&log_dir.storage), &log_dir.directory, false)?);
+        let checkpoints = Arc::new(OffsetCheckpoints::open(
+            Arc::clone(&log_dir.storage),
+            &log_dir.directory,
+            /* clean shutdown */ false,
+        )?);
         let log = MetadataLog::open(log_dir, &checkpoints, clock)?;
         if config.voters.len() > 1 {
             log.partition().close_with_reason(CloseReason::LogClosed)?;
@@ -140,7 +146,8 @@ impl ClusterDirectory {
                 return Err(log_dir.error(LogDirProblem::WrongNodeId { found, expected: node_id }));
             }
             Some((_, found)) if found.as_ref().is_none_or(|id| *id == config.id) => {}
-            // Startup has already rejected another cluster id, unless the directory is unused.
+            // The file is missing or names another cluster. In the second case the directory is unused, because startup
+            // has already rejected a used directory of another cluster.
             _ => log_dir.write_meta_properties(&config.id, node_id, &TopicId(state.directory_id).to_string())?,
         }
         Ok(Self { state, random })
@@ -170,7 +177,8 @@ impl ClusterDirectory {
     }
 }
 
-/// Checks that the controller has the metadata log that this node has followed so far, if any.
+/// Checks that the id of the controller's metadata log (`offered`) is that of the log that this node has `followed` so
+/// far, if any.
 pub(super) fn check_log_id(directory: &Path, followed: Option<[u8; 16]>, offered: Option<[u8; 16]>) -> Result<()> {
     if followed.is_none() || followed == offered {
         return Ok(());

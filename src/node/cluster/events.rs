@@ -17,6 +17,7 @@ pub(super) fn report_changes(env: &Environment, previous: &MetadataImage, image:
     reporter.report_cordons_and_removals(previous, image);
     for topic in image.topics() {
         let old = previous.topic_by_id(topic.id);
+        // Images share their unchanged topics, so the same address means that nothing changed.
         if old.is_some_and(|old| std::ptr::eq(old, topic)) {
             continue;
         }
@@ -56,7 +57,7 @@ impl Reporter<'_> {
                 }
                 (_, NodeStatus::Fenced) => continue,
             }
-            self.count(&metrics::CLUSTER_NODE_CHANGES, status_label(node.status), true);
+            self.count(&metrics::CLUSTER_NODE_CHANGES, status_label(node.status), /* has occurred */ true);
         }
     }
 
@@ -107,7 +108,11 @@ impl Reporter<'_> {
         let is_unclean = old.unclean_leader_epoch != new.unclean_leader_epoch;
         if is_unclean || before.leader != after.leader {
             trace::info(directory, || format!("became the leader of {name}-{index} in epoch {}", after.leader_epoch));
-            self.count(&metrics::CLUSTER_ELECTIONS, if is_unclean { "unclean" } else { "clean" }, true);
+            self.count(
+                &metrics::CLUSTER_ELECTIONS,
+                if is_unclean { "unclean" } else { "clean" },
+                /* has occurred */ true,
+            );
         }
         if before.isr != after.isr {
             let change =
@@ -155,6 +160,7 @@ impl Reporter<'_> {
         metrics::CLUSTER_METADATA_VERSION.set(&[&self.node_label], metrics::to_f64(image.version()));
     }
 
+    /// Adds 1 to the counter if `has_occurred`, and 0 otherwise.
     fn count(&self, metric: &Metric, label: &str, has_occurred: bool) {
         metric.increment(&[&self.node_label, label], has_occurred.into());
     }

@@ -1,7 +1,8 @@
 //! Fetches the committed metadata log on every node other than the active controller.
 //!
-//! An observer has no other source of metadata, and stores none. Voters and learners fetch too, so that they stay up to
-//! date while their own metadata log is catching up or has failed.
+//! An *observer*, a node outside the metadata quorum, has no other source of metadata and stores none. Voters and
+//! learners (members of the quorum that do not vote yet) fetch too, so that they stay up to date while their own
+//! metadata log is catching up or has failed.
 
 use std::sync::Arc;
 
@@ -27,8 +28,8 @@ pub(super) struct MetadataFetcher {
     pub(super) env: Arc<Environment>,
     pub(super) connection: Arc<ControllerConnection>,
     pub(super) feed: Arc<MetadataFeed>,
-    /// Identifies the last metadata image that this node applied before it restarted. The controller uses it to detect
-    /// that its own log was rolled back.
+    /// Identifies the last metadata image that this node applied before it restarted. If the controller's log does not
+    /// include that image, the log was rolled back.
     pub(super) applied: MetadataPosition,
 }
 
@@ -63,7 +64,8 @@ impl MetadataFetcher {
         };
         let response = connection.call_controller(controller, &request, connection.request_deadline()).await?;
         if let Some(quorum) = response.quorum {
-            // Ignore a voter that was formatted as a new cluster by mistake. The others may still have the right log.
+            // Ignore a voter that was formatted as a new cluster by mistake. The other voters may still have the right
+            // log.
             if connection.locator().is_unrelated(&quorum) {
                 connection.locator().mark_unavailable(controller);
                 return Err(Error::NotController { node: controller });

@@ -15,7 +15,7 @@ use crate::protocol::{BrokerHeartbeatRequest, BrokerRegistrationRequest, FindCon
 use crate::sync::Mutex;
 use crate::trace;
 
-/// Sends the node's registration and heartbeats. It never waits for metadata to be applied.
+/// Sends the node's registration and heartbeats. Heartbeats continue even if applying metadata is slow.
 pub(super) struct Lifecycle {
     env: Arc<Environment>,
     connection: Arc<ControllerConnection>,
@@ -89,8 +89,8 @@ impl Lifecycle {
             let response = self.connection.call_once(&request, self.connection.request_deadline()).await;
             match response.and_then(|response| check_error_field(response.error).map(|()| response.broker_epoch)) {
                 Ok(node_epoch) => return node_epoch.ok_or_else(|| invalid_response("the node epoch is missing")),
-                // The id may still be held by a predecessor that lost its directory. Retry for two session timeouts, so
-                // that its session can expire.
+                // If this node has lost its directory, the id may still be held by its previous run. Retry for two
+                // session timeouts, so that the old session can expire.
                 Err(error @ Error::DuplicateNodeId { .. }) => {
                     let since = *duplicate_since.get_or_insert(executor.now());
                     if executor.now().since(since) > session_timeout.saturating_mul(2) {
@@ -127,19 +127,21 @@ impl Lifecycle {
             }
             was_reachable = result.is_ok();
             if matches!(result, Ok(true)) {
-                // A fenced node reports its progress at once, in order to be unfenced.
+                // The node is fenced. Send the next heartbeat as soon as it has applied more metadata, so that the
+                // controller can unfence it sooner.
                 let progress = || (self.publisher.ready_version() != version).then_some(());
                 executor.timeout_at(next, self.publisher.changed().until(progress)).await;
             } else {
-                // A new controller is told at once that this node is alive.
+                // Send the next heartbeat early if the controller changes, so that the new controller learns at once
+                // that this node is alive.
                 let locator = self.connection.locator();
                 executor.timeout_at(next, locator.until_replaced(locator.controller())).await;
             }
         }
     }
 
-    /// Waits for a response from the controller, without renewing the session. A node that can send but not receive
-    /// would otherwise keep its leaderships, although it cannot serve them.
+    /// Waits for a response from the controller, without renewing the session. If a node that can send but not receive
+    /// kept sending heartbeats, it would keep its leaderships, although it cannot serve them.
     async fn wait_for_round_trip(&self) {
         let request = FindControllerRequest::default();
         drop(self.connection.call(&request, MonotonicTime(u64::MAX)).await);
@@ -160,7 +162,8 @@ impl Lifecycle {
 }
 
 /// Detects that the executor's ordinary tasks have stopped running, usually because one of them waits for the disk.
-/// Heartbeats use a separate queue (see [`Executor::spawn_control`]), so they would otherwise continue.
+/// Heartbeats use a separate queue (see [`Executor::spawn_control`]), so without this check they would continue, and
+/// the stalled node would appear healthy.
 struct StallDetector<'a> {
     executor: &'a Arc<Executor>,
     /// An ordinary task that finishes as soon as it runs.

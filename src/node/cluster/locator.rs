@@ -28,6 +28,7 @@ pub(super) struct ControllerLocator {
     env: Arc<Environment>,
     config: ClusterConfig,
     feed: Arc<MetadataFeed>,
+    /// The id of the metadata log that this node followed when it last ran.
     stored_log_id: Option<[u8; 16]>,
     /// The nodes that were registered when this node last ran.
     stored_nodes: Vec<NodeId>,
@@ -89,8 +90,9 @@ impl ControllerLocator {
     }
 
     /// Waits until the active controller has been found, so that this node does not register with an unrelated quorum.
-    /// Returns at once if this node follows no metadata log yet or knows only one voter. If the node is then rejected,
-    /// the response to its registration gives the reason.
+    /// Returns at once if this node follows no metadata log yet, because no quorum is unrelated then. Also returns at
+    /// once if this node knows only one voter: there is no other voter to find, and a rejected registration reports the
+    /// reason.
     pub(super) async fn until_safe_to_register(&self) {
         if self.log_id().is_some() {
             self.until(|quorum| quorum.is_active || quorum.voters.len() == 1).await;
@@ -116,8 +118,9 @@ impl ControllerLocator {
         let now = self.env.clock().monotonic();
         self.update(|state| {
             let order = (quorum.epoch, quorum.high_watermark).cmp(&(state.quorum.epoch, state.quorum.high_watermark));
-            // After a session timeout without a controller, accept one with a lower epoch too. Its metadata log may
-            // have been replaced, which this node can detect only by fetching from it.
+            // After a session timeout without a controller, also accept a controller with a lower epoch. A lower epoch
+            // can mean that the metadata log was replaced, which this node can detect only by fetching from that
+            // controller.
             let accepts_lower_epoch =
                 !state.quorum.is_active && now.since(state.last_contact) > self.config.session_timeout;
             if quorum.is_active && (order.is_ge() || accepts_lower_epoch) {

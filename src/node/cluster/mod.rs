@@ -319,7 +319,8 @@ impl ClusterMember {
     /// Executes an administrative command, and waits until this node has applied its effect.
     pub(super) fn execute(&self, command: Command, deadline: MonotonicTime) -> BoxFuture<'_, Result<Reply>> {
         Box::pin(async move {
-            // A topic that is created right after startup must be able to have replicas on this node.
+            // Wait until this node is unfenced, so that a topic that is created right after startup can have replicas
+            // on it.
             self.wait_until_active(deadline).await?;
             let admin =
                 TopicAdmin { connection: &self.connection, publisher: &self.publisher, now: self.env.now(), deadline };
@@ -338,8 +339,8 @@ impl ClusterMember {
         self.block_on(|deadline| self.unclean.elect(partition, deadline))
     }
 
-    /// Clears the report of the records that a partition may have lost, if `epoch` is that of its latest unclean
-    /// election.
+    /// Clears the report of the records that a partition may have lost, if `epoch` is the leader epoch of the
+    /// partition's latest unclean election.
     pub(crate) fn acknowledge_loss(&self, partition: (TopicId, u32), epoch: LeaderEpoch) -> Result<()> {
         self.block_on(|deadline| self.unclean.acknowledge(partition, epoch, deadline))
     }
@@ -351,7 +352,8 @@ impl ClusterMember {
     }
 
     pub(super) async fn allocate_producer_ids(&self, deadline: MonotonicTime) -> Result<Range<i64>> {
-        // Only a registered node can be sure that it is talking to the right controller.
+        // Wait for the first image, which is applied only after this node has registered. Until then, the node cannot
+        // be sure that it is talking to the right controller.
         self.publisher.wait_for(deadline, MetadataImage::is_cluster).await?;
         let broker_epoch = self.lifecycle.node_epoch().unwrap_or_default();
         let request = AllocateProducerIdsRequest { broker_id: self.env.node_id(), broker_epoch };
@@ -360,7 +362,8 @@ impl ClusterMember {
         check_error_field(response.error).map(|()| first..first.saturating_add(response.producer_id_len.into()))
     }
 
-    /// Tries to transfer this node's leaderships to other nodes, so that they need not wait for its session to expire.
+    /// Tries to transfer this node's leaderships to other nodes, so that its partitions get new leaders without waiting
+    /// for its session to expire.
     pub(super) fn leave(&self) {
         // A background thread must not block here, because it may be the thread that has to send the request.
         if self.env.check_open().is_err() || self.scheduler.is_background_thread() {
@@ -377,7 +380,8 @@ impl ClusterMember {
         self.publisher.with_loader(|_| operation())
     }
 
-    /// Closes the replicas that are open but not yet in use. The [`LogManager`] closes the others.
+    /// Closes the withheld replicas, which are open but not yet allowed to lead or follow. The [`LogManager`] closes
+    /// the others.
     pub(super) fn close(&self, reason: CloseReason) {
         self.publisher.with_loader(|loader| loader.close_withheld(reason, |_| true));
     }

@@ -42,13 +42,15 @@ pub(in crate::node) struct NodeState {
     /// The position of the last image that the node applied. The node rejects a metadata log that does not include it.
     pub(super) applied: MetadataPosition,
     pub(super) start_count: u64,
+    /// Whether unsynced writes may have been lost, and the controller may not know yet.
     pub(super) may_have_lost_data: bool,
+    /// The operating system's boot id at the last start, or empty if unknown. It changes with every reboot.
     boot_id: String,
     /// The replicas that lost data. Each stays in the set until the controller has recorded the loss.
     pub(super) incomplete: BTreeSet<PartitionId>,
     /// The last known voters. Empty until the node has joined the cluster.
     pub(super) voters: Vec<NodeId>,
-    /// The last known nodes, which can name the controller if all of `voters` have been replaced.
+    /// The last known nodes. If all of `voters` have been replaced, this node asks these nodes for the controller.
     pub(super) nodes: Vec<NodeId>,
 }
 

@@ -2,8 +2,8 @@
 //!
 //! Each round takes the latest image and updates, in this order, the replicas on disk, their roles, and the routes that
 //! clients and coordinators see. Nothing happens until an image contains this node's registration: an earlier image
-//! could name the node as a leader although the node has lost data. It could also lack newer topics, whose directories
-//! would then be removed.
+//! could name the node as a leader although the node has lost data. Such an image could also lack newer topics, whose
+//! directories would then be removed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -100,7 +100,8 @@ impl MetadataPublisher {
         self.connection.executor().timeout_at(deadline, applied).await.ok_or(Error::TimedOut)
     }
 
-    /// Asks the controller for its metadata version by `response_deadline`, and waits until that version is applied.
+    /// Asks the controller for its metadata version, and waits until that version is applied. The controller must
+    /// respond by `response_deadline`, and the version must be applied by `deadline`.
     pub(super) async fn sync(&self, response_deadline: MonotonicTime, deadline: MonotonicTime) -> Result<()> {
         let version = self.connection.call(&FetchMetadataRequest::default(), response_deadline).await?.metadata_version;
         self.wait_for(deadline, |image| image.version() >= version).await
@@ -133,12 +134,13 @@ impl MetadataPublisher {
     /// Applies each new image. Call this once [`Self::first_image`] has returned.
     pub(super) async fn run(self: Arc<Self>) {
         let executor = self.connection.executor();
+        // The replica reports that the controller has recorded since the previous round.
         let mut recorded = Vec::new();
         loop {
             let (image, voters) = (self.feed.image(), self.connection.locator().voters());
             let (version, node_epoch) = (image.version(), self.node_epoch(&image));
-            let (publisher, reported) = (Arc::clone(&self), std::mem::take(&mut recorded));
-            let remaining = executor.run_blocking(move || publisher.apply(&image, &reported)).await;
+            let (publisher, already_recorded) = (Arc::clone(&self), std::mem::take(&mut recorded));
+            let remaining = executor.run_blocking(move || publisher.apply(&image, &already_recorded)).await;
             if let Some(node_epoch) = node_epoch.filter(|_| !remaining.reports.is_empty())
                 && let Ok(version) = self.report(node_epoch, &remaining.reports).await
             {

@@ -29,7 +29,7 @@ const MAX_QUEUED_INPUTS: usize = 4096;
 const RECOVERY_BACKOFF: Duration = Duration::from_millis(250);
 
 /// Queues inputs for the controller, which processes them on the executor's blocking pool. Each *round* processes all
-/// queued inputs. The host is idle until the node has a metadata log.
+/// queued inputs. Nothing runs until the node has a metadata log.
 pub(in crate::node) struct QuorumHost {
     env: Arc<Environment>,
     connection: Arc<ControllerConnection>,
@@ -210,7 +210,8 @@ impl QuorumHost {
         controller.recover();
         let inputs = std::mem::take(&mut *self.inputs.lock());
         let outbound = controller.process(self.env.now(), inputs);
-        // A new epoch must be visible to `confirm_leadership` on other nodes before the vote for it is sent.
+        // Publish a new epoch before sending a vote in it. Otherwise, this node could still report the old epoch to the
+        // old leader's `confirm_leadership` after helping to elect a new leader.
         self.publish_state(controller);
         for Outbound { to, message } in outbound {
             let (connection, request) = (Arc::clone(&self.connection), QuorumMessageRequest { message });

@@ -1,7 +1,8 @@
 //! Opens, reconfigures and deletes this node's replicas to match the cluster metadata.
 //!
-//! A replica that cannot be opened or has lost data is *withheld*: its route has no replica and it takes no role. Once
-//! it is open and the controller has removed it from the ISR and the eligible leader replicas, it is released.
+//! A replica that cannot be opened or has lost data is *withheld*: its route has no replica and it takes no role. The
+//! replica is *released* for use once it is open and the controller has removed it from both the ISR and the eligible
+//! leader replicas.
 //!
 //! A replica that is reassigned away and back must start empty, even if this node saw neither change. The earlier copy
 //! may be partly deleted, or lack tombstones that the leader has compacted away. A newly assigned replica is therefore
@@ -74,8 +75,8 @@ impl ReplicaLoader {
     /// log. This must succeed before the first replica is created.
     ///
     /// Also records the image's position, its nodes and `voters`. Once the log id is stored, a failure to record these
-    /// is not an error and is retried later. A node with a full or broken disk must still delete topics and learn of
-    /// new leaders.
+    /// is not an error and is retried later, because a node with a full or broken disk must still delete topics and
+    /// learn of new leaders.
     pub(super) fn record_metadata_log(&mut self, image: &MetadataImage, voters: Vec<NodeId>) -> Result<()> {
         // New replicas cannot be opened until the position is stored. If that failed last time, revisit all topics.
         self.has_stale_config |= self.has_stale_position;
@@ -149,7 +150,7 @@ impl ReplicaLoader {
             self.log_manager.topics().publish(topics);
         }
         report_changes(&self.env, &previous, image);
-        // Deleting files can be slow, so clients learn of the new leaders first.
+        // Deleting files can be slow, so do it after publishing the new leaders to clients.
         self.close_unassigned(image);
         self.remove_strays(image);
         if previous.version() == 0 {
@@ -166,14 +167,16 @@ impl ReplicaLoader {
     pub(super) fn close_withheld(&mut self, reason: CloseReason, select: impl Fn(&PartitionId) -> bool) {
         self.withheld.retain(|id, replica| {
             if let Some(partition) = replica.opened.as_ref().filter(|_| select(id)) {
-                // The partition is either deleted, or recovered at the next start.
+                // Ignore errors, because the partition is either about to be deleted or will be recovered at the next
+                // start.
                 drop(partition.close_with_reason(reason));
             }
             !select(id)
         });
     }
 
-    /// Marks the reports in `recorded` as done, unless a new node epoch requires sending them again.
+    /// Marks the reports in `recorded` as done. If the node epoch has changed, instead marks every withheld replica as
+    /// needing a report.
     fn acknowledge(&mut self, node_epoch: Option<u64>, recorded: &[ReplicaReport]) {
         for report in recorded {
             self.withheld.entry((report.topic_id, report.partition)).and_modify(|replica| replica.needs_report = false);
@@ -197,7 +200,8 @@ impl ReplicaLoader {
         self.remove_strays(image);
     }
 
-    /// Returns `true` if this node may keep or create a directory for `partition`.
+    /// Returns `true` if this node may keep or create a directory for `partition`. A replica that was added after the
+    /// position stored in `node.taffrail` does not count yet, because any earlier copy must be deleted first.
     fn is_assigned(&self, partition: &PartitionImage) -> bool {
         let node = self.env.node_id();
         partition.state.replicas.contains(&node) && !partition.was_added_after(node, self.state.applied.version)
@@ -306,7 +310,8 @@ impl ReplicaLoader {
     /// `node.taffrail`, and truncates or discards the parts of the log that must be fetched again.
     fn check_for_loss(&mut self, request: &PartitionToOpen<'_>, partition: &Partition) -> Result<bool> {
         let report = partition.recovery();
-        // Corruption within the log is repaired in place. Only damage to its end can hide that records are missing.
+        // Only damage to the end of the log counts as a loss, because it can hide that records are missing. Corruption
+        // elsewhere in the log is repaired in place.
         let has_lost_end = report.lost_offsets.is_some() || report.first_corrupt_offset().is_some();
         let has_lost_unsynced = report.may_have_lost_tail
             || report.restarted_at.is_some()
@@ -394,7 +399,7 @@ impl ReplicaLoader {
         Some(opened)
     }
 
-    /// Removes the data losses that the controller has recorded from `node.taffrail`.
+    /// Updates `node.taffrail` so that it no longer lists the data losses that the controller has recorded.
     fn clear_reported_losses(&mut self) {
         let result = self.state.update(self.log_manager.log_dir(), |state| {
             state.may_have_lost_data = false;

@@ -160,8 +160,9 @@ impl ControllerService {
         Ok((bytes.len(), bytes.slice(position..end)))
     }
 
-    /// Returns the id of a snapshot that includes the entry at `index`. The previous snapshot is kept while it is
-    /// useful, so that downloads can finish although the metadata changes.
+    /// Returns the id of a snapshot that includes the entry at `index`. The previous snapshot is reused if it includes
+    /// that entry and the feed still has all entries after the snapshot. Downloads can therefore finish although the
+    /// metadata changes.
     fn prepare_snapshot(&self, index: Offset) -> Option<SnapshotId> {
         let mut snapshot = self.snapshot.lock();
         if snapshot.as_ref().is_none_or(|(last, _)| last.index < index || last.index.plus(1) < self.feed.start()) {

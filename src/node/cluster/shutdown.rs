@@ -20,20 +20,22 @@ pub(super) async fn hand_over(
 ) -> Result<()> {
     let (config, executor, locator) = (connection.config(), connection.executor(), connection.locator());
     let voters = locator.voters();
-    // With several voters, the shutdown may coincide with an election.
-    let election = config.election_timeout.saturating_mul(if voters.len() > 1 { 2 } else { 0 });
-    let timeout = config.heartbeat_interval.max(election).min(config.shutdown_timeout);
+    // With several voters, allow time for a controller election, which may coincide with the shutdown.
+    let election_time = config.election_timeout.saturating_mul(if voters.len() > 1 { 2 } else { 0 });
+    let timeout = config.heartbeat_interval.max(election_time).min(config.shutdown_timeout);
     let deadline = executor.now().after(timeout);
 
-    let quorum_closed = async {
-        let is_closed = || (!has_majority(&service.image(), &voters, Some(node_id))).then_some(());
-        service.metadata_changed().until(is_closed).await;
+    // This node is still running, so it counts towards the majority even after it has announced its shutdown.
+    let majority_lost = async {
+        let lacks_majority = || (!has_majority(&service.image(), &voters, Some(node_id))).then_some(());
+        service.metadata_changed().until(lacks_majority).await;
         Err(Error::QuorumUnavailable)
     };
-    race(lifecycle.shut_down(deadline), quorum_closed).await?;
+    race(lifecycle.shut_down(deadline), majority_lost).await?;
     if service.host().leadership().is_err() {
         return Ok(());
     }
+    // If no successor can be elected, only give the other nodes time to fetch the new partition leaders.
     if voters.len() == 1 || !has_majority(&service.image(), &voters, None) {
         service.wait_for_observers(deadline).await;
         return Ok(());

@@ -48,8 +48,10 @@ impl TopicAdmin<'_> {
 
     async fn send(&self, command: Command) -> Result<Reply> {
         match command {
-            Command::CreateTopic { name, id, config } => self.create(name, id, &config, false).await,
-            Command::EnsureInternalTopic { name, id, config } => self.create(name, id, &config, true).await,
+            Command::CreateTopic { name, id, config } => self.create(name, id, &config, /* is internal */ false).await,
+            Command::EnsureInternalTopic { name, id, config } => {
+                self.create(name, id, &config, /* is internal */ true).await
+            }
             Command::EnsureTopic { name, id, config } => self.ensure(name, id, config).await,
             Command::DeleteTopic { name } => self.delete(&name).await,
             Command::AddPartitions { name, total } => self.add_partitions(name, total).await,
@@ -89,7 +91,7 @@ impl TopicAdmin<'_> {
     async fn ensure(&self, name: String, id: TopicId, config: TopicConfig) -> Result<Reply> {
         // This repeats only if the existing topic is deleted concurrently.
         loop {
-            match self.create(name.clone(), id, &config, false).await {
+            match self.create(name.clone(), id, &config, /* is internal */ false).await {
                 Err(Error::TopicExists { .. }) => self.sync().await?,
                 result => return result,
             }
@@ -163,7 +165,7 @@ impl TopicAdmin<'_> {
 }
 
 fn encode_config(config: &TopicConfig) -> Result<Vec<ConfigEntry>> {
-    // An invalid value may have no exact representation as text.
+    // Validate before encoding, because an invalid value may have no exact representation as text.
     config.validate()?;
     Ok(config
         .settings()

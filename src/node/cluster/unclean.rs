@@ -2,7 +2,7 @@
 //!
 //! The controller's state machine cannot see the replicas' logs. The node that requests an election therefore compares
 //! them and proposes the best replica. Logs do not grow while a partition has no leader, so the comparison stays valid
-//! for as long as the leader epoch and the candidate's node epoch do.
+//! for as long as the leader epoch and the candidate's node epoch are unchanged.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,7 +58,7 @@ impl UncleanElections {
             if partition.state.leader.is_some() {
                 return Ok(partition.unclean_leader_epoch > initial_epoch);
             }
-            self.propose_best_replica(&image, topic, index, false, deadline).await?;
+            self.propose_best_replica(&image, topic, index, /* is automatic */ false, deadline).await?;
         }
     }
 
@@ -98,7 +98,9 @@ impl UncleanElections {
                 for chunk in offline.chunks(MAX_CONCURRENT_PARTITIONS) {
                     let elections = chunk
                         .iter()
-                        .map(|&(topic, index)| self.propose_best_replica(&image, topic, index, true, deadline))
+                        .map(|&(topic, index)| {
+                            self.propose_best_replica(&image, topic, index, /* is automatic */ true, deadline)
+                        })
                         .collect();
                     join_all(elections).await;
                 }
@@ -109,7 +111,8 @@ impl UncleanElections {
         }
     }
 
-    /// Proposes the available replica whose last record has the highest leader epoch, and then the highest offset.
+    /// Proposes the available replica whose last record has the highest leader epoch. The highest log end offset breaks
+    /// a tie.
     async fn propose_best_replica(
         &self,
         image: &MetadataImage,

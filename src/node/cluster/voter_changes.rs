@@ -26,8 +26,8 @@ pub(super) async fn request(
         if is_complete {
             return Ok(());
         }
-        // Stop if the next attempt might not finish before the deadline. Its timeout would be reported as an
-        // unavailable controller, although the change is only slow.
+        // Stop if the next attempt might not finish before the deadline. A timeout of that attempt would be reported as
+        // an unavailable controller, although the change is only slow.
         if connection.executor().now().after(connection.config().election_timeout) >= deadline {
             let (node, action) = (request.node_id, if request.is_removal { "leave" } else { "catch up and join" });
             let condition = format!("node {node} to {action} the quorum; check the lag with `Log::describe_cluster`");
@@ -36,8 +36,8 @@ pub(super) async fn request(
     }
 }
 
-/// Rejoins the quorum whenever this node is a member but has lost its metadata log. The quorum then lists it only under
-/// the directory id of the lost log.
+/// Rejoins the quorum whenever this node is a member but has lost its metadata log. The sign of such a loss is that the
+/// quorum lists the node only under the directory id of the lost log.
 pub(super) async fn replace_lost_identity(env: &Environment, connection: &ControllerConnection, host: &QuorumHost) {
     let node_id = env.node_id();
     let is_lost = |quorum: &QuorumState| {

@@ -121,8 +121,8 @@ pub(in crate::node) struct VoterStorage {
 }
 
 impl VoterStorage {
-    /// Opens the existing metadata log. Returns `None` if the log is empty, except on a newly formatted voter that has
-    /// not joined its cluster yet.
+    /// Opens the existing metadata log. Returns `None` if the log is empty. The exception is a newly formatted voter
+    /// that has not joined its cluster yet, whose log is expected to be empty.
     pub(super) fn open(
         &mut self,
         log_dir: &LogDir,
@@ -131,8 +131,8 @@ impl VoterStorage {
     ) -> Result<Option<LocalVoter>> {
         let identity = VoterIdentity::read(log_dir)?;
         let log = MetadataLog::open(log_dir, &self.checkpoints, &self.clock)?;
-        // An empty log may have lost its segments and the votes in them. Reusing its identity could cause a double
-        // vote.
+        // An empty log may have lost its segments and the votes in them. With the same identity, this node could then
+        // vote twice in one epoch.
         if log.is_empty() && (has_joined_cluster || identity.is_none()) {
             return Ok(None);
         }
@@ -189,7 +189,7 @@ impl VoterStorage {
             )
         });
         list_or_create(storage, &target)?;
-        // The identity is kept only for diagnosis, and may be missing.
+        // Ignore errors, because the identity file is saved only for diagnosis, and may be missing.
         let identity = source.join(VOTER_FILE);
         drop(storage.link(&identity, &target.join(VOTER_FILE)));
         // Corrupt the identity on purpose by emptying it. After a crash, the next start then calls this method again,
@@ -215,7 +215,8 @@ impl VoterStorage {
     }
 }
 
-/// Returns the commands that turn an empty metadata log into that of a cluster. They have no effect afterwards.
+/// Returns the commands that turn an empty metadata log into that of a cluster. On a log that already belongs to a
+/// cluster, they have no effect.
 pub(super) fn bootstrap_commands(cluster_id: &str, node: NodeId, random: &mut Random) -> Vec<Command> {
     vec![
         Command::Format { cluster_id: cluster_id.to_owned() },

@@ -182,7 +182,8 @@ impl QuorumController {
 
     /// Returns `true` if [`Self::recover`] must be called.
     pub(super) fn has_failed(&self) -> bool {
-        // Maintenance or a snapshot can poison the partition without setting `failure`.
+        // Check the partition too, because an error during maintenance or a snapshot can poison it without setting
+        // `failure`.
         self.failure.is_some() || self.partition().is_poisoned()
     }
 
@@ -278,8 +279,9 @@ impl QuorumController {
     fn become_leader(&mut self, now: ClockReading, epoch: LeaderEpoch) {
         let mut image = MetadataImage::clone(&self.image());
         image.on_loaded(now);
-        // Count the previous leader as silent since its second-to-last message. The last one does not prove that it is
-        // healthy: a leader that can send but not receive steps down, and then sends a vote request.
+        // Shorten the previous leader's session by the time for which it has been silent, so that it is fenced sooner.
+        // Count from its second-to-last message, because the last message does not prove that it was healthy: a leader
+        // that can send but not receive steps down, and then sends a vote request.
         if let Some((node, [last_contact, _])) = self.previous_leader.take() {
             image.shorten_session(node, now.monotonic.since(last_contact), now.monotonic);
         }
@@ -393,7 +395,8 @@ impl QuorumController {
 
     fn commit(&mut self, range: Range<Offset>) -> Result<()> {
         let entries = self.entries(range.start.max(self.committed_end)..range.end)?;
-        // A successor's entries may have replaced this node's proposals.
+        // An entry from a later epoch comes from a successor, and may have replaced one of this node's proposals.
+        // Resign first, so that no such proposal is reported as committed.
         if self.leadership.as_ref().zip(entries.last()).is_some_and(|(leader, last)| last.epoch > leader.epoch) {
             self.resign(&self.not_leader());
         }

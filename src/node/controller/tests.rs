@@ -86,7 +86,8 @@ impl Fixture {
     fn open(storage: MemoryStorage) -> Self {
         let (path, clock): (_, Arc<dyn Clock>) = (Path::new("/log"), Arc::new(ManualClock::default()));
         let log_dir = LogDir::open(storage.shared(), path, None).unwrap();
-        let checkpoints = Arc::new(OffsetCheckpoints::open(storage.shared(), path, false).unwrap());
+        let checkpoints =
+            Arc::new(OffsetCheckpoints::open(storage.shared(), path, /* clean shutdown */ false).unwrap());
         let log = MetadataLog::open(&log_dir, &checkpoints, &clock).unwrap();
         let script = Arc::default();
         let shared = Arc::clone(&script);

@@ -114,8 +114,8 @@ impl GroupClient {
         self.send_pending_leaves();
         let seed = self.env.next_seed();
         if self.is_standalone() {
-            // Every join appends records to the group's partition of the offsets topic, so its log end offset differs
-            // from the one that went into the seeds of earlier members.
+            // Mix in the log end offset of the group's partition of the offsets topic. Every join appends records to
+            // that partition, so earlier members used a different value.
             return Ok(mix_seed(seed, self.coordinator.log_end_offset(group).map_or(0, |end| end.0)));
         }
         let node_seed = mix_seed(seed, self.env.node_id().0.into()).rotate_left(32);
@@ -212,7 +212,7 @@ impl GroupClient {
     ) -> Result<CommittedOffsets> {
         let fetch = Command::FetchOffsets { group: group.to_owned(), partitions, require_stable };
         let mut offsets = self.send(fetch.into(), deadline).await?.into_offsets()?;
-        // The coordinator may not know yet that a topic was recreated.
+        // Drop the offsets of a topic that has since been recreated, because the coordinator may not know of that yet.
         let topics = self.topics.snapshot();
         offsets.retain(|(partition, committed)| {
             topics.get(&*partition.topic).is_none_or(|topic| committed.applies_to(topic.id))
@@ -249,7 +249,7 @@ impl GroupClient {
         &self,
         group: &str,
     ) -> Result<BTreeMap<TopicPartition, OffsetAndMetadata>> {
-        let offsets = self.fetch_offsets(group, None, false)?;
+        let offsets = self.fetch_offsets(group, None, /* require stable */ false)?;
         Ok(offsets.into_iter().map(|(partition, committed)| (partition, committed.value)).collect())
     }
 
@@ -342,7 +342,8 @@ impl GroupClient {
         if self.is_standalone() {
             return self.call(command.into()).map(drop);
         }
-        // A retry may find that an earlier attempt removed the group, so check first whether it exists.
+        // A retry fails with `UnknownGroup` if an earlier attempt removed the group, so that error is ignored below. To
+        // still report a group that never existed, check for the group first.
         let deadline = self.env.api_deadline();
         self.scheduler.block_on(self.describe_async(group, deadline))??;
         match self.scheduler.block_on(self.send(command.into(), deadline))? {
@@ -358,8 +359,9 @@ impl GroupClient {
         self.scheduler.block_on(self.send(request, self.env.api_deadline()))?
     }
 
-    /// Starts a request. In a cluster, calls `on_reply` once the reply is available. A standalone log accepts the
-    /// request even during shutdown, but its offsets topic must already exist.
+    /// Starts a request, whose reply is later passed through `convert`. In a cluster, calls `on_reply` once the reply
+    /// is available. A standalone log accepts the request even during shutdown, but its offsets topic must already
+    /// exist.
     fn begin<T>(
         &self,
         request: GroupRequest,
@@ -407,13 +409,15 @@ impl GroupClient {
     }
 
     async fn send_with_retries(&self, topic: &Topic, request: &GroupRequest, deadline: MonotonicTime) -> Result<Reply> {
+        // A join waits until this node's background leave requests for the same group have finished.
         if matches!(&request.command, Command::Heartbeat(heartbeat) if heartbeat.intent == HeartbeatIntent::Join) {
             let has_left = || self.leaving.lock().iter().all(|group| group != request.group()).then_some(());
             self.leave_finished.until(has_left).await;
         }
         let check_topics = || request.check_topic_ids(|name| Some(self.topics.snapshot().get(name)?.id));
         if check_topics().is_err() {
-            // The offsets may come from a consumer on a node with newer metadata.
+            // Update this node's metadata before rejecting a topic id, because the offsets may come from a consumer on
+            // a node with newer metadata.
             self.controller.sync_metadata(deadline).await?;
         }
         let attempt = |leader: Leader| async move {
@@ -446,7 +450,8 @@ impl ScheduledTask for GroupClient {
         if self.env.check_open().is_err() {
             return;
         }
-        // Check this first. The next request to any shard clears the condition, although it updates only that shard.
+        // Check for stale metadata before sending anything. A request to any shard makes `has_stale_metadata` return
+        // `false`, although it updates only that shard.
         let topics_changed = self.coordinator.has_stale_metadata();
         self.send_pending_leaves();
         self.members().send_heartbeats(now.monotonic);

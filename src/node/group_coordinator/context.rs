@@ -80,8 +80,8 @@ impl GroupContext {
     }
 
     pub(super) fn update_metadata(&mut self, metadata: &ShardMetadata, now: ClockReading) -> Arc<TopicsSnapshot> {
-        // Refresh the cache even if the shard failed to load. The scheduler runs the coordinator again for as long as
-        // the cache is stale.
+        // Refresh the topic cache even if the shard failed to load. Otherwise the scheduler would spin, because it runs
+        // the coordinator again for as long as the cache is stale.
         let topics = metadata.topics();
         let Some(load_count) = self.inner.driver.load_count() else { return topics };
         let applied = self.applied_metadata.as_ref().filter(|applied| applied.load_count == load_count);

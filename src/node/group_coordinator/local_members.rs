@@ -14,6 +14,7 @@ use crate::sync::Mutex;
 
 /// The minimum delay between a group change and the early heartbeats that it triggers.
 const EXPEDITE_BASE_DELAY: Duration = Duration::from_millis(20);
+/// The time added to that delay for each local member of the groups that changed.
 const EXPEDITE_DELAY_PER_MEMBER: Duration = Duration::from_millis(1);
 
 /// A group member whose heartbeats the node sends between its consumer's polls.

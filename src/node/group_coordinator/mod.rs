@@ -112,8 +112,9 @@ impl GroupCoordinator {
         let context = self.runtime.local_context(request.group())?;
         self.verify_transaction(&request).await?;
         let (group, received_at) = (request.group().to_owned(), self.env.clock().monotonic());
-        // A consumer, which names its partitions, must not resume from the offsets of a deposed coordinator. A fetch of
-        // all offsets is used for monitoring, which tolerates outdated ones.
+        // A fetch of specific partitions comes from a consumer, which must not resume from the offsets of a replaced
+        // coordinator, so confirm the leadership first. A fetch of all offsets skips this step, because it is used for
+        // monitoring, which tolerates outdated offsets.
         if self.env.cluster().is_some() && matches!(request.command, Command::FetchOffsets { partitions: Some(_), .. })
         {
             self.runtime.confirm_leadership(context, received_at).await?;
@@ -147,8 +148,8 @@ impl GroupCoordinator {
     /// elected after this node's leadership was last confirmed, and waits a full session timeout before it removes a
     /// member. The session is therefore limited to end one session timeout after that confirmation.
     ///
-    /// Fails if that time has passed. Also shortens the heartbeat interval to fit the new timeout, and further during a
-    /// rebalance.
+    /// Fails if the limited session would already have ended. Also shortens the heartbeat interval to fit the new
+    /// timeout. During a rebalance, the interval is at most `FAST_HEARTBEAT_INTERVAL`.
     fn limit_session_timeout(
         &self,
         context: &GroupContext,
@@ -241,8 +242,8 @@ impl GroupCoordinator {
 
     /// Durably deletes all committed offsets for a deleted topic of a standalone log.
     ///
-    /// This must finish before the name is reused. Offset records contain no topic ids, so a reload would attribute
-    /// them to the new topic.
+    /// This must finish before the name is reused. In a standalone log, offset records contain no topic ids, so a
+    /// reload would attribute the old offsets to the new topic.
     pub(super) fn delete_offsets_for_topic(&self, topic: &str) -> Result<()> {
         for context in self.runtime.contexts_if_initialized() {
             let mut has_offsets = context.lock().may_have_offsets_for(topic);

@@ -200,7 +200,7 @@ fn committed_offsets_survive_crash() {
         .unwrap();
     assert!(pending.try_take().is_none(), "the commit must not complete before the sync");
     let fixture = Fixture::open(fixture.storage.crash(1));
-    let offsets = fixture.node.groups().fetch_offsets("g", None, true).unwrap();
+    let offsets = fixture.node.groups().fetch_offsets("g", None, /* require stable */ true).unwrap();
     let offsets: Vec<_> =
         offsets.into_iter().map(|(partition, committed)| (partition.partition, committed.value)).collect();
     let last = &offsets[1].1.offset;
@@ -307,7 +307,7 @@ fn end_transaction(
 }
 
 fn committed_offset(fixture: &Fixture, group: &str) -> Option<u64> {
-    let offsets = fixture.node.groups().fetch_offsets(group, None, false).unwrap();
+    let offsets = fixture.node.groups().fetch_offsets(group, None, /* require stable */ false).unwrap();
     offsets.first().map(|(_, committed)| committed.value.offset.0)
 }
 
@@ -324,11 +324,11 @@ fn transactional_offsets_apply_on_commit() {
     let producer = init_producer(&fixture, "t");
     commit_in_transaction(&fixture, "t", producer, "g", 10);
     assert_eq!(committed_offset(&fixture, "g"), Some(1));
-    let unstable = fixture.node.groups().fetch_offsets("g", None, true).unwrap_err();
+    let unstable = fixture.node.groups().fetch_offsets("g", None, /* require stable */ true).unwrap_err();
     assert!(matches!(unstable, Error::UnstableOffsetCommit { .. }), "{unstable:?}");
     // The commit is still pending after the coordinator reloads.
     let fixture = Fixture::open(fixture.storage.kill());
-    let unstable = fixture.node.groups().fetch_offsets("g", None, true).unwrap_err();
+    let unstable = fixture.node.groups().fetch_offsets("g", None, /* require stable */ true).unwrap_err();
     assert!(matches!(unstable, Error::UnstableOffsetCommit { .. }), "{unstable:?}");
     let producer = end_transaction(&fixture, "t", producer, TransactionResult::Committed);
     assert_eq!(committed_offset(&fixture, "g"), Some(10));
@@ -366,11 +366,11 @@ fn transactional_offsets_apply_on_commit() {
     assert_eq!(committed_offset(&fixture, "g"), Some(58));
     assert_eq!(committed_offset(&fixture, "h"), Some(59));
     assert_eq!(committed_offset(&fixture, "i"), Some(7));
-    let stable = fixture.node.groups().fetch_offsets("i", None, true).unwrap();
+    let stable = fixture.node.groups().fetch_offsets("i", None, /* require stable */ true).unwrap();
     assert_eq!(stable.len(), 1, "no offset commit should be pending");
 }
 
-/// The marker arrives while one commit is in flight and a second is waiting for it.
+/// The marker arrives while one offset commit is being written and a second commit is waiting for that write.
 #[test]
 fn commit_acknowledged_during_marker_write_is_durable() {
     for seed in 0..20 {
@@ -550,7 +550,7 @@ fn corrupt_marker_aborts_transaction() {
         }
         let fixture = Fixture::open(fixture.storage.kill());
         assert_eq!(fixture.node.groups().local_coordinator().load_errors().len(), 1, "{outcome:?}");
-        let offsets = fixture.node.groups().fetch_offsets("g", None, true).unwrap();
+        let offsets = fixture.node.groups().fetch_offsets("g", None, /* require stable */ true).unwrap();
         let offsets: Vec<_> =
             offsets.into_iter().map(|(partition, offsets)| (partition.partition, offsets.value.offset.0)).collect();
         let expected = [(0, 3), (1, 7)];
@@ -617,7 +617,8 @@ fn offsets_topic_durability_is_configurable() {
     assert!(matches!(pending.try_take(), Some(Ok(()))), "the commit should complete without a sync");
 }
 
-/// Without background threads, a missed wake-up would block the second caller forever.
+/// Two threads commit offsets, and the second waits for the first one's sync. There are no background threads, so a
+/// missed wake-up would block the second thread forever.
 #[test]
 fn finished_caller_wakes_next_waiter() {
     let fixture = Fixture::new();

@@ -52,8 +52,8 @@ pub(super) struct BrokerMetadata {
 #[derive(Clone)]
 pub(super) struct BrokerTopic {
     pub(super) name: String,
-    /// The last non-empty ISR of each partition. An empty ISR is ignored, because the last member before it still has
-    /// all records.
+    /// The last non-empty ISR of each partition. A change to an empty ISR is ignored, because the last broker to leave
+    /// the ISR still has all records.
     pub(super) isrs: BTreeMap<u32, Vec<NodeId>>,
 }
 
@@ -134,6 +134,7 @@ impl Replay {
         let mut has_footer = false;
         while let Some(batches) = file.next_batch()? {
             for batch in &batches {
+                // A snapshot begins and ends with a control batch: the header at offset 0, and the footer.
                 has_footer = batch.header().is_control() && batch.header().base_offset() > Offset(0);
                 self.apply_batch(path, &batch)?;
             }

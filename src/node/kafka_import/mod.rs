@@ -63,7 +63,8 @@ pub(crate) fn import_from_kafka(
         for partition in 0..topic.config.partitions {
             let name = TopicPartition { topic: topic.name.clone(), partition };
             if source.partitions.contains_key(&name) {
-                // A running broker is the most likely reason for a file to disappear.
+                // If the copy fails, first check whether the source has changed, and report that instead. A running
+                // broker is the most likely reason for a file to disappear.
                 import.copy_partition(&name, topic.id).or_else(|error| source.check_unchanged().and(Err(error)))?;
             }
             let recovery = import.recover_partition(&name, topic)?;
@@ -133,12 +134,12 @@ impl Import<'_> {
             self.progress.copied_bytes += bytes.len() as u64;
             (self.on_progress)(self.progress);
         }
-        // Retention uses the modification time of a segment whose records have no timestamps.
+        // Preserve the modification time, because retention uses it for a segment whose records have no timestamps.
         storage.set_modified(to, storage.modified(from).map_err(read_error)?).map_err(write_error)?;
         copy.sync().map_err(write_error)
     }
 
-    /// Recovers and verifies a copied partition, or creates an absent one.
+    /// Recovers and verifies a copied partition. A partition that the source does not have is created empty.
     fn recover_partition(&self, name: &TopicPartition, topic: &ImportedTopic) -> Result<Arc<RecoveryReport>> {
         let context = LogContext {
             checkpoints: Arc::clone(&self.checkpoints),

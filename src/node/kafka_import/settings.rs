@@ -92,8 +92,8 @@ fn apply(config: TopicConfig, name: &str, value: &str) -> Result<TopicConfig, St
         }
         ("min.insync.replicas", _) => return Err("a standalone log has only one replica".to_owned()),
         ("remote.storage.enable", "true") => return Err("records in tiered storage are not imported".to_owned()),
-        // These settings have no unlimited value here, so use the largest finite one. Skipping them would apply the
-        // default, which removes records that the broker keeps.
+        // This crate has no unlimited value for these settings, so use the largest finite one. Skipping them would
+        // apply the default, which removes records that the broker keeps.
         ("min.compaction.lag.ms" | "delete.retention.ms", _) if is_unlimited => (i64::MAX - 1).to_string(),
         _ => value.to_owned(),
     };

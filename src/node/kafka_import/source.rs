@@ -82,7 +82,8 @@ impl<'a> Source<'a> {
     /// deleted segments.
     pub(super) fn files(&self, name: &TopicPartition) -> Vec<&DirEntry> {
         let Some(files) = self.partitions.get(name) else { return Vec::new() };
-        // After a crash, the active segment's indexes are sparse files of 10 MiB each, which recovery rebuilds anyway.
+        // After a crash, omit the active segment's indexes. They are sparse files of 10 MiB each, which recovery
+        // rebuilds anyway.
         let recovered_segment = last_segment(files).filter(|_| !self.was_clean);
         let is_needed = |name: &str| match name.rsplit_once('.') {
             Some((base, "index" | "timeindex")) => Some(base) != recovered_segment,

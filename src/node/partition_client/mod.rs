@@ -63,8 +63,8 @@ impl PartitionClient {
     /// the caller can use the leader instead. Unless `limits.max_wait` is zero, also repeats the fetch until a
     /// partition makes progress or fails.
     ///
-    /// Returns fewer results than queries if the size limit is reached. The caller must drop the future when the
-    /// leaders change.
+    /// Returns fewer results than queries if the size limit is reached. The future does not follow leader changes, so
+    /// the caller must drop it when the leaders change.
     pub(crate) async fn fetch_from(
         &self,
         node: NodeId,
@@ -176,8 +176,9 @@ impl PartitionClient {
         results.into_values().collect()
     }
 
-    /// Retries each query until its result is not a [routing error](is_routing_error), or the deadline passes. Each
-    /// query is paired with its index in the original call, which is also the key of its last result.
+    /// Retries each query until its result is not a [routing error](is_routing_error), or the deadline passes.
+    /// `pending` pairs each query with its index in the original call. Returns the last result of each query, keyed by
+    /// that index.
     async fn retry<T: Copy + Send + Sync, R: Clone + Send + Sync>(
         &self,
         mut pending: Vec<(usize, PartitionQuery<T>)>,

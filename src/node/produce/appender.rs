@@ -18,7 +18,8 @@ use crate::types::{Acks, LeaderEpoch, Offset, Sequence, Timestamp, TopicId};
 
 /// Validates and appends batches, verifies their transactions, and waits for the required acknowledgement.
 ///
-/// A batch is appended before the call returns, unless it starts a transaction in its partition.
+/// A batch is appended before the call returns. The exception is a batch that starts a transaction in its partition,
+/// which is appended later, after the transaction coordinator has responded.
 #[derive(Clone)]
 pub(crate) struct LeaderAppender {
     executor: Arc<Executor>,
@@ -121,7 +122,7 @@ impl LeaderAppender {
             replica.check_leader(options.leader_epoch)?;
             check_replicas(&replica, options.acks)?;
             if sequence != Sequence(0) {
-                // The transaction's earlier records in this partition were lost.
+                // A transaction's first batch in a partition has sequence 0, so the earlier batches were lost.
                 return Err(Error::OutOfOrderSequence {
                     producer_id: producer.id,
                     expected: Sequence(0),
@@ -129,8 +130,9 @@ impl LeaderAppender {
                 });
             }
             let appended = match partition.append_encoded(&batch, AppendOrigin::VerifiedClient, options.leader_epoch) {
-                // The guard was cleared, either by a transaction marker or by an abandoned attempt. Return a retriable
-                // error, so that the next attempt asks the coordinator whether the transaction has ended.
+                // The verification guard was cleared, either by a transaction marker or when an abandoned attempt
+                // dropped its own guard for the same producer. Return a retriable error, so that the next attempt asks
+                // the coordinator whether the transaction has ended.
                 Err(Error::TransactionAborted) => Err(Error::ConcurrentTransactions),
                 other => other,
             }?;
@@ -140,6 +142,7 @@ impl LeaderAppender {
     }
 }
 
+/// With `Acks::All`, fails unless `replica` is the leader and its ISR is large enough to commit records.
 fn check_replicas(replica: &Replica, acks: Acks) -> Result<()> {
     if acks == Acks::All { replica.check_min_isr() } else { Ok(()) }
 }

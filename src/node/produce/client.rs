@@ -28,7 +28,8 @@ pub(crate) struct ProduceClient {
     request_timeout: Duration,
     acks: Acks,
     transactional_id: Option<Arc<str>>,
-    /// The latest request for each node and value of [`Destination::is_retry`].
+    /// The latest request to each node, to which batches can be added until it is sent. The `bool` in the key is
+    /// [`Destination::is_retry`].
     latest: Mutex<BTreeMap<(NodeId, bool), Weak<PendingRequest>>>,
 }
 
@@ -79,7 +80,8 @@ impl ProduceClient {
     fn send_remote(&self, to: Destination<'_>, batch: &mut BatchBuilder) -> Result<Attempt> {
         // Once one batch of a request has a result, the leader waits only briefly for the others and then fails them
         // with a timeout. A batch that was waiting for replication is already in the log, so its retry could create
-        // duplicates. A batch may therefore share a request only if it does not wait for replication or is idempotent.
+        // duplicates. A batch may therefore share a request only if it is idempotent, or if it does not wait for
+        // replication.
         let can_share = self.acks != Acks::All || batch.seal(None)?.producer_id().is_some();
         let data = PartitionProduceData {
             index: to.partition,

@@ -25,7 +25,7 @@ impl StandaloneLeader {
         BatchLimits::of(&self.0)
     }
 
-    /// Appends a batch. One that starts a transaction is rejected unless [`Self::verify`] has succeeded.
+    /// Appends a batch. A batch that starts a transaction is rejected unless [`Self::verify`] has succeeded.
     #[inline]
     pub(crate) fn append(&self, batch: &mut BatchBuilder) -> Result<AppendInfo<'_>> {
         self.0.append_verified(batch)

@@ -59,8 +59,8 @@ pub(super) fn read(
 /// Returns whether the consumer can act on any of the results.
 ///
 /// [Routing errors](is_routing_error), such as `NotLeader`, do not count. They are resolved by a metadata change on the
-/// consumer's node or on the serving node, and both nodes already watch for such changes. Every error from a follower
-/// counts, because the consumer then fetches from the leader.
+/// consumer's node or on the serving node, and both nodes already watch for such changes. The exception is a fetch from
+/// a follower, for which every error counts, because the consumer then fetches from the leader.
 pub(crate) fn has_progress_or_error(queries: &[PartitionQuery<FetchSpec>], results: &[Result<RawFetch>]) -> bool {
     queries.iter().zip(results).any(|(query, result)| match result {
         Ok(fetched) => fetched.next_offset > query.spec.offset,

@@ -1,5 +1,5 @@
-//! Serves clients' reads from the partitions that this node leads: fetches, offset lookups and statistics.
-//! An in-sync follower serves only the fetches that ask for a follower.
+//! Serves clients' reads from the partitions that this node leads: fetches, offset lookups and statistics. As an
+//! in-sync follower, this node serves only the fetches that ask for a follower.
 //!
 //! A leader does not learn at once that it has been replaced. The records that it returns are still committed, but its
 //! end offsets are out of date. Before it returns a result that depends on those offsets, it therefore *confirms* its
@@ -191,7 +191,8 @@ impl ReadService {
         self.executor.run_scan(move || queries.into_iter().map(read).collect()).await
     }
 
-    /// Replaces each selected result with an error unless this node was still the leader when the result was read.
+    /// For each result that `select` returns `true` for, confirms that this node was still the leader when the result
+    /// was read. Replaces the result with an error if that cannot be confirmed.
     async fn confirm<T, R>(
         &self,
         queries: &[PartitionQuery<T>],
@@ -229,7 +230,8 @@ fn find_offset(partition: &Partition, spec: OffsetSpec, isolation: IsolationLeve
         IsolationLevel::ReadUncommitted => partition.high_watermark(),
     };
     let start = partition.log_start_offset();
-    // During deletion, the log start offset advances before the high watermark and last stable offset do.
+    // Never return an end below the start. During deletion, the log start offset advances before the high watermark and
+    // last stable offset do.
     let end = end.max(start);
     Ok(match spec {
         OffsetSpec::Earliest => start,

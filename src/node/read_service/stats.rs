@@ -62,7 +62,8 @@ impl LeaderStats {
 fn next_timestamp(partition: &Partition, mut offset: Offset) -> Option<Timestamp> {
     let mut skipped_bytes = 0;
     loop {
-        // The first batch usually has the record. Each further read doubles the amount.
+        // Read only one batch at first, because it usually has the record. Each further read asks for as many bytes as
+        // have been skipped so far.
         let fetched = partition.try_read(offset, ReadOptions::new().max_bytes(skipped_bytes + 1)).ok()?;
         if let Some(record) = fetched.iter().next() {
             return record.timestamp();

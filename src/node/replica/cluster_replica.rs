@@ -73,8 +73,8 @@ struct State {
     assignment: Option<Assignment>,
     /// The log start offset, high watermark and last stable offset at the latest notification.
     notified: [Offset; 3],
-    /// Whether the replica has given up its leadership since it became corrupt. It does so only once, because all
-    /// replicas may be corrupt.
+    /// Whether the replica has given up its leadership since it became corrupt. It does so only once. Otherwise, if all
+    /// replicas were corrupt, they would pass the leadership around forever.
     has_given_up_leadership: bool,
     /// Set while `replay_after_repair` holds the partition's writer lock. A follower does not fetch meanwhile, because
     /// its append would block the fetcher that it shares with other partitions.
@@ -156,7 +156,7 @@ impl ClusterReplica {
             self.fail(state, &cause);
         }
         self.request_repair(state);
-        let (deadline, has_error) = match &mut state.role {
+        let (deadline, waiters_must_fail) = match &mut state.role {
             Role::Leader(leader) => {
                 (leader.poll(&mut state.log, &self.controller.isr_changes, now), leader.has_violation())
             }
@@ -167,7 +167,7 @@ impl ClusterReplica {
         let offsets = [offsets.log_start, offsets.high_watermark, offsets.last_stable];
         let has_changed = std::mem::replace(&mut state.notified, offsets) != offsets;
         drop(guard);
-        if has_changed || has_error {
+        if has_changed || waiters_must_fail {
             self.changed.notify();
         }
         deadline.map(|deadline| if deadline > now { deadline } else { now.after(OVERDUE_POLL_DELAY) })
@@ -227,7 +227,8 @@ impl ClusterReplica {
         self.publish_role();
     }
 
-    /// Brings the high watermark up to date before clients see the new metadata.
+    /// Notifies the waiters of a role change. Polls first, so that the high watermark is up to date before clients see
+    /// the new metadata.
     fn publish_role(&self) {
         self.poll();
         self.wake();
@@ -256,7 +257,8 @@ impl ClusterReplica {
         self.partition.recover()?;
         let should_discard = should_discard || self.partition.has_lost_compacted_tail();
         let corrupt_offset = self.partition.recovery().first_corrupt_offset();
-        // Without a leader, this replica may have the only copy of the records after the corrupt batch.
+        // Start a discard or truncation only if there is a leader to fetch from. Without one, this replica may have the
+        // only copy of the records after the corrupt batch.
         if (should_discard && has_leader) || self.partition.is_discarding_log() {
             self.partition.discard_log()?;
         } else if let Some(offset) = corrupt_offset.filter(|_| has_leader) {
@@ -323,7 +325,8 @@ impl ClusterReplica {
         drop(self.partition.replay_after_repair());
         let mut state = self.state.lock();
         state.is_replaying = false;
-        // Changes of the high watermark and fetch responses were ignored in the meantime.
+        // During the replay, a leader's high watermark updates and a follower's fetch responses were ignored. Repeat
+        // the update or the fetch.
         match &mut state.role {
             Role::Leader(leader) => self.partition.update_high_watermark(leader.high_watermark()),
             Role::Follower(follower) => follower.back_off(self.id, self.executor.now()),
@@ -374,7 +377,7 @@ impl ClusterReplica {
     }
 
     /// Returns the rate limit for `follower` in bytes per second, if any. Only a replica that a reassignment adds is
-    /// throttled, and only until the high watermark starts to wait for it.
+    /// throttled. The throttle ends once that replica must have a record before the high watermark can pass it.
     pub(crate) fn throttle_for(&self, follower: NodeId) -> Option<NonZeroU64> {
         let state = self.state.lock();
         let assignment = state.assignment.as_ref()?;
@@ -488,7 +491,7 @@ impl ClusterReplica {
         else {
             return None;
         };
-        // The operation may set a deadline.
+        // Wake the replica's task, because the operation may set a new deadline.
         self.wake();
         Some(operation(follower, &mut state.log))
     }

@@ -31,13 +31,13 @@ pub(super) struct Follower {
     reported_synced_offset: Offset,
     /// The log start offset to adopt as soon as the local high watermark allows it.
     target_log_start: Offset,
-    /// The time of the next attempt to advance the log start offset, if the previous attempt was blocked by a retention
-    /// pin, with which a reader protects records from deletion.
+    /// The time of the next attempt to advance the log start offset. Set only if the previous attempt was blocked by a
+    /// *retention pin*, which a reader holds to protect records from deletion.
     recheck_pins_at: Option<MonotonicTime>,
     retry_at: Option<MonotonicTime>,
     backoff: Duration,
     has_logged_error: bool,
-    /// The high watermark and the time since which it has been below the log end offset.
+    /// The high watermark, and the time since which it has stayed at that value while below the log end offset.
     awaiting_commit: Option<(Offset, MonotonicTime)>,
 }
 
@@ -163,7 +163,8 @@ impl Follower {
                 } else {
                     partition.append_from_leader(&response.records, self.epoch).map(drop)
                 };
-                // The offsets advance even if the disk is full, because that is how a follower frees space.
+                // Update the offsets even if the append failed. A follower with a full disk frees space by advancing
+                // its log start offset.
                 partition.update_high_watermark(high_watermark);
                 partition.set_fully_replicated_offset(response.fully_replicated_offset);
                 self.target_log_start = log_start_offset;

@@ -92,7 +92,7 @@ impl Leader {
         Ok(())
     }
 
-    /// Returns the error for appends that are waiting, if the high watermark cannot advance.
+    /// If the high watermark cannot advance, returns the error for the appends that are waiting to be committed.
     pub(super) fn commit_error(&self, partition: &Partition) -> Option<Error> {
         if let Err(Error::NotEnoughReplicas { partition, in_sync, required }) = self.check_min_isr(partition) {
             return Some(Error::NotEnoughReplicasAfterAppend { partition, in_sync, required });
@@ -157,7 +157,8 @@ impl Leader {
     }
 
     fn update_followers(&mut self, log: &ReplicatedLog, offsets: &LogState) {
-        // Only synced records count. A replica that lost a tombstone in a power failure must be able to fetch it again.
+        // Compaction may remove tombstones below the fully replicated offset, so only synced records count towards it.
+        // A replica that loses an unsynced tombstone in a power failure must be able to fetch it again.
         let replicated = self.followers.values().map(|follower| follower.replicated_offset);
         self.fully_replicated_offset =
             replicated.fold(offsets.high_watermark.min(log.partition.synced_offset()), Offset::min);

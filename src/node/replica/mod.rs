@@ -99,7 +99,8 @@ impl Replica {
         &self.changed
     }
 
-    /// Returns the latest time at which no other node can have been the leader, if any is known.
+    /// Returns the latest time at which this replica is known to have been the only leader, or `None` if there is no
+    /// such time.
     pub(crate) fn leadership_confirmed_at(&self, now: MonotonicTime) -> Option<MonotonicTime> {
         self.cluster().map_or(Some(now), |replica| replica.leadership_confirmed_at(now))
     }

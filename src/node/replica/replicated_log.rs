@@ -24,7 +24,8 @@ impl ReplicatedLog {
         let offsets = self.partition.log_end_offset()..before.log_end;
         match &mut self.last_truncation {
             _ if offsets.is_empty() => {}
-            // Finding the point of divergence can take several rounds.
+            // Merge truncations for the same leader epoch, because finding the point of divergence can take several
+            // fetches.
             Some(last) if last.leader_epoch == leader_epoch => last.offsets.start = offsets.start,
             last => *last = Some(Truncation { leader_epoch, last_record_epoch: before.last_record_epoch(), offsets }),
         }

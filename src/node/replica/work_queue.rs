@@ -22,7 +22,7 @@ struct Entries {
 }
 
 impl WorkQueue {
-    /// Adds a partition. One that is already queued keeps its place.
+    /// Adds a partition. If it is already queued, it keeps its place.
     pub(crate) fn push(&self, id: PartitionId) {
         let mut entries = self.entries.lock();
         if entries.members.insert(id) {

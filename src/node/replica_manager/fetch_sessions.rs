@@ -19,8 +19,9 @@ use crate::types::NodeId;
 
 /// The size limit of a response, which may be exceeded by one batch. Kafka: `replica.fetch.response.max.bytes`.
 pub(super) const MAX_RESPONSE_BYTES: u32 = 8 << 20;
-/// How long a response that has no records, only updates such as a new high watermark, waits for records. If it were
-/// sent at once, the next append of a synchronous producer would find no fetch waiting, and take two round trips.
+/// How long to wait for records before sending a response that has only offset updates, such as a new high watermark.
+/// If that response were sent at once, the next append of a synchronous producer would find no fetch waiting, and take
+/// two round trips.
 const OFFSET_UPDATE_DELAY: Duration = Duration::from_millis(10);
 
 type Responses = BTreeMap<PartitionId, Result<PartitionResponse>>;
@@ -69,7 +70,7 @@ impl FetchSessions {
         if let Some(time) = previous_response {
             session.link.confirm(time);
         }
-        // Let the replicas advance their high watermarks first.
+        // Let the replicas' tasks advance their high watermarks from the new positions before the response is built.
         yield_now().await;
         self.wait_for_responses(&session, &request, &mut responses).await?;
         session.end_fetch(request.session_epoch, self.executor.now());
@@ -80,7 +81,8 @@ impl FetchSessions {
         Ok(FetchResponse { session_id: session.id, responses: topics.collect(), ..FetchResponse::default() })
     }
 
-    /// Makes a fetch return without further waiting, even if it has not arrived yet.
+    /// Makes the fetch with this session id and epoch return without further waiting. This works even if the interrupt
+    /// arrives before the fetch.
     pub(crate) fn interrupt(&self, from: NodeId, session_id: i32, session_epoch: i32) {
         if let Some(session) = self.state.lock().sessions.get(&from).filter(|session| session.id == session_id) {
             session.interrupt(session_epoch);
@@ -153,8 +155,8 @@ impl FetchSessions {
         }
     }
 
-    /// Reads the partitions that changed, and returns `true` if there is more to send than new offsets. Partitions
-    /// that do not fit stay at the front of the queue, so none can starve.
+    /// Reads the partitions that changed. Returns `true` if the response must be sent at once, because it has more than
+    /// offset updates. Partitions that do not fit in `max_bytes` stay at the front of the queue, so none can starve.
     async fn read_changed(&self, session: &Session, mut max_bytes: usize, responses: &mut Responses) -> Result<bool> {
         let mut is_urgent = false;
         let mut slice = TimeSlice::start(&self.executor);

@@ -5,7 +5,7 @@
 //! each batch is valid on some replica.
 //!
 //! For a compacted log, copying a range is only the last resort, because replicas compact independently. If another
-//! replica is complete and intact, the corrupt one discards its log and copies it again.
+//! replica is complete and intact, the corrupt replica instead discards its log and fetches the whole log again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -96,7 +96,7 @@ impl Repairer {
         stalled
     }
 
-    /// Returns the range at which the repair stopped, or `None` if the segment no longer needs one.
+    /// Returns the range at which the repair stopped, or `None` if the segment no longer needs a repair.
     async fn repair_segment(
         &mut self,
         replica: &ClusterReplica,
@@ -104,7 +104,8 @@ impl Repairer {
         stalled_at: Option<WantedRange>,
     ) -> Result<Option<WantedRange>> {
         let (partition, topic) = (replica.partition().clone(), &replica.partition().name().topic);
-        // Avoid copying the segment again only to stop at the same place.
+        // If the previous round stalled, first check that the missing range is available now. Otherwise, the segment
+        // would be copied again only to stop at the same place.
         if let Some(wanted) = stalled_at.filter(|wanted| wanted.offsets.start >= partition.log_start_offset())
             && matches!(self.search(replica, base, &wanted).await, Search::NotFound)
         {
@@ -142,9 +143,9 @@ impl Repairer {
 
     /// Asks each other replica in turn. The range counts as lost only if all of them respond that they do not have it.
     ///
-    /// For a compacted log, if a source is intact and has all committed records, starts to copy the whole log again and
-    /// returns `NotFound`. A range from any other source is used only after every replica with all committed records
-    /// has responded.
+    /// A compacted log is treated differently. If a source is intact and has all committed records, this starts to copy
+    /// the whole log again and returns `NotFound`. A range from any other source is a last resort. It is used only
+    /// after every replica that has all committed records has responded.
     async fn search(&mut self, replica: &ClusterReplica, base: Offset, wanted: &WantedRange) -> Search {
         let Some(sources) = replica.repair_sources() else { return Search::NotFound };
         let ((topic_id, partition), leader_epoch) = (replica.id(), wanted.leader_epoch);

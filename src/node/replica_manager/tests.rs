@@ -40,7 +40,9 @@ impl Fixture {
         let (clock, storage) = (Arc::new(ManualClock::at(Timestamp(0))), MemoryStorage::new(0).shared());
         let (executor, registry) = (Executor::new(Arc::clone(&clock) as _, || {}), Arc::new(Registry::default()));
         storage.create_directory(Path::new("/log")).unwrap();
-        let checkpoints = Arc::new(OffsetCheckpoints::open(Arc::clone(&storage), Path::new("/log"), false).unwrap());
+        let checkpoints = Arc::new(
+            OffsetCheckpoints::open(Arc::clone(&storage), Path::new("/log"), /* clean shutdown */ false).unwrap(),
+        );
         let replicas = [0, 1, 2].map(|index| {
             let context = LogContext {
                 checkpoints: Arc::clone(&checkpoints),

@@ -44,6 +44,7 @@ const MISSING: u8 = 6;
 const COMPLETED: u8 = 7;
 const EXPIRED: u8 = 8;
 const NEW_SESSION: u8 = 9;
+/// The bit of `kind` that marks a call that transfers records.
 const BULK_FLAG: u8 = 0x80;
 
 /// The contents of a frame.
@@ -79,7 +80,8 @@ pub(super) enum Query {
         timeout: Duration,
         request: RawRequest,
     },
-    /// Requests the state of the call. There is no reply while its handler runs.
+    /// Requests the state of the call. There is no reply while its handler runs. `attempt` counts the call's
+    /// retransmissions, and lets the caller recognize replies to outdated probes.
     Probe {
         attempt: u32,
     },
@@ -102,11 +104,12 @@ pub(super) enum Reply {
     },
     /// The request has run, but its response is no longer cached.
     Expired,
-    /// The callee does not know the call's session. Later calls must use this one.
+    /// The callee does not know the call's session. Later calls must use the session id in this reply.
     NewSession(u64),
 }
 
-/// The calls that a caller still waits for. Any other id below `next_id` is finished or abandoned.
+/// The calls that a caller still waits for. Any other call with a correlation id below `next_id` is finished or
+/// abandoned.
 #[derive(Clone, Debug)]
 pub(super) struct Window {
     pub(super) next_id: u64,

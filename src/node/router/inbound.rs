@@ -142,7 +142,8 @@ impl Inbound {
 struct Session {
     id: u64,
     last_used: MonotonicTime,
-    /// The highest `next_id` of any window. A lower id that is not in `calls` never runs.
+    /// The highest `next_id` of any window. A call with a lower id that is not in `calls` is finished or abandoned, so
+    /// its request is ignored.
     next_id: u64,
     /// The calls by correlation id. Only calls in the newest [`Window`] are kept, which bounds the size of the map.
     calls: BTreeMap<u64, CallState>,

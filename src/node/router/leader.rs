@@ -35,10 +35,10 @@ impl Leader {
 }
 
 /// Returns `true` if `error` means that a request went to the wrong node, or to one that is unreachable or not ready.
-/// The request may have taken effect.
+/// Despite the error, the request may have taken effect.
 ///
-/// This includes unknown topics and partitions, because the peer's metadata may be older. The caller must stop
-/// retrying once its own metadata no longer has the partition.
+/// Unknown topics and partitions count as routing errors, because the peer's metadata may be older. The caller must
+/// stop retrying once its own metadata no longer has the partition.
 pub(crate) const fn is_routing_error(error: &Error) -> bool {
     matches!(
         error,
@@ -77,7 +77,7 @@ impl<'a> LeaderCall<'a> {
             let (tried, error) = match self.leader() {
                 Ok(leader) => {
                     match race(attempt(leader.clone()), async { Err(self.give_up_on(&leader).await) }).await {
-                        // A standalone log has no other leader or newer metadata to wait for.
+                        // Never retry in a standalone log, which has no other leader or newer metadata to wait for.
                         result if leader.replica.as_ref().is_some_and(|replica| replica.is_standalone()) => {
                             return result;
                         }

@@ -74,7 +74,8 @@ pub(crate) struct Router {
     handlers: Mutex<BTreeMap<(i16, i16), Handler>>,
     /// The API keys whose handlers run as control tasks.
     control_apis: Mutex<BTreeSet<i16>>,
-    /// Increases before and after each dispatch in [`NetworkPoller::poll`], so it is odd during one.
+    /// Increases before and after [`NetworkPoller::poll`] dispatches a frame, so it is odd while a dispatch is in
+    /// progress.
     dispatch_sequence: AtomicU64,
     inbound: Mutex<Inbound>,
     outbound: Mutex<BTreeMap<NodeId, Outbound>>,
@@ -331,7 +332,8 @@ impl Router {
         };
         let response: RawResponse = result.map_err(|error| match self.env.check_open() {
             Ok(()) => encode_error(&error).into(),
-            // Errors during shutdown, such as a missing handler, must not stop the caller from retrying.
+            // During shutdown, replace the error with a retriable one. An error such as a missing handler would stop
+            // the caller from retrying.
             Err(_) => encode_error(&Error::NodeUnavailable { node: self.env.node_id() }).into(),
         });
         // Send first, so that the reply to a concurrent probe cannot overtake the response.

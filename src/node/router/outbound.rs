@@ -12,8 +12,9 @@ use super::envelope::{
 use crate::clock::MonotonicTime;
 use crate::protocol::is_bulk;
 
-/// The maximum number of outstanding calls to one peer. The limit applies per API key, so that clients cannot starve
-/// heartbeats or replication, and so that the calls made by a handler never wait for the calls that it serves.
+/// The maximum number of outstanding calls to one peer, per API key. Separate limits keep clients from starving
+/// heartbeats or replication. They also prevent a deadlock, in which a handler cannot make its own call because the
+/// calls that wait for such handlers have used up the limit.
 pub(super) const MAX_CALLS_PER_API: usize = 256;
 
 /// The outstanding calls to one peer.
@@ -118,7 +119,8 @@ impl Outbound {
                 if std::mem::replace(&mut self.session, session) == NO_SESSION {
                     effects.send.extend(self.calls.keys().filter_map(|id| self.request(*id, now)));
                 } else {
-                    // The peer may have run these calls before it forgot the old session.
+                    // The peer has forgotten the old session. Do not resend the outstanding calls, because it may have
+                    // run them already.
                     effects.wake = self.fail_all();
                 }
             }

@@ -35,9 +35,9 @@ use crate::types::{ProducerEpoch, ProducerId, TopicId, TopicPartition};
 
 /// The entry point for transaction requests, and the owner of this node's coordinator.
 ///
-/// In a cluster, calls retry routing errors, such as [`Error::NotCoordinator`], and [`Error::ConcurrentTransactions`]
-/// until their deadline. In a standalone log, they do all their work on the calling thread, and futures are ready on
-/// the first poll.
+/// In a cluster, calls are retried until their deadline after [`Error::ConcurrentTransactions`] and after routing
+/// errors, such as [`Error::NotCoordinator`]. In a standalone log, they do all their work on the calling thread, and
+/// futures are ready on the first poll.
 pub(crate) struct TransactionClient {
     env: Arc<Environment>,
     scheduler: Arc<Scheduler>,
@@ -164,7 +164,9 @@ impl TransactionClient {
         partitions: &[(TopicId, TopicPartition)],
         deadline: MonotonicTime,
     ) -> Result<()> {
-        self.call(id, TxnRequest::AddPartitions { producer, partitions }, deadline, &mut 0).await.map(drop)
+        self.call(id, TxnRequest::AddPartitions { producer, partitions }, deadline, /* attempts */ &mut 0)
+            .await
+            .map(drop)
     }
 
     /// Blocks on [`Self::add_partitions_async`].
@@ -211,7 +213,7 @@ impl TransactionClient {
         self.pending_aborts.fetch_add(1, Ordering::AcqRel);
         let abort = async move {
             let request = TxnRequest::EndTxn { producer, outcome: TransactionResult::Aborted };
-            let result = this.call(&id, request, this.env.api_deadline(), &mut 0).await;
+            let result = this.call(&id, request, this.env.api_deadline(), /* attempts */ &mut 0).await;
             if let Some(error) = result.err().filter(|error| !is_rejection(error)) {
                 trace::warn(this.env.directory(), || format!("failed to abort a dropped transaction of {id}: {error}"));
             }
@@ -222,7 +224,7 @@ impl TransactionClient {
     }
 
     fn call_blocking(&self, id: &str, request: TxnRequest<'_>) -> Result<Reply> {
-        self.scheduler.block_on(self.call(id, request, self.env.api_deadline(), &mut 0))?
+        self.scheduler.block_on(self.call(id, request, self.env.api_deadline(), /* attempts */ &mut 0))?
     }
 
     /// Runs a request. In a cluster, counts in `attempts` how often it was sent.
@@ -244,7 +246,7 @@ impl TransactionClient {
         let mut attempt = |leader: Leader| {
             *attempts += 1;
             async move {
-                // `Ok(Err(..))` stops the retries. A topic that this node no longer knows has been deleted.
+                // A topic that this node no longer knows has been deleted, so return `Ok(Err(..))` to stop the retries.
                 if let Err(error) = request.check_partitions(&self.topics.snapshot()) {
                     return Ok(Err(error));
                 }

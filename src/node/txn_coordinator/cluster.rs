@@ -76,8 +76,8 @@ impl ClusterCoordinator {
         deadline: MonotonicTime,
     ) -> Result<Reply> {
         let context = self.runtime.local_context(id)?;
-        let received = self.executor.now();
-        let wait_until = received.after(MAX_WAIT.min(deadline.since(received) / 2));
+        let received_at = self.executor.now();
+        let wait_until = received_at.after(MAX_WAIT.min(deadline.since(received_at) / 2));
 
         // A coordinator treats a partition that is not in its metadata as deleted, and sends it no marker. This node
         // must therefore know a partition before adding it to a transaction. Any later coordinator then knows it too,
@@ -103,7 +103,7 @@ impl ClusterCoordinator {
                     self.executor.timeout_at(wait_until, completed).await.ok_or(Error::ConcurrentTransactions)?;
                 }
                 Err(error) if may_be_outdated(&error) => {
-                    self.runtime.confirm_leadership(context, received).await?;
+                    self.runtime.confirm_leadership(context, received_at).await?;
                     return Err(error);
                 }
                 result => return result,
@@ -120,7 +120,8 @@ impl ClusterCoordinator {
         partition: &TopicPartition,
     ) -> Result<Option<TransactionResult>> {
         let context = self.runtime.context_at(index)?;
-        // A replaced coordinator would not know the transactions that its successor has begun.
+        // Confirm the leadership, because a replaced coordinator would not know the transactions that its successor has
+        // begun.
         self.runtime.confirm_leadership(context, self.executor.now()).await?;
         let driver = &context.lock().inner.driver;
         // Uncommitted state is safe to use, because a transaction completes only after its result is committed.
@@ -148,8 +149,9 @@ impl ClusterCoordinator {
         for action in context.inner.driver.actions(now) {
             match action {
                 Action::WriteMarkers { id, producer, outcome: result, partitions, .. } => {
-                    // Only imported transactions have an older version. Their markers are written before a log is
-                    // converted, and a cluster imports none.
+                    // A cluster always uses version 2. Only transactions imported from a Kafka broker have an older
+                    // version. Only a standalone log imports them, and it writes their markers before it is converted
+                    // to a cluster.
                     let marker =
                         TxnMarkerEntry { producer, result, version: TransactionVersion::V2, coordinator_epoch };
                     let spawn = || self.executor.spawn(Arc::clone(self).complete(id, marker, partitions));
@@ -222,7 +224,8 @@ impl CoordinatorKind for ClusterContext {
     }
 
     fn deadline(&self, now: ClockReading) -> Option<MonotonicTime> {
-        // Timers cannot fire while writes are uncommitted. The commit schedules the context again.
+        // Return no deadline while writes are uncommitted, because timers cannot fire then. The context is scheduled
+        // again when the writes commit.
         self.inner.driver.committed_shard().and(self.inner.deadline(now))
     }
 

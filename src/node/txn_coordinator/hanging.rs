@@ -3,8 +3,8 @@
 //! Such an election can lose a transaction's marker, or the coordinator's record of the transaction. No coordinator
 //! would then end it, and the partition's last stable offset would never advance again.
 //!
-//! The leader therefore asks the coordinators about the transactions that were open after the election, until each has
-//! ended. It writes the marker itself if no coordinator is going to.
+//! The partition's leader therefore asks the coordinators about the transactions that were open after the election,
+//! until each has ended. If no coordinator is going to write the marker, the leader writes it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -84,8 +84,8 @@ impl HangingTransactions {
         mut previous: BTreeMap<PartitionId, Suspects>,
     ) -> BTreeMap<PartitionId, Suspects> {
         let mut suspects = BTreeMap::new();
-        // Skip imported topics, and producer ids that the controller did not allocate. The application is responsible
-        // for ending those transactions.
+        // Skip topics that were found on disk and have not been configured since (`imported`). Also skip producer ids
+        // that the controller did not allocate. The application is responsible for ending those transactions.
         for topic in image.topics().filter(|topic| !topic.imported) {
             for (index, metadata) in (0..).zip(&topic.partitions) {
                 let (id, leader_epoch) = ((topic.id, index), metadata.state.leader_epoch);
@@ -121,8 +121,9 @@ impl HangingTransactions {
             let marker =
                 TxnMarkerEntry { producer, result, version: TransactionVersion::V2, coordinator_epoch: LeaderEpoch(0) };
             match self.write(marker, id.0, &partition).await {
-                // This node is not the coordinator, so it first tried the lowest coordinator epoch. Retry with the
-                // epoch of the producer's previous marker, because a higher one could fence the real coordinator.
+                // This node is not the coordinator, so it first tried the lowest coordinator epoch. Retry with exactly
+                // the coordinator epoch of the producer's previous marker, because a higher epoch could fence the real
+                // coordinator.
                 Err(Error::CoordinatorFenced { current, .. }) => {
                     self.write(TxnMarkerEntry { coordinator_epoch: LeaderEpoch(current), ..marker }, id.0, &partition)
                         .await?;

@@ -28,7 +28,8 @@ use crate::types::{LeaderEpoch, NodeId, TopicId, TopicPartition};
 type Destinations = BTreeMap<Option<NodeId>, Vec<(TopicId, TopicPartition)>>;
 type MarkerResults = Vec<(TopicPartition, Result<()>)>;
 
-/// Sends the markers of this node's coordinator, and writes those of any coordinator to the local leaders.
+/// Sends the markers of this node's coordinator. Also writes markers from any coordinator to the partitions that this
+/// node leads.
 pub(in crate::node) struct MarkerChannel {
     env: Arc<Environment>,
     executor: Arc<Executor>,
@@ -193,7 +194,8 @@ impl MarkerWrite {
             responder.wait_async().await?;
         }
         let ticket = self.replica.partition().log_end_ticket();
-        // In another epoch, the log may have been truncated since the append.
+        // Check that the leader epoch is unchanged. If it has changed, the log may have been truncated since the
+        // append.
         self.replica.check_leader(Some(self.epoch))?;
         self.replica.committed(ticket).await
     }

@@ -1,8 +1,8 @@
 //! Writes the commit or abort markers of a transaction to its partitions, in a standalone log.
 //!
 //! The transaction completes once every marker is durable, and failed writes are retried until then. A partition needs
-//! no marker if its topic was deleted or it has seen a later producer epoch. After a crash all markers are sent again,
-//! and partitions ignore duplicates.
+//! no marker if its topic was deleted, or if the partition has seen a later producer epoch. After a crash all markers
+//! are sent again, and partitions ignore duplicates.
 //!
 //! Markers for `__consumer_offsets` are appended by the group coordinator, which tracks the partition's end offset and
 //! must apply each marker to its pending offsets.

@@ -161,8 +161,9 @@ impl StandaloneCoordinator {
         }
     }
 
-    /// If `__consumer_offsets` was imported without `__transaction_state`, its open transactions need a coordinator to
-    /// abort them. Their groups could otherwise never fetch their offsets.
+    /// Creates `__transaction_state` if it is missing although `__consumer_offsets` has open transactions. This happens
+    /// if only the offsets topic was imported from a Kafka broker. A coordinator must abort those transactions, or the
+    /// affected groups could never fetch their offsets.
     fn create_state_topic_for_pending_offsets(&self) {
         let Ok(offsets) = self.topics.get(OFFSETS_TOPIC) else { return };
         if self.runtime.contexts_if_topic_exists().is_empty()
@@ -177,9 +178,9 @@ impl StandaloneCoordinator {
 
     /// Returns the transactions that are open in any partition.
     ///
-    /// Imported topics are skipped until they are configured, because their directories may still be copied back to a
-    /// Kafka broker. Producer ids that this log did not allocate are also skipped in the application's topics. The
-    /// application ends those transactions itself.
+    /// Skips topics that were found on disk and have not been configured since (`imported`), because their directories
+    /// may still be copied back to a Kafka broker. Except in `__consumer_offsets`, also skips producer ids that this
+    /// log did not allocate, because the application ends those transactions itself.
     fn open_transactions(&self) -> Vec<(TopicPartition, OpenTransaction)> {
         let (topics, image) = (self.topics.snapshot(), self.metadata.image());
         let is_managed = |topic: &&Arc<Topic>| image.topic(&topic.name).is_some_and(|metadata| !metadata.imported);

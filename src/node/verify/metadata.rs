@@ -26,6 +26,7 @@ use crate::types::{LeaderEpoch, Offset, ProducerId, TopicId};
 
 /// The size of the largest batch to search for a flipped bit. The search takes quadratic time.
 const MAX_CORRECTABLE_BYTES: usize = 16 << 10;
+/// The size limit for reading one segment of the metadata log into memory.
 const MAX_SEGMENT_BYTES: u64 = 64 << 20;
 
 /// The readable content of a metadata log.
@@ -70,8 +71,8 @@ impl RecoveredMetadata {
             log = Err("records are missing".to_owned());
         }
         let entries = records.entries();
-        // An undecodable entry with a valid checksum is from a newer release. Reporting it as `Unsupported` keeps a
-        // repair from discarding it.
+        // An undecodable entry with a valid checksum is from a newer release. Report the problem as `Unsupported`, so
+        // that a repair does not discard the entry.
         if let Err(reason) = entries.and_then(|entries| recovered.replay(entries.values())) {
             verified.problems.push(Problem::new(ProblemKind::Unsupported, &verified.path, reason));
         }
@@ -129,7 +130,7 @@ impl RecoveredMetadata {
                 self.image.apply(EventContext { offset: entry.index, timestamp: None, producer: None }, &event);
                 self.configs.extend(match event {
                     Event::TopicCreated { id, config, imported, .. } => Some((id, known(config, imported))),
-                    Event::ConfigChanged { id, config } => Some((id, known(config, false))),
+                    Event::ConfigChanged { id, config } => Some((id, known(config, /* imported */ false))),
                     _ => None,
                 });
             }
@@ -150,7 +151,8 @@ impl RecoveredMetadata {
         partitions: &mut [VerifiedPartition],
         lost: &mut Vec<LostSettings>,
     ) -> Result<RaftLog> {
-        // Any record may have allocated a block of producer ids. Skip one block per record, so that no id is reused.
+        // Any record of the old metadata log may have allocated a block of producer ids. Skip one block per record, so
+        // that no id is reused.
         let skipped = i64::try_from(self.record_count).unwrap_or_default().saturating_mul(PRODUCER_ID_BLOCK_SIZE);
         let mut events = vec![Event::ProducerIdsAllocated {
             next: ProducerId(self.image.next_producer_id().0.saturating_add(skipped)),
@@ -184,7 +186,7 @@ impl RecoveredMetadata {
                         (!is_internal(&highest.topic))
                             .then(|| LostSettings { topic: highest.topic.clone(), last_known }),
                     );
-                    (TopicConfig::with_unlimited_retention(), true)
+                    (TopicConfig::with_unlimited_retention(), /* imported */ true)
                 }
             };
             events.push(Event::TopicCreated { name: highest.topic, id, config: config.partitions(count), imported });

@@ -1,8 +1,8 @@
 //! Saves copies of the files that a repair is about to change. They go to the subdirectory `.repair.<n>`, which has the
 //! same layout as the repaired directory.
 //!
-//! While the metadata log is being replaced, `repair.taffrail` holds the name of that directory. The log does not open
-//! in this state, and the next repair starts again from the saved metadata log.
+//! While the metadata log is being replaced, `repair.taffrail` holds the name of that subdirectory. While that file
+//! exists, the log refuses to open, and the next repair starts again from the saved metadata log.
 
 use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
@@ -59,7 +59,7 @@ impl<'a> Originals<'a> {
                 let source = directory.join(&entry.name);
                 let copy = target.join(&entry.name);
                 self.copy(&source, &copy).map_err(|error| {
-                    // An incomplete copy could be mistaken for the original.
+                    // Remove the incomplete copy, because it could be mistaken for the original.
                     drop(self.storage.remove(&copy));
                     Error::io("save a copy of", source, error)
                 })?;

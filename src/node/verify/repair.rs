@@ -110,8 +110,9 @@ impl Plan {
             plan.new_metadata = match metadata.complete_log {
                 _ if !partition.problems.iter().all(is_repairable) => None,
                 Some(log) => Some((log, metadata.snapshot)),
-                // Entries were lost. Do not reconstruct them in a cluster, whose other nodes depend on the original
-                // entries, or if a partition is unreadable, because the new metadata would omit it.
+                // Entries were lost, and there are two cases in which they must not be reconstructed. In a cluster, the
+                // other nodes depend on the original entries. If a partition is unreadable, the new metadata would omit
+                // that partition.
                 None if layout == Layout::ClusterNode || !plan.report.remaining.is_empty() => None,
                 None => Some((metadata.reconstruct(&mut verified.partitions, &mut plan.report.lost_settings)?, None)),
             };

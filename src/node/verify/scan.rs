@@ -23,7 +23,9 @@ use crate::storage::directory::{list, parent_of};
 use crate::storage::{DirEntry, Storage};
 use crate::types::{TopicId, TopicPartition};
 
+/// How many more times a check runs after it has found problems in a log that may be running.
 const MAX_REPEATED_CHECKS: usize = 2;
+/// The number of bytes to check in a partition between two progress reports.
 const PROGRESS_INTERVAL_BYTES: u64 = 1 << 20;
 
 /// The kind of directory, as determined from its contents.
@@ -244,7 +246,8 @@ impl<'a> Scanner<'a> {
                 break;
             }
             self.checkpoints = StoredCheckpoints::read(self.storage, parent_of(&result.path).unwrap_or(&result.path))?;
-            // If the log was closed both before and after the check, there is no need to repeat it.
+            // If the log was closed both before and after the check, no file can have changed, so the check need not be
+            // repeated.
             if result.is_clean
                 && (self.checkpoints.is_clean || StoredCheckpoints::read(self.storage, &result.path)?.is_clean)
             {

@@ -78,12 +78,12 @@ fn large_frame_on_a_slow_link_is_resent_once_per_loss() {
 
 #[test]
 fn calls_run_exactly_once_despite_loss_duplication_and_reordering() {
-    (0..20).for_each(|seed| run_with_faults(seed, false));
+    (0..20).for_each(|seed| run_with_faults(seed, /* with restarts */ false));
 }
 
 #[test]
 fn calls_run_at_most_once_across_restarts() {
-    (0..20).for_each(|seed| run_with_faults(seed, true));
+    (0..20).for_each(|seed| run_with_faults(seed, /* with restarts */ true));
 }
 
 /// Runs four clients that each make one call after another, and sometimes abandon one.
@@ -154,7 +154,7 @@ fn all_frames_of_a_call_have_the_same_bulk_flag() {
             pair.deliver(frames);
         }
     }
-    check::<ProduceRequest>(true);
-    check::<BrokerHeartbeatRequest>(false);
-    check::<QuorumMessageRequest>(false);
+    check::<ProduceRequest>(/* is bulk */ true);
+    check::<BrokerHeartbeatRequest>(/* is bulk */ false);
+    check::<QuorumMessageRequest>(/* is bulk */ false);
 }

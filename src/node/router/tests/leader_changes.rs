@@ -23,7 +23,7 @@ fn elect(topics: &LocalTopics, leader: Option<NodeId>) {
 /// Starts a call that records each attempt in `pair.started`.
 fn start(pair: &Pair, leader: Option<NodeId>) -> (Arc<LocalTopics>, Task<Result<()>>) {
     let (router, attempts) = (Arc::clone(&pair.routers[&CALLER]), Arc::clone(&pair.started));
-    let scheduler = Arc::new(Scheduler::new(Arc::clone(&router.env), false));
+    let scheduler = Arc::new(Scheduler::new(Arc::clone(&router.env), /* background threads */ false));
     let topics = Arc::new(LocalTopics::new(Arc::clone(&router.env), scheduler));
     elect(&topics, leader);
     let attempt = move |leader: Leader| {
