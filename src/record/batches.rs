@@ -50,7 +50,8 @@ pub struct Batches {
 struct BatchEntry {
     header: BatchHeader,
     start: usize,
-    /// The decompressed records, if the batch is compressed. Also set by [`Batches::move_records`].
+    /// The records to read instead of the stored ones: the decompressed records of a compressed batch, or this batch's
+    /// part of the records after a split by [`Batches::move_records`].
     decompressed: Option<Bytes>,
 }
 
@@ -111,8 +112,8 @@ impl Batches {
     }
 
     /// Moves up to `max_records` records from the front of the batch at `index` to a new batch in `target`, which must
-    /// share this buffer. Records below `from` are discarded. Returns the number of records moved, and the last one's
-    /// offset.
+    /// share this buffer. Records below offset `from` are discarded. Returns the number of records moved and the offset
+    /// of the last one, or `None` if no record was moved.
     ///
     /// Nothing is copied or decompressed. Afterwards, only the records of the two batches are meaningful, because their
     /// headers no longer match their bytes.
@@ -316,6 +317,7 @@ impl fmt::Debug for Batch<'_> {
     }
 }
 
+/// Returns the bytes of the batch that starts at byte `start`, or an error if `bytes` ends before the batch does.
 #[inline]
 fn batch_slice<'a>(bytes: &'a Bytes, start: usize, header: &BatchHeader) -> std::result::Result<&'a [u8], Corruption> {
     let rest = bytes.get(start..).unwrap_or_default();

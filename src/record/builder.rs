@@ -1,8 +1,8 @@
 //! Records to be produced, and the builder that encodes them into a batch.
 //!
 //! A [`Record`] borrows its data. [`BatchBuilder::push`] encodes the record directly into the batch buffer, and nothing
-//! else on the write path copies the data. Sealing the batch compresses it if configured, and writes the header and
-//! checksum.
+//! else on the write path copies the data. *Sealing* the batch, which `BatchBuilder::encode` does, compresses it if
+//! configured, and writes the header and checksum.
 //!
 //! A failed push leaves the builder unchanged. Sealing an unchanged builder again yields the same bytes.
 //! [`BatchBuilder::clear`] keeps the buffers for reuse.
@@ -142,8 +142,10 @@ struct BatchState {
     base_timestamp: Timestamp,
     min_timestamp: Timestamp,
     max_timestamp: Timestamp,
+    /// The index of the first record with a null key.
     first_null_key: Option<u32>,
     default_timestamp: Option<Timestamp>,
+    /// The time read from the system clock, if a record had no timestamp and no default was set.
     system_timestamp: Option<Timestamp>,
     producer: Option<(ProducerId, ProducerEpoch, Sequence)>,
     transactional: bool,
@@ -283,7 +285,8 @@ impl BatchBuilder {
         self.encoder.replace_compression_buffer(CompressionBuffer::default())
     }
 
-    /// Like [`Self::take_compression_buffer`], but the batch can be sealed again without compressing it again.
+    /// Like [`Self::take_compression_buffer`], but keeps a copy of the compressed records, so that sealing the batch
+    /// again does not repeat the compression.
     pub(crate) fn detach_compression_buffer(&mut self) -> CompressionBuffer {
         self.encoder.detach_compression_buffer()
     }
@@ -351,6 +354,7 @@ impl BatchState {
         } else if timestamp < self.min_timestamp {
             self.min_timestamp = timestamp;
         }
+        // Later records without a timestamp reuse this one, so that the clock is read at most once per batch.
         if record.timestamp.is_none() {
             self.default_timestamp = Some(timestamp);
         }

@@ -5,8 +5,8 @@
 //! value   for ABORT and COMMIT: version i16 (0), coordinator epoch i32
 //! ```
 //!
-//! Higher versions and trailing bytes are accepted. The other record types belong to Kafka's metadata log. They are
-//! recognized, but their values are not parsed.
+//! Higher versions and trailing bytes are accepted. Record types other than ABORT and COMMIT belong to Kafka's metadata
+//! log. They are recognized, but their values are not parsed.
 
 use crate::record::encode::{BatchEncoder, RecordParts};
 use crate::record::header::{Attributes, BatchHeader};

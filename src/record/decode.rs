@@ -40,7 +40,8 @@ pub struct Records<'a> {
     base_sequence: i32,
     base_offset: u64,
     base_timestamp: i64,
-    /// All ones for `CreateTime`. Zero for `LogAppendTime`, which ignores the per-record deltas.
+    /// A bit mask for each record's timestamp delta. It is all ones for `CreateTime`, which keeps the delta, and zero
+    /// for `LogAppendTime`, where all records have the same timestamp.
     timestamp_delta_mask: i64,
 }
 
@@ -129,7 +130,8 @@ pub(super) struct ResolvedFields {
 }
 
 impl<'a> RecordView<'a> {
-    /// Parses a single validated record. Its key and value are null if another process has since corrupted the file.
+    /// Parses a single validated record. Parsing fails only if another process has modified the mapped file since
+    /// validation. The record then has a null key and a null value.
     #[inline]
     pub(super) fn parse(mut encoded: &'a [u8], resolved: ResolvedFields) -> Self {
         let ResolvedFields { offset, timestamp, base_sequence } = resolved;
@@ -332,7 +334,8 @@ impl<'a> RawRecord<'a> {
         let (value_length, value_bits) = varint::decode_short(u64::from(u16::from_le_bytes(*rest.first_chunk()?)))?;
         let (value, rest) = split_nullable(rest.get(value_bits as usize / 8..)?, value_length)?;
         let (&header_count, headers) = rest.split_first()?;
-        // Bit 0 marks a negative zigzag value, and bit 7 a varint with more bytes. The slow path handles both.
+        // Leave these cases to the slow path: a negative offset delta or header count (bit 0 of a zigzag value), a
+        // header count of more than one byte (bit 7), and trailing bytes in a record without headers.
         if offset & 1 != 0 || header_count & 0x81 != 0 || (header_count == 0 && !headers.is_empty()) {
             return None;
         }
@@ -359,8 +362,8 @@ impl<'a> RawRecord<'a> {
     }
 }
 
-/// Reads a length-prefixed record body and advances `rest`. The position of the next record depends on this length, so
-/// the fast path decodes it with one load and few instructions.
+/// Reads a length-prefixed record body and advances `rest`. The processor cannot start on the next record until it
+/// knows this length, so the fast path decodes the length with one load and few instructions.
 #[expect(clippy::inline_always, reason = "part of the per-record hot path")]
 #[inline(always)]
 fn read_body<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], &'static str> {

@@ -9,9 +9,9 @@
 //! header, whose fields come from [`BatchBuilder`](super::builder::BatchBuilder) or
 //! [`BatchRewriter`](super::rewrite::BatchRewriter).
 //!
-//! The uncompressed buffer has at least [`SLACK_BYTES`] initialized bytes after `used`, so a record's varints can be
-//! written with one fixed-size copy. The next push overwrites anything left there. Neither buffer shrinks, so each byte
-//! is zeroed only once.
+//! The uncompressed buffer has at least [`SLACK_BYTES`] initialized bytes after the last record, called the *slack*. A
+//! record's varints can therefore be written with one fixed-size copy, even if it extends past the end of the record.
+//! The next push overwrites the excess bytes. Neither buffer shrinks, so each byte is zeroed only once.
 
 use std::fmt;
 
@@ -23,8 +23,8 @@ use crate::record::header::{BatchHeader, CRC_DATA_START, HEADER_BYTES, LOG_OVERH
 use crate::record::varint;
 use crate::types::Compression;
 
-/// Spare bytes after the records, enough for the longest run of fields between payloads: length (5 bytes), attributes
-/// (1), timestamp delta (10), offset delta (5) and key length (5).
+/// Spare bytes after the records, enough for all fields that precede a record's key: length (5 bytes), attributes (1),
+/// timestamp delta (10), offset delta (5) and key length (5).
 const SLACK_BYTES: usize = 32;
 
 /// The maximum batch size plus slack.
@@ -52,6 +52,7 @@ pub(super) struct BatchEncoder {
     compression_buffer: CompressionBuffer,
     /// Codec and end position of the compressed batch, if it is up to date with `uncompressed`.
     compressed_end: Option<(Compression, usize)>,
+    /// The header that `seal` wrote, or `None` if the batch is not currently sealed.
     sealed: Option<BatchHeader>,
 }
 
@@ -219,6 +220,7 @@ impl BatchEncoder {
         self.sealed = None;
     }
 
+    /// Returns the encoded batch, or an empty vector if it is not sealed.
     pub(super) fn into_bytes(mut self) -> Vec<u8> {
         let size = self.sealed_bytes_mut().len();
         let is_compressed = self.compressed_end.is_some();

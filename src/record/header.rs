@@ -11,8 +11,8 @@
 //!
 //! All fields are big-endian. `length` counts the bytes that follow it, so a batch occupies `12 + length` bytes. The
 //! CRC-32C covers the bytes from the attributes to the end of the batch. A partition can therefore assign the base
-//! offset and leader epoch in place without recomputing the CRC. For the same reason, readers must validate those two
-//! fields against the neighbouring batches.
+//! offset and leader epoch in place without recomputing the CRC. The CRC also cannot detect corruption in those two
+//! fields, so readers must validate them against the neighbouring batches.
 //!
 //! The base timestamp field holds the [delete horizon](BatchHeader::delete_horizon) if the batch has one.
 //!
@@ -37,7 +37,7 @@ pub(crate) const CRC_DATA_START: usize = 21;
 const MIN_LENGTH: i32 = 49;
 /// The smallest valid `length` in any Kafka message format.
 const MIN_LEGACY_LENGTH: i32 = 14;
-/// Batch size limit. Byte positions in a segment are 31 bits wide.
+/// The maximum size of a batch. It must fit in a segment, where byte positions are 31 bits wide.
 pub(super) const MAX_BATCH_BYTES: u64 = i32::MAX.unsigned_abs() as u64;
 
 const CODEC_MASK: i16 = 0b111;
@@ -268,7 +268,7 @@ impl BatchHeader {
         self.attributes & (LOG_APPEND_TIME | DELETE_HORIZON) != 0
     }
 
-    /// Returns the header with its offsets ending before `end`, which must be inside the batch.
+    /// Returns the header with its last offset lowered to `end - 1`, which must be one of the batch's offsets.
     pub(crate) fn with_next_offset(mut self, end: Offset) -> Self {
         self.last_offset_delta = u32::try_from(end.0 - 1 - self.base_offset).unwrap_or(self.last_offset_delta);
         self
@@ -318,6 +318,7 @@ impl BatchHeader {
     #[inline]
     const fn has_valid_producer_fields(&self) -> bool {
         match self.producer_id {
+            // -1 means no producer id. A transactional batch must have one.
             -1 => !self.is_transactional(),
             ..0 => false,
             _ => self.producer_epoch >= 0 && self.base_sequence >= -1,

@@ -43,7 +43,7 @@ pub(crate) fn validate(bytes: &[u8]) -> Result<u64, Corruption> {
     if computed != stored {
         return Err(Corruption::Checksum { stored, computed });
     }
-    // The key follows the fixed fields. `min_size` covers those and the two 4-byte lengths.
+    // Skip to the key length. `min_size` counts the fields before it, plus 8 bytes for the key and value lengths.
     let fields = &message[usize::try_from(min_size).unwrap_or(usize::MAX) - 8..];
     skip_field(fields, "key").and_then(|rest| skip_field(rest, "value")).and_then(|rest| match rest.len() {
         0 => Ok(total),

@@ -12,8 +12,8 @@ use crate::types::{Offset, Timestamp};
 /// A record without a lifetime, which can be stored or sent to another thread.
 ///
 /// Creating or cloning one increments a reference count, and neither copies nor allocates. However, the record keeps
-/// alive the whole buffer or memory map that it was read from. A map also prevents the disk space of a deleted segment
-/// from being freed. Copy the key and value of a record that is kept for a long time.
+/// alive the whole buffer or memory map that it was read from. While a memory map is alive, deleting its segment frees
+/// no disk space. Copy the key and value of a record that is kept for a long time.
 ///
 /// ```
 /// use bytes::Bytes;

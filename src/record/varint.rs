@@ -6,13 +6,14 @@
 //! ```
 //!
 //! A varint (`i32`) has at most 5 bytes and a varlong (`i64`) at most 10. A continuation bit in the last allowed byte
-//! is an error. Overlong encodings are accepted but never written.
+//! is an error. Encodings that use more bytes than necessary are accepted, but never written.
 //!
 //! Decoding never panics or reads out of bounds. Almost all varints in a record have one or two bytes, so those cases
 //! are inlined and the rest use a cold path.
 
 pub(crate) const MAX_VARLONG_BYTES: usize = 10;
 
+/// Maps 0, −1, 1, −2, … to 0, 1, 2, 3, …, so that small negative values also have short encodings.
 #[inline]
 pub(crate) const fn zigzag64(value: i64) -> u64 {
     (value.cast_unsigned() << 1) ^ (value >> 63).cast_unsigned()

@@ -47,6 +47,7 @@ impl ActiveIndexes {
         let offset_index = cache.offset_index(log, &validator)?;
         let last = offset_index.last();
         let end = last.map_or(log.base_offset, |entry| entry.offset.plus(1));
+        // Remove the time entry that sealing added, which points past the last batch in the offset index.
         let time_index = match time_index.last() {
             Some(last) if last.offset >= end => Arc::new(TimeIndex(time_index.0.truncated(|entry| entry.offset < end))),
             _ => time_index,
@@ -59,6 +60,7 @@ impl ActiveIndexes {
         Ok(Self { offset_index, time_index, first_timestamp, indexer }.publish(cache))
     }
 
+    /// Makes these indexes the ones that readers get from `cache`.
     fn publish(self, cache: &IndexCache) -> Self {
         let indexes = LoadedIndexes {
             offset_index: Some(Arc::clone(&self.offset_index)),

@@ -16,6 +16,7 @@ use std::sync::OnceLock;
 
 use crate::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
+/// The number of entries in the first chunk. It is small under loom, so that a short test crosses a chunk boundary.
 const FIRST_CHUNK_LEN: usize = if cfg!(loom) { 2 } else { 64 };
 /// Enough for 2^31 entries, which is more than a segment can need.
 const MAX_CHUNKS: usize = 26;

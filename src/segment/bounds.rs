@@ -15,8 +15,9 @@ use crate::types::{LeaderEpoch, Offset};
 pub struct ReadBounds<'a> {
     /// Exclusive upper limit. Only batches that are entirely below this offset are returned.
     pub up_to: Offset,
-    /// The log end offset, or [`Offset::MAX`] if unknown. If the first batch of a read extends past both this and
-    /// `up_to`, it is treated as corrupt.
+    /// The log end offset, or [`Offset::MAX`] if unknown. It distinguishes a batch beyond the read limit from one with
+    /// a corrupt offset: a first batch that extends past `up_to` normally just ends the read, but is reported as
+    /// corrupt if it also extends past the log end offset.
     pub log_end_offset: Offset,
     /// The base offset of the next segment, or `None` for the last segment.
     pub next_base_offset: Option<Offset>,
@@ -49,8 +50,8 @@ impl ReadBounds<'_> {
             && self.next_base_offset.is_some_and(|next| fetched.next_offset < next)
     }
 
-    /// Advances a read that reached the end of the segment to the next segment's base offset. It never advances past
-    /// `up_to`, because offsets beyond that limit may still be written.
+    /// Advances a read that reached the end of the segment to the next segment's base offset. The read never advances
+    /// past `up_to`, because records might yet be written at the offsets beyond that limit.
     ///
     /// If the segment's tail is missing, clears `end_of_segment` instead, so that the next read reports the corruption.
     pub(super) fn adjust_for_segment_end(&self, mut fetched: SegmentBatches) -> SegmentBatches {

@@ -13,9 +13,10 @@ use crate::record::header::{BatchHeader, CRC_DATA_START};
 use crate::storage::StorageFile;
 use crate::types::Offset;
 
-/// Small enough to stay in the processor's cache between the read and the checksum.
+/// The size of one read. It is small enough for the data to stay in the processor's cache until it is checksummed.
 const CHUNK_BYTES: u64 = 512 << 10;
-/// A larger batch is loaded only after its checksum has confirmed its length field.
+/// The size of the largest batch that is loaded before its checksum is verified. A larger batch is first checksummed in
+/// chunks, so that a corrupt length field cannot cause a huge allocation.
 const MAX_UNCONFIRMED_BYTES: u64 = 4 << 20;
 /// The most bytes to read when checking for a v0 or v1 message, whose length field may be corrupt.
 const MAX_LEGACY_BYTES: u64 = 64 << 20;
@@ -27,17 +28,16 @@ pub(crate) struct FileScan<'a> {
     expected: ExpectedOffset,
     /// The byte positions that have not been scanned yet.
     remaining: Range<u64>,
+    /// Whether to accept offsets more than 2^31 − 1 above the segment's base offset.
     allows_overflow: bool,
 }
 
 /// A part of a `.log` file.
 pub(crate) enum Region<'a> {
+    /// A valid batch: its header and all of its bytes.
     Batch(BatchHeader, &'a [u8]),
     /// Invalid bytes up to the next valid batch, whose base offset is `resume_offset`, or to the end of the file.
-    Corrupt {
-        reason: Corruption,
-        resume_offset: Option<Offset>,
-    },
+    Corrupt { reason: Corruption, resume_offset: Option<Offset> },
     /// Zeros up to the end of the file.
     Zeros,
     /// A message in Kafka's v0 or v1 format, which ends the scan.
@@ -93,6 +93,8 @@ impl<'a> FileScan<'a> {
         Ok(BatchCursor::new(self.cursor.file(), end, 0).legacy_magic(position)?.is_some())
     }
 
+    /// Verifies the batch at `position`. The outer error is a failed read. The inner error means that the batch is
+    /// corrupt.
     fn verify(&mut self, position: u64) -> io::Result<Result<BatchHeader, Corruption>> {
         let Ok(header) = self.cursor.parse_header(position)? else { return self.cursor.parse_header(position) };
         if header.size() > MAX_UNCONFIRMED_BYTES {

@@ -1,7 +1,7 @@
 //! Names, handles and lifecycle of the four files of a segment.
 //!
 //! The `.log` is opened immediately and the indexes on first use. The files of a deleted segment are renamed
-//! immediately, and removed when the last reference is dropped.
+//! immediately, and removed when the last reference to the segment is dropped.
 //!
 //! ```text
 //!   new ─────────────────────────────────► Live ──► Deleted     <name> ──► <name>.<serial>.deleted
@@ -96,7 +96,8 @@ pub(super) fn parse_base_offset(log_name: &str) -> Option<Offset> {
 }
 
 impl SegmentFiles {
-    /// Creates the `.log` if `create` is set, and otherwise opens the existing file.
+    /// Creates the `.log` if `create` is set, and otherwise opens the existing file. `capacity` and `max_index_bytes`
+    /// are the sizes in bytes that the `.log` and each index are expected to reach.
     pub(super) fn new(
         storage: &Arc<dyn Storage>,
         directory: &Path,
@@ -262,8 +263,8 @@ impl SegmentFiles {
         for kind in FileKind::ALL.into_iter().rev() {
             // An earlier attempt may already have renamed some files.
             match self.rename_if_exists(kind, FileState::Live, to) {
-                // A rename can need space for the longer name. Remove the file instead, even though reads in progress
-                // may then fail.
+                // A rename can fail on a full disk, because the longer name needs space. Remove the file instead, even
+                // though reads in progress may then fail.
                 Err(error) if error.is_disk_full() => {
                     let path = self.path_in_state(kind, FileState::Live);
                     self.storage.remove(&path).map_err(|error| Error::io("remove", path, error))?;
@@ -326,8 +327,8 @@ impl SegmentFiles {
         match self.index_slot(kind).map(OnceLock::get) {
             None => self.log.rename(to),
             Some(Some(file)) => file.rename(to),
-            // A reader from before the partition was reopened may still hold this file, and open files must be renamed
-            // through a handle.
+            // This segment has not opened the index, but a reader from before the partition was reopened may still have
+            // it open. `Storage::rename` is only for closed files, so open a handle and rename through that.
             Some(None) => self.storage.open(from, 0)?.rename(to),
         }
     }
@@ -335,6 +336,7 @@ impl SegmentFiles {
 
 impl Drop for SegmentFiles {
     fn drop(&mut self) {
+        // Only deleted segments and unfinished compaction output are removed.
         if !matches!(*self.state.lock(), FileState::Deleted(_) | FileState::Cleaned) {
             return;
         }

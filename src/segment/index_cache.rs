@@ -36,7 +36,8 @@ pub(super) struct IndexCache {
 pub(super) struct LoadedIndexes {
     pub(super) offset_index: Option<Arc<OffsetIndex>>,
     pub(super) time_index: Option<Arc<TimeIndex>>,
-    /// Whether the indexes were rebuilt from the log. If so, a mismatch means that the log is corrupt.
+    /// Whether the indexes were rebuilt from the log. If so, an entry that does not match the log means that the log is
+    /// corrupt, and another rebuild would not help.
     pub(super) rebuilt: bool,
 }
 
@@ -86,7 +87,8 @@ impl IndexCache {
         loaded.time_index.clone().map_or_else(|| Ok(Arc::new(TimeIndex::new(log.base_offset))), Ok)
     }
 
-    /// Runs `load` and publishes the result. Rebuilds both indexes if `load` fails or returns `false`.
+    /// Lets `load` add an index to the loaded ones, and publishes the result. If `load` fails, or returns `false` for a
+    /// missing or invalid index file, rebuilds both indexes instead.
     fn load_or_build(
         &self,
         log: &LogFile,

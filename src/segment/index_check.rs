@@ -1,9 +1,10 @@
 //! Checks that an index file matches its `.log` file.
 //!
 //! Loading has already verified that the entries are complete and increasing. This module compares the first and last
-//! entries with the batch headers. Each must point to the start of a batch that ends at the entry's offset. It may
-//! instead point to a run of batches that ends there, because Kafka can write one entry for a multi-batch append. No
-//! entry may be missing after the last one.
+//! entries with the batch headers. An offset index entry must point to the start of a batch whose last offset is the
+//! entry's offset. A run of batches with that last offset is also accepted, because Kafka can write one entry for a
+//! multi-batch append. The index must also be complete: no batch after its last entry may be one that should have been
+//! indexed.
 //!
 //! Corruption in the log after the last entry does not invalidate the index. Every entry is verified again when it is
 //! used.
@@ -18,6 +19,7 @@ use crate::types::{Offset, Timestamp};
 
 pub(super) fn offset_index_matches_log(log: &LogFile, index: &OffsetIndex) -> io::Result<bool> {
     let (first, last) = (index.first(), index.last());
+    // Reject the index if it has entries but the first or last one cannot be read.
     if index.is_empty() != first.is_none() || first.is_some() != last.is_some() {
         return Ok(false);
     }
@@ -65,6 +67,7 @@ fn is_entry_missing_after(log: &LogFile, last_indexed: u64) -> io::Result<bool> 
 /// Returns `true` if the first and last entries match the log, and no later batch has a larger timestamp.
 pub(super) fn time_index_matches_log(log: &LogFile, index: &TimeIndex, offset_index: &OffsetIndex) -> io::Result<bool> {
     let (first, last) = (index.first(), index.last());
+    // Reject the index if it has entries but the first or last one cannot be read.
     if index.is_empty() != first.is_none() || first.is_some() != last.is_some() {
         return Ok(false);
     }
@@ -90,6 +93,7 @@ fn time_entry_matches_log(
 ) -> io::Result<bool> {
     let (size, validator) = (log.size(), BatchValidator::new(log.base_offset));
     let mut cursor = log.header_cursor(size);
+    // A negative timestamp stands for an empty index. There is no batch to match, so only check the timestamps.
     let mut matched = entry.timestamp.0 < 0;
     let start = if matched { 0 } else { offset_index.lookup(entry.offset).position };
     let (mut position, mut expected) = (start, validator.expected_anywhere());

@@ -146,6 +146,7 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
         files.open_or_create_index(*kind)?.truncate((self.len() * E::BYTES) as u64)
     }
 
+    /// Writes the next `count` unwritten entries to the file, creating the file if necessary.
     fn write_entries(&self, count: usize) -> io::Result<()> {
         let Some((files, kind)) = &self.file else { return Ok(()) };
         let from = self.written.load(Ordering::Relaxed);
@@ -173,8 +174,8 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
         (self.written.load(Ordering::Relaxed) == self.len()).then(|| Self::from_file(files, *kind, self.len()))
     }
 
-    /// Returns a table with the first `count` entries. Truncating the file is best effort, since later writes overwrite
-    /// any stale entries.
+    /// Returns a table with the first `count` entries, and truncates the file to match. A failure to truncate is
+    /// ignored, since later writes overwrite any stale entries.
     pub(super) fn truncated(&self, count: usize) -> Self {
         let count = count.min(self.len());
         let on_disk = self.on_disk.min(count);

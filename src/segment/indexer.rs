@@ -1,8 +1,8 @@
 //! Decides which batches get index entries, and builds indexes from a log file.
 //!
 //! As in Kafka's `LogSegment`, a batch gets an offset index entry if it starts more than `index.interval.bytes` after
-//! the previous entry, or after the start of the file. The largest timestamp so far is added to the time index at the
-//! same time. The time index of a sealed segment ends with its largest timestamp.
+//! the previous entry, or after the start of the file. Whenever such an entry is added, the largest timestamp so far is
+//! added to the time index. The time index of a sealed segment ends with its largest timestamp.
 //!
 //! Appending, rebuilding and recovery all use [`Indexer`], so they produce identical files.
 

@@ -210,7 +210,7 @@ impl LogFile {
         Ok(())
     }
 
-    /// Rewrites the data in place from byte `from` to its end.
+    /// Reads the data from byte `from` onwards and writes it back unchanged, so that the next sync covers it.
     pub(super) fn rewrite(&self, from: u64) -> Result<()> {
         let log = self.file();
         let end = self.size();

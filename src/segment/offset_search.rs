@@ -5,9 +5,9 @@
 //! the first invalid batch.
 //!
 //! If the fast path returns no batches because of corruption, the slow path (`locate`) scans from the last valid index
-//! entry, verifying every CRC and skipping corruption. This determines which offsets are unreadable and where reading
-//! can resume. It returns [`Error::Corrupt`](crate::Error::Corrupt) only if the requested offset is one of the
-//! unreadable offsets.
+//! entry, verifying every CRC and skipping corruption. The scan determines which offsets are unreadable and where
+//! reading can resume. The slow path returns [`Error::Corrupt`](crate::Error::Corrupt) only if the requested offset is
+//! one of the unreadable offsets.
 
 use std::io;
 use std::sync::Arc;
@@ -77,6 +77,7 @@ impl OffsetSearch<'_> {
         }
     }
 
+    /// Repeats a read that the fast path could not serve, starting at the batch that `locate` finds.
     #[cold]
     fn read_slow(&self, request: &ReadRequest<'_>, bounds: &ReadBounds<'_>) -> Result<SegmentBatches> {
         let Some(location) = self.locate(request.from, bounds)? else {
@@ -101,6 +102,7 @@ impl OffsetSearch<'_> {
         let end = self.log.size();
         let (offset_index, mut position, mut expected) = self.find_scan_start(from, &validator, end)?;
         let mut cursor = BatchCursor::new(self.log.file(), end, VERIFY_CHUNK_BYTES);
+        // The position and reason of the first corruption since the last valid batch.
         let mut corruption: Option<(u64, Corruption)> = None;
         while position < end {
             match self
@@ -139,6 +141,7 @@ impl OffsetSearch<'_> {
             (Some((start, reason)), _) => {
                 Err(self.log.corrupt_or_legacy_error(&mut cursor, start, from..resume_offset, reason))
             }
+            // The log has no offset gaps, yet this segment ends before the next one starts, so batches were lost.
             (None, Some(next)) if bounds.contiguous && expected.offset.max(from) < next => {
                 let missing = Corruption::Truncated { needed: end + HEADER_BYTES as u64, available: end };
                 Err(self.log.corrupt_error(end, from..resume_offset, missing))

@@ -45,6 +45,7 @@ pub(super) struct ReadOutput {
     pub(super) rejected: Option<(u64, BatchError)>,
 }
 
+/// The reason that a `BatchCollector` stopped. It is returned as an `Err` even if the read ended normally.
 enum StopReason {
     EndOfSegment,
     LimitReached,
@@ -58,6 +59,7 @@ impl From<Corruption> for StopReason {
     }
 }
 
+/// The state of one `read_batches` call.
 struct BatchCollector<'a> {
     log: &'a LogFile,
     request: &'a ReadRequest<'a>,
@@ -76,7 +78,8 @@ struct BatchCollector<'a> {
 
 /// Reads batches from byte `position`, where the base offset must satisfy `expected`.
 ///
-/// If `position` came from an index entry, `indexed_offset` is that entry's offset. A batch must end exactly there.
+/// If `position` came from an index entry, `indexed_offset` is that entry's offset. The entry is verified: one of the
+/// batches from `position` onwards must have exactly that last offset.
 pub(super) fn read_batches(
     log: &LogFile,
     request: &ReadRequest<'_>,
@@ -184,8 +187,8 @@ impl BatchCollector<'_> {
         Ok(header)
     }
 
-    /// Checks `header` against the index entry. A match confirms the batch's offsets, so they need not be compared with
-    /// the following batches.
+    /// Checks that the first batch to reach `indexed_offset` has exactly that last offset. A match confirms the batch's
+    /// offsets, so they need not be compared with the following batches.
     #[inline]
     fn check_index_entry(&mut self, header: &BatchHeader) -> std::result::Result<(), Corruption> {
         let Some(offset) = self.indexed_offset.filter(|offset| header.last_offset() >= *offset) else { return Ok(()) };
@@ -301,6 +304,7 @@ pub(super) fn read_batches_strict(
         }
         let batch_position = position + start as u64;
         let header = match BatchHeader::parse(rest) {
+            // The chunk ends in the middle of a batch. If that is the first batch, read again with its full size.
             Ok(header) if header.size() > rest.len() as u64 && batch_position + header.size() <= log.size() => {
                 if batches.is_empty() {
                     return read_batches_strict(log, batch_position, header.size(), expected.offset, bounds);

@@ -108,8 +108,8 @@ impl SegmentReader {
         Ok(read)
     }
 
-    /// Records that batches are missing from the end of the file, so that a read of their offsets fails. The read could
-    /// otherwise mistake the gap for one left by compaction.
+    /// Records that batches are missing from the end of the file, so that a read of their offsets fails. Such a read
+    /// could otherwise mistake the gap for one left by compaction.
     pub(crate) fn mark_incomplete(&self) {
         self.is_incomplete.store(true, Ordering::Relaxed);
     }
@@ -126,9 +126,10 @@ impl SegmentReader {
         Err(self.log.corrupt_error(self.size(), self.end_offset_before(end)?.max(from)..end, Corruption::Missing))
     }
 
-    /// Returns the base offset and byte position of each part into which the segment must be split so that its offsets
-    /// fit in index entries. Returns an empty vector if offsets decrease or exceed `end`, because that indicates
-    /// corruption.
+    /// Computes how to split a segment whose offsets are too far above its base offset to fit in index entries. Returns
+    /// the base offset and byte position of each part.
+    ///
+    /// Returns an empty vector if offsets decrease or exceed `end`, because that indicates corruption.
     pub(crate) fn split_points(&self, end: Offset) -> Result<Vec<(Offset, u64)>> {
         let mut cursor = self.log.header_cursor(self.size());
         let (mut base, mut next_offset, mut position) = (self.base_offset(), self.base_offset(), 0);
@@ -414,7 +415,8 @@ impl SegmentReader {
     /// Skips batches from byte `start` while `should_skip` accepts their headers, until `max_bytes` have been skipped.
     /// The first batch must start at or after `min_offset`. Never skips the last batch or one with an invalid header.
     ///
-    /// Returns the byte position reached and the lowest base offset allowed there.
+    /// `should_skip` receives each header both parsed and as bytes. Returns the byte position reached and the lowest
+    /// base offset allowed there.
     pub(crate) fn skip_batches_while(
         &self,
         start: u64,

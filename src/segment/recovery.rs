@@ -82,8 +82,8 @@ pub(crate) struct RecoveryOptions {
     pub(crate) next_base_offset: Option<Offset>,
     /// The offset from which a crash may have left a hole: a partly written batch that is followed by valid ones.
     ///
-    /// Below this offset, an invalid batch that is followed by a valid one must have been corrupted after it was
-    /// written. Recovery continues after such a batch even in [`RecoveryMode::Active`].
+    /// Below this offset there are no holes, so an invalid batch that is followed by a valid one must have been
+    /// corrupted after it was written. Recovery continues after such a batch even in [`RecoveryMode::Active`].
     pub(crate) holes_possible_from: Offset,
 }
 
@@ -122,7 +122,8 @@ pub(crate) struct InvalidTail {
     pub(crate) reason: Corruption,
     /// Whether the tail contains only zeros, as left by preallocation.
     pub(crate) all_zeros: bool,
-    /// Whether the first batch appears to have been written to its end, unlike one whose write was interrupted.
+    /// Whether the first invalid batch appears to have been written in full and corrupted later, rather than left
+    /// incomplete by an interrupted write.
     pub(crate) is_complete_batch: bool,
     /// The byte position of the next valid batch within the tail, if any.
     pub(crate) next_valid_position: Option<u64>,
@@ -226,7 +227,8 @@ impl RecoveryScan<'_> {
                 Err(reason) if self.options.mode == RecoveryMode::Active => {
                     let tail = self.inspect_tail(position, expected, reason.clone())?;
                     let can_skip = tail.next_valid_position.is_some() && tail.legacy_magic.is_none();
-                    // Keep the first of several consecutive invalid batches. A later valid batch clears it.
+                    // The tail starts at the first of several consecutive invalid batches. If the scan goes on to
+                    // accept a later batch, `invalid_tail` is cleared again.
                     self.report.invalid_tail.get_or_insert(tail);
                     if !can_skip || expected.offset >= self.options.holes_possible_from {
                         break;
@@ -287,6 +289,7 @@ impl RecoveryScan<'_> {
         }))
     }
 
+    /// Describes the data from the invalid batch at `position` to the end of the file.
     fn inspect_tail(&mut self, position: u64, expected: ExpectedOffset, reason: Corruption) -> io::Result<InvalidTail> {
         let all_zeros = self.cursor.is_zero_filled(position)?;
         let next_valid_position = if all_zeros { None } else { self.find_next_valid_batch(position, expected)? };
@@ -304,7 +307,8 @@ impl RecoveryScan<'_> {
     /// interrupted write instead leaves the start of a valid batch, followed by preallocated zeros or the end of the
     /// file.
     fn is_complete_batch(&mut self, position: u64) -> io::Result<bool> {
-        /// A complete batch can end in zeros too, for example a transaction marker.
+        /// The most zero bytes that a complete batch is assumed to end with. A transaction marker, for example, can end
+        /// in zeros, which must not be mistaken for unwritten space.
         const MAX_TRAILING_ZEROS: usize = 16;
         if self.cursor.is_zero_filled(position + HEADER_BYTES as u64)? {
             return Ok(false);
@@ -313,11 +317,14 @@ impl RecoveryScan<'_> {
         let Ok(header) = BatchHeader::parse(bytes) else { return Ok(true) };
         let end = position + header.size();
         let written = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+        // The checksummed bytes for each position at which the batch could end, given where the trailing zeros start.
         let mut candidates = (written..=written + MAX_TRAILING_ZEROS).filter_map(|end| bytes.get(CRC_DATA_START..end));
-        // The checksum does not cover the length field, so it still matches if only that field is wrong.
+        // The batch is complete if it ends exactly at the end of the file, or if its checksum matches the bytes up to
+        // one of the candidate ends. The second case detects a corrupt length field, which the checksum does not cover.
         if end == self.end || candidates.any(|data| crc32c(data) == header.checksum()) {
             return Ok(true);
         }
+        // Otherwise, the batch is complete only if there is nonzero data near or after its declared end.
         Ok(end < self.end && !self.cursor.is_zero_filled(end - MAX_TRAILING_ZEROS as u64)?)
     }
 

@@ -5,18 +5,19 @@
 //!
 //! After a corrupt batch, [`find_next_valid_batch`] tries these positions in order:
 //!
-//! 1. The declared end of the corrupt batch, assuming that only its payload is corrupt. If a chain of valid batches
-//!    starts inside the corrupt batch and leads exactly to that end, the length field is wrong, and the start of the
-//!    chain is used instead.
+//! 1. The declared end of the corrupt batch, assuming that only its payload is corrupt. There is one exception: if
+//!    valid batches start before that end and lead exactly to it, the corrupt batch's length field is too large. The
+//!    first of those batches is then used instead.
 //! 2. Every byte up to the next anchor, which is a position from the offset index or the end of the segment.
 //! 3. The anchor itself.
 //!
-//! A candidate needs a valid checksum and plausible offsets. The checksum does not cover the base offset, which may be
-//! torn, and there is no valid predecessor to compare it with. However, the corrupt batch held at least one offset, so
-//! a candidate must start after the offset that was expected there.
+//! A candidate batch needs a valid checksum and plausible offsets. Its base offset cannot be verified exactly, because
+//! the checksum does not cover that field and the preceding batch is corrupt. However, the corrupt batch held at least
+//! one offset, so the candidate's base offset must be greater than the one that was expected for the corrupt batch.
 //!
-//! A record value can contain an entire encoded batch. The byte-wise search therefore picks the first candidate whose
-//! chain of headers leads exactly to the anchor.
+//! A record value can contain an entire encoded batch, which would pass those checks. To avoid picking it, the
+//! byte-wise search follows the length fields from each candidate, header by header. It picks the first candidate for
+//! which this *chain* leads exactly to the anchor.
 
 use std::io;
 
@@ -180,7 +181,9 @@ pub(super) fn conflicts_with_successors(
     {
         return Ok(false);
     }
-    // The two batches conflict. If the third is consistent with the first, the second is the corrupt one.
+    // The offsets of this batch (the first) and the next (the second) conflict, so one of them is corrupt. The third
+    // batch decides. Assume that the second directly follows the first: if the third's base offset fits that
+    // assumption, the first is valid.
     let third = cursor
         .parse_header(second_position + second.size())?
         .ok()
@@ -188,8 +191,8 @@ pub(super) fn conflicts_with_successors(
         .or(validator.next_base_offset);
     let expected_third = header.next_offset().plus(second.next_offset().0 - second.base_offset().0);
     let Some(third) = third else {
-        // There is no third batch to break the tie, and the second may be torn. Trust the first if it starts exactly at
-        // the expected offset, or if the second starts before that offset.
+        // There is no third batch to decide, and the second batch's base offset may be torn. Trust the first if it
+        // starts exactly at the expected offset, or if the second starts before that offset.
         return Ok(header.base_offset() != expected.offset && second.base_offset() >= expected.offset);
     };
     Ok(if validator.contiguous { third != expected_third } else { third < expected_third })
@@ -232,8 +235,11 @@ pub(super) fn find_next_valid_batch(
     }
 }
 
-/// Searches `range` byte by byte for a valid batch whose chain of headers leads to the end of the range. Unless
-/// `ends_at_anchor` is set, falls back to the first batch that is valid on its own.
+/// Searches `range` byte by byte for a valid batch whose chain of headers leads to the end of the range.
+///
+/// `ends_at_anchor` means that a batch is expected to end exactly at the end of the range. Without it, the range may
+/// end in a torn batch that no chain can get past, so the search falls back to the first batch that is valid on its
+/// own.
 fn search_range(
     probe: &mut BatchCursor<'_>,
     range: std::ops::Range<u64>,

@@ -9,6 +9,7 @@ use crate::record::header::BatchHeader;
 use crate::storage::StorageFile;
 use crate::types::Offset;
 
+/// The size of one read from the file.
 const CHUNK_BYTES: u64 = 64 << 10;
 
 /// Verifies the batches of one segment in order. Uses no index and writes nothing.
@@ -43,7 +44,7 @@ impl<'a> SegmentScanner<'a> {
     }
 
     /// Moves forward to `position` if a valid batch with a base offset of at most `max_offset` starts there. Returns
-    /// that batch's header.
+    /// that batch's header, or `None` if there is no such batch.
     pub(crate) fn try_skip_to(&mut self, position: u64, max_offset: Offset) -> io::Result<Option<BatchHeader>> {
         if !(self.position..self.len).contains(&position) {
             return Ok(None);

@@ -21,7 +21,7 @@ pub(super) trait RelativeEntry: TableEntry {
     const KIND: FileKind;
     /// The name of the index in error messages.
     const NAME: &'static str;
-    /// A sentinel that the first entry must be able to follow.
+    /// Stands in for the previous entry when `can_follow` checks the first entry of an index.
     const LOWER_BOUND: Self;
     /// Returns `true` if this entry is correctly ordered after `previous`.
     fn can_follow(&self, previous: &Self) -> bool;
@@ -30,7 +30,7 @@ pub(super) trait RelativeEntry: TableEntry {
     fn to_absolute(self, base_offset: Offset) -> Self::Absolute;
 }
 
-/// A sorted index over one segment.
+/// A sorted index over one segment. Each entry takes `WORDS` 64-bit words in memory.
 #[derive(Debug)]
 pub(super) struct SparseIndex<E, const WORDS: usize> {
     base_offset: Offset,
@@ -111,6 +111,7 @@ impl<E: RelativeEntry, const WORDS: usize> SparseIndex<E, WORDS> {
         Self { base_offset: self.base_offset, table: self.table.truncated(self.entries().partition_point(keep)) }
     }
 
+    /// Writes the unwritten entries that fill whole blocks. A failure is only logged.
     pub(super) fn write_full_blocks(&self) {
         self.table.write_full_blocks().unwrap_or_else(|error| self.warn_write_failed(&error));
     }

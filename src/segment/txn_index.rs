@@ -9,8 +9,9 @@
 //!  last stable offset  i64   after this abort
 //! ```
 //!
-//! Last offsets are strictly increasing. The file is created by the first abort. Rebuilding it requires replaying
-//! batches against the producer state, so it is synced with the `.log`, and corruption is an error.
+//! Last offsets are strictly increasing. The file is created by the first abort. Unlike the other indexes, it cannot be
+//! rebuilt from the segment alone, because that requires the producer state. It is therefore synced with the `.log`,
+//! and corruption in it is an error.
 //!
 //! Kafka's format has no checksum. The partition stores a checksum separately (`TxnIndexChecksums`) when the segment is
 //! sealed or closed.
@@ -176,6 +177,7 @@ impl TxnIndex {
             if entry.first_offset < up_to {
                 overlapping.push(entry);
             }
+            // Every transaction that started before `up_to` had ended by this abort, so no later entry overlaps.
             if entry.last_stable_offset >= up_to {
                 break;
             }

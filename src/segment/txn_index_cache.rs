@@ -10,7 +10,8 @@ use super::txn_index::{AbortedTransaction, ENTRY_BYTES, TxnIndex};
 use crate::error::{Corruption, Error, Result};
 use crate::sync::{self, ArcCell, Mutex};
 
-/// A transaction index up to this many bytes is always loaded, even if it is implausibly large for its `.log`.
+/// A transaction index that is too large for the size of its `.log` is rejected as corrupt, unless it has at most this
+/// many bytes.
 const MIN_TXN_INDEX_SIZE_LIMIT: u64 = 1 << 20;
 
 /// The transaction index, shared by the writer and the readers of a segment.

@@ -46,8 +46,8 @@ impl TxnIndexWriter {
 
     /// Keeps the entries for batches before byte `position`, and replaces the rest with `aborted`.
     ///
-    /// Changes are synced immediately. Recovery skips batches that are known to be durable, so after a crash it might
-    /// not recreate their entries.
+    /// The changes are synced immediately, because entries lost in a crash might never be recreated: recovery skips
+    /// batches that are known to be durable.
     pub(super) fn rebuild(
         &mut self,
         log: &LogFile,
@@ -71,6 +71,7 @@ impl TxnIndexWriter {
         Ok(())
     }
 
+    /// Removes the last entry, if any, from memory and from the file.
     pub(super) fn remove_last(&mut self, log: &LogFile, cache: &TxnIndexCache) -> Result<()> {
         let index = cache.get(log)?;
         let Some(last) = index.last() else { return Ok(()) };

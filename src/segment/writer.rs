@@ -8,8 +8,9 @@
 //!         0                       size          file_len
 //! ```
 //!
-//! The zeros are preallocated and synced in advance, so that syncing an append does not wait for the file system's
-//! journal. Sealing the segment removes them. Until then, the file length does not indicate the size of the data.
+//! The zeros are preallocated and synced in advance, so that an append does not change the file length and its sync
+//! need not wait for the file system's journal. Sealing the segment removes the zeros. Until then, the file length does
+//! not indicate the size of the data.
 
 use std::io::{self, IoSlice};
 use std::path::Path;
@@ -86,7 +87,7 @@ pub struct Segment {
     file_len: u64,
     /// Present only while the segment is being appended to.
     active_indexes: Option<ActiveIndexes>,
-    /// Set after truncation, when the time index may lack its final entry.
+    /// Set by a truncation, which may remove the final time index entry. `seal` must then add that entry again.
     was_truncated: bool,
     txn_writer: TxnIndexWriter,
 }
@@ -258,8 +259,8 @@ impl Segment {
 
     /// Creates a writer for a segment that already has readers, using the file length as its size.
     ///
-    /// The writer shares the readers' file handles. A handle tracks the memory-mapped bytes that it has returned, so it
-    /// can keep them valid if the segment is truncated.
+    /// The writer shares the readers' file handles instead of opening its own. Only those handles know which
+    /// memory-mapped bytes the readers hold, and those bytes must stay valid if the segment is truncated.
     pub(crate) fn reopen_for_append(reader: &Arc<SegmentReader>) -> Result<Self> {
         let len = reader.log.file().len().map_err(|e| reader.log.read_error(e))?;
         let new_reader = SegmentReader::new(reader.log.with_size(len), LoadedIndexes::default());
@@ -305,7 +306,7 @@ impl Segment {
         self
     }
 
-    /// Restores the [`ActiveIndexes`], unless they already exist.
+    /// Before the first append, detaches the `.log` from any hard links and restores the [`ActiveIndexes`].
     fn prepare_for_append(&mut self) -> Result<()> {
         if self.active_indexes.is_some() {
             return Ok(());
@@ -375,8 +376,9 @@ impl Segment {
         *self.created.get_or_insert_with(|| self.reader.modified().unwrap_or(now))
     }
 
-    /// Preallocates zero-filled space after the data. If less than `min_remaining` is left, grows the space to `bytes`.
-    /// Never extends the file beyond `segment_bytes`. Returns `true` if the file grew.
+    /// Preallocates zero-filled space after the data. If fewer than `min_remaining` preallocated bytes are left,
+    /// extends the file to `bytes` bytes past the end of the data. Never extends the file beyond `segment_bytes`.
+    /// Returns `true` if the file grew.
     ///
     /// # Errors
     ///
@@ -453,8 +455,9 @@ impl Segment {
         self.shrink(size, /* file_len */ size)
     }
 
-    /// Removes the batch that contains `offset` and all later batches from a new reader, but leaves them in the file
-    /// until the segment is sealed. The previous reader can still read them until then.
+    /// Replaces the reader with one that ends before the batch that contains `offset`. Unlike `truncate`, this leaves
+    /// the hidden batches in the file until the segment is sealed, so the previous reader can still read them until
+    /// then.
     pub(crate) fn hide_from(&mut self, offset: Offset) -> Result<()> {
         let position = self.reader.position_of(offset, &ReadBounds::default())?;
         position.map_or(Ok(()), |position| self.shrink(position, self.file_len))
@@ -487,7 +490,7 @@ impl Segment {
         if entries_removed { self.trim_txn_index_file() } else { Ok(()) }
     }
 
-    /// Rewrites the log in place from byte position `from` to its end, without syncing.
+    /// Reads the `.log` from byte position `from` to its end and writes it back unchanged, without syncing.
     ///
     /// After a failed sync or a crash, this is the only way to ensure that the next sync covers these bytes.
     ///

@@ -12,6 +12,7 @@ use crate::trace;
 pub(crate) const LOCK_FILE_NAME: &str = ".lock";
 const MAX_LOCK_FILE_BYTES: u64 = 64;
 
+/// Returns the parent directory, which is `.` for a bare name. Returns `None` for the root and for `.` itself.
 pub(crate) fn parent_of(directory: &Path) -> Option<&Path> {
     let parent = directory.parent().map(|parent| if parent.as_os_str().is_empty() { Path::new(".") } else { parent });
     parent.filter(|parent| *parent != directory)
@@ -77,8 +78,8 @@ fn create_with_parents(storage: &dyn Storage, directory: &Path) -> Result<()> {
 
 /// Syncs an ancestor directory, or logs a warning if permission is denied.
 ///
-/// A directory with search but no read permission cannot be opened for fsync, so its owner is responsible for
-/// durability. A new entry in it can be lost on power failure until the file system writes it back.
+/// A directory with execute but no read permission can be traversed, but cannot be opened for fsync. A new entry in
+/// such a directory can be lost on power failure until the file system writes it back.
 fn sync_if_permitted(storage: &dyn Storage, directory: &Path) -> Result<()> {
     match storage.sync_directory(directory) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
@@ -92,7 +93,8 @@ fn sync_if_permitted(storage: &dyn Storage, directory: &Path) -> Result<()> {
     }
 }
 
-/// Makes the path to `directory` durable. An earlier process may have been killed between creating and syncing it.
+/// Makes the path to `directory` durable. An earlier process may have been killed after creating one of the directories
+/// on that path, but before syncing its parent.
 pub(crate) fn sync_ancestors(storage: &dyn Storage, directory: &Path) -> Result<()> {
     let Some(parent) = parent_of(directory) else { return Ok(()) };
     sync_if_permitted(storage, parent)?;

@@ -88,6 +88,7 @@ impl Extent {
 
     /// Returns whether readers may hold bytes beyond `position`. `stable_end` must be lowered first.
     fn is_leased_beyond(&self, position: u64) -> bool {
+        // `fetch_max(0)` changes nothing. It replaces a plain load, because the protocol needs a read-modify-write.
         self.leased_end.fetch_max(0, Ordering::AcqRel) > position
     }
 
@@ -370,7 +371,8 @@ mod loom_tests {
         model(/* write_again */ false, /* remap */ true);
     }
 
-    /// One of the two readers has already released its lease.
+    /// One reader releases its lease before the truncation, while another races with the truncation. The first release
+    /// must not make the writer treat the file as unleased.
     #[test]
     fn loom_released_lease_does_not_hide_a_held_one() {
         loom::model(|| {

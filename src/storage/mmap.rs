@@ -50,7 +50,7 @@ pub(super) struct FileMap {
 impl FileMap {
     /// Maps `len` bytes from the start of the file. `len` may exceed the file's length.
     ///
-    /// Fails if the map does not fit in the process's budget.
+    /// Fails if the map would exceed the process-wide limit on the number or total size of maps.
     pub(super) fn new(file: &File, len: u64) -> io::Result<Self> {
         let len = usize::try_from(len).map_err(|_| io::Error::from(io::ErrorKind::OutOfMemory))?;
         let reservation = MapReservation::new(len).ok_or(io::ErrorKind::OutOfMemory)?;

@@ -90,7 +90,8 @@ pub trait Storage: Send + Sync + fmt::Debug + 'static {
     /// Opens an existing file only for reading, while another handle or process may be changing it.
     ///
     /// Reads must stay safe if the file is truncated, so they must not use a memory map. The default calls
-    /// [`open`](Self::open). A storage that wraps [`FileStorage`] must forward this method.
+    /// [`open`](Self::open). A storage that wraps [`FileStorage`] must therefore forward this method, because the
+    /// `open` of `FileStorage` may map the file.
     ///
     /// # Errors
     ///
@@ -220,10 +221,10 @@ pub trait StorageFile: Send + Sync + fmt::Debug {
     /// other error, any part of the data may have been written and the file may have grown.
     fn write(&self, position: u64, slices: &[IoSlice<'_>]) -> io::Result<()>;
 
-    /// Overwrites a few bytes at `position` with data that need not become durable, not even after a
-    /// [`sync`](Self::sync). The caller has already called [`unshare`](Self::unshare).
+    /// Overwrites a few bytes at `position` with data that may be lost in a crash, even after a [`sync`](Self::sync).
+    /// The caller has already called [`unshare`](Self::unshare), so the file has no other hard links.
     ///
-    /// A partition calls this after every sync, to record the offset up to which it is synced. The default calls
+    /// A partition calls this after every sync, to record the offset up to which its log is synced. The default calls
     /// [`write`](Self::write).
     ///
     /// # Errors
@@ -252,8 +253,8 @@ pub trait StorageFile: Send + Sync + fmt::Debug {
     ///
     /// # Errors
     ///
-    /// Fails on an I/O error. The file then has its old length, unless it was replaced by a truncated copy and only the
-    /// directory sync failed.
+    /// Fails on an I/O error. The file then has its old length, with one exception. An implementation may truncate by
+    /// replacing the file with a shorter copy. If it then fails to sync the directory, the file has the new length.
     fn truncate(&self, len: u64) -> io::Result<()>;
 
     /// Detaches the file from its other hard links ([`Storage::link`]), if any, by durably replacing it with a copy.

@@ -1,7 +1,7 @@
 //! The gzip codec (RFC 1952): a 10-byte header, a deflate stream, and a little-endian CRC-32 and length.
 //!
-//! The encoder writes one member at level 6 with the same header as Java: no file name, no modification time, OS 255.
-//! The decoder accepts concatenated members.
+//! A *member* is one such sequence. The encoder writes one member at compression level 6, with the same header as Java:
+//! no file name, no modification time, OS 255. The decoder accepts concatenated members.
 
 use std::io::Read;
 
@@ -19,7 +19,7 @@ pub(super) struct Encoder(Option<Compress>);
 
 impl Encoder {
     pub(super) fn compress(&mut self, input: &[u8], out: &mut Vec<u8>, start: usize) -> Result<usize, BatchError> {
-        let deflate = self.0.get_or_insert_with(|| Compress::new(Level::new(6), false));
+        let deflate = self.0.get_or_insert_with(|| Compress::new(Level::new(6), /* zlib_header */ false));
         deflate.reset();
         let position = write_at(out, start, &HEADER);
         let position = deflate_all(deflate, input, out, position)?;

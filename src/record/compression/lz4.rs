@@ -11,9 +11,9 @@
 //! [content checksum u32]
 //! ```
 //!
-//! All fields are little-endian, and blocks must be independent. Kafka ignores data after the end mark and so misses
-//! the records of a second frame; this decoder rejects such data. Like Kafka, the decoder verifies the header and block
-//! checksums, and skips the content size and content checksum because the batch has its own CRC.
+//! All fields are little-endian, and blocks must be independent. This decoder rejects data after the end of the frame.
+//! Kafka ignores such data, and would therefore miss the records in a second frame. Like Kafka, the decoder verifies
+//! the header and block checksums, and skips the content size and content checksum because the batch has its own CRC.
 //!
 //! The encoder writes FLG `0x60` and BD `0x40`: independent 64 KiB blocks without checksums.
 
@@ -23,9 +23,11 @@ use lz4_flex::block::{CompressTable, DecompressError, compress_into_with_table, 
 use super::{Compression, ensure_space, write_at};
 use crate::record::BatchError;
 
+/// The header that the encoder writes: magic, FLG, BD and HC.
 const FRAME_HEADER: [u8; 7] = [0x04, 0x22, 0x4d, 0x18, 0x60, 0x40, 0x82];
 const MAGIC: [u8; 4] = [0x04, 0x22, 0x4d, 0x18];
 const BLOCK_BYTES: usize = 64 << 10;
+/// Set in a block's size field if the block is stored uncompressed.
 const UNCOMPRESSED_BIT: u32 = 1 << 31;
 /// Upper bound on the ratio of decompressed to compressed block size.
 const MAX_EXPANSION: usize = 255;

@@ -51,6 +51,7 @@ impl Compression {
         }
     }
 
+    /// Returns the codec's id, as stored in the batch attributes.
     #[inline]
     pub(super) const fn attribute(self) -> i16 {
         match self {

@@ -8,8 +8,8 @@
 //! All fields are big-endian. Input without this magic is treated as a single raw block. Google's framing (`sNaPpY`) is
 //! therefore rejected: it parses as the start of a raw block, which then fails to decompress.
 //!
-//! A raw block starts with its decompressed length. No Snappy element expands by more than 64:3, so the declared length
-//! can be checked against the block size before allocating.
+//! A raw block starts with its decompressed length. In Snappy, 3 compressed bytes yield at most 64 decompressed bytes.
+//! A declared length above that ratio is therefore rejected before any memory is allocated for it.
 
 use snap::raw::{self, decompress_len, max_compress_len};
 
@@ -17,6 +17,7 @@ use super::{Compression, ensure_space, write_at};
 use crate::record::BatchError;
 
 const MAGIC: [u8; 8] = [0x82, b'S', b'N', b'A', b'P', b'P', b'Y', 0];
+/// The version and compatible version fields, which follow the magic.
 const VERSIONS: [u8; 8] = [0, 0, 0, 1, 0, 0, 0, 1];
 const BLOCK_BYTES: usize = 32 << 10;
 /// Upper bound on the ratio of decompressed to compressed size (64:3, rounded up).

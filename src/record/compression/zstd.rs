@@ -17,6 +17,7 @@ const LEVEL: i32 = 3;
 const ESTIMATED_EXPANSION: usize = 4;
 /// Caps the frame's declared content size when it is used to size the initial output buffer.
 const MAX_SIZE_HINT: usize = 1 << 20;
+/// The factor by which the output buffer grows when it turns out to be too small.
 const GROWTH_FACTOR: usize = 4;
 
 thread_local! {

@@ -24,7 +24,8 @@ fn uncompacted_batch(base: u64, count: usize, base_sequence: Sequence) -> Vec<u8
     builder.producer(ProducerId(77), ProducerEpoch(0), base_sequence);
     for (key, time) in ["k0", "k1", "k2", "k3", "k4", "k5", "k6", "k7", "k8", "k9"].iter().zip(T0..).take(count) {
         let record = if *key == "k2" { Record::tombstone(key) } else { Record::new("v5").key(key) };
-        // These two timestamps must match those in the golden batches.
+        // Match the golden batches. In `L_compacted_gap_delete_horizon`, record `k5` has the time `T0 + 7`.
+        // `M_empty_retained` had five records, and a max timestamp of `T0 + 40`.
         let time = match *key {
             "k5" => T0 + 7,
             "k4" if count == 5 => T0 + 40,

@@ -129,6 +129,7 @@ fn invalid_index_entry_is_detected_on_use() {
     let positions = [position + 1, position + 2, position - 1, next_start];
     let offsets = [original[middle + 3] + 1, original[middle + 3] + 2, original[middle + 3] - 1];
     let wrong = positions.map(|wrong| (4, wrong.to_be_bytes().to_vec())).into_iter();
+    // `field` is a byte position within the entry: 4 for its position field, and 3 for the low byte of its offset.
     for (field, change) in wrong.chain(offsets.map(|wrong| (3, vec![wrong]))) {
         let mut bytes = original.clone();
         bytes[middle + field..middle + field + change.len()].copy_from_slice(&change);
@@ -200,6 +201,7 @@ fn bit_flip_affects_only_its_batch() {
 }
 
 /// When offset gaps are allowed, as in a compacted log, the previous batch cannot show that a base offset is too high.
+/// Only the following batches can.
 #[test]
 fn following_batches_reveal_corrupt_base_offset() {
     let dir = memory_dir();
@@ -346,8 +348,8 @@ fn recovers_tail_torn_at_any_byte() {
     }
 }
 
-/// Returned batches must have a valid checksum and be in order. Base offsets are not compared with the originals,
-/// because a plausible but wrong one is undetectable between two gaps or corrupt batches.
+/// Returned batches must have a valid checksum and be in order. Their base offsets are not compared with the originals.
+/// A plausible but wrong base offset is undetectable if the batch has an offset gap or a corrupt batch on both sides.
 #[test]
 fn randomly_corrupted_batches_are_never_returned() {
     let dir = memory_dir();

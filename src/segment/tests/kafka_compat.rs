@@ -49,6 +49,7 @@ fn load_fixture(dir: &SegmentDir, skip: impl Fn(&str) -> bool) -> Fixture {
 }
 
 impl Fixture {
+    /// Returns each segment's reader, with the bounds that a partition would read it with.
     fn readers(&self) -> impl Iterator<Item = (&Arc<SegmentReader>, ReadBounds<'_>)> {
         self.segments.iter().enumerate().map(|(i, segment)| {
             let next_base_offset = self.segments.get(i + 1).map(Segment::base_offset);
@@ -59,6 +60,7 @@ impl Fixture {
         })
     }
 
+    /// Returns Kafka's description of each batch, grouped by the base offset of its segment.
     fn expected_batches(&self) -> BTreeMap<u64, Vec<&Value>> {
         let mut batches = BTreeMap::<_, Vec<_>>::new();
         for batch in self.expected["batches"].as_array().unwrap() {

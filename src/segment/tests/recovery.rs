@@ -51,6 +51,7 @@ impl RecoveryChecks for RecordingChecks {
     }
 }
 
+/// Returns an aborted transaction that starts at `offset` and has its marker at `offset + 1`.
 fn aborted(offset: u64) -> AbortedTransaction {
     AbortedTransaction {
         producer_id: ProducerId(9),
@@ -385,7 +386,8 @@ fn rejected_txn_index_entry_is_not_written() {
     assert_eq!(*dir.load_segment(0, &config(250)).reader().aborted_transactions().unwrap(), [aborted(2)]);
 }
 
-/// The index is large so that it is replaced while the reader is still copying its entries.
+/// A reader copies the entries of the transaction index while the writer replaces the index. The index is large so that
+/// the copy is still in progress at that point.
 #[test]
 fn concurrent_reader_does_not_restore_replaced_txn_index() {
     let segment = memory_dir().create_segment(0, &config(250));

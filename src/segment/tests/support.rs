@@ -86,6 +86,7 @@ pub(super) fn seeds() -> Range<u64> {
     number("TAFFRAIL_SEED").map_or(first..first + number("TAFFRAIL_SEEDS").unwrap_or(200), |seed| seed..seed + 1)
 }
 
+/// Returns the default settings with an index interval of `interval` bytes.
 pub(super) fn config(interval: u32) -> SegmentConfig {
     SegmentConfig { index_interval_bytes: interval, ..SegmentConfig::default() }
 }

@@ -22,7 +22,7 @@ use crate::trace;
 const MAGIC: [u8; 4] = *b"TAFF";
 const CHECKSUMMED_START: usize = 8;
 pub(crate) const HEADER_BYTES: usize = 10;
-/// Larger files are not corrected, because the search for a flipped bit takes quadratic time.
+/// The size of the largest file in which `read_correcting` searches for a flipped bit. The search takes quadratic time.
 const MAX_CORRECTABLE_BYTES: usize = 8 << 10;
 
 /// Atomically and durably replaces a framed file.
@@ -44,7 +44,8 @@ pub(crate) fn read_framed(
     unframe(&bytes, supported_version).map(Some).map_err(|error| error.with_path(path))
 }
 
-/// Reads like [`read_framed`], but corrects a single flipped bit in a small file. The checksum identifies the bit.
+/// Reads like [`read_framed`], but corrects a single flipped bit in a small file. It flips each bit in turn until the
+/// file is valid.
 pub(crate) fn read_correcting(
     storage: &dyn Storage,
     path: &Path,
@@ -77,6 +78,7 @@ pub(crate) fn frame(version: u16, content: &[u8]) -> Vec<u8> {
     bytes
 }
 
+/// Validates the frame and its version, and returns the content.
 pub(crate) fn unframe(bytes: &Bytes, supported_version: u16) -> ParseResult<Bytes> {
     let Some(([m0, m1, m2, m3, c0, c1, c2, c3, v0, v1], _)) = bytes.split_first_chunk::<HEADER_BYTES>() else {
         return Err(malformed(format!("file has {} bytes, fewer than the {HEADER_BYTES}-byte header", bytes.len())));

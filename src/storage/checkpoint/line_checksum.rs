@@ -2,12 +2,12 @@
 //!
 //! Kafka ignores whitespace at the end of an entry. The last entry is therefore followed by the CRC-32 (IEEE) of all
 //! preceding bytes as 32 characters, most significant bit first: a space for 0 and a tab for 1. Unlike a checksum in a
-//! second file, it is replaced atomically with the entries, and disappears if another program rewrites them.
+//! second file, this one is replaced atomically with the entries, and disappears if another program rewrites them.
 
 const CHECKSUM_CHARS: usize = 32;
 
-/// Adds the checksum to a rendered checkpoint. A checkpoint without entries has no line to attach the checksum to. It
-/// becomes an empty file, which also parses as having no entries.
+/// Adds the checksum to the text of a checkpoint. A checkpoint without entries has no line to attach the checksum to,
+/// so it becomes an empty file, which also parses as having no entries.
 pub(crate) fn add(text: &str) -> Vec<u8> {
     // The first two lines are the version and the entry count.
     if text.lines().nth(2).is_none() {
@@ -22,9 +22,9 @@ pub(super) fn is_valid(bytes: &[u8]) -> bool {
     let Some((content, stored)) = bytes.strip_suffix(b"\n").and_then(<[u8]>::split_last_chunk::<CHECKSUM_CHARS>) else {
         return true;
     };
-    // Ignore the checksum's first character when detecting it. A flipped bit can turn a space there into the digit 0,
-    // which would extend the offset before it. The file would then pass as having no checksum and a ten times larger
-    // last offset.
+    // Decide whether there is a checksum without looking at its first character. A flipped bit can turn a space there
+    // into the digit 0, which multiplies the preceding offset by ten. If that character counted, such a file would
+    // appear to have no checksum and would be accepted.
     let has_checksum = stored[1..].iter().all(|byte| matches!(byte, b' ' | b'\t'));
     !has_checksum || *stored == encode(content)
 }

@@ -5,8 +5,9 @@
 //! topic_id: ASNFZ4mrze_-3LqYdlQyEA     16 bytes as 22 base64url characters, no final newline
 //! ```
 //!
-//! The existence of `.kafka_cleanshutdown` means that everything in the directory was synced and closed. The file
-//! contains what Kafka writes when there is no broker epoch. Older Kafka releases leave it empty.
+//! The existence of `.kafka_cleanshutdown` means that everything in the directory was synced and closed. This crate
+//! writes the same contents as a Kafka broker that has no broker epoch. The contents are never read, and older Kafka
+//! releases leave the file empty.
 
 use std::io;
 use std::path::Path;

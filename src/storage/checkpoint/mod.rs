@@ -67,8 +67,8 @@ pub(crate) fn write_and_rename(storage: &dyn Storage, path: &Path, bytes: &[u8])
     file.rename(path).map_err(|error| Error::io("rename", &temporary, error))
 }
 
-/// Returns `true` if an operation other than a sync failed on a full disk. If the operation was an atomic replacement,
-/// the file is known to be unchanged.
+/// Returns `true` if an operation failed on a full disk. If the operation was an atomic replacement, the file is then
+/// known to be unchanged. A failed sync does not count, because it leaves the state on disk unknown.
 pub(crate) fn lacked_space(error: &Error) -> bool {
     matches!(error, Error::Io { operation, source, .. } if *operation != "sync" && is_out_of_space(source))
 }

@@ -51,7 +51,8 @@ pub(crate) fn write(
     write_atomically(storage, path, text.as_bytes())
 }
 
-/// Like [`read`], but also returns `None` if the file is corrupt, for a caller that can write it again.
+/// Like [`read`], but verifies the checksum if there is one, and returns `None` if the file is corrupt. This is for a
+/// caller that can recreate the file.
 pub(crate) fn read_if_intact(storage: &dyn Storage, path: &Path) -> Result<Option<MetaProperties>> {
     let Some(bytes) = read_all(storage, path, MAX_FILE_BYTES)? else { return Ok(None) };
     let matches_checksum = |(found, entries)| found == header(entries).as_bytes();

@@ -15,9 +15,11 @@
 //!
 //! A reader of an open file therefore never waits for another thread's I/O, and a write takes one uncontended lock.
 //!
-//! A closed file is reopened at its current path and must have the same identity. The operating system may report a
-//! writeback error only once, to one descriptor. For that reason a file with unsynced writes is never closed, and an
-//! error that occurs when the pool syncs the file is saved. The handle's owner receives it from its next `sync` call.
+//! A closed file is reopened at its current path and must have the same identity.
+//!
+//! The operating system may report a writeback error only once, to one descriptor. A file with unsynced writes is
+//! therefore never closed: the pool must sync it first. If that sync fails, the handle saves the error and returns it
+//! from the next `sync` call by its *owner*, the code that opened the file.
 
 use std::fmt;
 use std::fs;
@@ -50,6 +52,7 @@ pub(super) struct FileHandle {
     weak_self: Weak<FileHandle>,
     pool: Arc<DescriptorPool>,
     base_dir: BaseDir,
+    /// The size in bytes that the file is expected to reach. It is used to size memory maps.
     capacity: u64,
     use_mmap: bool,
     /// Whether the file was writable when it was last opened.
@@ -141,6 +144,7 @@ impl FileHandle {
         Weak::<Self>::clone(&self.weak_self)
     }
 
+    /// Marks the file as recently used, so that the pool closes other files first.
     fn touch(&self) {
         self.last_used.store(self.pool.current_tick(), Ordering::Relaxed);
     }
@@ -184,7 +188,8 @@ impl FileHandle {
         Ok(file)
     }
 
-    /// Checks that the path still refers to this file. Only the writer calls this, so the tracked length is current.
+    /// Checks that the path still refers to this file. If the file is closed, its length must also equal the tracked
+    /// length. Only the writer calls this, so no write can change the length during the check.
     fn check_identity(&self, location: &FileLocation) -> io::Result<()> {
         let metadata = fs::metadata(&location.path)?;
         let same_identity = identity(&metadata) == location.identity;
@@ -298,8 +303,8 @@ impl FileHandle {
             && process_map_count(metadata) <= writer.extent.map_count()
     }
 
-    /// Stops leasing the bytes about to be overwritten. If they may be leased and would change, switches to a copy of
-    /// the file. Returns the stable end to restore after the write.
+    /// Prevents new leases on the bytes that are about to be overwritten. If a reader may already hold those bytes and
+    /// the write would change them, switches to a copy of the file. Returns the stable end to restore after the write.
     #[cold]
     fn prepare_overwrite(&self, writer: &mut Writer, position: u64, slices: &[IoSlice<'_>]) -> io::Result<u64> {
         let (length, stable_end) = (writer.extent.length(), writer.extent.stable_end());
@@ -371,8 +376,8 @@ impl StorageFile for FileHandle {
         result.map(|_| ()).or_else(|error| self.check_writable().and(Err(error)))
     }
 
-    /// Unlike `write`, this leaves the file clean, so the pool can close it without a sync. It also avoids `fstat`,
-    /// after which Linux must update the file's timestamps on the next write.
+    /// Unlike `write`, this leaves the file clean, so the pool can close it without a sync. It also avoids calling
+    /// `fstat`, which would force Linux to update the file's timestamps on the next write.
     fn write_hint(&self, position: u64, bytes: &[u8]) -> io::Result<()> {
         let slices = [IoSlice::new(bytes)];
         if self.use_mmap || position.saturating_add(bytes.len() as u64) > self.len()? {
@@ -473,8 +478,8 @@ impl StorageFile for FileHandle {
 
     fn sync(&self) -> io::Result<()> {
         self.touch();
-        // Load the counter before the descriptor. If the writer switches to a copy in between, that copy is already
-        // synced.
+        // Load the counter before the descriptor, so that the sync covers every change counted. This also holds if the
+        // writer switches to a copy of the file in between, because a copy is synced when it is created.
         let changes = self.changes.load(Ordering::Acquire);
         let result = self.descriptor()?.sync_data();
         if let Some(code) = self.deferred_sync_error.lock().take() {
@@ -542,7 +547,14 @@ mod tests {
         let file = fs::File::options().read(true).write(true).open(path).unwrap();
         let metadata = file.metadata().unwrap();
         let opened = OpenedFile { file, metadata, is_writable: true };
-        FileHandle::new(&Arc::new(DescriptorPool::new(1)), &BaseDir::current(), path, opened, 0, false)
+        FileHandle::new(
+            &Arc::new(DescriptorPool::new(1)),
+            &BaseDir::current(),
+            path,
+            opened,
+            0,
+            /* use_mmap */ false,
+        )
     }
 
     /// Guards against reporting an unhelpful "bad file descriptor" error.
@@ -554,7 +566,14 @@ mod tests {
         let file = fs::File::open(&path).unwrap();
         let metadata = file.metadata().unwrap();
         let opened = OpenedFile { file, metadata, is_writable: false };
-        let file = FileHandle::new(&Arc::new(DescriptorPool::new(1)), &BaseDir::current(), &path, opened, 0, false);
+        let file = FileHandle::new(
+            &Arc::new(DescriptorPool::new(1)),
+            &BaseDir::current(),
+            &path,
+            opened,
+            0,
+            /* use_mmap */ false,
+        );
         let assert_denied = |result: io::Result<()>| {
             let error = result.unwrap_err();
             assert_eq!(error.kind(), io::ErrorKind::PermissionDenied, "{error}");

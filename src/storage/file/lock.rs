@@ -2,7 +2,8 @@
 //!
 //! The lock belongs to the open file description, not to the process. A second attempt in the same process therefore
 //! fails, and a forked child shares the lock. Only the process that acquired the lock unlocks it explicitly, so a child
-//! can neither release it by dropping its handle nor prolong it by keeping the handle.
+//! cannot release the lock by dropping its handle. Unlocking explicitly also releases the lock while a child still has
+//! the file open.
 
 use std::fs;
 use std::io;

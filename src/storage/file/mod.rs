@@ -34,12 +34,14 @@ use pool::DescriptorPool;
 ///
 /// - An I/O error during a page fault, or truncation by another process or handle, terminates the process with `SIGBUS`
 ///   instead of returning an error.
-/// - Bytes that were already verified are not verified again if their page is evicted and reloaded.
+/// - If the operating system evicts a page and reloads it from disk, the reloaded bytes are used without verifying
+///   their checksum again.
 ///
 /// Use [`Buffered`](Self::Buffered) if the application must survive a bad sector.
 ///
-/// A map is at most twice as large as its file, or 64 KiB. All storages together keep at most 32,768 maps, which take
-/// at most a quarter of the process's address space (`ulimit -v`). Beyond that, reads are buffered.
+/// A map takes at most twice the size of its file or 64 KiB, whichever is larger. All storages together keep at most
+/// 32,768 maps, which take at most a quarter of the process's address space (`ulimit -v`). Beyond that, reads are
+/// buffered.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ReadMode {
@@ -117,8 +119,8 @@ impl FileStorage {
 
     /// Gives this storage its own limit on open file descriptors. A value of 0 is treated as 1.
     ///
-    /// By default, all storages in the process share one limit: half of the process's soft limit, clamped to between 8
-    /// and 16,384. The lock file of each log or standalone partition is not counted.
+    /// By default, all storages in the process share one limit: half of the process's soft limit on open files (`ulimit
+    /// -n`), clamped to between 8 and 16,384. The lock file of each log or standalone partition is not counted.
     ///
     /// Any number of files can be in use: the least recently used ones are closed, and reopened on demand. Files with
     /// unsynced writes are closed last, after being synced. Concurrent calls can briefly exceed the limit by one file

@@ -123,7 +123,7 @@ impl DescriptorPool {
     }
 
     fn evict_clean(&self) -> bool {
-        // Two passes, because the first may only use up each file's second chance.
+        // Allow two passes over the queue. If every file was used recently, the first pass only moves them to the back.
         let max_attempts = 2 * self.queue.lock().len();
         for _ in 0..max_attempts {
             let Some(mut entry) = self.queue.lock().pop_front() else { return false };
@@ -145,6 +145,7 @@ impl DescriptorPool {
         false
     }
 
+    /// Syncs and closes the least recently used file for which both steps succeed. Returns `false` if there is none.
     fn sync_and_evict(&self) -> bool {
         let max_attempts = self.queue.lock().len();
         for _ in 0..max_attempts {

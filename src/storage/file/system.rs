@@ -29,7 +29,8 @@ const LOCAL_FILE_SYSTEMS: &[i128] = &[
     0x2fc1_2fc1, // zfs
 ];
 
-/// Caps the default limit. Each open file may be mapped, and Linux allows 65,530 maps per process by default.
+/// Caps the default limit on open files. Each open file may be mapped, and Linux allows 65,530 maps per process by
+/// default.
 const MAX_DEFAULT_OPEN_FILES: usize = 16_384;
 
 /// Returns half of the process's soft limit on open files, but at least 8 and at most [`MAX_DEFAULT_OPEN_FILES`].

@@ -138,7 +138,8 @@ mod tests {
     use super::Content;
 
     proptest! {
-        /// Also checks that clones are unaffected by later changes.
+        /// Compares `Content` with a `Vec<u8>` under random changes, and checks that clones are unaffected by later
+        /// changes.
         #[test]
         fn behaves_like_byte_vector(
             steps in prop::collection::vec((0_u8..4, 0_usize..20_000, 0_usize..9_000, any::<u8>()), 0..24),

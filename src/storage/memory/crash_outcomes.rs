@@ -57,7 +57,8 @@ impl CrashOutcomes {
         }
     }
 
-    /// Decides whether an atomic change survives. Such a change cannot be torn, so a coin flip decides that outcome.
+    /// Decides whether an atomic change survives. Such a change cannot be torn, so a `Torn` outcome becomes either kept
+    /// or lost, at random.
     pub(super) fn survives(&mut self, sequence: u64) -> bool {
         match self.decide(sequence) {
             ChangeOutcome::Kept => true,

@@ -198,9 +198,11 @@ type FaultFn = Arc<dyn Fn(&Operation) -> Option<Fault> + Send + Sync>;
 
 #[derive(Clone)]
 pub(super) enum FaultRule {
-    /// Fails each operation whose number is in the range, if the fault targets that kind of operation.
+    /// Fails each operation whose number is in the range and whose kind is selected by `Fault::targets`.
     During(Range<u64>, Fault),
+    /// Fails the operation with this number.
     At(u64, Fault),
+    /// Fails each operation for which the function returns a fault.
     Custom(FaultFn),
 }
 
@@ -219,9 +221,12 @@ impl fmt::Debug for FaultRule {
 pub(super) struct FaultInjector {
     pub(super) operation_count: u64,
     pub(super) rules: Vec<FaultRule>,
+    /// The number of the operation during which power is lost.
     pub(super) crash_at: Option<u64>,
+    /// The process is killed before the first mutating operation that has at least this number.
     pub(super) kill_at: Option<u64>,
     pub(super) is_disk_full: bool,
+    /// The operations so far, or `None` if they are not being recorded.
     pub(super) history: Option<Vec<Operation>>,
 }
 
@@ -284,7 +289,8 @@ impl Fault {
         }
     }
 
-    /// Returns whether a `FaultRule::During` with this fault selects operations of `kind`.
+    /// Returns whether a `FaultRule::During` with this fault selects operations of `kind`. This is narrower than
+    /// `can_affect`. For example, a period of `NoSpace` does not fail reads.
     const fn targets(self, kind: OperationKind) -> bool {
         match self {
             Self::Io => true,

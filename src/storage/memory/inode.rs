@@ -76,7 +76,8 @@ impl Inode {
         }
     }
 
-    /// Simulates a failed sync. Of the unsynced changes, only what `outcomes` keeps ever becomes durable.
+    /// Simulates a failed sync. `outcomes` decides which parts of the unsynced changes become durable now. The other
+    /// parts never do.
     pub(super) fn fail_sync(&mut self, outcomes: &mut CrashOutcomes) {
         self.has_failed_sync |= !self.unsynced.is_empty();
         for unsynced in std::mem::take(&mut self.unsynced) {
@@ -131,7 +132,8 @@ impl Change {
         }
     }
 
-    /// Applies random parts of the change. The new length is chosen independently, and bytes beyond it are dropped.
+    /// Applies random parts of the change. The file's new length is chosen independently of those parts, and any bytes
+    /// beyond that length are dropped.
     fn apply_torn(&self, content: &mut Content, outcomes: &mut CrashOutcomes) {
         let (start, end) = match self {
             Self::Truncate(len) => {

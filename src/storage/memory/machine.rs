@@ -1,7 +1,8 @@
 //! The simulated machine of a [`MemoryStorage`](super::MemoryStorage): its namespace, inodes, handles and locks.
 //!
 //! One mutex protects all of it. After a power loss or kill, every operation fails. A restart creates a new machine and
-//! leaves the old one's files unchanged, so one crash can be replayed with many outcomes.
+//! leaves the old one's files unchanged, so a test can restart from the same crash many times, with different unsynced
+//! changes surviving.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -43,6 +44,7 @@ pub(super) enum LockState {
 #[derive(Clone, Debug)]
 pub(super) struct SimulatedMachine {
     seed: u64,
+    /// The number of reboots so far. It is part of the boot id.
     boot_count: u64,
     run_state: RunState,
     pub(super) random: Random,
@@ -60,6 +62,7 @@ pub(super) struct SimulatedMachine {
     /// The held locks, by inode number.
     pub(super) locks: BTreeMap<u64, LockState>,
     pub(super) faults: FaultInjector,
+    /// The modification time that writes record.
     pub(super) time: Timestamp,
     /// The size of the disk in bytes, or `None` if it is unlimited.
     pub(super) capacity: Option<u64>,

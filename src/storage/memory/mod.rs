@@ -6,8 +6,8 @@
 //! 2. Each later change is independently kept, lost, or torn at any byte. If the length survives but the bytes do not,
 //!    they read as zeros.
 //! 3. Each directory change since the last directory sync may be lost. It survives only if all earlier changes to the
-//!    same paths do, and renames are atomic. Syncing a file does not make its directory entry durable. A rename across
-//!    directories requires syncing both.
+//!    same paths do. Renames are atomic. Syncing a file does not make its directory entry durable. A rename across
+//!    directories is durable only after both directories are synced.
 //! 4. After a failed sync, the unsynced bytes stay readable. Some may have reached the disk, and no later sync persists
 //!    the rest unless they are rewritten. A later successful sync does persist lengths and directory entries.
 //! 5. Writes are visible immediately, including to the next process ([`MemoryStorage::kill`]).
@@ -99,13 +99,15 @@ impl MemoryStorage {
     /// Simulates killing the process and returns the storage as the next process finds it.
     ///
     /// The returned storage has all written data, synced or not, the same boot id, no locks, no faults and an operation
-    /// count of 0. All later operations on `self` and its files fail. This does not restore power after a crash.
+    /// count of 0. All later operations on `self` and its files fail. If power has already been lost, the returned
+    /// storage has no power either; use `crash` to reboot.
     #[must_use = "only the returned storage remains usable"]
     pub fn kill(&self) -> Self {
         Self::from_machine(self.machine.lock().kill())
     }
 
-    /// Returns the same independent copy as [`Self::kill`], but leaves `self` usable.
+    /// Returns an independent copy of the storage, in the state that [`Self::kill`] would return. Unlike `kill`, this
+    /// leaves `self` usable.
     #[must_use]
     pub fn snapshot(&self) -> Self {
         Self::from_machine(self.machine.lock().next_process())

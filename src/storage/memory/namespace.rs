@@ -70,7 +70,8 @@ impl Namespace {
         self.durable.apply(&change);
     }
 
-    /// Persists the changes that were waiting only for `directory`, and the earlier changes that they depend on.
+    /// Simulates a sync of `directory`. A change becomes durable if this was the last of its directories to be synced.
+    /// Earlier changes to the same paths become durable with it.
     pub(super) fn sync(&mut self, directory: &str) {
         let mut required_paths: BTreeSet<Arc<str>> = BTreeSet::new();
         let mut persisted = Vec::new();
@@ -136,8 +137,8 @@ impl NamespaceChange {
         std::iter::once(path).chain(other)
     }
 
-    /// Returns whether the change affects one of `names` or a path below one. Descendants count so that a recreated
-    /// directory never inherits its predecessor's entries.
+    /// Returns whether the change affects one of `names` or a path below one. Paths below count too, so that a
+    /// directory that was removed and recreated never has its old entries after a crash.
     fn touches<'a>(&self, names: impl IntoIterator<Item = &'a Arc<str>>) -> bool {
         let is_within = |path: &str, name: &str| {
             path.strip_prefix(name).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))

@@ -153,6 +153,7 @@ impl SimulatedMachine {
         if self.faults.is_disk_full { Err(self.faults.no_space(operation).to_io_error()) } else { Ok(()) }
     }
 
+    /// Fails with a disk-full error if fewer than `bytes` bytes are free.
     fn check_free(&self, bytes: u64, operation: &PendingOperation<'_>) -> io::Result<()> {
         if bytes > self.free_bytes() { Err(self.faults.no_space(operation).to_io_error()) } else { Ok(()) }
     }
@@ -234,6 +235,7 @@ impl SimulatedMachine {
                 self.faults.no_space(operation)
             }
             FaultDecision::Proceed => {
+                // If the write needs more blocks than are free, write the part that fits and then fail.
                 let allocated = self.inode_len(inode).next_multiple_of(BLOCK_BYTES);
                 if range.end > allocated
                     && let Err(error) = self.check_free(range.end - allocated, operation)
