@@ -116,6 +116,7 @@ pub struct Ratio {
     millionths: u32,
 }
 
+/// The number of millionths in a ratio of 1.
 const SCALE: u32 = 1_000_000;
 
 impl Ratio {

@@ -56,6 +56,7 @@ pub struct ClusterConfig {
 }
 
 impl ClusterConfig {
+    /// The default `metadata_snapshot_interval`, in entries of the metadata log.
     pub(crate) const DEFAULT_SNAPSHOT_INTERVAL: u64 = 1000;
 
     /// Creates a configuration with the default timeouts. Nodes other than the [voters](Self::voters) need not be

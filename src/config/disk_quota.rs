@@ -39,8 +39,8 @@ pub enum QuotaPolicy {
     /// in `Retention::hold_for_groups` has not read them. Deletion runs once per second, so the log can exceed the
     /// quota by what is appended in that time.
     ///
-    /// Pinned records, records above the high watermark, and topics whose cleanup policy is only compaction are never
-    /// deleted. While these alone exceed the quota, appends are rejected.
+    /// Records held by a `RetentionPin`, records above the high watermark, and topics whose cleanup policy is only
+    /// compaction are never deleted. While such data alone exceeds the quota, appends are rejected.
     DeleteOldest,
 }
 

@@ -74,8 +74,8 @@ impl GroupConfig {
     /// starts at the commit.
     ///
     /// Unlike in Kafka, downtime never expires offsets: the period starts again when the log is opened or the group's
-    /// coordinator moves. If that happens at least once per period, offsets never expire; remove abandoned groups with
-    /// [`Log::delete_group`](crate::Log::delete_group).
+    /// coordinator moves. If either happens at least once per period, offsets never expire. In that case, remove
+    /// abandoned groups with [`Log::delete_group`](crate::Log::delete_group).
     #[doc(alias = "offsets.retention.minutes")]
     pub const fn offsets_retention(mut self, retention: Duration) -> Self {
         self.offsets_retention = retention;

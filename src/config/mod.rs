@@ -270,9 +270,10 @@ impl PartitionConfig {
 
     /// Sets the maximum segment size in bytes, up to 2^31 − 1 (Kafka: `segment.bytes`). Default: 1 GiB.
     ///
-    /// Only whole segments are deleted, so the default shrinks to suit a size limit. It is at most an eighth of
-    /// [`Retention::bytes()`], and at most an eighth of the [`DiskQuota`] divided by the topic's partition count. It
-    /// never shrinks below 1 MiB or `max_message_bytes`. A value other than 1 GiB is never adjusted.
+    /// Only whole segments are deleted, so the default is reduced if the partition has a size limit. With
+    /// [`Retention::bytes()`], the segment size is at most an eighth of that limit. With a [`DiskQuota`], it is at most
+    /// an eighth of the quota divided by the topic's partition count. It is never reduced below 1 MiB or
+    /// `max_message_bytes`. A value other than 1 GiB is never adjusted.
     #[doc(alias = "segment.bytes")]
     pub const fn segment_bytes(mut self, bytes: u32) -> Self {
         self.segment_bytes = bytes;
@@ -319,8 +320,9 @@ impl PartitionConfig {
     /// Sets the maximum decompressed size of a batch's records, in bytes. Default: 64 MiB. Kafka has no
     /// limit per batch.
     ///
-    /// Appending a larger batch fails with [`Error::DecompressedSizeExceeded`]. So does reading one that was
-    /// replicated, written by a broker, or appended before the limit was lowered.
+    /// Appending a larger batch fails with [`Error::DecompressedSizeExceeded`]. The log can still contain a larger
+    /// batch if it was replicated, written by a Kafka broker, or appended before the limit was lowered. Reading such a
+    /// batch fails with the same error.
     pub const fn max_decompressed_bytes(mut self, bytes: usize) -> Self {
         self.max_decompressed_bytes = bytes;
         self
@@ -497,5 +499,5 @@ impl PartitionConfig {
 }
 
 const DEFAULT_SEGMENT_BYTES: u32 = 1 << 30;
-/// Enough for a batch with one small record.
+/// The lowest valid `segment_bytes` and `max_message_bytes`, which is enough for a batch with one small record.
 const MIN_SEGMENT_BYTES: u32 = 70;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 /// The maximum size of the encoded list of held groups, which is stored as one string.
 const MAX_GROUP_LIST_BYTES: usize = 32 << 10;
-/// Kafka stores size settings as `i64`.
+/// The upper limit for `max_held_bytes`. Like Kafka's size settings, it must fit in an `i64`.
 const MAX_BYTES: u64 = i64::MAX.cast_unsigned();
 
 /// Age and size limits for a partition. Segments are deleted when either limit is exceeded. Without limits, all records
@@ -60,13 +60,14 @@ impl Retention {
     /// partition. Default: no groups. Kafka has no equivalent.
     ///
     /// The segment that contains the groups' lowest committed offset is kept, along with all later segments, as long as
-    /// their total size is at most `max_bytes`. Beyond that, the other limits apply to the segment again. Its deletion
-    /// is reported by [`DeletionReason::HoldExceeded`](crate::partition::DeletionReason::HoldExceeded),
+    /// their total size is at most `max_bytes`. If they grow larger, the age and size limits apply to the oldest of
+    /// them again. The deletion of such a segment is reported by
+    /// [`DeletionReason::HoldExceeded`](crate::partition::DeletionReason::HoldExceeded),
     /// [`LagAlert::HoldExceeded`](crate::lag::LagAlert::HoldExceeded) and a logged warning.
     ///
     /// The whole partition is retained, up to `max_bytes`, if a group does not exist or has no committed offset for the
-    /// partition. The same applies while the group's offsets are unavailable. Note that the offsets of an inactive
-    /// group expire.
+    /// partition. The same applies while the group's offsets are unavailable. The offsets of an inactive group
+    /// eventually expire, after which the whole partition is retained in the same way.
     ///
     /// In a cluster, each partition's leader enforces the hold, using offsets that can be up to five seconds old.
     ///

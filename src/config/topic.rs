@@ -74,7 +74,8 @@ impl TopicConfig {
         }
     }
 
-    /// Returns the configuration for a topic imported without settings: one partition, and nothing is ever deleted.
+    /// Returns the configuration for a topic whose settings are unknown, such as one that was found on disk without
+    /// metadata. It has one partition, and nothing is ever deleted.
     pub(crate) fn with_unlimited_retention() -> Self {
         Self::new().retention(Retention::forever())
     }
@@ -91,9 +92,9 @@ impl TopicConfig {
     /// Sets the number of replicas per partition (Kafka: `replication.factor`). To change it later, call
     /// [`Log::set_replication_factor`](crate::Log::set_replication_factor).
     ///
-    /// Default: the number of registered nodes that are neither client-only nor cordoned, up to 3, but at least
-    /// `min_insync_replicas`.
-    /// A standalone log rejects values above 1.
+    /// Default: the number of registered nodes that can receive replicas, up to 3. Client-only and cordoned nodes do
+    /// not count. The default is raised to `min_insync_replicas` if that is higher. A standalone log rejects values
+    /// above 1.
     #[doc(alias = "replication.factor")]
     #[doc(alias = "default.replication.factor")]
     pub const fn replication_factor(mut self, replicas: u32) -> Self {
@@ -159,8 +160,8 @@ impl TopicConfig {
         config
     }
 
-    /// Returns the durability of each partition. A limit in `flush.ms` or `flush.messages` selects `Durability::Sync`,
-    /// which satisfies any such limit.
+    /// Returns the durability of each partition. If `flush.ms` or `flush.messages` limits the unsynced records, the
+    /// result is `Durability::Sync`, which satisfies any such limit.
     pub(crate) fn effective_durability(&self) -> Durability {
         if self.flush_limit_key().is_some() { Durability::Sync } else { self.partition.durability }
     }
@@ -295,8 +296,9 @@ partition_setters! {
     /// Sets the maximum decompressed size of a batch's records, in bytes. Default: 64 MiB. Kafka has no
     /// limit per batch.
     ///
-    /// Appending a larger batch fails with [`Error::DecompressedSizeExceeded`]. So does reading one that was
-    /// replicated, written by a broker, or appended before the limit was lowered.
+    /// Appending a larger batch fails with [`Error::DecompressedSizeExceeded`]. The log can still contain a larger
+    /// batch if it was replicated, written by a Kafka broker, or appended before the limit was lowered. Reading such a
+    /// batch fails with the same error.
     max_decompressed_bytes: usize;
     /// Sets the source of record timestamps (Kafka: `message.timestamp.type`). Default: [`TimestampType::CreateTime`].
     #[doc(alias = "message.timestamp.type")]
@@ -311,8 +313,8 @@ partition_setters! {
     /// A future timestamp delays retention by age for its segment and all later ones.
     #[doc(alias = "message.timestamp.after.max.ms")]
     max_timestamp_after: Option<Duration>;
-    /// Sets the delay before a batch is synced if no caller waits for it. The sync makes the batch visible.
-    /// Default: 5 ms. Kafka leaves flushing to the operating system.
+    /// Sets the delay before a batch is synced if no caller waits for it. If the durability setting requires a sync,
+    /// readers see the batch only after that sync. Default: 5 ms. Kafka leaves flushing to the operating system.
     flush_interval: Duration;
     /// Sets how often maintenance checkpoints the recovery point and the high watermark. Default: 5 s.
     checkpoint_interval: Duration;

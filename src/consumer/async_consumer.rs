@@ -87,8 +87,9 @@ impl AsyncConsumer {
         self.poller.poll().await
     }
 
-    /// Returns the next record, like the [`Stream`]. It polls when the previous poll's records are used up or 100 ms
-    /// old, so [`max_poll_interval`](ConsumerBuilder::max_poll_interval) limits the time spent on each record.
+    /// Returns the next record, like the [`Stream`]. It polls again when the previous poll's records are used up, or
+    /// were fetched at least 100 ms ago. [`max_poll_interval`](ConsumerBuilder::max_poll_interval) therefore limits the
+    /// time spent on each record, not on all records of a poll.
     ///
     /// # Errors
     ///
@@ -109,8 +110,8 @@ impl AsyncConsumer {
     ///
     /// # Cancellation safety
     ///
-    /// If the future is dropped, the commit may still happen, but does not cover records that are returned later. If it
-    /// does not happen or fails, the next commit includes its offsets.
+    /// If the future is dropped, the commit may still happen, but does not cover records that are returned later. If
+    /// the commit is skipped or fails, the next commit includes its offsets.
     pub async fn commit(&mut self) -> Result<()> {
         self.poller.call_keeping_records(Consumer::commit).await
     }
@@ -123,7 +124,7 @@ impl AsyncConsumer {
     ///
     /// # Cancellation safety
     ///
-    /// If the future is dropped, the commit may still happen, but never after a later one.
+    /// If the future is dropped, the commit may still happen, but it cannot overwrite a later commit.
     pub async fn commit_offsets(
         &mut self,
         offsets: impl IntoIterator<Item = (impl Into<TopicPartition>, impl Into<CommittedOffset>)>,
@@ -169,8 +170,8 @@ impl AsyncConsumer {
     ///
     /// # Cancellation safety
     ///
-    /// If the future is dropped, `operation` runs either completely, before any later call, or not at all. Do not poll
-    /// in `operation`, because dropping the future would lose the records of that poll.
+    /// If the future is dropped, `operation` either does not run at all, or runs to completion before any later call.
+    /// Do not poll in `operation`, because dropping the future would lose the records of that poll.
     pub async fn call<R: Send + 'static>(
         &mut self,
         operation: impl FnOnce(&mut Consumer) -> Result<R> + Send + 'static,

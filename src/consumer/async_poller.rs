@@ -26,12 +26,13 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::node::{ClientThread, Node, Reply};
 use crate::types::{Offset, TopicId};
 
-/// How long a consumer returns single records from one poll before it polls again. Only a poll commits automatically,
-/// revokes partitions and shows the group that the application is making progress.
+/// How long a consumer returns single records from one poll before it polls again. The limit is needed because only a
+/// poll commits automatically, revokes partitions and shows the group that the application is making progress.
 const MAX_UNREAD_AGE: Duration = Duration::from_millis(100);
 
 /// A consumer or a reader.
 pub(super) trait BlockingClient: 'static {
+    /// `true` for a consumer, which must poll regularly for its group's sake. See `MAX_UNREAD_AGE`.
     const HAS_GROUP: bool;
 
     fn fetcher(&mut self) -> &mut Fetcher;
@@ -40,6 +41,7 @@ pub(super) trait BlockingClient: 'static {
     fn poll_until_woken(&mut self) -> Result<ConsumerRecords>;
 }
 
+/// Owns the thread on which a consumer or reader runs, and the result of its latest poll.
 pub(super) struct AsyncPoller<C> {
     node: Arc<Node>,
     thread: ClientThread<C>,
@@ -105,8 +107,9 @@ impl<C: BlockingClient> AsyncPoller<C> {
         Poll::Ready(Some(result))
     }
 
-    /// Runs `operation` with the fetch position at the first unread record. The unread records are discarded, and so
-    /// is an unreported error that `operation` might resolve.
+    /// Runs `operation` with the fetch position at the first unread record. The unread records are discarded. An
+    /// unreported error is discarded too if `operation` might resolve it, for example by seeking. If the problem
+    /// persists, the next poll returns that error again.
     pub(super) async fn call<R: Send + 'static>(
         &mut self,
         operation: impl FnOnce(&mut C) -> Result<R> + Send + 'static,
@@ -116,6 +119,7 @@ impl<C: BlockingClient> AsyncPoller<C> {
             self.state = State::Idle;
         }
         let job = move |client: &mut C| {
+            // Clear any wake-up left by `interrupt_poll`, so that it does not interrupt `operation`.
             client.fetcher().waker().take_wakeup();
             operation(client)
         };
@@ -238,7 +242,7 @@ impl Unread {
         Some(Self { records, remaining, last_returned: None, topic_id, end, membership, fetched_at })
     }
 
-    /// Returns `false` if another member may own the partition by now.
+    /// Returns `false` if the group could have reassigned the partition to another member by now.
     fn has_valid_lease(&self) -> bool {
         self.membership.as_ref().is_none_or(|member| member.upgrade().is_some_and(|member| member.can_fetch()))
     }

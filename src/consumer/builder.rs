@@ -99,10 +99,11 @@ impl ConsumerBuilder {
     /// Makes the consumer a static member with the given instance id (KIP-345).
     ///
     /// When a static member is closed or dropped, its partitions stay reserved for one session timeout, and the next
-    /// consumer with the same id receives them immediately. If the previous consumer is still active, it is replaced
-    /// and fails with [`Error::FencedInstanceId`]. After the log is reopened, the reservation lasts for
-    /// [`GroupConfig::session_timeout`](crate::config::GroupConfig::session_timeout()) even if the member had a shorter
-    /// timeout. [`Log::remove_static_member`](crate::Log::remove_static_member) ends the reservation early.
+    /// consumer with the same id receives them immediately. If a consumer joins while another with the same id is still
+    /// active, the older one is replaced and fails with [`Error::FencedInstanceId`]. After the log is reopened, the
+    /// reservation lasts for [`GroupConfig::session_timeout`](crate::config::GroupConfig::session_timeout()) even if
+    /// the member had a shorter timeout. [`Log::remove_static_member`](crate::Log::remove_static_member) ends the
+    /// reservation early.
     ///
     /// Default: none. Kafka: `group.instance.id`.
     #[doc(alias = "group.instance.id")]
@@ -111,8 +112,9 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Sets the consumer's rack, so that the assignor can prefer partitions with a replica in that rack.
-    /// [Fetching from followers](crate::config::ClusterConfig::fetch_from_followers()) uses the rack of the node.
+    /// Sets the consumer's rack, so that the assignor can prefer partitions with a replica in that rack. [Fetching from
+    /// followers](crate::config::ClusterConfig::fetch_from_followers()) does not depend on this setting: it uses the
+    /// rack of the node.
     ///
     /// Default: none. Kafka: `client.rack`.
     #[doc(alias = "client.rack")]
@@ -132,7 +134,7 @@ impl ConsumerBuilder {
 
     /// Sets the preferred partition assignor.
     ///
-    /// Default: no preference. The group uses [`Assignor::Uniform`] if no member has one. Kafka:
+    /// Default: no preference. The group uses [`Assignor::Uniform`] if no member has a preference. Kafka:
     /// `group.remote.assignor`.
     #[doc(alias = "group.remote.assignor")]
     pub fn assignor(mut self, assignor: Assignor) -> Self {
@@ -142,11 +144,12 @@ impl ConsumerBuilder {
 
     /// Sets how long the coordinator waits for a heartbeat before it removes the consumer from the group.
     ///
-    /// The log's background threads send at least three heartbeats per timeout, so this detects crashed or stalled
-    /// processes. With a short timeout, a brief stall under load can get the consumer removed.
+    /// The log's background threads send at least three heartbeats per timeout, so the timeout expires only if the
+    /// process crashes or stalls, or cannot reach the coordinator. With a short timeout, a brief stall under load can
+    /// get the consumer removed.
     ///
     /// A new coordinator learns this timeout from the next heartbeat. If the consumer and its coordinator fail
-    /// together, the coordinator's own session timeout applies instead.
+    /// together, no such heartbeat arrives, so the new coordinator applies its own session timeout instead.
     ///
     /// Default and maximum: the coordinator's session timeout (45 seconds unless configured). Kafka:
     /// `session.timeout.ms`.
@@ -193,7 +196,7 @@ impl ConsumerBuilder {
     ///
     /// [`StartOffset::Latest`] applies only to partitions that exist when the consumer is opened. Partitions created
     /// later, including those of new or recreated topics, are read from the beginning, whereas Kafka skips the records
-    /// written before the assignment. As in Kafka, a consumer opened after a partition was created starts at its end,
+    /// written before the assignment. In a partition that already existed, the consumer starts at the end, as in Kafka,
     /// even if other members have read from it without committing. [`StartOffset::Time`] applies to all partitions
     /// alike.
     ///

@@ -1,8 +1,8 @@
 //! Synchronous, asynchronous and automatic offset commits.
 //!
-//! A synchronous or automatic commit waits for earlier commits, sends the changed positions and blocks until they are
-//! durable. An asynchronous commit only sends the positions, and a later call on the consumer invokes the commit's
-//! callback.
+//! A synchronous commit, or an automatic commit in a standalone log, waits for earlier commits, sends the changed
+//! positions and blocks until they are durable. An asynchronous commit only sends the positions, and a later call on
+//! the consumer invokes the commit's callback.
 //!
 //! Invariants:
 //!
@@ -16,8 +16,8 @@
 //! delayed until the resent requests complete.
 //!
 //! In a cluster, concurrent requests can be reordered, so only one is in flight. Asynchronous commits that are queued
-//! behind that request are merged into one. A poll must not block on the coordinator, so its automatic commits are
-//! asynchronous too.
+//! behind that request are merged into one. A poll must not block on a remote coordinator, so in a cluster its
+//! automatic commits are asynchronous too.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -48,7 +48,8 @@ const MAX_RECORD_OVERHEAD: usize = 64;
 /// Maximum number of times a request is retried with a newer member epoch.
 const MAX_STALE_EPOCH_RETRIES: u32 = 8;
 
-/// Maximum number of asynchronous commits that are merged into one. A further commit blocks until they complete.
+/// Maximum number of asynchronous commits that are merged into one. Once this many are merged, the next `commit_async`
+/// blocks until all pending commits have completed.
 const MAX_MERGED_COMMITS: usize = 100_000;
 
 /// Tracks the auto-commit timer and the commits in flight.
@@ -151,7 +152,7 @@ impl CommitManager {
         self.begin_commit(fetcher, session, callback);
     }
 
-    /// Starts an asynchronous commit without polling the earlier ones.
+    /// Starts an asynchronous commit without checking whether the earlier commits have completed.
     pub(super) fn begin_commit(&mut self, fetcher: &mut Fetcher, session: &GroupSession, callback: CommitCallback) {
         let mut pending = self.next_async_commit(fetcher, session);
         pending.callbacks.push(callback);
@@ -164,7 +165,8 @@ impl CommitManager {
         self.poll_pending(fetcher, session);
     }
 
-    /// Starts a commit of the changed positions. In a cluster, merges it with the last commit if that is still unsent.
+    /// Starts a commit of the changed positions, which the caller must add to `pending`. In a cluster, if the last
+    /// pending commit is still unsent, removes that commit and merges it into the result.
     fn next_async_commit(&mut self, fetcher: &mut Fetcher, session: &GroupSession) -> AsyncCommit {
         let new = |commit| AsyncCommit { commit, callbacks: Vec::new(), is_automatic: false };
         if let Err(error) = fetcher.refresh_metadata() {
@@ -236,9 +238,9 @@ impl CommitManager {
 
     /// Returns the changed fetch positions for a transaction to commit, and tracks their outcome.
     pub(super) fn transaction_offsets(&mut self, fetcher: &mut Fetcher, session: &GroupSession) -> TransactionOffsets {
-        // Wait first, because a retried commit could overwrite the transaction's offsets. The refresh fails only if the
-        // log is closed, and then nothing can be committed anyway.
+        // Wait first, because a retried commit could overwrite the transaction's offsets.
         self.wait_for_pending(fetcher, session);
+        // The refresh fails only if the log is closed, and then nothing can be committed anyway.
         drop(fetcher.refresh_metadata());
         let member = session.identity_for_transaction();
         let (offsets, topic_ids) = self.uncommitted_offsets(fetcher.assignment_mut());
@@ -278,6 +280,8 @@ impl CommitManager {
         self.complete_pending(fetcher, session, /* blocking */ true);
     }
 
+    /// Invokes the callbacks of completed commits, oldest first. With `blocking`, waits for each commit. Otherwise,
+    /// stops at the first commit that is still outstanding.
     fn complete_pending(&mut self, fetcher: &mut Fetcher, session: &GroupSession, blocking: bool) {
         while let Some(mut pending) = self.pending.pop_front() {
             match self.poll_commit(fetcher, session, &mut pending.commit, blocking) {
@@ -304,6 +308,8 @@ impl CommitManager {
         self.poll_commit(fetcher, session, &mut commit, /* blocking */ true).unwrap_or(Ok(()))
     }
 
+    /// Splits `offsets` into requests, and sends those that cannot overtake an earlier request. `poll_commit` sends the
+    /// others later.
     fn send_commit(
         &self,
         fetcher: &mut Fetcher,
@@ -334,6 +340,7 @@ impl CommitManager {
         while let Some(mut request) = commit.requests.pop_front() {
             let retries_before = request.retries_left;
             let result = request.poll(fetcher, session, blocking);
+            // If this request was retried, all later requests must be resent, so that they take effect after it.
             if request.retries_left < retries_before {
                 commit.mark_for_resend();
                 self.mark_for_resend();

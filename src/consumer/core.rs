@@ -30,7 +30,7 @@ impl ConsumerCore {
         if let Some(position) = self.fetcher.resolve_position(topic, partition)? {
             return Ok(position);
         }
-        self.initialize_positions(true)?;
+        self.initialize_positions(/* blocking */ true)?;
         self.fetcher.resolve_position(topic, partition)?.ok_or_else(|| {
             let partition = TopicPartition { topic: topic.to_owned(), partition };
             Error::UnstableOffsetCommit { group: self.session.group().to_owned(), partition }
@@ -47,13 +47,14 @@ impl ConsumerCore {
         Ok(())
     }
 
-    /// Initializes positions if an attempt is due. If the coordinator is still loading, a later call retries.
+    /// Initializes positions if an attempt is due or a lookup of committed offsets is in flight. If the coordinator is
+    /// still loading, a later call retries.
     pub(super) fn maybe_initialize_positions(&mut self) -> Result<()> {
         let is_due = self.initializer.next_attempt().is_some_and(|deadline| deadline <= self.now());
         if !is_due && !self.initializer.is_waiting() {
             return Ok(());
         }
-        match self.initialize_positions(false) {
+        match self.initialize_positions(/* blocking */ false) {
             Err(Error::CoordinatorLoading { .. }) => Ok(()),
             result => result,
         }

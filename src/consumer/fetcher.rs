@@ -36,7 +36,8 @@ pub(super) struct FetchOptions {
     pub(super) isolation: IsolationLevel,
     pub(super) offset_reset_policy: OffsetResetPolicy,
     pub(super) max_bytes: usize,
-    /// A poll reads one partition, so the lower of this limit and `max_bytes` applies.
+    /// Kafka's `max.partition.fetch.bytes`. A poll reads one partition, so the lower of this limit and `max_bytes`
+    /// applies.
     pub(super) max_partition_bytes: usize,
     pub(super) max_poll_records: Option<usize>,
 }
@@ -77,6 +78,7 @@ pub(super) struct Fetcher {
     /// `None` in a standalone log.
     prefetcher: Option<Prefetcher>,
     /// For each partition, the offset at which the current poll stops skipping aborted records and transaction markers.
+    /// It is the first high watermark that the poll saw, so that the poll ends even if such records keep arriving.
     skip_limits: BTreeMap<(TopicId, u32), Offset>,
     /// The group membership whose lease permits reading. `None` unless the consumer has joined a group.
     membership: Option<Arc<MembershipManager>>,
@@ -186,7 +188,8 @@ impl Fetcher {
         lookup.err().unwrap_or_else(|| Error::NotAssigned { topic: topic.to_owned(), partition })
     }
 
-    /// Returns the fetch position, or `None` if it is not initialized yet. May wait for the leader.
+    /// Returns the fetch position, or `None` if it is not initialized yet. If the position is not resolved to an offset
+    /// yet, this can block on a lookup at the leader.
     pub(super) fn position(&self, topic: &str, partition_index: u32) -> Result<Option<Position>> {
         let index = self.index_of(topic, partition_index)?;
         let state = &self.assignment.states()[index];
@@ -216,8 +219,8 @@ impl Fetcher {
         Ok(position)
     }
 
-    /// Advances the background lookups of start offsets. Returns `true` if any is still pending; its completion raises
-    /// the poll's signal.
+    /// Advances the background lookups of start offsets. Returns `true` if a lookup is still pending. That lookup
+    /// raises the poll's signal when it completes.
     pub(super) fn poll_lookups(&mut self) -> bool {
         let Some(prefetcher) = &mut self.prefetcher else { return false };
         prefetcher.send(&self.assignment);
@@ -235,7 +238,7 @@ impl Fetcher {
             None => FetchPosition::Earliest,
             Some(spec) if self.prefetcher.is_some() => FetchPosition::AwaitingLookup(spec),
             Some(spec) => match self.look_up(&[index], spec) {
-                // The next fetch handles the deletion.
+                // The topic was deleted. Any position will do, because the next fetch handles the deletion.
                 Err(Error::UnknownTopic { .. }) => FetchPosition::Earliest,
                 positions => FetchPosition::At(positions?[0]),
             },
@@ -276,7 +279,8 @@ impl Fetcher {
         Ok(())
     }
 
-    /// Seeks all selected partitions to `target`, or none if an error occurs. May wait for their leaders.
+    /// Seeks all selected partitions to `target`, which can block on lookups at their leaders. If an error occurs, no
+    /// position changes.
     pub(super) fn seek_to(&mut self, selector: PartitionSelector<'_>, target: StartOffset) -> Result<()> {
         let indexes = self.select_existing(selector)?;
         let positions = match target.lookup() {
@@ -317,7 +321,8 @@ impl Fetcher {
         for index in self.select(selector)? {
             let state = self.assignment.state_mut(index);
             state.paused = paused;
-            // A remainder is kept, so that pausing between polls does not decompress its batch again.
+            // Pausing discards the buffered result, unless it is a remainder. Otherwise, an application that pauses
+            // between polls would have the same batch decompressed repeatedly.
             state.prefetch.buffered.take_if(|buffered| paused && !matches!(buffered, Buffered::Remainder(_)));
             state.listener.take_if(|_| paused);
         }
@@ -345,7 +350,7 @@ impl Fetcher {
         self.node.clock().monotonic()
     }
 
-    /// Returns `false` if another member may own the assigned partitions by now.
+    /// Returns `false` if the group could have reassigned the partitions to another member by now.
     fn has_valid_lease(&self) -> bool {
         self.membership.as_ref().is_none_or(|membership| membership.can_fetch())
     }
@@ -424,7 +429,8 @@ impl Fetcher {
         match state.fetch_target() {
             Target::Local(_) if state.listener.as_ref().is_some_and(|listener| listener.token() == index) => {}
             Target::Local(replica) => {
-                // This drops any listener that reports an outdated index.
+                // A listener's token is the partition's index in the assignment. Replace any listener whose token is
+                // outdated.
                 state.listener = Some(replica.partition().listen(self.waker.signal(), index));
                 // Fetch again, because the listener does not report changes from before it was registered.
                 return self.try_fetch(index);
@@ -453,8 +459,9 @@ impl Fetcher {
         let state = self.assignment.state_mut(index);
         match result {
             Ok(fetched) => {
-                // A partition read from a local follower stays in the ready set, because its listener is not notified
-                // if the follower stops replicating.
+                // An empty partition leaves the ready set if it has a listener to bring it back. The exception is a
+                // partition read from a local follower, whose listener is not notified if the follower stops
+                // replicating.
                 let has_listener = state.listener.as_ref().is_some_and(|listener| listener.token() == index);
                 if is_empty && has_listener && state.follower().is_none() {
                     self.ready.remove(index);
@@ -472,6 +479,7 @@ impl Fetcher {
             Err(Error::OffsetOutOfRange { log_start_offset, .. })
                 if state.fetch_position == FetchPosition::Earliest =>
             {
+                // The fetch used an outdated log start offset for `Earliest`, so retry from the current one.
                 (state.prefetch.log_start_offset, state.prefetch.can_long_poll) = (log_start_offset, false);
                 Ok(FetchOutcome::Retry)
             }
@@ -501,7 +509,8 @@ impl Fetcher {
         let (part, remainder) = splitter.split(max_records);
         let Some(remainder) = remainder else { return part };
         let state = &self.assignment.states()[index];
-        // Another partition can still have a remainder if it was paused. Discard that one to bound memory use.
+        // Another partition can still have a remainder if it was paused. Discard that older remainder to bound memory
+        // use.
         if let Some((topic, partition)) =
             self.remainder_owner.replace((Arc::clone(&state.topic), state.partition_index))
             && let Some(owner) = self.assignment.index_of(&topic, partition)
@@ -626,7 +635,8 @@ fn read_local(replica: &Replica, position: FetchPosition, options: FetchOptions)
 
 #[cfg(all(test, not(loom)))]
 impl Fetcher {
-    /// Returns the number of listeners that can raise the signal. Each listener holds two references to the signal.
+    /// Returns the number of listeners that can raise the signal, derived from its reference count. The waker holds one
+    /// reference, and each listener holds two.
     pub(super) fn listener_count(&self) -> usize {
         (sync::Arc::strong_count(self.signal()) - 1).div_ceil(2)
     }

@@ -22,9 +22,9 @@ pub(super) struct GroupSession {
 struct GroupSubscription {
     settings: MemberConfig,
     membership: Option<Arc<MembershipManager>>,
-    /// The member id at the last assignment, or empty if there was none.
+    /// The member id at the last assignment, or empty if nothing was assigned yet. Used in error messages.
     member_id: String,
-    /// Assigned partitions that are not open on this node yet.
+    /// Partitions that the group has assigned, but that are not in this node's topic metadata yet.
     unresolved: PartitionSet,
     /// The topic metadata version at which `unresolved` was last checked.
     metadata_version: u64,
@@ -148,8 +148,8 @@ impl GroupSession {
             .is_some_and(|subscription| !subscription.unresolved.is_empty() && subscription.metadata_version != version)
     }
 
-    /// Assigns `partitions` and retries the unresolved partitions. Any partition that is not open on this node is left
-    /// unresolved.
+    /// Assigns `partitions` and retries the unresolved partitions. Any partition that is not in this node's topic
+    /// metadata is left unresolved.
     ///
     /// Returns the newly assigned partitions in sorted order. Their positions are not initialized yet.
     pub(super) fn assign(&mut self, fetcher: &mut Fetcher, partitions: &PartitionSet) -> Vec<TopicPartition> {
@@ -174,7 +174,7 @@ impl GroupSession {
         assigned
     }
 
-    /// Stops waiting for `partitions` to be opened on this node.
+    /// Stops waiting for `partitions` to appear in this node's topic metadata.
     pub(super) fn remove_unresolved(&mut self, partitions: &PartitionSet) {
         if let Some(subscription) = &mut self.subscription {
             subscription.unresolved = subscription.unresolved.difference(partitions);

@@ -159,8 +159,9 @@ pub struct Consumer {
 /// Maximum time the first poll waits to join the group, in addition to its own timeout.
 const INITIAL_JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// If the next automatic commit is due within this time, a blocked poll wakes up for it only if there are offsets to
-/// commit. For a later commit it always wakes up, which saves checking every partition for such offsets.
+/// Keeps a short auto-commit interval from waking an idle poll constantly. If the next automatic commit is due within
+/// this time, the poll wakes up for it only if there are offsets to commit. If the commit is due later, the poll always
+/// wakes up, which saves checking every partition for such offsets.
 const MIN_AUTO_COMMIT_WAIT: Duration = Duration::from_millis(100);
 
 /// Interval at which a blocked poll in a standalone log checks for completed asynchronous commits.
@@ -182,8 +183,8 @@ impl Consumer {
     /// [`Reader::poll`](crate::Reader::poll).
     ///
     /// Every poll applies assignment changes (see [`RebalanceListener`]) and then runs any scheduled
-    /// [`auto_commit`](crate::consumer::ConsumerBuilder::auto_commit), including while it waits. It never returns
-    /// records from a partition that another member may own, unless
+    /// [`auto_commit`](crate::consumer::ConsumerBuilder::auto_commit), including while it waits. A poll never returns
+    /// records from a partition that the group could have reassigned to another member. The only exception is if
     /// [`Log::remove_static_member`](crate::Log::remove_static_member) removed this consumer while it was running.
     ///
     /// In a cluster, the first poll also waits for the start offsets, but not for records from other nodes. Later polls
@@ -281,6 +282,7 @@ impl Pollable for Consumer {
     fn next_wakeup(&self, deadline: MonotonicTime) -> MonotonicTime {
         let now = self.core.now();
         let ConsumerCore { fetcher, session, commits, initializer } = &self.core;
+        // Wake up in time to report a poll to the group, so that waiting does not exceed `max_poll_interval`.
         let keep_alive = session.max_poll_interval().map(|interval| now.after(interval / 2));
         let needs_check = commits.has_pending() && fetcher.node().groups().is_standalone();
         let commit_check = needs_check.then(|| now.after(ASYNC_COMMIT_CHECK_INTERVAL));
@@ -309,8 +311,8 @@ impl Consumer {
     ///
     /// If no position has changed, nothing is sent and group membership is not checked.
     ///
-    /// Do not call this while a transaction is processing this consumer's records, because it resets the check for
-    /// [`Error::RevokedBeforeCommit`].
+    /// Do not call this while a transaction is processing this consumer's records, because it makes the consumer forget
+    /// earlier revocations. The transaction would then not fail with [`Error::RevokedBeforeCommit`].
     ///
     /// Equivalent to Kafka's `commitSync`.
     ///
@@ -409,7 +411,11 @@ impl Consumer {
         let node = self.core.fetcher.node();
         node.check_open()?;
         let partitions = partitions.into_iter().map(Into::into).collect();
-        let offsets = node.groups().fetch_offsets(self.core.session.group(), Some(partitions), false)?;
+        let offsets = node.groups().fetch_offsets(
+            self.core.session.group(),
+            Some(partitions),
+            /* require_stable */ false,
+        )?;
         Ok(offsets.into_iter().map(|(partition, committed)| (partition, committed.value.into())).collect())
     }
 
@@ -426,8 +432,9 @@ impl Consumer {
     ///   so the transaction must abort. Any poll can revoke partitions, so this affects transactions that span several
     ///   polls.
     ///
-    /// This method waits for pending asynchronous commits. The consumer tracks only the most recently returned offsets,
-    /// so those from earlier calls may be committed again.
+    /// This method waits for pending asynchronous commits. The consumer learns the transaction's outcome only for the
+    /// offsets from the latest call. Offsets from earlier calls still count as uncommitted, so a later commit can
+    /// repeat them.
     ///
     /// Aborting the transaction does not rewind the consumer. To read the records again, call
     /// [`Consumer::seek_to_committed`] or open a new consumer.
@@ -506,8 +513,9 @@ impl Consumer {
     /// Use this to read records again after aborting a transaction. A partition with a pending transactional offset
     /// commit is not read until that transaction ends.
     ///
-    /// Abort the transaction first. This call resets the check for [`Error::RevokedBeforeCommit`] for all partitions,
-    /// so an open transaction could then commit output for a revoked partition.
+    /// Abort the transaction first. This call makes the consumer forget earlier revocations of all partitions, so an
+    /// open transaction could then commit output for a revoked partition instead of failing with
+    /// [`Error::RevokedBeforeCommit`].
     ///
     /// # Errors
     ///
@@ -524,7 +532,7 @@ impl Consumer {
     ///
     /// Returns the same errors as [`Reader::pause`](crate::Reader::pause).
     pub fn pause<'a>(&mut self, partitions: impl Into<PartitionSelector<'a>>) -> Result<()> {
-        self.core.fetcher.set_paused(partitions.into(), true)
+        self.core.fetcher.set_paused(partitions.into(), /* paused */ true)
     }
 
     /// Resumes fetching from the selected partitions.
@@ -533,7 +541,7 @@ impl Consumer {
     ///
     /// Returns the same errors as [`Consumer::pause`].
     pub fn resume<'a>(&mut self, partitions: impl Into<PartitionSelector<'a>>) -> Result<()> {
-        self.core.fetcher.set_paused(partitions.into(), false)
+        self.core.fetcher.set_paused(partitions.into(), /* paused */ false)
     }
 
     /// Returns the paused partitions, sorted by topic and partition.
@@ -587,6 +595,7 @@ impl Consumer {
     fn resubscribe(&mut self, subscription: Subscription) -> Result<()> {
         self.core.fetcher.node().check_open()?;
         self.core.session.subscribe(subscription)?;
+        // If the consumer has no membership, the next poll joins the group and waits like a first poll.
         self.initial_join_done &= self.core.session.membership().is_some();
         Ok(())
     }
@@ -645,7 +654,7 @@ impl Consumer {
 
     /// Like [`Self::close`]. The consumer must not be used afterwards.
     pub(super) fn close_in_place(&mut self) -> Result<()> {
-        // Commits are rejected once the member has left.
+        // Finish the pending commits first, because the coordinator rejects commits once the member has left.
         self.core.wait_for_pending_commits();
         self.rebalancer.leave_group(&mut self.core)
     }

@@ -27,7 +27,8 @@ pub(crate) struct MembershipManager {
     /// request.
     send_lock: Mutex<()>,
     member: Mutex<MemberStateMachine>,
-    /// The number of polls that revoked or lost partitions. It changes only while `member` is locked.
+    /// The number of polls that revoked or lost partitions, or failed. An `Ownership` is valid while this count is
+    /// unchanged. It changes only while `member` is locked.
     release_count: AtomicU64,
     /// The heartbeats awaiting a response, with their sequence numbers.
     in_flight: Mutex<InFlight>,
@@ -83,7 +84,7 @@ impl MembershipManager {
         self.member.lock().pending_changes(now)
     }
 
-    /// Returns `false` if another member may own this member's partitions by now.
+    /// Returns `false` if the group could have reassigned this member's partitions by now.
     pub(crate) fn can_fetch(&self) -> bool {
         self.member.lock().readable(self.now()).is_some()
     }
@@ -117,7 +118,8 @@ impl MembershipManager {
         self.send_heartbeats(now);
     }
 
-    /// Processes the responses to the heartbeats in flight. A standalone log first waits for all of them.
+    /// Processes the responses to the heartbeats in flight. In a standalone log, first waits for all those responses.
+    /// In a cluster, processes only the responses that have already arrived.
     pub(crate) fn wait_for_responses(&self) {
         let replies: Vec<_> = self.in_flight.lock().iter().map(|(_, reply)| Arc::clone(reply)).collect();
         for reply in replies {
@@ -151,8 +153,8 @@ impl MembershipManager {
         leave
     }
 
-    /// Cancels the heartbeats numbered below `sequence`. Their responses would be ignored, and a retried join could
-    /// arrive after a leave request.
+    /// In a cluster, cancels the heartbeats numbered below `sequence`. Their responses would be ignored anyway. If they
+    /// stayed in flight, a retried join could also arrive after a leave request.
     fn abandon_heartbeats_before(&self, sequence: u64) {
         if !self.node.groups().is_standalone() {
             self.update_in_flight(|in_flight| in_flight.retain(|(other, _)| *other >= sequence));
@@ -290,7 +292,8 @@ mod tests {
     use crate::storage::MemoryStorage;
     use crate::types::Timestamp;
 
-    /// Asserts that neither the per-member nor the shared deadline is later than a member's actual deadline.
+    /// Asserts that the scheduler will run in time for each member. It checks the deadline scheduled for the member,
+    /// and the earliest deadline that the node has recorded for all members.
     fn assert_deadlines_scheduled(node: &Node, members: &[Arc<MembershipManager>]) {
         for member in members {
             let actual = member.member.lock().deadline().unwrap();

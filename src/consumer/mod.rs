@@ -20,9 +20,9 @@
 //! With the `async` feature, both also have a [counterpart with futures](crate::guide::async_services).
 
 // Both clients read through a `Fetcher` and block in `poll_waiter`. A consumer adds a `GroupSession`, a
-// `CommitManager`, a `PositionInitializer` and a `Rebalancer`. The consumer does not read a partition if another member
-// may own it or its position is not initialized yet. The scheduler sends the consumer's heartbeats, which report the
-// partitions owned at the last poll.
+// `CommitManager`, a `PositionInitializer` and a `Rebalancer`. The consumer does not read a partition if the group
+// could have reassigned it, or if its position is not initialized yet. The scheduler sends the consumer's heartbeats,
+// which report the partitions owned at the last poll.
 
 #[cfg(feature = "async")]
 mod async_consumer;

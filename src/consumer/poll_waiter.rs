@@ -1,8 +1,8 @@
 //! The poll loop shared by consumers and readers.
 //!
 //! A poll that finds no records is *idle*. It registers a listener for topic changes and shutdown, and fetches once
-//! more before it blocks, so that it cannot miss a wake-up. It repeats both steps whenever the assignment changes. The
-//! listeners for new records belong to the fetcher (see `ready_set`).
+//! more before it blocks, so that it cannot miss a wake-up. It registers and fetches again whenever the assignment
+//! changes. The listeners for new records belong to the fetcher (see `ready_set`).
 //!
 //! A poll whose timeout has expired still skips aborted records and transaction markers to reach the records after
 //! them. It skips only up to the first high watermark that it sees, so it returns even if aborted records keep
@@ -93,8 +93,8 @@ impl PollWaiter {
         let revision = fetcher.assignment().revision();
         match &self.listeners {
             Some(listeners) if listeners.revision == revision => {
-                // A local follower raises no signal if it stops replicating, so wake up every `max_fetch_wait` to check
-                // it.
+                // With `fetch_from_followers`, a partition may be read from a follower on this node. That follower
+                // raises no signal if it stops replicating, so wake up every `max_fetch_wait` to check it.
                 let cluster = fetcher.node().env().cluster().filter(|cluster| cluster.fetch_from_followers);
                 let deadline =
                     cluster.map_or(deadline, |cluster| deadline.min(fetcher.now().after(cluster.max_fetch_wait)));

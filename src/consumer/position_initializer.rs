@@ -5,7 +5,7 @@
 //! - A partition is not read until its position is initialized. While a transactional offset commit is pending for it,
 //!   the lookup is retried (KIP-447).
 //! - `StartOffset::Latest` applies only to partitions that existed when the consumer was opened. Newer partitions are
-//!   read from the beginning, whenever they are assigned.
+//!   read from the beginning, no matter when they are assigned.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -142,7 +142,7 @@ impl PositionInitializer {
         while !partitions.is_empty() {
             let lookup = self.lookup.take();
             let result = if blocking {
-                groups.fetch_offsets(group, Some(partitions.clone()), true)
+                groups.fetch_offsets(group, Some(partitions.clone()), /* require_stable */ true)
             } else {
                 let (requested, reply) = match lookup {
                     Some(lookup) => lookup,

@@ -3,8 +3,9 @@
 //! Each leader has at most one fetch and one lookup in flight. Only the polling thread starts them and takes their
 //! results.
 //!
-//! A partition with a preferred follower is fetched from that node, under the same rules as from a leader. Lookups
-//! always go to the leader. A fetch that fails on the follower is repeated on the leader.
+//! If `fetch_from_followers` selects a follower for a partition, the partition is fetched from that node, under the
+//! same rules as from a leader. Lookups always go to the leader. A fetch that fails on the follower is repeated on the
+//! leader.
 //!
 //! Invariants:
 //!
@@ -12,8 +13,9 @@
 //!   therefore discards it.
 //! - A partition has at most one buffered result, and no fetch is sent to a leader while its buffered results total
 //!   [`MAX_FETCH_BYTES`] or more.
-//! - A long poll covers every partition that can be fetched from its leader. It starts only once the leader's buffered
-//!   results are consumed, and is replaced as soon as another partition becomes fetchable.
+//! - A *long poll* is a fetch that the leader holds until it has records. It covers every partition that can be fetched
+//!   from its leader. It starts only once the leader's buffered results are consumed, and is replaced as soon as
+//!   another partition becomes fetchable.
 //!
 //! A stale leader may wrongly report that a position is beyond the log end or was truncated. Such an error is buffered
 //! as *unconfirmed*, and is returned only after a lookup has confirmed that the node is still the leader.
@@ -49,7 +51,8 @@ pub(super) struct Prefetcher {
     /// Counts the calls to `receive` that found a completed request. Each partition remembers the round in which it
     /// last received records, so that the least recently served partitions are fetched first.
     receive_round: u64,
-    /// The revision (change counter) of the assignment for which all requests have been sent.
+    /// The assignment's revision (change counter) at the last call to `send`. No new requests are needed until it
+    /// changes.
     sent_revision: Option<u64>,
 }
 
@@ -203,6 +206,8 @@ impl Prefetcher {
         // The leader stops at the size limit, so the partitions that have waited longest go first (KIP-74).
         requests.fetches.sort_by_key(|(last_served_round, _)| *last_served_round);
         let queries: Vec<_> = requests.fetches.into_iter().map(|(_, query)| query).collect();
+        // Keep a fetch in flight if it still serves some partition. A long poll is kept only if it serves all of them,
+        // because it would delay the others.
         if let Some(fetch) = self.fetches.get(&node) {
             let included_count = fetch.count_included(&queries);
             if included_count > 0 && (included_count == queries.len() || !fetch.is_long_poll) {
@@ -239,7 +244,7 @@ impl Prefetcher {
             executor.sleep(delay).await;
             client.list_offsets_on(node, &queries, isolation).await
         });
-        self.lookups.insert(node, InFlight::new(&requests.lookups, task, false));
+        self.lookups.insert(node, InFlight::new(&requests.lookups, task, /* is_long_poll */ false));
     }
 }
 

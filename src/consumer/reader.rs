@@ -213,8 +213,8 @@ impl Reader {
     /// An empty result means that the timeout expired or the [waker](Self::waker) interrupted the wait. The timeout
     /// limits only waiting: even `Duration::ZERO` skips aborted transactions to reach the available records after them.
     ///
-    /// In a cluster, a poll waits for unreachable leaders and elections as it does for records, without an error. A
-    /// zero timeout does not wait for records from other nodes.
+    /// In a cluster, an unreachable leader or an election is not an error: the poll keeps waiting for records. A zero
+    /// timeout does not wait for records from other nodes.
     ///
     /// # Errors
     ///
@@ -341,7 +341,7 @@ impl Reader {
     /// Returns the same errors as [`Reader::seek_to_beginning`], except that assigned partitions of a deleted topic can
     /// be paused.
     pub fn pause<'a>(&mut self, partitions: impl Into<PartitionSelector<'a>>) -> Result<()> {
-        self.fetcher.set_paused(partitions.into(), true)
+        self.fetcher.set_paused(partitions.into(), /* paused */ true)
     }
 
     /// Resumes fetching from the selected partitions.
@@ -350,7 +350,7 @@ impl Reader {
     ///
     /// Returns the same errors as [`Reader::pause`].
     pub fn resume<'a>(&mut self, partitions: impl Into<PartitionSelector<'a>>) -> Result<()> {
-        self.fetcher.set_paused(partitions.into(), false)
+        self.fetcher.set_paused(partitions.into(), /* paused */ false)
     }
 
     /// Returns the paused partitions, sorted by topic and partition.

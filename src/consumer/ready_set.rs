@@ -28,7 +28,7 @@ impl ReadySet {
     pub(super) fn refresh(&mut self, assignment: &SubscriptionState, signal: &Signal) {
         let changed = signal.take_tokens();
         if self.revision.replace(assignment.revision()) == Some(assignment.revision()) {
-            // A listener may have reported an index from an earlier revision.
+            // A listener may have reported an index from an earlier revision, which can be out of range by now.
             self.indexes.extend(changed.into_iter().filter(|index| *index < assignment.len()));
         } else {
             self.indexes = (0..assignment.len()).collect();

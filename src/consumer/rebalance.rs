@@ -172,7 +172,7 @@ impl RebalanceContext<'_> {
     ///
     /// Returns the same errors as [`Consumer::pause`](crate::Consumer::pause).
     pub fn pause(&mut self, topic: &str, partition: u32) -> Result<()> {
-        self.core.fetcher.set_paused((topic, partition).into(), true)
+        self.core.fetcher.set_paused((topic, partition).into(), /* paused */ true)
     }
 
     fn check_not_lost(&self) -> Result<()> {
@@ -208,6 +208,7 @@ impl Rebalancer {
         let Some(membership) = core.session.ensure_joined(&mut core.fetcher)? else { return Ok(()) };
         let mut pending = membership.pending_changes();
         let revoke_result = self.prepare_revocation(core, &pending.revoked).unwrap_or_else(|| {
+            // Commits are still in flight, so leave the revocation to a later poll.
             pending.revoked = PartitionSet::default();
             Ok(())
         });
@@ -231,7 +232,8 @@ impl Rebalancer {
             return Some(Ok(()));
         }
         let partitions = core.fetcher.assigned_among(revoked);
-        // A commit that is retried later could overwrite the next owner's offsets.
+        // Finish all commits first, because a commit that is retried after the release could overwrite the next owner's
+        // offsets.
         let commit_result = core.commits.commit_for_revocation(&mut core.fetcher, &core.session)?;
         Some(commit_result.and(self.notify_listener(core, RebalanceEvent::Revoked, &partitions)))
     }

@@ -110,7 +110,8 @@ pub(super) struct Prefetch {
     /// Changes with each seek, so that the result of an identical lookup from before the seek is discarded.
     pub(super) lookup_id: u64,
     pub(super) has_lookup_failed: bool,
-    /// Set after a fetch from a follower has failed. The leader's first successful response after this time clears it.
+    /// While this is set, the partition is fetched from its leader, because a fetch from a follower has failed. The
+    /// leader's first successful response after this time clears it.
     pub(super) use_leader_until: Option<MonotonicTime>,
 }
 
@@ -136,11 +137,12 @@ pub(super) enum Buffered {
     /// The leader reported that the position is beyond its log end or was truncated. The error is withheld until that
     /// node confirms that it is still the leader.
     UnconfirmedError(Error),
-    /// The records of a fetch that exceeded `max_poll_records`.
+    /// The records of a fetch that no poll has returned yet, because they exceeded `max_poll_records`.
     Remainder(Box<FetchSplitter>),
 }
 
 impl Buffered {
+    /// Wraps a fetch error. The error starts as unconfirmed if a stale leader could have caused it.
     pub(super) fn error(error: Error) -> Self {
         let is_beyond_log = match &error {
             Error::OffsetOutOfRange { requested, log_end_offset, .. } => requested > log_end_offset,
@@ -262,7 +264,7 @@ impl TopicPartitionState {
             }
             (PartitionSource::Open { .. }, ..) => {
                 self.source = PartitionSource::TopicDeleted { reported: false };
-                // A remainder would keep a deleted segment on disk.
+                // Discard any remainder, because it would keep a deleted segment on disk.
                 self.prefetch.buffered.take_if(|buffered| matches!(buffered, Buffered::Remainder(_)));
             }
             (PartitionSource::TopicDeleted { reported: false }, ..) => {}
@@ -339,6 +341,7 @@ impl SubscriptionState {
         &mut self.states
     }
 
+    /// Like `set_position`, but also clears `has_returned_records`.
     pub(super) fn seek(&mut self, index: usize, position: FetchPosition) {
         self.set_position(index, position);
         self.states[index].has_returned_records = false;
@@ -348,8 +351,8 @@ impl SubscriptionState {
     pub(super) fn set_position(&mut self, index: usize, position: FetchPosition) {
         self.bump_revision();
         let state = &mut self.states[index];
-        // A partition keeps its turn only while its remainder lasts. Otherwise, a seek after every poll would starve
-        // the other partitions.
+        // A partition with a remainder keeps its turn in the round-robin order. The remainder is discarded here, so end
+        // that turn. Otherwise, a seek after every poll would starve the other partitions.
         if self.next_fetch_index == index && state.prefetch.has_remainder() {
             self.next_fetch_index += 1;
         }

@@ -1,8 +1,8 @@
 //! Tracks offsets passed to a transaction, so that the consumer does not commit them a second time.
 //!
-//! Only the most recent set of offsets is tracked. No new owner reads a partition while a transactional commit is
-//! pending for it. The transaction's outcome must be applied before partitions are unassigned, positions are
-//! initialized or other offsets are committed.
+//! Only the most recent set of offsets is tracked. A partition can be revoked safely while a transactional commit is
+//! pending for it, because its new owner waits for the outcome. The transaction's outcome must be applied before
+//! partitions are unassigned, positions are initialized or other offsets are committed.
 
 use super::committed_offset::PartitionOffsets;
 use super::position::Position;
@@ -41,9 +41,10 @@ impl TxnOffsetTracker {
     /// cached committed offsets.
     pub(super) fn apply_outcome(&mut self, assignment: &mut SubscriptionState) {
         if let Some(pending) = self.pending.take_if(|pending| pending.status.is_committed()) {
-            assignment.update_committed(&pending.offsets, true);
+            assignment.update_committed(&pending.offsets, /* is_committed */ true);
         }
-        // The rejected transaction has to abort, which discards its output for the revoked partition.
+        // A transaction that rejected the offsets has to abort. That discards its output for the revoked partition, so
+        // the revocation can be forgotten.
         if self.pending.take_if(|pending| pending.status.is_rejected()).is_some() {
             self.revoked_before_commit = None;
         }

@@ -9,7 +9,7 @@ use crate::sync::{self, Signal};
 /// A handle that interrupts a blocked poll from any thread.
 ///
 /// The interrupted poll returns an empty result. If no poll is blocked, the wake-up applies to the next poll that would
-/// block. Available records are still returned first.
+/// block. A poll that finds records returns them, and leaves the wake-up for a later poll.
 ///
 /// Create one with [`Reader::waker`](crate::Reader::waker) or [`Consumer::waker`](crate::Consumer::waker). Clones share
 /// their state. Unlike Kafka's `wakeup`, it does not make the poll fail.

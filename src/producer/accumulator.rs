@@ -107,7 +107,8 @@ impl RecordAccumulator {
         }
     }
 
-    /// Waits for memory for a batch with a record of `bytes`. The producer's thread reclaims memory meanwhile.
+    /// Waits until `bytes` or one batch size is available, whichever is larger, and reserves that memory. The
+    /// producer's thread reclaims memory meanwhile.
     #[cfg(feature = "async")]
     pub(super) async fn reserve_memory(self: &Arc<Self>, bytes: usize) -> Reservation {
         let bytes = bytes.max(self.context.config.batch_size);
@@ -151,7 +152,8 @@ impl RecordAccumulator {
         }
     }
 
-    /// In a cluster, sends the open batches. Returns a future that waits until all batches so far are complete.
+    /// Sends the open batches of a producer in a cluster. Returns a future that waits until every batch sent so far is
+    /// acknowledged or has failed.
     pub(super) fn send_all(&self) -> impl Future<Output = ()> + use<> {
         let mut completions = Vec::new();
         for queue in self.linger_queue.incomplete_queues() {
@@ -173,8 +175,8 @@ impl RecordAccumulator {
         self.fail_unacknowledged(&Error::TransactionAborted);
     }
 
-    /// Waits for the batches that other threads are appending or queueing, and fails those that a cluster has not
-    /// acknowledged.
+    /// Flushes all batches, which also waits for those that other threads are appending or queueing. In a cluster, then
+    /// fails every batch that is not acknowledged yet.
     pub(super) fn fail_unacknowledged(&self, error: &Error) {
         for queue in self.linger_queue.incomplete_queues() {
             drop(queue.flush_batch(None));

@@ -1,6 +1,7 @@
 //! A producer for `async` code.
 //!
-//! A send only encodes the record into memory. The producer's thread appends full and awaited batches, and syncs them.
+//! A send only encodes the record into memory. The producer's thread appends a batch once it is full, its linger time
+//! expires, or one of its deliveries is awaited. That thread also waits for the syncs.
 
 use std::fmt;
 use std::pin::Pin;
@@ -72,10 +73,10 @@ impl AsyncProducer {
     /// Adds a record to its partition's open batch, like [`Producer::send`], and returns a future for its
     /// acknowledgement.
     ///
-    /// The future normally completes on its first poll. It waits only for [buffer
-    /// memory](ProducerBuilder::buffer_memory), as [`BufferFullPolicy`] allows, or for the latest metadata before it
-    /// reports an unknown topic or partition in a cluster. Records for the same partition are stored in the order in
-    /// which these futures completed.
+    /// The future normally completes on its first poll. It waits in only two cases. If [buffer
+    /// memory](ProducerBuilder::buffer_memory) is exhausted, it waits as long as [`BufferFullPolicy`] allows. In a
+    /// cluster, it waits for the latest metadata before it reports an unknown topic or partition. Records for the same
+    /// partition are stored in the order in which these futures completed.
     ///
     /// # Errors
     ///
@@ -153,7 +154,8 @@ impl AsyncProducer {
             };
             self.thread.call(flush).await
         };
-        // Wait for the jobs that were queued meanwhile, because one may record the failures of a deleted topic.
+        // Wait for the jobs that were queued meanwhile, because they may fail the batches of a deleted topic, which
+        // this flush must report.
         self.thread.call(|()| Ok(())).await?;
         context.report_failures(already_reported).and(result)
     }

@@ -88,7 +88,8 @@ impl AsyncTransactionalProducer {
     /// If the future is dropped, no transaction is left open. If the call was retrying a commit whose result was
     /// unknown, that result is not reported.
     pub async fn begin(&mut self) -> Result<AsyncTransaction<'_>> {
-        // The coordinator learns of a transaction only through its first write, so an unused one needs no abort.
+        // Forget the blocking `Transaction`, because dropping it would abort. If this future is dropped, nothing needs
+        // to be aborted, because the coordinator learns of a transaction only through its first write.
         self.thread.call(|producer| producer.begin().map(std::mem::forget)).await?;
         Ok(AsyncTransaction { producer: self })
     }
@@ -140,8 +141,8 @@ impl AsyncTransaction<'_> {
     /// # Cancellation safety
     ///
     /// Dropping the future before its first poll aborts the transaction. After that, the commit continues and is still
-    /// atomic, but its result is not reported. A consumer whose offsets it included must then
-    /// [seek to its committed offsets](crate::Consumer::seek_to_committed), once the next
+    /// atomic, but its result is not reported. If the transaction included a consumer's offsets, that consumer must
+    /// then [seek to its committed offsets](crate::Consumer::seek_to_committed), once the next
     /// [`begin`](AsyncTransactionalProducer::begin) has completed.
     pub async fn commit(self) -> Result<()> {
         self.end(|producer| producer.open_transaction().commit()).await

@@ -20,7 +20,7 @@ use std::task::{Context, Poll};
 use crate::record::builder::{BatchBuilder, CompressionBuffer};
 use crate::sync::{self, Event, Mutex, Signal};
 
-/// It is rare for more than two threads to compress at the same time.
+/// The maximum number of compression buffers kept for reuse. More than two threads rarely compress at the same time.
 const MAX_POOLED_COMPRESSION_BUFFERS: usize = 2;
 
 #[derive(Debug)]
@@ -32,6 +32,7 @@ pub(super) struct BufferPool {
 
 #[derive(Debug, Default)]
 struct State {
+    /// The total bytes of the buffers in use and of the reservations.
     used: usize,
     /// The total capacity of the buffers in `free_lists`.
     pooled: usize,

@@ -102,11 +102,12 @@ impl ProducerBuilder {
     /// Sets whether batches carry sequence numbers, so that retries cannot duplicate or reorder them (Kafka:
     /// `enable.idempotence`). Default: `true`. Unlike in Kafka, this works with any [`Acks`].
     ///
-    /// The overhead is up to 10% for batches of one small record. The first idempotent batch in a partition also
-    /// waits for a small file to be synced.
+    /// Idempotence slows sends by up to 10% if each batch holds one small record. The first idempotent batch in a
+    /// partition also waits for a small file to be synced.
     ///
-    /// In a cluster, an idempotent producer has up to five batches in flight per partition. Any other producer has one,
-    /// and fails it with [`Error::DeliveryUnknown`] if a retry could duplicate it.
+    /// In a cluster, an idempotent producer has up to five batches in flight per partition. A producer without
+    /// idempotence has only one batch in flight per partition. If a retry could duplicate that batch, the batch fails
+    /// with [`Error::DeliveryUnknown`] instead.
     #[doc(alias = "enable.idempotence")]
     pub fn idempotent(mut self, idempotent: bool) -> Self {
         self.config.idempotent = idempotent;

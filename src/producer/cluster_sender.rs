@@ -21,13 +21,14 @@ use crate::types::{TopicId, TopicPartition};
 pub(super) struct ClusterSender {
     context: Arc<ProducerContext>,
     state: Mutex<State>,
-    /// Fires when a batch completes or the backlog is cleared.
+    /// Fires when a batch completes, or when the backlog is cleared, meaning that no batch is waiting to be sent.
     progressed: Notify,
 }
 
 struct State {
     window: SendWindow,
-    /// The waker of the background task, or `None` if there is no task. It is a no-op until the task is first polled.
+    /// The waker of the background task, or `None` if there is no task. Until the task is first polled, this holds a
+    /// no-op waker.
     task_waker: Option<Waker>,
 }
 
@@ -81,6 +82,7 @@ impl ClusterSender {
         async move { sender.until(|| sender.state.lock().window.completed_count() >= pushed_count).await }
     }
 
+    /// The background task. Polls the window until it has no batches left.
     async fn run(self: Arc<Self>) {
         let node = &self.context.node;
         let waker = current_waker().await;

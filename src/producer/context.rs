@@ -112,8 +112,9 @@ impl ProducerContext {
         self.failures.lock().reported
     }
 
-    /// Marks all failures as reported. Returns the latest failure if the total count exceeds `already_reported`, which
-    /// is the `reported_failure_count` at the start of the flush. Always succeeds with [`Acks::None`].
+    /// Marks all failures as reported. `already_reported` is the `reported_failure_count` at the start of the flush.
+    /// Returns the latest failure if there are more failures than that, so that concurrent flushes all report it.
+    /// Always succeeds with [`Acks::None`].
     pub(super) fn report_failures(&self, already_reported: u64) -> Result<()> {
         let mut failures = self.failures.lock();
         failures.reported = failures.count;

@@ -5,8 +5,8 @@
 //! ```
 //!
 //! A batch's result is set exactly once. In a standalone log, that happens when it is appended, under the partition
-//! queue's send lock, and a waiter then only needs the sync. In a cluster, it happens when the batch is acknowledged or
-//! has finally failed.
+//! queue's send lock. With `Acks::All`, the caller must then still wait for the sync. In a cluster, the result is set
+//! when the batch is acknowledged, or fails and will not be retried.
 
 use std::fmt;
 use std::sync::Arc;
@@ -105,6 +105,8 @@ impl Delivery {
         self.batch.request_flush()
     }
 
+    /// Returns the sender and ticket with which to wait for the sync, or `None` if the acknowledgement needs no local
+    /// sync.
     fn required_sync(&self, appended: BatchMetadata) -> Option<(&StandaloneSender, AppendTicket)> {
         let queue = &self.batch.queue;
         queue.standalone_sender().zip(appended.ticket).filter(|_| queue.acks() == Acks::All)

@@ -30,17 +30,18 @@ use crate::types::Compression;
 pub(super) struct ProducerMetadata {
     accumulator: Arc<RecordAccumulator>,
     routes: RwLock<BTreeMap<Arc<str>, Arc<TopicRoute>>>,
-    /// A lower bound on the metadata version at which deleted topics were last evicted.
+    /// Topics deleted up to this metadata version have been evicted. Eviction is due once the node's version is higher.
     eviction_version: AtomicU64,
 }
 
 /// The partition queues and partitioning state for one topic.
 pub(super) struct TopicRoute {
     topic: Arc<Topic>,
-    /// A lower bound on the metadata version from which this route was built.
+    /// The metadata version read just before this route was built. The route reflects that version or a later one.
     version: u64,
     queues: Vec<Arc<PartitionQueue>>,
-    /// The limits that the queues share in a cluster.
+    /// The topic's limits on batches, which the queues share in a cluster. In a standalone log, each queue uses the
+    /// limits of its partition instead.
     limits: BatchLimits,
     sticky: Arc<StickyPartition>,
     pub(super) compression: Compression,
@@ -72,8 +73,9 @@ impl ProducerMetadata {
             return Err(Error::InvalidName { name: name.to_owned(), reason: "cannot produce to an internal topic" });
         }
         let mut routes = self.routes.write();
-        // Look up under the lock, so that an outdated result cannot discard a live topic's queues. New queues would
-        // reuse sequence numbers, and the leader would acknowledge new batches as duplicates.
+        // Look up under the lock, so that an outdated result cannot discard a live topic's queues. If that happened,
+        // the replacement queues would reuse sequence numbers, and the leader would acknowledge new batches as
+        // duplicates.
         let topic = match self.accumulator.context.node.local_topics().get(name) {
             Ok(topic) => topic,
             Err(error) => {

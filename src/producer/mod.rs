@@ -287,7 +287,8 @@ impl Producer {
         self.context.report_failures(already_reported).and(result)
     }
 
-    /// In a standalone log, appends all batches and waits until they are durable. Returns only the errors of syncs.
+    /// In a standalone log, appends all batches and waits until they are durable. Returns only sync errors. Append
+    /// errors are recorded in the context, for `report_failures`.
     fn append_and_sync(&self) -> Result<()> {
         self.accumulator.flush_open_batches();
         let queues = self.metadata.queues();
@@ -333,7 +334,9 @@ impl Producer {
                 return self.finish_send(&route, partition, is_sticky, timestamp, accepted);
             }
             // No open batch can take the record, so the sticky partition may switch.
-            if is_sticky && route.update_sticky(&context.config, partition, 0, true) {
+            if is_sticky
+                && route.update_sticky(&context.config, partition, /* bytes */ 0, /* is_batch_ready */ true)
+            {
                 (partition, is_sticky) = route.choose_partition(&context.config, record);
                 continue;
             }

@@ -6,11 +6,13 @@
 //!
 //! The **fill lock** (`batches`) is held while one record is encoded. The **send lock** is held from taking a batch
 //! until the sender has appended or queued it, but never while waiting for its acknowledgement. Batches are therefore
-//! sent in the order in which they were filled, by any thread, while `send` fills the next one. The lock order is send,
-//! then fill or cluster sender, then linger queue or buffer pool.
+//! sent in the order in which they were filled, by any thread, while `send` fills the next one. Locks are taken in this
+//! order: first the send lock, then the fill lock or the cluster sender's lock, and last the lock of the linger queue
+//! or the buffer pool.
 //!
-//! An async producer's `send` must not take the send lock. It moves a full batch to a queue instead, which the
-//! producer's thread sends. Flushing a batch first sends the full batches before it.
+//! An async producer's `send` must not take the send lock, which can be held during disk I/O. Instead, it moves a full
+//! batch to a queue, and the producer's thread sends the batch from there. Flushing a batch first sends the full
+//! batches before it.
 //!
 //! Invariants:
 //!
@@ -64,8 +66,8 @@ enum Sender {
     Standalone(StandaloneSender),
     Cluster {
         sender: Arc<ClusterSender>,
-        /// The send lock. Its value is the task that flushes the open batch once no earlier batch is waiting to be
-        /// sent.
+        /// The send lock. It holds the task of a *deferred flush*, if any, which flushes an expired open batch once no
+        /// earlier batch is waiting to be sent.
         send_lock: Mutex<Option<Task<()>>>,
     },
 }
@@ -261,7 +263,8 @@ impl PartitionQueue {
 
     /// Waits for the send lock, then sends the unsent batches. If `batch_id` is given, later batches are not sent.
     ///
-    /// An error is also reported through the batch's deliveries. In a cluster, most errors occur only later.
+    /// An error is also reported through the batch's deliveries. In a cluster, this only queues the batches, so most
+    /// errors occur after it has returned.
     pub(super) fn flush_batch(&self, batch_id: Option<BatchId>) -> Result<()> {
         let result = match &self.sender {
             Sender::Standalone(sender) => self.append_batches(sender, &mut sender.send_state.lock(), batch_id),
@@ -311,8 +314,9 @@ impl PartitionQueue {
         self.context.buffer_pool.notify();
     }
 
-    /// Passes the unsent batches to `send`, oldest first. Stops after `last`, which defaults to the batch that is
-    /// newest now. Returns the first error. The caller must hold the send lock.
+    /// Passes the unsent batches to `send`, oldest first. Stops after the batch `last`. If `last` is `None`, stops
+    /// after the batch that is newest when the call starts. Returns the first error. The caller must hold the send
+    /// lock.
     fn take_batches(&self, mut last: Option<BatchId>, mut send: impl FnMut(ProducerBatch) -> Result<()>) -> Result<()> {
         let mut result = Ok(());
         loop {
@@ -374,6 +378,7 @@ impl PartitionQueue {
         }
         let ProducerContext { node, config, txn_manager, .. } = &*self.context;
         buffer.builder.transactional(txn_manager.is_some());
+        // The delivery timeout starts now, or when the linger time expired if that was earlier.
         let ready_at = completion.id.opened_at().after(config.linger).min(node.clock().monotonic());
         let on_complete = move |result: Result<Acknowledgement>| {
             // Only the first failure is logged, because an outage fails many batches at once.
@@ -383,7 +388,10 @@ impl PartitionQueue {
             {
                 completion.queue.log_failure(error);
             }
-            completion.complete(result.map(|position| BatchMetadata { position, ticket: None }), false);
+            completion.complete(
+                result.map(|position| BatchMetadata { position, ticket: None }),
+                /* send_returns_size_error */ false,
+            );
         };
         sender.send(buffer, ready_at.after(config.delivery_timeout), Box::new(on_complete));
         Ok(())
@@ -397,7 +405,8 @@ impl PartitionQueue {
         mut operation: impl FnMut(&mut BatchBuilder) -> Result<T>,
     ) -> Result<T> {
         match operation(builder) {
-            // Compression can enlarge a batch, and the decompression limit can be lower than the batch size limit.
+            // The uncompressed batch may still fit, for two reasons. Compression can enlarge a batch, and the
+            // decompression limit, which applies only to compressed batches, can be lower than the batch size limit.
             Err(error)
                 if is_too_large(&error)
                     && compression != Compression::None
@@ -434,7 +443,7 @@ impl PartitionQueue {
     pub(super) fn fail_pending(&self) {
         // A failure is reported through the batch's deliveries and the next `flush`.
         drop(self.flush_batch(None));
-        // A cluster sender notices the deletion itself.
+        // Only a standalone sender must be told. A cluster sender notices the deletion itself.
         if let Some(sender) = self.standalone_sender() {
             sender.fail_pending();
         }

@@ -117,6 +117,7 @@ pub struct KeySpreadPartitioner {
     counters: Box<[AtomicU32]>,
 }
 
+/// The number of round-robin counters. Must be a power of two.
 const COUNTER_SLOTS: u32 = 4096;
 
 impl KeySpreadPartitioner {
@@ -226,7 +227,7 @@ mod tests {
     fn spread_cycles_from_default_partition() {
         let spread = KeySpreadPartitioner::new(3);
         assert_eq!([0; 5].map(|_| spread.partition(&context(Some(b"abc"), 8))), [3, 4, 5, 3, 4]);
-        // The key's default partition is 7. A width above the partition count uses all partitions.
+        // The key's default partition is 7. Spreading over more partitions than the topic has uses all of them.
         let spread = KeySpreadPartitioner::new(99);
         let seen: Vec<_> = (0..11).map(|_| spread.partition(&context(Some(b"abc"), 10))).collect();
         assert_eq!(seen, [7, 8, 9, 0, 1, 2, 3, 4, 5, 6, 7]);

@@ -5,13 +5,15 @@
 //!
 //! These rules prevent duplicates and reordering:
 //!
-//! - A batch in doubt keeps its producer id, epoch and sequence. The batch fails if the leader rejects those values, or
-//!   if the producer is not idempotent.
+//! - A batch in doubt keeps its producer id, epoch and sequence. If the leader rejects those values, the batch fails.
+//!   If the producer is not idempotent, a batch in doubt fails without a retry.
 //! - Batches are pipelined only after an acknowledgement in the same leader epoch and producer epoch, because a
-//!   partition accepts any first sequence from an unknown producer.
+//!   partition accepts any first sequence from an unknown producer. Before that acknowledgement, a later batch could
+//!   therefore overtake the head undetected.
 //! - An error of a pipelined attempt is never final, because the cause may be a missing predecessor.
 //! - After a batch fails, later batches restart at sequence 0 in a new producer epoch, which fences the failed batch
-//!   (KIP-360). The same happens if the leader lacks earlier batches, as it can with [`Acks::Leader`].
+//!   (KIP-360). The sequence also restarts if the leader lacks earlier batches, which can happen after a leader change
+//!   with [`Acks::Leader`].
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -43,8 +45,9 @@ pub(super) struct SendWindow {
     partition: TopicPartition,
     batches: VecDeque<Batch>,
     completed_count: u64,
-    /// The current identity and its next sequence. `None` without idempotence, or while a new id is needed.
+    /// The current identity and its next sequence. `None` without idempotence, or while a new producer id is needed.
     next_sequence: Option<(ProducerIdentity, Sequence)>,
+    /// The pending allocation of a new producer id.
     new_producer_id: Option<BoxFuture<'static, Result<ProducerId>>>,
     leader: Option<(NodeId, LeaderEpoch)>,
     /// The leader epoch and producer identity of the latest acknowledged batch. Batches are pipelined only while these
@@ -170,8 +173,8 @@ impl SendWindow {
         }
     }
 
-    /// Records the current leader, and abandons the attempts sent to a previous one. Abandoning them is safe, because
-    /// they carry an outdated leader epoch.
+    /// Records the current leader, and abandons the attempts sent to a previous one. Those batches are then in doubt.
+    /// Abandoning the attempts is safe, because they carry an outdated leader epoch, which the new leader rejects.
     fn set_leader(&mut self, leader: Option<(NodeId, LeaderEpoch)>) {
         let previous = std::mem::replace(&mut self.leader, leader);
         if previous == leader {
@@ -188,6 +191,7 @@ impl SendWindow {
                     Progress::Rejected(Error::LeadershipLost { partition: self.partition.clone() })
                 }
                 Progress::InFlight { .. } => Progress::Queued,
+                // Only the previous leader acknowledged this batch, so the new leader may lack it.
                 Progress::Acknowledged(..) if self.context.config.acks != Acks::All => Progress::Queued,
                 _ => continue,
             };
@@ -213,7 +217,8 @@ impl SendWindow {
             progress => {
                 if let Progress::InFlight { attempt, .. } = progress {
                     head.is_in_doubt = true;
-                    // A new epoch cannot fence the batch if it has no producer id, or if the id is about to change.
+                    // A new epoch cannot fence the batch if it has no producer id, or if the epochs of that id are
+                    // exhausted.
                     if head.producer.is_none_or(|producer| producer.epoch.0 == i16::MAX) {
                         self.expired_attempt = Some(attempt);
                     }
@@ -234,6 +239,7 @@ impl SendWindow {
         Error::DeliveryTimedOut { partition: self.partition.clone(), is_outcome_unknown, cause: Arc::new(cause) }
     }
 
+    /// Handles a failed attempt of the head, by either scheduling a retry or failing the batch.
     fn on_rejection(&mut self, error: Error, now: MonotonicTime) {
         let Some(&Batch { producer, is_in_doubt, .. }) = self.batches.front() else { return };
         let can_renumber = self.context.producer_id.is_some() && !is_in_doubt;

@@ -10,8 +10,9 @@
 //! - After [`Error::OutOfOrderSequence`] or another producer state mismatch, the batch was not written. It is retried
 //!   at sequence 0, with a producer id that the partition has never seen.
 //!
-//! A mismatch has two possible causes. Either a reopen or truncation removed batches whose deliveries failed or were
-//! never checked, or the partition was copied from a log in which another producer used the same id.
+//! A mismatch has two possible causes. A reopen or truncation may have removed earlier batches of this producer, whose
+//! deliveries then failed or were never checked. Or the partition may have been copied from a log in which another
+//! producer used the same id.
 //!
 //! As a result, records are never duplicated, reordered, or lost without an error. Only a poisoned partition needs
 //! intervention, through [`Log::reopen_partition`](crate::Log::reopen_partition).
@@ -29,7 +30,8 @@ pub(super) struct Sequencer {
     next_sequence: Sequence,
 }
 
-/// A new batch can be a duplicate only if another writer is using this producer's id.
+/// The error message for a new batch that the partition reports as a duplicate. That can happen only if another writer
+/// is using this producer's id.
 const UNEXPECTED_DUPLICATE: &str = "another writer has already used this producer id and sequence";
 
 /// In a standalone log, a non-transactional producer never bumps its epoch.

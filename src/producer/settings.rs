@@ -15,7 +15,7 @@ const SETTERS: &[Setter<ProducerConfig>] = &[
     ("linger.ms", |config, text| set(&mut config.linger, parse_duration(text))),
     ("delivery.timeout.ms", |config, text| set(&mut config.delivery_timeout, parse_duration(text))),
     ("batch.size", |config, text| {
-        // In Kafka, 0 puts every record in a batch of its own.
+        // In Kafka, 0 puts every record in a batch of its own. Here 0 is invalid, but 1 has the same effect.
         set(&mut config.batch_size, parse_number(text, "bytes").map(|bytes: usize| bytes.max(1)))
     }),
     ("buffer.memory", |config, text| set(&mut config.buffer_memory, parse_number(text, "bytes"))),

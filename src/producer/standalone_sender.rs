@@ -67,8 +67,8 @@ impl StandaloneSender {
         Ok(appended)
     }
 
-    /// Records `ticket` as the latest append. Its sync covers all earlier appends, except those from before a reopen or
-    /// truncation, which are tracked separately.
+    /// Records `ticket` as the latest append. Once that append is durable, so are all earlier ones, except those from
+    /// before a reopen or truncation. Such appends are kept in `stale_tickets` until their outcome is known.
     fn track_ticket(&self, state: &mut SendState, ticket: AppendTicket) {
         let Some(previous) =
             state.last_ticket.replace(ticket).filter(|previous| previous.has_different_generation(ticket))
@@ -115,7 +115,8 @@ impl StandaloneSender {
         let record_count = u32::try_from(builder.len()).unwrap_or(u32::MAX);
         self.join_transaction(state, builder)?;
         let appended = match append(builder) {
-            // The batch would start a transaction that the partition does not expect.
+            // The batch would start a transaction in the partition, but the partition has no record that the
+            // coordinator verified that transaction. Verify it now and try again.
             Err(Error::TransactionAborted) => {
                 self.verify_transaction(state)?;
                 append(builder)?
@@ -137,7 +138,8 @@ impl StandaloneSender {
         };
         txn_manager.add_partitions(&self.context.node, producer, &[self.txn_partition()])?;
         if next_sequence != Sequence(0) {
-            // The transaction's earlier records in this partition were truncated.
+            // The transaction has already written to this partition, yet the partition does not know it. Those earlier
+            // records must have been truncated.
             return Err(Error::LogChanged { offset: self.leader.log_end_offset() });
         }
         Ok(())

@@ -72,16 +72,19 @@ mod tests {
     fn switches_after_ready_batch_or_twice_batch_size() {
         let sticky = StickyPartition::new(Random::seeded(7), 8);
         let partition = sticky.current();
-        assert!(!sticky.update(partition, 99, true, 100, 8));
-        assert!(!sticky.update(partition, 100, false, 100, 8), "should not switch while the batch is open");
+        assert!(!sticky.update(partition, 99, /* is_batch_ready */ true, 100, 8));
         assert!(
-            !sticky.update((partition + 1) % 8, 100, true, 100, 8),
+            !sticky.update(partition, 100, /* is_batch_ready */ false, 100, 8),
+            "should not switch while the batch is open"
+        );
+        assert!(
+            !sticky.update((partition + 1) % 8, 100, /* is_batch_ready */ true, 100, 8),
             "bytes sent to other partitions should not count"
         );
-        assert!(sticky.update(partition, 0, true, 100, 8));
+        assert!(sticky.update(partition, 0, /* is_batch_ready */ true, 100, 8));
         let partition = sticky.current();
-        assert!(!sticky.update(partition, 199, false, 100, 8));
-        assert!(sticky.update(partition, 1, false, 100, 8));
+        assert!(!sticky.update(partition, 199, /* is_batch_ready */ false, 100, 8));
+        assert!(sticky.update(partition, 1, /* is_batch_ready */ false, 100, 8));
     }
 
     #[test]
@@ -92,8 +95,8 @@ mod tests {
         for _ in 0..4000 {
             counts[sticky.current() as usize] += 1;
             assert_eq!(sticky.current(), same_seed.current());
-            sticky.update(sticky.current(), 1, true, 1, 4);
-            same_seed.update(same_seed.current(), 1, true, 1, 4);
+            sticky.update(sticky.current(), 1, /* is_batch_ready */ true, 1, 4);
+            same_seed.update(same_seed.current(), 1, /* is_batch_ready */ true, 1, 4);
         }
         assert!(counts.iter().all(|count| (850..1150).contains(count)), "{counts:?}");
     }

@@ -53,7 +53,8 @@ impl TransactionalProducerBuilder {
     /// Sets the maximum time from a transaction's first write to its end, up to 15 minutes (Kafka:
     /// `transaction.timeout.ms`). Default: 60 s.
     ///
-    /// The coordinator aborts a transaction that takes longer, because it blocks read-committed consumers.
+    /// The coordinator aborts a transaction that takes longer, because an open transaction blocks read-committed
+    /// consumers.
     #[doc(alias = "transaction.timeout.ms")]
     pub const fn transaction_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
@@ -185,7 +186,8 @@ pub struct TransactionalProducer {
     pub(super) txn_manager: Arc<TransactionManager>,
     timeout: Duration,
     state: SessionState,
-    /// Notifies consumers when the offsets sent in the open transaction are committed.
+    /// One handle for each successful `send_offsets` call in the open transaction. A commit uses them to tell the
+    /// consumers that their offsets are committed.
     offset_statuses: Mutex<Vec<TxnOffsetsStatus>>,
 }
 
@@ -229,8 +231,8 @@ impl TransactionalProducer {
     ///
     /// If the result of the previous commit or abort is unknown, this call retries it and returns any error.
     /// [`Error::TransactionTimedOut`], [`Error::TransactionAborted`] and [`Error::InvalidTransactionState`] mean that
-    /// the transaction ended differently than requested. Call `begin` again to continue. After any other error the
-    /// result is still unknown, and a fenced producer can no longer learn it.
+    /// the transaction ended differently than requested. After these errors, call `begin` again to continue. After any
+    /// other error, the result is still unknown. If the producer was fenced, it can never learn the result.
     #[doc(alias = "beginTransaction")]
     pub fn begin(&mut self) -> Result<Transaction<'_>> {
         self.producer.accumulator.check_open()?;
@@ -328,7 +330,8 @@ impl TransactionalProducer {
         let identity = self.txn_manager.producer();
         let partitions: Vec<_> =
             self.producer.metadata.queues().iter().filter_map(|queue| queue.pending_txn_partition(identity)).collect();
-        // A single partition is added when its batch is appended, so adding it here would save no request.
+        // Each partition is otherwise added when its batch is appended. For a single partition, adding it here would
+        // save no request.
         if partitions.len() < 2 {
             return Ok(());
         }
@@ -374,7 +377,7 @@ impl TransactionalProducer {
             self.txn_manager.maybe_add_partition(self.node(), None, || TxnPartition { topic_id, name, leader: None })?
         };
         let (groups, id, deadline) = (self.node().groups(), &self.txn_manager.id, self.node().env().api_deadline());
-        // This rejects offsets that were read from another log, or before the topic was recreated.
+        // Passing the topic ids rejects offsets that were read from another log, or before the topic was recreated.
         let commit = |member| groups.commit_txn_offsets(id, identity, &group, member, (offsets.clone(), &topic_ids));
         let mut result = commit(member.clone());
         while let (Err(Error::StaleMemberEpoch { .. }), Some(owner), Some(stale)) =
@@ -641,5 +644,5 @@ fn is_transient(error: &Error) -> bool {
 }
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Longer than any transaction timeout.
+/// The linger time of a transactional producer. It is longer than any transaction timeout, so it never expires.
 const UNLIMITED_LINGER: Duration = Duration::from_secs(366 * 24 * 3600);

@@ -41,7 +41,7 @@ struct State {
     /// Set if a request to add partitions failed, but may still have taken effect.
     has_unconfirmed_partitions: bool,
     /// Set once a produce or offset commit request was sent in a cluster. The node that receives such a request adds
-    /// its partition to the transaction implicitly.
+    /// the partition being written to the transaction, without a separate request from the producer.
     has_implicit_add: bool,
     /// The error that prevents the open transaction from committing.
     failure: Option<Error>,
@@ -52,7 +52,7 @@ struct State {
 pub(super) struct TxnPartition {
     pub(super) topic_id: TopicId,
     pub(super) name: TopicPartition,
-    /// `None` for a partition of the offsets topic.
+    /// The partition's local leader, which must verify the transaction. `None` for a partition of the offsets topic.
     pub(super) leader: Option<StandaloneLeader>,
 }
 
@@ -107,7 +107,8 @@ impl TransactionManager {
         state.has_implicit_add || state.has_unconfirmed_partitions || !state.partitions.is_empty()
     }
 
-    /// Returns `true` if the transaction includes any partition. Valid only if all of its requests succeeded.
+    /// Returns `true` if the transaction includes any partition. The result is reliable only if none of the
+    /// transaction's requests failed. Otherwise, use `may_be_registered`.
     pub(super) fn has_partitions(&self) -> bool {
         let state = self.state.lock();
         state.has_implicit_add || !state.partitions.is_empty()
@@ -174,8 +175,8 @@ impl TransactionManager {
         match result {
             Ok(()) => state.partitions.extend(entries.iter().map(TxnPartition::key)),
             Err(error) => {
-                // `ConcurrentTransactions` means that the request had no effect. In a cluster, however, an earlier
-                // attempt may have succeeded.
+                // A failed request may still have added the partitions. The only exception is `ConcurrentTransactions`
+                // in a standalone log. In a cluster, even that error can follow an earlier attempt that succeeded.
                 state.has_unconfirmed_partitions |=
                     node.env().cluster().is_some() || !matches!(error, Error::ConcurrentTransactions);
                 return Err(error);

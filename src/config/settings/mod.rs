@@ -20,7 +20,7 @@ use crate::error::{Error, Result};
 pub use serialization::Settings;
 pub use topic::ConfigDifference;
 
-/// The error describes what is wrong with a value.
+/// The result of parsing a value. The error describes what is wrong with the value.
 pub(crate) type ParseResult<T> = std::result::Result<T, String>;
 
 /// A key, and a function that parses its value and stores it in a `T`.
@@ -35,7 +35,7 @@ pub(crate) struct Unsupported {
     pub(crate) reason: &'static str,
 }
 
-/// Properties of both topics and producers.
+/// The unsupported compression level properties, which both topics and producers have in Kafka.
 pub(crate) const COMPRESSION_LEVELS: &[Unsupported] = &[Unsupported {
     keys: &[
         ("compression.gzip.level", Some("-1")),
@@ -45,7 +45,7 @@ pub(crate) const COMPRESSION_LEVELS: &[Unsupported] = &[Unsupported {
     reason: "each codec uses its default level; choose between speed and size with compression.type",
 }];
 
-/// Properties of both producers and consumers.
+/// The unsupported properties that both producers and consumers have in Kafka.
 pub(crate) const COMMON_CLIENT_PROPERTIES: &[Unsupported] = &[
     Unsupported {
         keys: &[
@@ -107,6 +107,7 @@ pub(crate) const COMMON_CLIENT_PROPERTIES: &[Unsupported] = &[
     },
 ];
 
+/// The reason given for rejecting a client's network properties.
 pub(crate) const NO_CONNECTIONS: &str = "clients run inside the log's process and have no connections of their own; \
                                          to connect several logs, pass a Transport to LogBuilder::cluster";
 
@@ -128,7 +129,7 @@ pub(crate) struct Lookup<'a> {
 }
 
 impl<'a> Lookup<'a> {
-    /// Like Kafka, ignores the spaces around `value`.
+    /// Starts a search for `key`. Like Kafka, this ignores the spaces around `value`.
     pub(crate) const fn new(kind: &'static str, key: &'a str, value: &'a str) -> Self {
         Self { kind, key, value: value.trim_ascii(), outcome: None, valid_keys: Vec::new() }
     }
@@ -145,7 +146,7 @@ impl<'a> Lookup<'a> {
         self
     }
 
-    /// Checks the value if `table` has the key.
+    /// If `table` has the key, rejects the value unless it is the one that the table accepts.
     pub(crate) fn unsupported(mut self, table: &[Unsupported]) -> Self {
         for Unsupported { keys, reason } in table {
             for &(key, accepted) in *keys {

@@ -103,7 +103,7 @@ impl<'de> Deserialize<'de> for TopicConfig {
 /// strings. Fails if the configuration is invalid.
 impl Serialize for TopicConfig {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        // An invalid value may have no exact representation as text.
+        // Validate first, because an invalid value may have no exact representation as text.
         self.validate().map_err(ser::Error::custom)?;
         let mut settings = vec![("num.partitions", self.partitions.to_string())];
         settings.extend(self.replication_factor.map(|replicas| ("replication.factor", replicas.to_string())));
@@ -171,7 +171,7 @@ impl<'de> Visitor<'de> for ValueVisitor<'_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, items: A) -> Result<(), A::Error> {
-        // The order is irrelevant in every setting that takes a list.
+        // A set is enough, because the order is irrelevant in every setting that takes a list.
         let items = BTreeSet::deserialize(de::value::SeqAccessDeserializer::new(items))?;
         self.insert(&format_group_list(&items))
     }

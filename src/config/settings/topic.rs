@@ -241,7 +241,8 @@ const UNSUPPORTED: &[Unsupported] = &[
     },
 ];
 
-/// Unlike a producer's `compression.type`, a topic's spells "no compression" as `uncompressed`.
+/// The values of a topic's `compression.type`. "No compression" is `uncompressed` here, whereas Kafka's producer calls
+/// it `none`.
 const COMPRESSION: &[(&str, Option<Compression>)] = &[
     ("producer", None),
     ("uncompressed", Some(Compression::None)),
@@ -289,10 +290,10 @@ impl TopicConfig {
     /// ```
     ///
     /// A limit in `flush.ms` or `flush.messages` selects [`Durability::Sync`], and conflicts with [`Durability::Os`].
-    /// Records are then synced before they become visible or [`Acks::All`](crate::Acks::All) acknowledges them, and
-    /// otherwise after [`flush_interval`](Self::flush_interval) or `flush.ms`, whichever is shorter. Unlike in Kafka,
-    /// [`Acks::Leader`](crate::Acks::Leader) never waits for a sync. Kafka's default, no limit, leaves the durability
-    /// as it is.
+    /// Records are then synced before they become visible, and before [`Acks::All`](crate::Acks::All) acknowledges
+    /// them. If no caller waits for a record, it is synced after [`flush_interval`](Self::flush_interval) or
+    /// `flush.ms`, whichever is shorter. Unlike in Kafka, [`Acks::Leader`](crate::Acks::Leader) never waits for a sync.
+    /// Setting either key to Kafka's default, which means no limit, does not affect the durability.
     ///
     /// # Errors
     ///

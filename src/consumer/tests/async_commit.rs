@@ -113,7 +113,8 @@ fn commit_for_lost_partitions_is_not_retried() {
     commit_at(&mut consumer, 5, &events);
     fixture.remove_member(member);
     run_heartbeats(&fixture);
-    // Rebalance without checking pending commits first. The rejoined member may commit only its new assignment.
+    // Rebalance without checking pending commits first. The member has rejoined, but must not retry a commit for the
+    // partitions that it lost.
     consumer.rebalancer.rebalance(&mut consumer.core).unwrap();
     assert!(consumer.member_id().is_some());
     for _ in 0..3 {

@@ -45,6 +45,7 @@ fn skipping_ends_while_aborted_records_keep_arriving() {
         end_transaction(&partition, producer, TransactionResult::Aborted);
         matches!(fetcher.fetch(), Ok(FetchOutcome::Idle))
     });
-    // The first fetch sees a high watermark of 2, so only offsets 0 and 1 are followed by a retry.
+    // Each fetch skips one offset. The first fetch sees a high watermark of 2, which becomes the skip limit. The
+    // fetches at offsets 0 and 1 therefore return `Retry`, and the third returns `Idle`.
     assert_eq!(first_idle, Some(2));
 }

@@ -230,8 +230,8 @@ impl Model {
             Step::Seek { .. } | Step::SeekToBeginning { .. } | Step::SeekToEnd { .. } | Step::SeekToTime { .. } => {
                 self.seek(step);
             }
-            Step::Pause { partition } => self.pause(Some(partition), true),
-            Step::Resume { partition } => self.pause(partition, false),
+            Step::Pause { partition } => self.pause(Some(partition), /* paused */ true),
+            Step::Resume { partition } => self.pause(partition, /* paused */ false),
             Step::Poll { times } => {
                 for _ in 0..times {
                     self.poll();
@@ -270,8 +270,8 @@ impl Model {
         let model = &mut self.partitions[index];
         let to = model.start + u64::from(to) % (model.end() - model.start + 1);
         model.start = model.partition.advance_log_start_offset(Offset(to)).unwrap().0;
-        // A fetch may already have resolved `Earliest` to an offset that is now deleted. `position` fails if the
-        // partition is so new that the reader has not discovered it.
+        // A fetch may already have resolved `Earliest` to an offset that is now deleted. The model then adopts that
+        // offset. `Reader::position` fails only if the partition is so new that the reader has not discovered it.
         match self.reader.position(model.topic, model.index) {
             Ok(position) if position.offset.0 < model.start => {
                 model.position = ExpectedPosition::At(position.offset.0);
@@ -358,7 +358,7 @@ impl Model {
                     None => assert_eq!(records.high_watermark().0, model.end()),
                     Some(max_records) => {
                         assert!((1..=max_records).contains(&offsets.len()));
-                        // The records may come from an earlier fetch.
+                        // The records may come from an earlier fetch, whose high watermark was lower.
                         assert!((next..=model.end()).contains(&records.high_watermark().0));
                     }
                 }
@@ -413,7 +413,7 @@ impl Model {
 
     /// Resumes and drains all partitions, resetting positions that are out of range.
     fn finish(&mut self) {
-        self.pause(None, false);
+        self.pause(None, /* paused */ false);
         for _ in 0..10_000 {
             if !self.poll() {
                 return;

@@ -79,7 +79,8 @@ fn poll_expecting_wakeup(reader: &mut Reader) -> Result<ConsumerRecords> {
     result
 }
 
-/// The clock reads of an idle poll: at its start, before it registers listeners, and before it blocks.
+/// The clock reads of an idle poll at which a test injects its event, numbered from 1. They occur at the poll's start,
+/// before it registers listeners, and before it blocks.
 const INJECTION_POINTS: std::ops::RangeInclusive<u64> = 1..=3;
 
 #[test]

@@ -118,7 +118,7 @@ fn sequence_of_surviving_in_doubt_batch_is_not_reused() {
     assert_eq!(batch_sequences(partition), [(id, Some(0), 1), (id, Some(1), 1), (id, Some(2), 1)]);
 }
 
-/// The truncation removes batches whose sequence numbers were already used.
+/// The truncation removes this producer's latest batches, so its next sequence number would leave a gap.
 #[test]
 fn switches_producer_id_after_truncation() {
     let fixture = Fixture::new(1, &PartitionConfig::new());

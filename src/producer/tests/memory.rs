@@ -75,7 +75,8 @@ impl Drop for StallGuard {
 fn block_policy_waits_for_in_flight_append() {
     let fixture = Fixture::unsynced(2);
     let node = Node::new(Arc::new(SystemClock));
-    // The first allocation reconciles with the controller, which would drop the topics published below.
+    // Allocate a producer id first. The first allocation reloads the topics from the controller, which does not know
+    // the topics published below and would drop them.
     node.producer_ids().allocate().unwrap();
     node.local_topics().publish(fixture.topics.clone());
     let open = |policy| {

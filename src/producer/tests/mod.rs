@@ -36,8 +36,8 @@ impl Fixture {
         let clock = Arc::new(ManualClock::at(START));
         let node = Node::new(Arc::clone(&clock) as _);
         let mut fixture = Self { node, clock, storage: MemoryStorage::new(7), topics: Topics::new() };
-        // Allocating the first producer id block reconciles the open topics with the controller, which would drop the
-        // ones that this fixture publishes directly.
+        // Open a producer before creating topics. Allocating the first producer id reloads the topics from the
+        // controller, which does not know the topics that this fixture publishes and would drop them.
         drop(fixture.producer());
         fixture.create_topic("orders", 1, partitions, config);
         fixture

@@ -75,8 +75,8 @@ fn concurrent_close_completes_all_deliveries() {
     }
 }
 
-/// An in-flight batch is neither in its queue nor in the log. If `close` skipped it, the partition could be closed
-/// before the append.
+/// An in-flight batch has left its partition queue, but is not in the log yet. If `close` skipped it, the partition
+/// could be closed before the append.
 #[test]
 fn close_waits_for_in_flight_append() {
     let fixture = Fixture::unsynced(1);
