@@ -108,8 +108,8 @@ impl SimulatedGroup {
         records
     }
 
-    /// Triggers a pending target assignment with one heartbeat, and returns the number of resulting records. The
-    /// records are not applied, so each call repeats the computation.
+    /// Sends one heartbeat, which makes the coordinator compute the target assignment if it is outdated, and returns
+    /// the number of resulting records. The records are not applied, so each call repeats the computation.
     ///
     /// # Panics
     ///

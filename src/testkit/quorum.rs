@@ -25,6 +25,7 @@ use crate::types::{LeaderEpoch, NodeId, Offset};
 /// Creates an engine from a recovered log and a random seed.
 type RestoreFn<'a> = &'a dyn Fn(&RaftLog, u64) -> Box<dyn MetadataQuorum>;
 
+/// The number of random steps per seed.
 const STEPS: u64 = 120;
 /// Without faults, the engine must make progress within this many rounds.
 const MAX_ROUNDS: u32 = 10_000;
@@ -217,7 +218,7 @@ impl<'a> Harness<'a> {
         }
     }
 
-    /// Writes some pending writes to disk, and sometimes crashes before notifying the engine.
+    /// Makes some pending writes durable. Then either notifies the engine or, sometimes, crashes without notifying it.
     fn sync(&mut self) {
         let count = self.random.below(self.pending_writes.len() as u64 + 1);
         let crashes = self.random.one_in(8);

@@ -15,7 +15,8 @@ use bytes::Bytes;
 use crate::storage::{LockMode, Storage, StorageFile};
 use crate::types::Timestamp;
 
-/// Large enough that an implementation with memory mapping maps the file.
+/// The capacity, in bytes, with which files are created and opened. It is large enough that an implementation with
+/// memory mapping maps the file.
 const CAPACITY: u64 = 1 << 20;
 
 type Check = fn(&dyn Storage, &Path);
@@ -535,7 +536,7 @@ fn run_reader(file: &dyn StorageFile, progress: &WriterProgress, reads: &AtomicU
         count += 1;
         let truncations = progress.truncations.load(Ordering::SeqCst);
         let end = progress.end.load(Ordering::SeqCst);
-        // Read either the whole file or only the unpublished tail that is being written.
+        // Read either the whole file, or only the bytes after `end`, which the writer may still be writing.
         let range = if (count + seed).is_multiple_of(3) { 0..u64::MAX } else { end..u64::MAX };
         let bytes = file.read(range.clone()).expect("read failed");
         if range.start == 0 && progress.truncations.load(Ordering::SeqCst) == truncations {

@@ -70,7 +70,7 @@ fn frames_of_all_sizes_arrive_unaltered(network: &Network) {
         let chunks = vec![pattern.slice(..len / 3), Bytes::new(), pattern.slice(len / 3..len)];
         checker.deliver(0, 1, &Frame::new(chunks));
     }
-    // More chunks than one vectored write accepts.
+    // This frame has more chunks than one vectored write accepts.
     checker.deliver(0, 1, &Frame::new((0..3000).map(|index| pattern.slice(index..=index)).collect()));
     checker.deliver(0, 1, &Frame::new(vec![pattern.clone(); MAX_FRAME_BYTES / pattern.len()]));
 }
@@ -124,7 +124,7 @@ impl<'a> DeliveryChecker<'a> {
         Self { network, sent: Vec::new() }
     }
 
-    /// Sends `frame`, which must differ from all earlier frames, until it arrives.
+    /// Sends `frame` repeatedly until it arrives. Its contents must differ from those of all earlier frames.
     fn deliver(&mut self, from: usize, to: usize, frame: &Frame) {
         self.sent.push((NODES[from], NODES[to], frame.clone()));
         let deadline = SystemClock.monotonic().after(DELIVERY_TIMEOUT);

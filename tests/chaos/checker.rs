@@ -1,4 +1,5 @@
 //! Finds anomalies in a history, like Jepsen's Kafka checker. It has no access to the nodes.
+//!
 //! The history lists everything that the clients did and saw. It ends with the *final read*, in which a new reader
 //! receives all records. That read determines the order of each partition, and all earlier events must agree with it.
 //!
@@ -78,7 +79,7 @@ struct FinalLog {
     ids: BTreeMap<(u32, u64), u64>,
     /// Offsets by partition and record id.
     offsets: BTreeMap<(u32, u64), u64>,
-    /// The number of records by transaction id.
+    /// The number of records in each transaction, by the number that the pipeline gave the transaction.
     transaction_sizes: BTreeMap<u64, usize>,
 }
 
@@ -128,6 +129,7 @@ fn check_producers(history: &[(u32, Event)], log: &FinalLog, report: &mut Report
     }
 }
 
+/// A record that is sent on an isolated node must not be acknowledged before that node is reconnected.
 fn check_isolation(history: &[(u32, Event)], report: &mut Report) {
     let (mut isolated, mut sent_in_isolation) = (None, BTreeSet::new());
     for &(node, event) in history {
@@ -147,7 +149,8 @@ fn check_isolation(history: &[(u32, Event)], report: &mut Report) {
 
 /// A member must read consecutive records, starting at or after the committed offset. The group must read all records.
 fn check_group(history: &[(u32, Event)], log: &FinalLog, report: &mut Report) {
-    // The lowest offset that a member may read next, and whether it has read anything, by node and partition.
+    // Maps (node, partition) to the lowest offset that the node's member may read next, and whether the member has read
+    // from the partition since it was assigned.
     let mut positions = BTreeMap::new();
     let (mut committed, mut polled) = (BTreeMap::new(), BTreeSet::new());
     for &(node, event) in history {

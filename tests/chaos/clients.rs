@@ -1,7 +1,8 @@
 //! The clients that run on every node: a producer, a member of a consumer group and a pipeline worker.
 //!
 //! The producers write record ids to the input topic. The workers copy them to the output topic in transactions. The
-//! consumer group reads both topics. A record's value is its id and its transaction id, which is 0 in the input.
+//! consumer group reads both topics. A record's value consists of two numbers: the id of the record, and the id of the
+//! transaction that wrote it. The latter is 0 in the input topic.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -29,7 +30,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 #[derive(Clone, Copy)]
 pub(crate) struct Options {
     pub(crate) node: u32,
-    /// A number that no other process has.
+    /// A unique number for this process, which selects its range of ids.
     pub(crate) process: u64,
     pub(crate) acks: Acks,
     pub(crate) send_interval: Duration,
@@ -136,7 +137,7 @@ impl Context {
         self.recorder.record(Event::Failed);
     }
 
-    /// Sends to each partition in turn, without waiting for earlier records.
+    /// Sends to each partition in turn, without waiting for earlier records to be acknowledged.
     fn produce(&self) -> Result<()> {
         let producer = self.log.producer().acks(self.options.acks).open()?;
         let mut pending = Vec::new();
@@ -195,6 +196,7 @@ impl Context {
         Ok(())
     }
 
+    /// Runs the pipeline worker, which copies input records to the output topic and aborts one in five transactions.
     fn copy(&self) -> Result<()> {
         let mut producer = self.log.transactional_producer(format!("pipeline-{}", self.options.node)).open()?;
         let mut consumer = self.consumer("pipeline").subscribe([INPUT]).open()?;
@@ -203,10 +205,10 @@ impl Context {
             let records = consumer.try_poll()?;
             if !records.is_empty() {
                 if fastrand::u8(..5) == 0 {
-                    self.transact(&mut producer, &mut consumer, &records, false)?;
+                    self.transact(&mut producer, &mut consumer, &records, /* should commit */ false)?;
                     consumer.seek_to_committed((INPUT, records.partition()))?;
                 } else {
-                    self.transact(&mut producer, &mut consumer, &records, true)?;
+                    self.transact(&mut producer, &mut consumer, &records, /* should commit */ true)?;
                 }
             }
             self.recorder.record(Event::Processed);

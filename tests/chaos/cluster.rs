@@ -19,6 +19,7 @@ use crate::node::{self, CHECK_INTERVAL, CLIENT, NODES, NodeProcess, SERVERS};
 use crate::proxy::{Link, Proxy};
 use crate::support::WATCHDOG;
 
+/// The user topics and the internal topics.
 pub(crate) const TOPICS: [&str; 4] = [INPUT, OUTPUT, "__consumer_offsets", "__transaction_state"];
 const HISTORY_FILE: &str = "history.txt";
 
@@ -32,7 +33,7 @@ pub(crate) struct Cluster {
     clients: Option<Clients>,
     processes: BTreeMap<u32, NodeProcess>,
     started_processes: u64,
-    /// The proxies by source and destination.
+    /// The proxies by (source node, destination node).
     proxies: BTreeMap<(u32, u32), Proxy>,
     root: TempDir,
     _running: MutexGuard<'static, ()>,
@@ -172,7 +173,8 @@ impl Cluster {
     }
 
     /// Waits until each group member and pipeline worker has started and finished a new iteration without an error.
-    /// This takes two events, because the first may end an iteration that began earlier.
+    /// Each client reports the end of an iteration with an event. Two events per client are needed, because the first
+    /// may end an iteration that began before this call.
     pub(crate) fn wait_for_clients(&mut self) {
         let started = Instant::now();
         for expected in NODES.into_iter().flat_map(|node| [(node, Event::OffsetsCommitted), (node, Event::Processed)]) {
@@ -184,7 +186,8 @@ impl Cluster {
         }
     }
 
-    /// Waits until all kinds of clients work and the cluster can tolerate another fault, and spreads the leaders.
+    /// Waits until all kinds of clients work and the cluster can tolerate another fault. Also moves the leaders to
+    /// their preferred nodes.
     pub(crate) fn wait_for_recovery(&mut self) {
         let started = Instant::now();
         self.wait_for_replicas();
@@ -203,7 +206,8 @@ impl Cluster {
                 && description.quorum.voters.iter().map(|voter| voter.lag).eq(SERVERS.map(|_| Some(0)))
                 && description.quorum.learners.is_empty()
         };
-        // The election also brings this node's metadata up to date, so the second check cannot see a stale state.
+        // `elect_preferred_leaders` also brings this node's metadata up to date, so the second check cannot see a stale
+        // state.
         let is_ready = |_: &History| is_healthy() && log.elect_preferred_leaders().is_ok() && is_healthy();
         self.wait_until("all replicas and voters are in sync", is_ready);
     }

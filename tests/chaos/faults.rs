@@ -34,6 +34,7 @@ pub(crate) enum Fault {
     RollingRestart,
     /// Two nodes lose their link in one or both directions, but still reach the others.
     CutLink,
+    /// All nodes in child processes are killed at once, and then restarted.
     KillAll,
 }
 
@@ -152,7 +153,8 @@ impl Round {
         }
     }
 
-    /// Flips a bit and waits for the repair. Otherwise, later rounds could destroy the other copies of the batch.
+    /// Flips a bit in a replica on `target`, and waits until that node has repaired the replica. Without the wait,
+    /// later rounds could destroy the remaining intact copies of the batch.
     fn corrupt_replica(&self, cluster: &mut Cluster, target: u32, rng: &mut Rng) {
         let restarts = rng.bool();
         if restarts {
@@ -187,7 +189,7 @@ fn flip_bit(cluster: &Cluster, node: u32, partition: &str, rng: &mut Rng) -> Opt
     segments.sort();
     let path = rng.choice(segments)?;
     let (file, bytes) = (File::options().write(true).open(&path).ok()?, fs::read(&path).ok()?);
-    // The file may end with a zero-filled preallocation.
+    // Exclude the zero-filled preallocation at the end of the file.
     let (position, bit) = (rng.usize(..=bytes.iter().rposition(|byte| *byte != 0)?), rng.u8(..8));
     cluster.history.recorder().note(format_args!("flipping bit {bit} of byte {position} in {}", path.display()));
     file.write_all_at(&[bytes[position] ^ (1 << bit)], position as u64).unwrap();
@@ -195,7 +197,7 @@ fn flip_bit(cluster: &Cluster, node: u32, partition: &str, rng: &mut Rng) -> Opt
 }
 
 fn restart_gracefully(cluster: &mut Cluster, servers: [u32; 3]) {
-    // Clients may still have to report errors from the previous round.
+    // Let the clients report any errors from the previous round first, so that those do not count against this round.
     cluster.wait_for_clients();
     let started = Instant::now();
     for node in servers {

@@ -63,12 +63,13 @@ fn faults_lose_duplicate_and_reorder_nothing() {
     assert!(std::env::var_os("CHAOS_CHECK_PAUSES").is_none() || pauses.are_within_bound(), "a failover took too long");
 }
 
-/// An isolated leader acknowledges the records of its local producer, and truncates them when it returns.
+/// Tests the checker with a real loss. With `Acks::Leader`, an isolated leader acknowledges the records of its local
+/// producer, and truncates them after it is reconnected.
 #[test]
 fn checker_reports_loss_with_acks_leader() {
     node::run_if_child(Acks::Leader);
     let mut cluster = Cluster::start(Acks::Leader);
-    // On a busy machine, the target may have lost its leaderships before it is isolated.
+    // Try several times, because on a busy machine the target may have lost its leaderships before it is isolated.
     for seed in 0..10 {
         Round { fault: Fault::Isolate, targets_controller: false, is_brief: false, seed }.run(&mut cluster);
         if checker::check(&cluster.history.events()).count(Anomaly::AcknowledgedInIsolation) > 0 {

@@ -43,7 +43,8 @@ pub(crate) fn directory(root: &Path, node: u32) -> PathBuf {
     root.join(format!("node-{node}"))
 }
 
-/// Opens a node that reaches each of [`NODES`] through the corresponding port. Also returns the node's own port.
+/// Opens a node, and returns its log and the port on which it listens. The node reaches each of [`NODES`] through the
+/// corresponding entry of `ports`.
 pub(crate) fn open(root: &Path, node: u32, ports: &[u16]) -> (Log, u16) {
     let peers = NODES.into_iter().zip(ports).map(|(peer, port)| (NodeId(peer), format!("127.0.0.1:{port}")));
     let builder = TcpTransport::builder(NodeId(node)).peers(peers);

@@ -12,7 +12,7 @@ pub(crate) enum Link {
     Up,
     /// Holds back all bytes, and delivers them when the link is up again. This is how TCP behaves if packets are lost.
     Stalled,
-    /// Closes every connection that is used.
+    /// Closes a connection as soon as any bytes are sent on it.
     Rejecting,
 }
 
@@ -25,8 +25,8 @@ pub(crate) struct Proxy {
 struct Shared {
     link: Mutex<Link>,
     link_changed: Condvar,
-    /// The port of the destination node, or `None` while that node is down, because another process may then reuse its
-    /// old port.
+    /// The port of the destination node, or `None` while that node is down. The old port is not kept, because another
+    /// process may reuse it.
     destination: Mutex<Option<u16>>,
 }
 

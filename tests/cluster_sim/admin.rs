@@ -53,8 +53,8 @@ impl Actor for Admin {
 }
 
 impl Admin {
-    /// Deletes the temporary topic if it exists, and creates it otherwise. Returns `false` if it is unknown whether the
-    /// topic now exists.
+    /// Deletes the temporary topic if it exists, and creates it otherwise. Returns `false` if this or an earlier
+    /// request has left it unknown whether the topic exists.
     fn create_or_delete(&mut self, world: &World, process: &Process) -> bool {
         let (event, result) = if self.topic_exists {
             ("topics deleted", process.log.delete_topic(TEMPORARY))

@@ -9,8 +9,8 @@ use taffrail::record::{ControlRecord, RecordView};
 use taffrail::types::{IsolationLevel, LeaderEpoch, ProducerId};
 use taffrail::{Offset, Partition, ReadOptions, Result};
 
-/// Returns the id in a record's first header, which is the record's index in the `History`, or `None` for markers and
-/// records of internal topics.
+/// Returns the id in a record's first header. The id is the record's index in the `History`. Returns `None` for
+/// transaction markers and for records of internal topics.
 pub(crate) fn record_id(record: &RecordView<'_>) -> Option<usize> {
     Some(usize::from_be_bytes(record.headers().next()?.value()?.try_into().ok()?))
 }

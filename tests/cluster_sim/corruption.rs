@@ -15,8 +15,8 @@ use crate::world::World;
 pub(crate) fn corrupt_voter_identity(world: &World, rng: &mut Rng, node: u32) {
     let (storage, model) = (world.cluster.storage(node), &mut *world.model.lock());
     let path = Path::new(DIRECTORY).join("__taffrail_metadata-0/voter.taffrail");
-    // Skip runs with voter changes. There, the node's last known voter set may contain only itself, in which case it
-    // correctly refuses to start, because no other voter could restore its metadata.
+    // Skip runs with voter changes. In such a run, the node may be the only member of the last voter set that it knows.
+    // It then correctly refuses to start, because no other voter could restore its metadata.
     if !world.plan.changes_voters
         && model.metadata.keeps_majority(Some(node))
         && let Some(bytes) = storage.contents(&path)

@@ -1,10 +1,11 @@
 //! Injects faults into the network, the processes, the clocks and the disks, and repairs them later.
 //!
 //! The injector waits until a dead node restarts to decide whether the node also lost power or its disk. The other
-//! nodes cannot observe this delay, and by then the injector knows which replicas the controller still relies on.
+//! nodes cannot tell when this decision is made. Deciding late lets the injector see which replicas the controller
+//! still relies on.
 //!
-//! The `protection` module limits the faults that can destroy data. It marks the affected node as damaged until the
-//! node has recovered, and refuses a fault if too many nodes are marked.
+//! The `protection` module limits the faults that can destroy data. That module marks the affected node as damaged
+//! until the node has recovered, and refuses a fault if too many nodes are marked.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -83,6 +84,7 @@ pub(crate) struct FaultInjector {
     /// [`WEIGHTS`], each multiplied by a random factor, so that a run leaves out some kinds of faults and emphasizes
     /// others.
     weights: [(u64, Kind); WEIGHTS.len()],
+    /// The upper bound of the random time between two faults.
     max_interval_ms: u64,
     next_fault: MonotonicTime,
     /// Whether a [`Kind::PowerLossAfterVote`] is waiting for a vote.
@@ -108,8 +110,8 @@ impl Actor for FaultInjector {
             match self.repairs.get(&node) {
                 Some(&(time, repair)) if is_due(time) => self.repair(world, rng, node, repair),
                 Some(_) => {}
-                // `clear_damage_if_recovered` verifies the replicas. Delay it, so that clients and followers can find
-                // the corruption first.
+                // `clear_damage_if_recovered` verifies the replicas, which would reveal the corruption. Delay that
+                // call, so that clients and followers can find the corruption first.
                 None if world.model.lock().damaged.get(&node) == Some(&Damage::Corruption) && !rng.one_in(40) => {}
                 None => protection::clear_damage_if_recovered(&mut world.model.lock(), node),
             }
@@ -179,8 +181,8 @@ impl FaultInjector {
             }
             Kind::ClockJump => {
                 world.count("clock jumps");
-                // Keep the monotonic jump small, because session timeouts assume that these clocks run at similar
-                // rates. Wall clocks may be far apart.
+                // Keep the monotonic jump small, because session timeouts assume that the monotonic clocks of all nodes
+                // run at similar rates. Wall clocks may be far apart.
                 cluster.clock_skew(node).advance(millis(rng.below(20)));
                 cluster.clock_skew(node).set_wall(Timestamp(rng.below(4_000) as i64 - 2_000));
             }
@@ -290,8 +292,8 @@ fn restart(world: &World, rng: &mut Rng, node: u32, loss: Loss) {
 fn wipe(world: &World, rng: &mut Rng, node: u32) {
     world.count("lost disks");
     world.cluster.wipe(node);
-    // Formatting a wiped initial voter is an operator mistake that must be harmless. A sole initial voter is excluded,
-    // because formatting it would create another cluster.
+    // Sometimes format a wiped initial voter, which is an operator mistake that must be harmless. Never do so if the
+    // node is the only initial voter, because that would create another cluster.
     if world.plan.initial_voters > node.max(1) && rng.one_in(2) {
         world.log(format_args!("node {node} is formatted again"));
         world.count("voters formatted again");
@@ -311,7 +313,8 @@ fn break_disk(world: &World, rng: &mut Rng, storage: &MemoryStorage, kind: Kind)
     world.log(format_args!("one in {period} operations on the disk fails with {fault:?}"));
     match fault {
         Fault::NoSpace => storage.set_disk_full(),
-        // The simulator locks the model while it inspects a replica. Those reads must not fail.
+        // The simulator locks the model while it inspects a replica. Inject no errors during that time, because the
+        // simulator's own reads must not fail.
         _ => {
             storage.fail_when(move |operation| (operation.number % period == 0 && !model.is_locked()).then_some(fault));
         }

@@ -21,7 +21,7 @@ pub(crate) const GROUP: &str = "consumers";
 struct GroupPartition {
     /// The member that was assigned the partition most recently, until the partition is revoked or lost.
     owner: Option<u64>,
-    /// The offset of each commit, in the order in which they started.
+    /// The offset of each commit, in the order in which the commits started.
     commits: Vec<Offset>,
     /// The index in `commits` of the latest acknowledged commit.
     acknowledged_index: Option<usize>,
@@ -90,17 +90,17 @@ impl Listener {
 
 impl RebalanceListener for Listener {
     fn on_partitions_assigned(&mut self, _: &mut RebalanceContext<'_>, partitions: &[TopicPartition]) -> Result<()> {
-        self.record("partitions assigned", partitions, true);
+        self.record("partitions assigned", partitions, /* is assigned */ true);
         Ok(())
     }
 
     fn on_partitions_revoked(&mut self, _: &mut RebalanceContext<'_>, partitions: &[TopicPartition]) -> Result<()> {
-        self.record("partitions revoked", partitions, false);
+        self.record("partitions revoked", partitions, /* is assigned */ false);
         Ok(())
     }
 
     fn on_partitions_lost(&mut self, _: &mut RebalanceContext<'_>, partitions: &[TopicPartition]) -> Result<()> {
-        self.record("partitions lost", partitions, false);
+        self.record("partitions lost", partitions, /* is assigned */ false);
         Ok(())
     }
 }
@@ -144,7 +144,7 @@ impl Actor for Member {
         let (group, model) = (self.group.0.lock(), world.model.lock());
         EVENT_PARTITIONS.iter().zip(&group.partitions).all(|(id, partition)| {
             let (log, offset) = (&model.partitions[id].log, partition.commits.last().copied().unwrap_or_default());
-            log.required_entries(offset..log.end(), ReadCommitted, false).next().is_none()
+            log.required_entries(offset..log.end(), ReadCommitted, /* is compacted */ false).next().is_none()
         })
     }
 }

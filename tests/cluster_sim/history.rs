@@ -22,7 +22,7 @@ struct Sent {
 #[derive(Debug, Default)]
 struct Transaction {
     records: Vec<usize>,
-    /// The ids of the records whose offsets the transaction commits.
+    /// The ids of the records that the transaction consumed. It commits the consumer offsets for these records.
     inputs: Vec<usize>,
     is_commit_requested: bool,
     /// The result of the transaction, once its producer or a transaction marker has reported it.
@@ -83,12 +83,14 @@ impl History {
         self.transactions[transaction].is_commit_requested = true;
     }
 
+    /// Records that a transaction marker has committed or aborted the transaction of `record`.
     pub(crate) fn on_marker(&mut self, record: usize, is_commit: bool) {
         self.decide(self.records[record].transaction.unwrap(), is_commit);
     }
 
     /// Records the result of a transaction according to its producer or one of its markers. Checks that all reports
-    /// agree, that a committed transaction has all of its records, and that no other one consumed its inputs.
+    /// agree, that a committed transaction has all of its records, and that no other committed transaction consumed its
+    /// inputs.
     pub(crate) fn decide(&mut self, id: usize, is_commit: bool) {
         let transaction = &mut self.transactions[id];
         let earlier = transaction.is_committed.replace(is_commit);

@@ -1,4 +1,5 @@
 //! Deterministic simulation of a cluster on in-memory storage and a faulty network, in virtual time.
+//!
 //! A seed chooses the cluster's configuration (a [`Plan`]), and schedules the actors (simulated clients) and the
 //! faults. When the faults stop, the cluster and all of its clients must recover within a bounded time. A step is one
 //! millisecond. The same seed reproduces the run exactly.

@@ -65,7 +65,8 @@ impl MetadataModel {
         log
     }
 
-    /// Records the start of a write, which may or may not reach the disk.
+    /// Records the start of a write, which may or may not reach the disk. The member is no longer required to keep the
+    /// synced entries that the write replaces.
     pub(crate) fn on_write(&mut self, key: ReplicaKey, entries: &[Entry], trace: &mut Trace) {
         self.record_entries(entries);
         let log = &mut self.members.get_mut(&key).unwrap().log;
@@ -196,7 +197,7 @@ impl MetadataModel {
         self.started_epochs.last().map(|epoch| self.leaders[epoch].0)
     }
 
-    /// Returns `true` if no member has written an entry that may still be committed.
+    /// Returns `true` if no member has written an entry that is not committed yet but could become committed.
     pub(crate) fn is_fully_committed(&self) -> bool {
         self.written.last_key_value().is_some_and(|(id, _)| (id.index.0 as usize) < self.committed.len())
     }

@@ -38,7 +38,8 @@ impl Process {
 pub(crate) enum Damage {
     /// The node lost its disk or unsynced writes. This state lasts until the node has registered again.
     LostData,
-    /// The node's disk returns errors. This state lasts until they stop and all of the node's replicas are in sync.
+    /// The node's disk returns errors. This state lasts until the errors stop and all of the node's replicas are in
+    /// sync.
     DiskErrors,
     /// A segment is corrupt or missing. This state lasts until all of the node's replicas are verified and in sync.
     Corruption,
@@ -91,7 +92,7 @@ impl Model {
         for (&(topic, index), partition) in &mut self.partitions {
             if partition.replicas.len() < partition.applied_epochs.len() {
                 for process in partition.applied_epochs.keys().filter_map(|node| self.processes.get(node)) {
-                    // `Log::partition` blocks if the node does not know the topic.
+                    // Check first that the node knows the topic, because `Log::partition` would block otherwise.
                     if process.log.partition_states(topic).is_ok()
                         && let Ok(replica) = process.log.partition(topic, index)
                     {

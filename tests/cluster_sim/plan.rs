@@ -31,11 +31,13 @@ pub(crate) struct Plan {
     pub(crate) seed: u64,
     /// The number of nodes that hold replicas.
     pub(crate) data_node_count: u32,
-    /// An additional node without replicas, which may be a voter.
+    /// The id of an additional node that holds no replicas, if the run has such a node. It can be a voter.
     pub(crate) client_only_node: Option<u32>,
     /// The number of initial voters, which are the nodes with the lowest ids.
     pub(crate) initial_voters: u32,
+    /// Whether an actor adds and removes voters of the metadata quorum.
     pub(crate) changes_voters: bool,
+    /// Whether an actor reassigns partitions.
     pub(crate) moves_replicas: bool,
     /// The number of racks. If there are any, consumers fetch from a replica in their own rack.
     pub(crate) racks: u32,

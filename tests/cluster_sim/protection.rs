@@ -8,15 +8,16 @@
 //! ISR that reaches the minimum size then always contains an intact replica.
 //!
 //! The simulator also never combines corruption with a power loss or a disk error, unless the replica is opened between
-//! the two faults. A power loss or a disk error can lose the stored position up to which the log was synced. Without
-//! it, recovery cannot tell corruption from an unsynced write.
+//! the two faults. A replica stores the position up to which its log is synced, and a power loss or a disk error can
+//! destroy that position. Recovery then cannot tell corruption from an unsynced write.
 
 use taffrail::types::NodeId;
 
 use crate::model::{Damage, Model};
 use crate::plan::Plan;
 
-/// Marks a node as damaged and returns `true`, unless that would put committed records at risk.
+/// Marks a node as damaged and returns `true`. If the damage would put committed records at risk, leaves the node
+/// unmarked and returns `false`.
 pub(crate) fn mark_damaged_if_safe(model: &mut Model, plan: &Plan, node: u32, damage: Damage) -> bool {
     model.refresh_states();
     let mut damaged = model.damaged.clone();
@@ -51,13 +52,13 @@ pub(crate) fn mark_replicas_until_reopened(model: &mut Model, node: u32, damage:
     }
 }
 
-/// Returns `true` if a node has yet to open a replica that was corrupted.
+/// Returns `true` if a replica on `node` was corrupted and the node has not opened it since.
 pub(crate) fn has_unseen_corruption(model: &Model, node: u32) -> bool {
     model.partitions.values().any(|partition| partition.damage_since_open.get(&node) == Some(&Damage::Corruption))
 }
 
-/// Stops counting a node as damaged once the controller no longer relies on data that the node may have lost. The
-/// node's disk must be working again.
+/// Stops counting a node as damaged once the controller no longer relies on data that the node may have lost. Call this
+/// only when the node's disk works again.
 pub(crate) fn clear_damage_if_recovered(model: &mut Model, node: u32) {
     let (Some(&damage), Some(process)) = (model.damaged.get(&node), model.processes.get(&node)) else { return };
     // A node has no metadata until it has registered.

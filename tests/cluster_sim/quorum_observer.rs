@@ -64,7 +64,7 @@ impl Observer {
                 assert!(last_included.index >= self.committed_end, "node {node} restores an outdated snapshot");
                 self.log = metadata.on_snapshot(*last_included, snapshot);
                 (self.committed_end, self.is_restoring) = (Offset(self.log.len() as u64), true);
-                metadata.on_restore(self.key, &self.log, false);
+                metadata.on_restore(self.key, &self.log, /* is synced */ false);
             }
             &Output::Leadership { epoch, leader: Some(leader) } => {
                 metadata.on_leader_known(epoch, leader);
@@ -132,7 +132,7 @@ impl MetadataQuorum for Observer {
     fn poll(&mut self) -> Option<Output> {
         if std::mem::take(&mut self.is_restoring) {
             self.report_synced(PersistSeq(u64::MAX));
-            self.model.lock().metadata.on_restore(self.key, &self.log, true);
+            self.model.lock().metadata.on_restore(self.key, &self.log, /* is synced */ true);
         }
         self.inner.poll().inspect(|output| self.observe(output))
     }

@@ -78,7 +78,8 @@ impl Session {
         Some(session)
     }
 
-    /// Seeks in a partition, or checks the result of `seek_to_end` and then seeks back.
+    /// Either seeks to a visible offset in a partition, or checks the result of `seek_to_end` and then seeks back to
+    /// the previous position.
     fn reposition(&mut self, world: &World, rng: &mut Rng, id: PartitionId) -> Option<()> {
         let max_over_replicas = |offset: fn(&Partition) -> Offset| {
             let model = world.model.lock();
@@ -98,7 +99,7 @@ impl Session {
         };
         match rng.below(5) {
             0 => self.seek(world, id, Offset(rng.between(0, visible_end.0))),
-            // This offset may be beyond the high watermark of a former leader from which the reader still fetches.
+            // This tests a seek past the high watermark of a former leader, if the reader still fetches from one.
             1 | 2 => self.seek(world, id, visible_end),
             _ => {
                 let result = self.reader.seek_to_end(id).and_then(|()| self.reader.position(id.0, id.1));

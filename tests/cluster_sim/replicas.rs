@@ -142,7 +142,8 @@ impl PartitionModel {
         states.take_while(|state| !state.isr.contains(&node)).any(|state| !state.replicas.contains(&node))
     }
 
-    /// Checks that no other change came between an accepted ISR change and the state that it was based on.
+    /// Checks that an accepted ISR change was applied directly to the state that it was based on, with no other change
+    /// in between.
     pub(crate) fn on_isr_change_accepted(&self, change: &IsrChange) {
         let Some(next) = self.states.get(&(change.partition_epoch + 1)) else { return };
         let requested = next.replicas.iter().filter(|node| change.isr.iter().any(|(member, _)| member == *node));
@@ -150,7 +151,7 @@ impl PartitionModel {
     }
 
     /// Adds the records that a leader is about to commit to the committed log, before compaction or retention can
-    /// remove them. Reads them from an intact follower if they are unreadable on the leader.
+    /// remove them. Reads the records from an intact follower if they are unreadable on the leader.
     pub(crate) fn on_commit(
         &mut self,
         leader: u32,
@@ -193,7 +194,8 @@ impl PartitionModel {
                 "the high watermark of {id:?} on node {node} fell from {checked} to {high_watermark}"
             );
             (replica.checked, replica.end) = (high_watermark, end);
-            // Skip the old records of a corrupt replica, or this check would find the corruption before the node does.
+            // On a corrupt replica, skip the records that are already in the committed log. Otherwise, this check would
+            // find the corruption before the node does.
             let is_corrupt = damaged.get(&node) == Some(&Damage::Corruption);
             let checked = if is_corrupt { checked.max(self.log.end().min(high_watermark)) } else { checked };
             let first = if self.plan.has_retention(id.0) { checked.max(start) } else { checked };
@@ -299,7 +301,12 @@ impl PartitionModel {
             for (entry, _) in latest.into_values().filter_map(|offset| self.log.get(offset)) {
                 assert!(!self.log.is_superseded(entry), "{id:?} on node {node} resurrects {entry:?}");
             }
-            if offsets.len() < self.log.required_entries(start..next, IsolationLevel::ReadCommitted, false).count() {
+            if offsets.len()
+                < self
+                    .log
+                    .required_entries(start..next, IsolationLevel::ReadCommitted, /* is compacted */ false)
+                    .count()
+            {
                 trace.count("compacted records");
             }
         }

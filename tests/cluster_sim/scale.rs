@@ -12,6 +12,7 @@ use crate::support::cluster::TestCluster;
 use crate::support::env_count;
 
 const NODES: u32 = 20;
+/// The duration over which idle traffic is measured.
 const IDLE_SECONDS: usize = 4;
 
 /// A number of frames, and their total size.
@@ -60,9 +61,9 @@ fn large_cluster_survives_node_failure() {
     }
 }
 
-/// A node keeps one fetch open to each node that leads one of its replicas, so traffic grows until every node fetches
-/// from every other. The first topic reaches that limit, because each of its partitions has a replica on every node.
-/// The second topic must then add no traffic.
+/// A node keeps one fetch open to each node that leads a partition that it follows, so traffic grows until every node
+/// fetches from every other. The first topic reaches that limit, because each of its partitions has a replica on every
+/// node. The second topic must then add no traffic.
 #[test]
 fn idle_traffic_does_not_grow_with_partition_count() {
     if std::env::var_os("SIM_SEED").is_some() {

@@ -1,7 +1,8 @@
 //! Starts the cluster, schedules the actors, and waits for recovery.
+//!
 //! The actors (the simulated clients and the fault injector) run in the callback of [`TestCluster::on_step`], which is
-//! also invoked while one of them is in a blocking call. Their calls therefore overlap by nesting on a single thread: a
-//! blocked call returns only after all calls that started later have returned.
+//! also invoked while an actor is in a blocking call. The actors' calls therefore overlap by nesting on a single
+//! thread: a blocked call returns only after all calls that started later have returned.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::mem::ManuallyDrop;
@@ -47,7 +48,7 @@ struct Simulation {
 pub(crate) fn run(plan: Plan, model: &SharedModel) {
     model.lock().trace.log(format_args!("{plan:?}"));
     let (world, group) = (start(plan, model), SharedGroup::default());
-    // Dropping a client after a panic could panic again.
+    // Leak the simulation if the run panics, because dropping a client could panic again.
     let simulation = ManuallyDrop::new(Arc::new(Simulation { actors: create_actors(plan, &group), world }));
     let (world, weak) = (&simulation.world, Arc::downgrade(&simulation));
     world.cluster.on_step(move || weak.upgrade().map_or(MonotonicTime(u64::MAX), |simulation| simulation.step()));
@@ -153,7 +154,7 @@ fn check_partitions(world: &World) {
 }
 
 impl Simulation {
-    /// Checks the invariants and runs the actors that are due. Returns the time at which the next one is due.
+    /// Checks the invariants and runs the actors that are due. Returns the time at which the next actor is due.
     fn step(&self) -> MonotonicTime {
         let (world, now) = (&self.world, self.world.cluster.now());
         if std::thread::panicking() {

@@ -16,7 +16,7 @@ use crate::world::{Actor, World};
 const GROUP: &str = "processors";
 
 pub(crate) struct TransactionActor {
-    /// Selects the transactional id. A run has at most two of these actors, 0 and 1.
+    /// The index of this actor, 0 or 1, which selects its transactional id. A run has at most two of these actors.
     index: u64,
     session: Option<Session>,
     has_recovered: bool,
@@ -85,6 +85,7 @@ impl Session {
         let result = world.outcome(process, format_args!("producer {:x} begins", self.id), self.producer.begin())?;
         match &result {
             Ok(_) | Err(Error::TransactionAborted | Error::TransactionTimedOut { .. }) => {
+                // `begin` reveals the result of an in-doubt commit: it succeeds only if that transaction committed.
                 if let Some(id) = self.in_doubt.take() {
                     decide(id, result.is_ok());
                 }
@@ -155,7 +156,7 @@ pub(crate) fn check_final_offsets(world: &World) {
     for (id, offset) in final_offsets(world, GROUP) {
         let model = world.model.lock();
         let log = &model.partitions[&id].log;
-        for entry in log.required_entries(Offset::ZERO..log.end(), ReadCommitted, false) {
+        for entry in log.required_entries(Offset::ZERO..log.end(), ReadCommitted, /* is compacted */ false) {
             assert!(
                 model.history.is_consumed(entry.id.unwrap()) == (entry.offset < offset),
                 "exactly once: the committed offset {offset} of {id:?} is wrong about {entry:?}"

@@ -35,8 +35,8 @@ impl Actor for VoterAdmin {
     }
 }
 
-/// Removes a voter, unless the quorum needs it because others have lost their disks. The simulator must check this
-/// itself, because the controller learns of a lost disk only later.
+/// Removes a voter, unless the quorum needs it because other voters have lost their disks. The simulator must check
+/// this itself, because the controller learns of a lost disk only later.
 fn remove_voter(world: &World, process: &Process, node: u32) {
     world.model.lock().metadata.pending_removals.push(node);
     let is_safe = world.model.lock().metadata.keeps_majority(None);

@@ -14,7 +14,8 @@ use crate::support::cluster::TestCluster;
 
 /// A client of the cluster, or the source of faults.
 pub(crate) trait Actor: Send {
-    /// Acts once, and returns the time until the next step. While this blocks, the other actors keep running.
+    /// Acts once, and returns the time until the next step. While this method is in a blocking call, the other actors
+    /// keep running.
     fn step(&mut self, world: &World, rng: &mut Rng) -> Duration;
 
     /// Returns `true` if the actor has shown that it works after the faults, and has nothing left to do.
@@ -98,6 +99,7 @@ impl World {
     }
 }
 
+/// Returns `true` for errors that indicate a bug, because no injected fault can explain them.
 fn is_unexpected(error: &Error) -> bool {
     match error {
         Error::TransactionAbortable { cause } => is_unexpected(cause),

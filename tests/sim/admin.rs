@@ -111,13 +111,14 @@ impl World {
         self.trace.log(format_args!("grows {name} to {total} partitions: {result:?}"));
         match result {
             Ok(added) => {
-                // Partitions from an earlier failed attempt may or may not have become visible since.
+                // After a fault, `previous_count` can differ from the described count, because an earlier failed
+                // attempt may have added partitions.
                 let is_valid = added.previous_count == current.partitions || self.errors_allowed;
                 assert!(is_valid && added.new_count == total, "unexpected result {added:?} for {current:?}");
                 self.trace.count("partitions added");
             }
             Err(Error::InvalidPartitions { .. }) if total == current.partitions || self.errors_allowed => return,
-            // The topic's partitions may not be open yet.
+            // This error is also possible for an existing topic, if a fault has kept its partitions from opening.
             Err(Error::UnknownTopic { .. })
                 if !self.model.topic(name).is_certainly_present() || self.errors_allowed =>
             {
@@ -136,7 +137,7 @@ impl World {
         let result = self.log().set_topic_config(name, config.clone());
         self.trace.log(format_args!("reconfigures {name}: {result:?}, {:?}", config.settings()));
         match result {
-            Ok(()) => self.on_config_change(name, config, true),
+            Ok(()) => self.on_config_change(name, config, /* is certain */ true),
             Err(Error::InvalidPartitions { .. }) => {
                 assert!(self.errors_allowed, "partition count mismatch (no fault was injected)");
             }
@@ -145,12 +146,13 @@ impl World {
             }
             Err(error) => {
                 self.assert_error_allowed(&error, "failed to set topic config");
-                self.on_config_change(name, config, false);
+                self.on_config_change(name, config, /* is certain */ false);
             }
         }
     }
 
-    /// Records a config change that was applied, or that may have been if `is_certain` is false.
+    /// Records a config change. `is_certain` is `true` if the change was applied, and `false` if its outcome is
+    /// unknown.
     fn on_config_change(&mut self, name: &str, config: &TopicConfig, is_certain: bool) {
         let topic = self.model.topic(name);
         let was_already_syncing = topic.syncs_before_ack();

@@ -13,7 +13,8 @@ use super::model::PartitionId;
 use super::world::World;
 
 impl World {
-    /// Checks the member's fetch positions against the model, and records those that were unknown.
+    /// Checks the member's fetch positions against the model, and records the positions that the model did not know
+    /// yet.
     pub(super) fn check_member_positions(&mut self, group_index: usize, member_index: usize) {
         let keys: Vec<_> = self.groups[group_index].members[member_index].assignment.keys().cloned().collect();
         for (topic, partition) in keys {
@@ -258,7 +259,8 @@ impl World {
         let is_default_start =
             if is_latest { (earlier_end.unwrap_or(end).min(end)..=end).contains(&offset) } else { offset == start };
         let is_corrupt = self.model.groups[group_index].is_corrupt;
-        // The offset came from a commit or from the configured start offset. In the first branch, it could be either.
+        // Determine where the offset came from. The three branches are: ambiguous, from a commit, and from the
+        // configured start offset.
         let (position, may_be_truncated, committed) = if (is_corrupt || may_be_committed && may_have_no_commit)
             && is_default_start
         {

@@ -93,13 +93,14 @@ impl World {
     pub(super) fn commit_sync(&mut self, group_index: usize, member_index: usize) -> bool {
         // Auto-commit may have committed these offsets already, in which case this commit is empty.
         let is_automatic = matches!(self.groups[group_index].members[member_index].commit_mode, CommitMode::Auto(..));
-        let has_offsets = !is_automatic && !self.offsets_to_commit(group_index, member_index, false)[0].is_empty();
-        let commit = self.begin_commit(group_index, member_index, true);
+        let has_offsets = !is_automatic
+            && !self.offsets_to_commit(group_index, member_index, /* include unchanged */ false)[0].is_empty();
+        let commit = self.begin_commit(group_index, member_index, /* include unchanged */ true);
         let member = &mut self.groups[group_index].members[member_index];
         let outcome = member.consumer().commit();
         let line = format!("{member} commits {}: {outcome:?}", format_commit(&commit));
         self.trace.log(line);
-        // Earlier asynchronous commits complete before this one.
+        // Handle the results of earlier asynchronous commits first, because they complete before this commit.
         self.process_member_events(group_index, member_index);
         self.on_commit_result(group_index, member_index, &commit, &outcome, has_offsets);
         if outcome.is_ok() {
@@ -110,7 +111,8 @@ impl World {
 
     /// Commits an explicit offset at or shortly before the position in one random partition.
     pub(super) fn commit_earlier_offset(&mut self, group_index: usize, member_index: usize) {
-        let mut offsets: Vec<_> = self.offsets_to_commit(group_index, member_index, true)[0].clone();
+        let mut offsets: Vec<_> =
+            self.offsets_to_commit(group_index, member_index, /* include unchanged */ true)[0].clone();
         let Some(index) = (!offsets.is_empty()).then(|| self.rng.index(offsets.len())) else { return };
         let (topic_partition, value) = offsets.swap_remove(index);
         let Some(value) = value else { return };
@@ -124,11 +126,11 @@ impl World {
         let line = format!("{member} commits {} explicitly: {outcome:?}", format_commit(&commit));
         self.trace.log(line);
         self.process_member_events(group_index, member_index);
-        self.on_commit_result(group_index, member_index, &commit, &outcome, true);
+        self.on_commit_result(group_index, member_index, &commit, &outcome, /* has offsets */ true);
     }
 
     fn commit_async(&mut self, group_index: usize, member_index: usize) {
-        let commit = self.begin_commit(group_index, member_index, false);
+        let commit = self.begin_commit(group_index, member_index, /* include unchanged */ false);
         let commit_id = commit.definite.commit_id;
         let member = &mut self.groups[group_index].members[member_index];
         let listener = member.listener.clone();
@@ -141,7 +143,7 @@ impl World {
         for event in earlier_events {
             self.process_member_event(group_index, member_index, event);
         }
-        self.update_cached_commits(group_index, member_index, &commit, true);
+        self.update_cached_commits(group_index, member_index, &commit, /* is committed */ true);
         self.groups[group_index].members[member_index].pending_commits.push(commit);
     }
 
@@ -250,7 +252,7 @@ impl World {
     /// Sends the member's positions to a transaction.
     fn commit_in_transaction(&mut self, group_index: usize, member_index: usize) {
         let offsets = self.groups[group_index].members[member_index].consumer().transaction_offsets();
-        let commit = self.begin_commit(group_index, member_index, false);
+        let commit = self.begin_commit(group_index, member_index, /* include unchanged */ false);
         let attempt = self.send_offsets_to_txn(offsets, !commit.definite.offsets.is_empty());
         let line = format!(
             "{} commits {} in a transaction: {attempt:?}",
@@ -278,8 +280,8 @@ impl World {
         self.model.end_offset_commit(group_index, &commit.optional, optional);
     }
 
-    /// Checks that a transaction rejects a member's offsets if, and only if, the member lost a partition with consumed
-    /// but uncommitted records.
+    /// Checks the result of sending a member's offsets to a transaction. If the member lost a partition with consumed
+    /// but uncommitted records, the call must fail. Otherwise, the call must not return `RevokedBeforeCommit`.
     fn check_revoked_before_commit(&mut self, group_index: usize, member_index: usize, result: &taffrail::Result<()>) {
         let member = &mut self.groups[group_index].members[member_index];
         let revoked = std::mem::take(&mut member.revoked_uncommitted);

@@ -59,8 +59,8 @@ impl World {
         }
     }
 
-    /// Fully compacts all compacted topics after faults stop. Only the latest record of each key may remain, and no
-    /// tombstones.
+    /// Fully compacts all compacted topics after faults stop. Afterwards, each key must have at most its latest record,
+    /// and all tombstones must be gone.
     pub(super) fn run_final_compaction(&mut self) {
         let topics: Vec<_> = self.topic_names().iter().filter_map(|name| self.describe_topic(name)).collect();
         let compacted: Vec<_> =
@@ -229,7 +229,7 @@ impl Model {
         self.sent[usize::try_from(serial).unwrap()].sent_at
     }
 
-    /// Returns the accepted records with `key` that are not known to be in the log.
+    /// Returns the records with `key` that a producer accepted, but that are not known to be in the log.
     fn unobserved_records<'m>(
         &'m self,
         partition_id: PartitionId,
@@ -258,8 +258,8 @@ impl Model {
             .any(|sent| sent.value_len.is_none() && now.since(sent.sent_at) >= delete_retention)
     }
 
-    /// Checks that keys are unique below `cleaned_offset`, and that no aborted records or expired tombstones remain
-    /// there.
+    /// Checks that keys are unique below `cleaned_offset`, and that no aborted records remain there. If
+    /// `tombstones_expired` is set, no tombstones may remain there either.
     fn check_compacted(
         &self,
         partition_id: PartitionId,
@@ -309,7 +309,8 @@ impl PartitionModel {
         }
     }
 
-    /// Returns the key and offset of each superseded record whose successor is missing too. Forgets the records below
+    /// Returns the key and offset of each record that compaction removed as superseded, if the key no longer has a
+    /// later record or an expired tombstone. `latest` maps each key to its latest offset. Forgets the records below
     /// `start`, the log start offset.
     fn superseded_without_successor(&mut self, latest: &BTreeMap<String, u64>, start: u64) -> Vec<(String, u64)> {
         self.superseded.retain(|_, offset| *offset >= start);

@@ -1,11 +1,11 @@
 //! The events that must occur at least once over all seeds, to show that the simulation reaches them. Each string is
 //! the name of a counter that the simulator increments with `Trace::count`.
 
-/// The number of seeds that must cover all of [`COMMON_EVENTS`].
+/// If at least this many seeds run, each of the [`COMMON_EVENTS`] must occur.
 pub(crate) const MIN_SEEDS_FOR_COMMON_EVENTS: u64 = 100;
 const MIN_SEEDS_FOR_RARE_EVENTS: u64 = 1_000;
 
-/// Each list of events, with the number of seeds that must cover it.
+/// Each list of events, with a number of seeds. The events are required if at least that many seeds run.
 pub(crate) const REQUIRED_EVENTS: &[(u64, &[&str])] =
     &[(MIN_SEEDS_FOR_COMMON_EVENTS, COMMON_EVENTS), (MIN_SEEDS_FOR_RARE_EVENTS, RARE_EVENTS)];
 

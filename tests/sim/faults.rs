@@ -17,6 +17,7 @@ pub(super) enum ScheduledCrash {
     Kill(u64),
 }
 
+/// The I/O errors to pick from. Repeated entries are picked more often.
 const FAULTS: &[Fault] =
     &[Fault::NoSpace, Fault::Io, Fault::Io, Fault::SyncFailure, Fault::SyncFailure, Fault::PermissionDenied];
 
@@ -61,7 +62,7 @@ impl World {
         self.on_fault_injected(format!("operations {first} to {last} fail: {fault:?}"));
     }
 
-    /// Clears all faults and reopens poisoned partitions.
+    /// Clears all faults and reopens the partitions that are poisoned, that is, reject writes after an I/O failure.
     fn clear_faults(&mut self) {
         self.trace.log("faults cleared");
         self.storage.clear_faults();
@@ -147,7 +148,7 @@ impl World {
             let directory = path.parent().and_then(Path::file_name).and_then(|name| name.to_str()).unwrap_or_default();
             directory.starts_with("__consumer_offsets-") && path.extension().is_some_and(|e| e == "log")
         };
-        // Most of these segments are empty or contain only preallocated zeros.
+        // Skip the segments without batches. Most segments of this topic are empty or contain only preallocated zeros.
         let has_batches = |path: &PathBuf| {
             let bytes = self.storage.contents(path).unwrap_or_default();
             // Bytes 8..12 are the length field of the first batch.
@@ -171,7 +172,7 @@ impl World {
         }
     }
 
-    /// Flips a bit in the batch's records. Returns `false` if it has none.
+    /// Flips a bit in the batch's records. Returns `false` if the batch has no records.
     fn corrupt_batch(&mut self, path: &Path, position: u64, header: &BatchHeader) -> bool {
         let body_len = header.size() - HEADER_BYTES as u64;
         if body_len == 0 {

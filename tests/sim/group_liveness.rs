@@ -63,17 +63,17 @@ impl World {
         for _ in 0..seconds {
             self.advance_clock(Duration::from_secs(1));
             self.log().tick();
-            // Work that waits for an fsync completes on a later tick.
+            // Tick again, because work that waits for an fsync completes only on a later tick.
             self.advance_clock(Duration::from_millis(10));
             self.log().tick();
-            // Fenced members stop polling, so the group may need a new one.
+            // Fenced members stop polling, so open a new member if none is polling.
             if self.groups[group_index].members.iter().all(|member| member.is_stalled) {
                 self.open_member_with(
                     group_index,
                     CommitMode::Sync,
                     None,
                     Duration::from_secs(MAX_POLL_INTERVAL_SECS),
-                    false,
+                    /* commit on revoke */ false,
                 );
             }
             let polls = (0..max_polls).take_while(|_| self.poll_all_members(group_index)).count();

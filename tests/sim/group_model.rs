@@ -1,6 +1,7 @@
 //! The model of a group's committed offsets.
 //!
-//! Each partition has a list of candidate commits in send order. The committed offset is the last one that took effect.
+//! Each partition has a list of candidate commits in send order. The committed offset comes from the last candidate
+//! that took effect.
 //!
 //! - A successful commit takes effect and supersedes all earlier ones.
 //! - A rejected commit never takes effect.
@@ -49,7 +50,7 @@ struct Candidate {
     state: CandidateState,
 }
 
-/// A committed offset, tied to one topic id.
+/// A committed offset. It includes the topic id, so that it does not apply to a recreated topic of the same name.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct OffsetValue {
     pub(super) topic: TopicId,
@@ -213,8 +214,9 @@ impl Model {
         value.map(|value| OffsetValue { may_be_truncated, ..value })
     }
 
-    /// Like `observe_offset`, but `observed` may be `None` or any offset that was ever sent. That includes offsets for
-    /// a deleted topic of the same name, because the corrupt record may be the tombstone that deleted them.
+    /// Like `observe_offset`, but for a group whose state may be corrupt. `observed` is allowed to be `None` or any
+    /// offset that was ever sent. That includes offsets for a deleted topic of the same name, because the corrupt
+    /// record may be the tombstone that deleted them.
     fn observe_offset_after_corruption(
         &mut self,
         group: usize,
@@ -319,7 +321,8 @@ impl Model {
         }
     }
 
-    /// Asserts that no open transaction has a pending offset for a partition that a member starts to read.
+    /// Asserts that no open transaction has a pending offset for the partition. Called when a member starts to read the
+    /// partition.
     pub(super) fn check_offset_is_stable(&self, group: usize, topic_partition: &TopicPartition, query: OffsetQuery) {
         let candidates = self.groups[group].candidates.get(topic_partition).into_iter().flatten();
         for candidate in

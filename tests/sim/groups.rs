@@ -15,7 +15,7 @@ use super::plan::Plan;
 use super::rng::Rng;
 use super::world::World;
 
-/// A simulated consumer group. Its settings outlive a restart of the log, but its members do not.
+/// A simulated consumer group. The group's settings outlive a restart of the log, but its members do not.
 pub(super) struct GroupActor {
     pub(super) name: &'static str,
     pub(super) subscription: Subscription,
@@ -194,7 +194,7 @@ impl World {
         partitions.dedup();
         for topic_partition in partitions {
             let offset = offsets.iter().find(|(partition, _)| *partition == topic_partition).map(|(_, offset)| *offset);
-            self.observe_group_offset(group_index, &topic_partition, offset, false);
+            self.observe_group_offset(group_index, &topic_partition, offset, /* require stable */ false);
         }
     }
 
@@ -255,7 +255,8 @@ impl World {
         self.plan.offsets_retention.saturating_sub(Duration::from_secs(120)).as_millis() as i64
     }
 
-    /// Treats a missing committed offset as expired, unless the model already allows the partition to have none.
+    /// Treats a missing committed offset as expired, unless the model already allows the partition to have no committed
+    /// offset.
     fn on_offset_missing(&mut self, group_index: usize, topic_partition: &TopicPartition, query: OffsetQuery) {
         if !self.model.is_possible_offset(group_index, topic_partition, query, None) {
             self.trace.log(format_args!(
@@ -359,7 +360,7 @@ impl World {
         self.on_admin_offset_change(group_index, offsets, result.is_ok(), "groups deleted");
     }
 
-    /// Records an offset reset or a group deletion. Either may succeed only if the group is empty.
+    /// Records an offset reset or a group deletion. If the operation succeeded, checks that the group was empty.
     fn on_admin_offset_change(
         &mut self,
         group_index: usize,

@@ -149,8 +149,9 @@ impl World {
             let age = retention.age.map(|age| i64::try_from(age.as_millis()).unwrap_or(i64::MAX));
             let is_old = |record: &KnownRecord| age.is_some_and(|age| record.timestamp.0 < now.saturating_sub(age));
             let expired_count = deleted.iter().rev().take_while(|(_, record)| is_old(record)).count();
-            // Size-based retention runs first. Time-based retention can then shrink the log below the size limit,
-            // possibly by deleting records that the model has not seen.
+            // A log that is now below its size limit may still have exceeded it. Size-based retention runs first, and
+            // time-based retention can then shrink the log further, possibly by deleting records that the model has not
+            // seen.
             let has_unseen = deleted.last().is_some_and(|(offset, _)| offset + 1 < start);
             let exceeded_size_limit =
                 |retention_bytes| expired_count > 0 || has_unseen || stats.bytes >= retention_bytes || may_have_shrunk;
@@ -166,7 +167,8 @@ impl World {
     }
 
     /// Saves the configs in effect when a partition is poisoned, that is, rejects writes after an I/O failure.
-    /// Reopening the partition completes an interrupted deletion even if the config has changed since.
+    /// `check_retention` needs these configs, because reopening the partition completes an interrupted deletion even if
+    /// the config has changed since.
     fn track_poisoning(&mut self, topic: &TopicDescription, index: u32) {
         let poison_cause = self.partition(&topic.name, topic.id, index).and_then(|partition| partition.poison_cause());
         let configs = self.model.configs(topic.id).to_vec();

@@ -133,8 +133,8 @@ impl World {
         if self.rng.one_in(2) {
             self.storage = self.storage.crash(self.rng.next_seed());
             self.model.on_power_loss();
-            self.stop_readers(true);
-            self.stop_groups(true);
+            self.stop_readers(/* lost power */ true);
+            self.stop_groups(/* lost power */ true);
         }
         self.open_log();
         for name in self.topic_names() {

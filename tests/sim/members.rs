@@ -29,10 +29,11 @@ pub(super) struct MemberActor {
     pub(super) last_poll_was_late: bool,
     /// Whether the consumer is open but has stopped polling regularly.
     pub(super) is_stalled: bool,
-    /// The most recent id in the group protocol (`Consumer::member_id`) observed after a poll.
+    /// The latest member id that `Consumer::member_id` returned after a poll. Unrelated to `id`.
     member_id: Option<String>,
     /// The run-wide sequence number of the poll that first observed `member_id`.
     joined_poll_seq: u64,
+    /// The run-wide sequence number of this member's latest poll.
     last_poll_seq: u64,
     pub(super) fenced: InstanceFenced,
     /// Commits with a greater commit id were made after the member was fenced.
@@ -84,6 +85,7 @@ pub(super) struct AssignedPartition {
     pub(super) may_be_truncated: bool,
     /// Whether a poll has returned records since the last seek or assignment.
     pub(super) consumed_since_seek: bool,
+    /// Whether a poll has returned records since the last commit, seek or assignment.
     pub(super) consumed_since_commit: bool,
 }
 
@@ -243,7 +245,8 @@ impl World {
         if member_id.is_some() && member_id == member.member_id {
             return;
         }
-        // A member that is outside the group or still joining does not know yet that its instance id is taken.
+        // From here on, the member has either just joined, or has no member id. In the second case, it may be joining,
+        // and so may fence the other members without knowing it yet.
         let (id, instance_id, has_joined) = (member.id, member.instance_id, member_id.is_some());
         if has_joined {
             (member.member_id, member.joined_poll_seq) = (member_id, poll_seq);
@@ -294,7 +297,7 @@ impl World {
 
     pub(super) fn close_member(&mut self, group_index: usize, member_index: usize) {
         self.check_member_positions(group_index, member_index);
-        let commit = self.begin_commit(group_index, member_index, true);
+        let commit = self.begin_commit(group_index, member_index, /* include unchanged */ true);
         let member = &mut self.groups[group_index].members[member_index];
         let consumer = member.consumer.take().unwrap();
         let result = consumer.close();

@@ -33,7 +33,8 @@ pub(super) struct Model {
     pub(super) wall_time: Timestamp,
     /// The id of the latest offset commit, across all groups.
     pub(super) last_commit_id: u64,
-    /// Per partition, the serial number below which records may have lost their transaction markers in a power loss.
+    /// Per partition, the next serial number at the latest power loss that may have dropped data. Records with a lower
+    /// serial number may have lost their transaction markers.
     pub(super) power_loss_serials: BTreeMap<PartitionId, u64>,
     /// The partition chosen for each topic, key and partition count.
     key_partitions: BTreeMap<(TopicId, String, u32), u32>,
@@ -59,12 +60,13 @@ pub(super) struct PartitionModel {
     /// The configs in effect when an I/O failure poisoned the partition. Reopening the partition may complete a
     /// deletion that began under these configs.
     pub(super) configs_when_poisoned: Vec<TopicConfig>,
-    /// The highest high watermark observed.
+    /// The largest high watermark observed.
     pub(super) high_watermark: u64,
-    /// The highest observed high watermark that must survive a power loss.
+    /// The largest observed high watermark that must survive a power loss.
     pub(super) durable_high_watermark: u64,
     /// The highest last stable offset observed.
     pub(super) last_stable_offset: u64,
+    /// The highest observed last stable offset that must survive a power loss.
     pub(super) durable_last_stable_offset: u64,
     /// In a compacted topic, every record below this offset is either in `records` or was removed by compaction.
     pub(super) scanned_up_to: u64,
@@ -317,8 +319,8 @@ impl Model {
         self.topic_by_id(id).is_some_and(TopicModel::syncs_before_ack)
     }
 
-    /// Records that the process exited after an fsync may have failed. `has_sync_failed_file` returns whether a
-    /// partition persisted that failure.
+    /// Records that the process exited after an fsync may have failed. `has_sync_failed_file(topic, index)` returns
+    /// whether that partition recorded such a failure on disk.
     pub(super) fn on_unclean_exit(&mut self, has_sync_failed_file: impl Fn(&str, u32) -> bool) {
         let synced: BTreeSet<_> =
             self.live_topic_ids().into_iter().filter(|topic| self.syncs_before_ack(*topic)).collect();

@@ -51,7 +51,7 @@ impl World {
                 if is_committed { CommitOutcome::Committed } else { CommitOutcome::Unknown },
             );
             // The commit may also include the initial positions of partitions assigned during this poll.
-            let new_commit = self.begin_commit(group_index, member_index, true);
+            let new_commit = self.begin_commit(group_index, member_index, /* include unchanged */ true);
             self.end_commit(group_index, &new_commit, CommitOutcome::Unknown);
             if deadline <= now {
                 // A failed poll may or may not have reached the auto-commit, so the next deadline is unknown.
@@ -219,8 +219,9 @@ impl World {
         }
     }
 
-    /// Checks a position that moved to `next` although the poll returned no records from the partition. Either the
-    /// consumer reset it to the log start offset, or it skipped only records that the member must not see.
+    /// Checks a position that moved to `next` although the poll returned no records from the partition. The consumer
+    /// must have either reset the position to the log start offset, or skipped only records that the member must not
+    /// see.
     pub(super) fn check_member_skip(&mut self, group_index: usize, member_index: usize, state: &FetchState, next: u64) {
         let (topic_partition, from) = (&state.topic_partition, state.position);
         let assigned = self.assigned_partition(group_index, member_index, topic_partition);

@@ -214,7 +214,8 @@ impl World {
         let actor = &self.producers[index];
         let mut current = actor.pending.iter().filter(|pending| pending.instance_number == actor.instance_number);
         let incomplete = current.find(|pending| pending.delivery.try_wait().is_none());
-        // If the fsync fails only because the disk is full, the delivery stays pending until a later fsync succeeds.
+        // A flush completes all deliveries, with one exception: if the fsync fails only because the disk is full, the
+        // delivery stays pending until a later fsync succeeds.
         let may_be_incomplete = result.is_err() && self.errors_allowed;
         assert!(
             incomplete.is_none() || may_be_incomplete,

@@ -244,7 +244,8 @@ impl World {
             }
             Err(error) => {
                 self.trace.log(format_args!("reader {index} fails to poll: {error}"));
-                // Positions in a deleted topic do not move, and its name may now refer to a new topic.
+                // Skip the check for a deleted topic. Its positions do not move, and its name may now refer to a new
+                // topic.
                 if !matches!(error, Error::UnknownTopic { .. }) {
                     self.check_reader_skips(index, &states, None);
                 }

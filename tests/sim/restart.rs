@@ -49,8 +49,8 @@ impl World {
         self.abandon_log(LogState::PowerLost);
         self.storage = next_storage;
         self.model.on_power_loss();
-        self.stop_readers(true);
-        self.stop_groups(true);
+        self.stop_readers(/* lost power */ true);
+        self.stop_groups(/* lost power */ true);
     }
 
     fn kill(&mut self) {
@@ -60,8 +60,8 @@ impl World {
         let next_storage = self.storage.kill();
         self.abandon_log(LogState::Closed);
         self.storage = next_storage;
-        self.stop_readers(false);
-        self.stop_groups(false);
+        self.stop_readers(/* lost power */ false);
+        self.stop_groups(/* lost power */ false);
         if self.errors_allowed {
             self.on_unclean_exit();
         }
@@ -87,7 +87,7 @@ impl World {
         self.stop_txn_producers(log_state);
     }
 
-    /// Closes the log. Returns whether that succeeded, in which case all records are durable.
+    /// Closes the log and returns whether that succeeded. After a successful close, all records are durable.
     pub(super) fn close_log(&mut self) -> bool {
         self.trace.count("closes");
         self.pins.clear();
@@ -99,14 +99,14 @@ impl World {
             self.stop_txn_producers(LogState::PowerLost);
             self.storage = self.storage.crash(self.rng.next_seed());
             self.model.on_power_loss();
-            self.stop_readers(true);
-            self.stop_groups(true);
+            self.stop_readers(/* lost power */ true);
+            self.stop_groups(/* lost power */ true);
             return false;
         }
         self.stop_producers(LogState::Closed);
         self.stop_txn_producers(LogState::Closed);
-        self.stop_readers(false);
-        self.stop_groups(false);
+        self.stop_readers(/* lost power */ false);
+        self.stop_groups(/* lost power */ false);
         match &result {
             Ok(()) => self.model.mark_durable(&self.model.live_topic_ids()),
             Err(error) => {
@@ -120,7 +120,8 @@ impl World {
     /// Opens the log, retrying after injected faults, and checks the recovered state.
     pub(super) fn open_log(&mut self) {
         let mut attempt = 0;
-        // A restart ends all injected faults, but the full disk of the final phase remains.
+        // A restart ends all injected faults. The exception is the final phase, which tests restarts on a full disk and
+        // therefore keeps the capacity limit.
         if self.trace.step <= self.plan.steps {
             self.storage.set_capacity(None);
         }
@@ -133,8 +134,8 @@ impl World {
                 self.trace.log("power loss during open");
                 self.storage = self.storage.crash(self.rng.next_seed());
                 self.model.on_power_loss();
-                self.stop_readers(true);
-                self.stop_groups(true);
+                self.stop_readers(/* lost power */ true);
+                self.stop_groups(/* lost power */ true);
             } else if log.is_some() {
                 break log;
             } else {
@@ -153,7 +154,8 @@ impl World {
         (0..self.groups.len()).for_each(|index| self.observe_group(index));
     }
 
-    /// May inject a fault into the next open, except after four attempts or in the final phase.
+    /// Sometimes injects a fault into the next attempt to open the log. Injects none after four failed attempts, or in
+    /// the final phase.
     fn inject_open_fault(&mut self, attempt: u64) {
         self.storage.clear_faults();
         (self.faults_active, self.errors_allowed) = (false, false);
@@ -195,7 +197,8 @@ impl World {
             }
             Err(error) => {
                 self.trace.log(format_args!("fails to open: {error}"));
-                // Recovery may have truncated corrupt data before the open failed.
+                // Recovery may have truncated corrupt group state before the open failed. The next open would then find
+                // no corruption to report, so count it as reported.
                 self.model.group_corruption_reported = true;
                 self.trace.count("failed opens");
                 self.assert_error_allowed(&error, "failed to open the log");

@@ -13,7 +13,8 @@ use super::world::World;
 pub(super) struct ActivePin {
     pub(super) partition_id: PartitionId,
     pub(super) pin: RetentionPin,
-    /// Whether a complete scan established which records existed when the pin was taken.
+    /// Whether the whole partition was read when the pin was taken. Only then can a later scan tell that a missing
+    /// record was removed while it was pinned.
     pub(super) was_scanned: bool,
 }
 
@@ -39,7 +40,9 @@ impl World {
 
     fn acquire_pin(&mut self, name: &str, partition_id: PartitionId, partition: &Partition) {
         if partition.poison_cause().is_some() {
-            return; // Reopening may complete a compaction that predates the pin.
+            // Take no pin, because reopening this partition may complete an earlier compaction, which would not
+            // respect the pin.
+            return;
         }
         let offset = Offset(self.rng.between(partition.log_start_offset().0, partition.log_end_offset().0));
         match partition.pin(offset) {

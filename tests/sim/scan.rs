@@ -251,7 +251,8 @@ impl World {
                 Entry::Marker { producer, epoch, is_commit } => {
                     let txn = open_txns.remove(&producer);
                     txn.map(|txn| {
-                        // A marker has the producer epoch of its transaction, or the next epoch.
+                        // A marker has the producer epoch of its transaction, or the next epoch. A marker with a higher
+                        // epoch belongs to a later transaction, so this one counts as aborted.
                         let epoch_matches = epoch.0 <= txn.epoch.0 + 1;
                         (txn, *offset, is_commit && epoch_matches)
                     })

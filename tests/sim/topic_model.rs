@@ -19,7 +19,7 @@ pub(super) struct TopicModel {
     pub(super) id: Option<TopicId>,
     /// Whether the topic may have been deleted or never created.
     pub(super) may_be_absent: bool,
-    /// Whether a topic with an unknown id may exist.
+    /// Whether the topic may have been created with an id that the model does not know yet.
     pub(super) may_be_new: bool,
     /// Every config that may be in effect.
     pub(super) configs: Vec<TopicConfig>,
@@ -97,6 +97,7 @@ impl TopicModel {
             assert!(self.may_be_absent || self.may_be_new && self.id.is_none(), "topic {name} is missing: {self:?}");
             return;
         };
+        // `imported` means that the log found partition directories without metadata, and created a topic for them.
         assert!(!description.imported, "{name} was imported from a directory that should have been deleted");
         assert!(self.id.is_some() || self.may_be_new, "{name} exists with id {} after it was deleted", description.id);
         self.mark_created(name, description.id);

@@ -61,7 +61,8 @@ impl Counters {
     }
 
     /// Asserts that every event expected for this many seeds occurred, so that the simulation cannot pass vacuously.
-    /// Each list in `required` comes with the number of seeds that must cover it.
+    /// Each entry of `required` is a minimum number of seeds, and the events that must occur if that many seeds have
+    /// run.
     pub(crate) fn assert_coverage(&self, seeds: u64, required: &[(u64, &[&str])]) {
         let required = required.iter().filter(|(min_seeds, _)| seeds >= *min_seeds);
         for event in required.flat_map(|(_, events)| *events) {

@@ -56,7 +56,7 @@ pub(super) enum Fenced {
 }
 
 const TRANSACTIONAL_IDS: [&str; 3] = ["billing", "shipping", "audit"];
-/// Higher than the id of any non-transactional producer actor.
+/// The `actor_id` of the first transactional actor. It is higher than the id of any non-transactional producer actor.
 const FIRST_ACTOR_ID: usize = 100;
 const MAX_INSTANCES: usize = 3;
 
@@ -162,7 +162,8 @@ impl World {
         }
     }
 
-    /// Records that the instance was fenced, or may have been if `is_certain` is false.
+    /// Records that a newer instance tried to open. This instance is then fenced if `is_certain` is `true`, and
+    /// possibly fenced otherwise.
     fn mark_fenced(&mut self, actor_index: usize, instance_index: usize, is_certain: bool) {
         let instance = &mut self.txn_producers[actor_index].instances[instance_index];
         instance.fenced = if is_certain { Fenced::Yes } else { instance.fenced.escalate(Fenced::Maybe) };
@@ -353,7 +354,8 @@ impl World {
                         assert!(may_have_timed_out, "{error}: {transaction:?}");
                         self.trace.count("transactions timed out");
                     }
-                    // The coordinator has reloaded and no longer knows the reason for the abort.
+                    // A coordinator that has reloaded no longer knows the reason for an abort, so this error can stand
+                    // for a timeout or for fencing.
                     error @ Error::TransactionAborted => {
                         assert!(may_have_timed_out || fenced != Fenced::No, "{error}: {transaction:?}");
                     }

@@ -1,4 +1,5 @@
 //! Keeps a transaction open across simulation steps without a thread.
+//!
 //! A `Transaction` borrows its producer, so a struct cannot hold both. They are local variables of a future instead.
 //! [`TxnDriver::call`] passes in one request and polls the future once to get the response. Dropping the driver drops
 //! the transaction, then the producer.

@@ -39,7 +39,8 @@ pub(super) struct TransactionModel {
     pub(super) has_failed: bool,
     started_at: MonotonicTime,
     timeout: Duration,
-    /// Whether another producer tried to take the transactional id. Even a failed attempt may fence this one.
+    /// Whether another producer tried to take the transactional id. Even a failed attempt may fence this transaction's
+    /// producer.
     pub(super) may_be_fenced: bool,
     /// The log start offset of each partition when the commit was requested.
     pub(super) log_start_offsets: BTreeMap<PartitionId, u64>,

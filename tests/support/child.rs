@@ -1,15 +1,17 @@
 //! Runs a test in a child process by re-executing the test binary.
 //!
-//! A new process briefly shares the descriptors of all running tests. That cannot keep their directories locked,
-//! because `FileStorage` unlocks explicitly instead of relying on the last descriptor being closed.
+//! A new process briefly shares the open file descriptors of all running tests, including those of their lock files.
+//! This does not keep the tests' directories locked, because `FileStorage` unlocks explicitly instead of relying on the
+//! last descriptor being closed.
 
 use std::ffi::OsStr;
 use std::io::Read as _;
 use std::process::{Child, Command, Stdio};
 
+/// The environment variable that marks a process as a child and holds the parent's input.
 const INPUT_ENV: &str = "TAFFRAIL_TEST_CHILD_INPUT";
-/// The line that a child prints when it enters the test. The exit status is not enough, because the harness also
-/// reports success if its filter matches nothing.
+/// The line that a child prints when it enters the test. The exit status does not prove that the test ran, because the
+/// test harness also reports success if its filter matches nothing.
 const STARTED: &str = "child started\n";
 
 /// Runs the body of the current test in a process of its own. Use it to measure or change process-wide state.

@@ -1,7 +1,8 @@
 //! Runs a client test twice: on a standalone log, and in a cluster that drops, delays, duplicates and reorders frames.
 //!
 //! A test is a function that takes a [`Mode`] and is listed in [`local_and_remote`]. It polls and advances time through
-//! a [`ClientFixture`], which expects local results at once and gives remote ones time to arrive.
+//! a [`ClientFixture`]. On a standalone log, the fixture expects results at once. In a cluster, it gives them time to
+//! arrive.
 //!
 //! `TAFFRAIL_NETWORK_SEEDS=20` runs each remote test with that many seeds. `TAFFRAIL_SEED` runs a single one.
 
@@ -44,8 +45,8 @@ const CLIENT_NODE: u32 = 4;
 /// The nodes' session timeout and maximum replica lag. It is long so that nodes stay active and in sync when a test
 /// skips time.
 const NODE_TIMEOUT: Duration = Duration::from_secs(10 * 86_400);
-/// A long fetch wait makes idle time cheap to simulate. It also exceeds the [`WAIT_PHASES`], so a test fails if new
-/// records do not wake a waiting fetch.
+/// How long a leader holds a fetch while there are no new records. A long wait makes idle time cheap to simulate. This
+/// wait also exceeds the [`WAIT_PHASES`], so a test fails if new records do not wake a waiting fetch.
 const MAX_FETCH_WAIT: Duration = Duration::from_secs(10);
 /// The longest time for which [`ClientFixture::advance`] runs the nodes, and the poll interval of
 /// [`ClientFixture::poll_for`].
@@ -158,7 +159,8 @@ impl ClientFixture {
         }
     }
 
-    /// Waits for the sessions of crashed group members to time out. A standalone log removes them when it opens.
+    /// Waits for the sessions of crashed group members to time out. Does nothing in a standalone log, which removes
+    /// such members when it opens.
     pub(crate) fn expire_crashed_members(&self) {
         if self.is_remote() {
             // A coordinator does not count a clock jump against a session, so let the time pass in small steps.

@@ -61,7 +61,7 @@ impl TestClusterBuilder {
         Self { customize: Box::new(customize), ..self }
     }
 
-    /// Starts all nodes, and runs until each of them sees all as active.
+    /// Starts all nodes, and runs until every node sees all nodes as active.
     pub fn start(self) -> TestCluster {
         let world = World {
             clock: Arc::new(ManualClock::at(Timestamp(1_700_000_000_000))),
@@ -223,7 +223,8 @@ impl TestCluster {
         lock(&self.disks).entry(id).or_insert_with(|| MemoryStorage::new(self.random())).clone()
     }
 
-    /// Stops running a node, except during blocking calls on it. Its incoming frames are queued.
+    /// Stops running a node until it is resumed, and queues its incoming frames. As an exception, the node still runs
+    /// while the test makes a blocking call on it.
     pub fn pause(&self, id: u32) {
         lock(&self.world.running).get_mut(&id).unwrap().is_paused = true;
     }
@@ -258,7 +259,8 @@ impl TestCluster {
         self.terminate(id, backup);
     }
 
-    /// Starts a node, which may be new, and kills it first if it is running. Does not wait for it to register.
+    /// Starts a node, killing it first if it is running. An unknown `id` adds a new node. Does not wait for the node to
+    /// register.
     #[track_caller]
     pub fn restart(&self, id: u32) {
         self.try_restart(id, self.config().clone()).unwrap();

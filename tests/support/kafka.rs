@@ -18,8 +18,8 @@ fn expected() -> Value {
     serde_json::from_str(&text).unwrap()
 }
 
-/// Copies the fixture partition into `to` and returns its path. If `with_broker_files` is set, also copies the files in its
-/// parent log directory.
+/// Copies the fixture partition into `to` and returns its path. If `with_broker_files` is set, also copies the broker's
+/// own files, such as checkpoints, from the log directory that contains the partition.
 pub(crate) fn copy_fixture(to: &Path, with_broker_files: bool) -> PathBuf {
     let partition = to.join("orders-0");
     fs::create_dir(&partition).unwrap();

@@ -20,9 +20,9 @@ pub struct Oracle {
     pub acknowledged: BTreeMap<u64, Vec<u8>>,
     /// The values of the records that a reader fetched below the high watermark, by offset.
     pub observed: BTreeMap<u64, Vec<u8>>,
-    /// The highest log start offset ever requested.
+    /// The upper bound for the recovered log start offset: the highest value ever requested.
     pub max_log_start: u64,
-    /// The log start offset after the last completed deletion.
+    /// The lower bound for the recovered log start offset: its value after the last completed deletion.
     pub min_log_start: u64,
     /// A counter that gives each record a unique value.
     next_value: u64,

@@ -37,9 +37,9 @@ impl Pipeline {
     /// an aborted transaction.
     pub(crate) fn step(&mut self) {
         if self.count.is_multiple_of(4) {
-            self.write("aborted", false);
+            self.write("aborted", /* commit */ false);
         }
-        self.write(&self.count.to_string(), true);
+        self.write(&self.count.to_string(), /* commit */ true);
         self.count += 1;
 
         let records = self.input.poll(Duration::ZERO).unwrap();

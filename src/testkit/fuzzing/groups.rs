@@ -16,15 +16,16 @@ use crate::record::control::TransactionResult;
 use crate::state_machine::{CoordinatorShard, EventContext, ProducerIdentity, StateMachine};
 use crate::types::{Offset, ProducerEpoch, ProducerId, Timestamp, TopicId};
 
-/// Every partition of this topic must eventually be assigned.
+/// The topic that each newly joining member subscribes to, so all of its partitions must eventually be assigned.
 const ORDERS: TopicId = TopicId(*b"orders\0\0\0\0\0\0\0\0\0\0");
+/// A second topic, which only replayed members can subscribe to.
 const BILLS: TopicId = TopicId(*b"bills\0\0\0\0\0\0\0\0\0\0\0");
 /// Convergence is not checked above this group epoch, because the epoch could reach its maximum first.
 const MAX_CHECKED_EPOCH: u32 = i32::MAX.unsigned_abs() - 100;
 
 /// Parses `bytes` as group coordinator records, each prefixed with its key and value lengths. The top bit of the key
-/// length marks a transactional record, and an empty key ends the transaction: a commit if the value length is even,
-/// and otherwise an abort.
+/// length marks a transactional record, and an empty key ends the transaction. The transaction commits if the value
+/// length is even, and aborts otherwise.
 ///
 /// Checks that accepted records decode to the same event after being encoded again, and that a coordinator loaded from
 /// them keeps working. Once the replayed members resume heartbeats and stale sessions expire, each partition must have
@@ -52,6 +53,7 @@ pub fn group_state(mut bytes: &[u8]) {
     harness.check_convergence();
 }
 
+/// The producer of all transactional records.
 const PRODUCER: ProducerIdentity = ProducerIdentity { id: ProducerId(7), epoch: ProducerEpoch(0) };
 
 struct Harness {
@@ -133,6 +135,7 @@ impl Harness {
         }
     }
 
+    /// Checks that each group reaches a stable assignment, and can be deleted after its members have left.
     fn check_convergence(&mut self) {
         let groups = self.list_groups();
         let mut clients: Vec<_> = groups.iter().flat_map(|group| self.resumable_members(group)).collect();

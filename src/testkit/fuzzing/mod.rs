@@ -47,7 +47,7 @@ pub fn producer_snapshot(bytes: &[u8]) {
 }
 
 /// Parses `bytes` as a metadata log record, a controller event, a controller snapshot and a sequence of length-prefixed
-/// records. Records and snapshots are also tried with a valid checksum added.
+/// records. Random bytes rarely have a valid checksum, so records and snapshots are also parsed with one added.
 pub fn cluster_metadata(bytes: &[u8]) {
     let checksummed = with_checksum(bytes);
     for record in [bytes, &checksummed] {

@@ -71,6 +71,7 @@ fn fix_checksums(bytes: &mut [u8]) {
     }
 }
 
+/// Reads the segment from its start, skipping corrupt ranges, and checks the returned batches.
 fn check_reads(reader: &SegmentReader, bounds: &ReadBounds<'_>) {
     let mut next = Offset(0);
     for _ in 0..1000 {

@@ -13,8 +13,8 @@ const CHECKSUM_BYTES: usize = 4;
 
 #[derive(Default)]
 pub(super) struct History {
-    /// Whether the simulation delivers forged messages. This disables the checks, because consensus does not tolerate
-    /// messages that are well-formed but false.
+    /// Whether the simulation delivers forged messages. If so, the checks are disabled, because consensus does not
+    /// tolerate messages that are well-formed but false.
     pub(super) has_forged_messages: bool,
     /// The state of the simulated state machine: the concatenated checksums of all committed entries. A snapshot is a
     /// prefix of this state.
@@ -23,7 +23,9 @@ pub(super) struct History {
     proposals: BTreeMap<EntryId, Entry>,
     /// The committed voter sets, by index.
     voter_sets: BTreeMap<Offset, VoterSet>,
+    /// The voter sets that any node has written, whether or not they are committed.
     written_voter_sets: BTreeMap<EntryId, VoterSet>,
+    /// The durable entries, as (entry, node that synced it).
     synced_entries: BTreeSet<(EntryId, ReplicaKey)>,
     /// The durable votes, as (epoch, candidate, voter).
     synced_votes: BTreeSet<(LeaderEpoch, NodeId, ReplicaKey)>,
@@ -75,6 +77,7 @@ impl History {
         self.voter_sets.extend(entry.voter_set.clone().map(|voter_set| (entry.index, voter_set)));
     }
 
+    /// Checks an entry that a node reports as committed, and records it if no node has reported it before.
     pub(super) fn check_commit(&mut self, entry: &Entry, log: &RaftLog) -> Result<(), String> {
         if entry.index == self.end() {
             let is_synced = has_majority(log, entry.index, &|voter| self.synced_entries.contains(&(entry.id(), voter)));

@@ -40,6 +40,7 @@ impl Disk {
     }
 }
 
+/// A running node: the quorum under test, its disk, and the state needed to check its outputs.
 pub(super) struct Host {
     pub(super) quorum: Box<dyn MetadataQuorum>,
     pub(super) disk: Disk,
@@ -95,7 +96,7 @@ impl Host {
         }
     }
 
-    /// Takes a snapshot of the committed entries, except for the last `retained`.
+    /// Takes a snapshot that covers all committed entries except the last `retained` entries.
     pub(super) fn take_snapshot(&mut self, retained: u64, history: &mut History) -> Result<(), String> {
         let index = self.next_commit.0.checked_sub(retained + 1);
         let Some(id) = index.and_then(|index| self.log.entry(Offset(index))).map(Entry::id) else { return Ok(()) };

@@ -21,11 +21,12 @@ use crate::random::Random;
 use crate::types::{LeaderEpoch, NodeId, Offset};
 
 const NODES: usize = 5;
-/// A tenth of the election timeout.
+/// The virtual time that passes in one step: a tenth of the election timeout.
 const STEP: Duration = Duration::from_millis(10);
 const STEPS_WITH_FAULTS: usize = 800;
 /// Without faults, the quorum must make progress within this many steps.
 const MAX_RECOVERY_STEPS: usize = 1000;
+/// The number of sent messages that are kept as templates for forged messages.
 const MAX_RECENT_MESSAGES: usize = 32;
 
 /// Checks that a quorum with several voters satisfies the [`MetadataQuorum`](crate::quorum::MetadataQuorum) contract.
@@ -89,8 +90,9 @@ struct Simulation<'a> {
     down_until: [usize; NODES],
     /// Each packet with the step at which it arrives.
     in_flight: Vec<(usize, Packet)>,
+    /// The latest packets sent, newest first. `forge` alters copies of them.
     recent: VecDeque<Packet>,
-    /// The senders and recipients whose messages are dropped.
+    /// The links that drop all messages, as (sender, recipient).
     cut_links: BTreeSet<(usize, usize)>,
     /// The probability, in percent, of each message fault (loss, duplication or delay) and of a slow sync.
     fault_percent: usize,
@@ -123,7 +125,7 @@ impl<'a> Simulation<'a> {
     fn start(&mut self) -> Result<(), String> {
         let former_single_node = self.initial_voters.get(below(&mut self.random, 2 * NODES)).copied();
         for node_id in (0..).map(NodeId).take(NODES) {
-            let mut disk = self.new_disk(node_id, true);
+            let mut disk = self.new_disk(node_id, /* may format */ true);
             if former_single_node == Some(node_id) {
                 let epoch = LeaderEpoch(3);
                 disk.append(&RaftRecord::HardState(HardState { epoch, vote: Some(node_id), quorum_id: None }));
@@ -257,7 +259,7 @@ impl<'a> Simulation<'a> {
             }
             133..135 => self.wipe(node)?,
             135..138 => self.send_garbage(node)?,
-            // Restarts during an election reveal votes that were not stored.
+            // Restart nodes more often during an election, to detect a quorum that does not store its vote.
             138..158 if leaders.is_empty() => self.restart(node, 0)?,
             _ => {}
         }
@@ -312,7 +314,8 @@ impl<'a> Simulation<'a> {
         {
             return Ok(());
         }
-        // Never format the last initial voter again, because reformatting all of them would create a second quorum.
+        // Never reformat the initial voter with the highest id. If all initial voters were reformatted, they would form
+        // a second quorum.
         let (node_id, may_format) = (self.hosts[node].disk.key.node_id, node + 1 < self.initial_voters.len());
         self.hosts[node].check_running()?;
         self.hosts[node] = Host::start(self.new_disk(node_id, may_format), self.factory, self.random.below(u64::MAX))?;
@@ -333,6 +336,8 @@ impl<'a> Simulation<'a> {
         })
     }
 
+    /// Delivers an altered copy of the recent message that `choice` selects. `edits` holds two (position, value) pairs,
+    /// and `operation` selects how each pair changes the message.
     fn forge(&mut self, [choice, operation, edits @ ..]: [u8; 6]) -> Result<(), String> {
         let Some(packet) = self.recent.get(usize::from(choice) % MAX_RECENT_MESSAGES) else { return Ok(()) };
         let mut message = packet.message.to_vec();

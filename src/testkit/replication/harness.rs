@@ -13,19 +13,21 @@ use crate::types::{LeaderEpoch, NodeId, Offset};
 
 pub(super) type Factory<'a> = &'a dyn Fn(&ReplicationContext) -> Box<dyn Replication>;
 
+/// How long a follower may lag before it leaves the ISR (Kafka: `replica.lag.time.max.ms`).
 pub(super) const MAX_LAG: Duration = Duration::from_secs(30);
 const MAX_FETCH_RECORDS: u64 = 3;
 /// Without faults, the replicas must converge within this many rounds of one second.
 const MAX_ROUNDS: u32 = 300;
 
-/// An event at the node with the given index, or at the controller. A step that does not apply has no effect.
+/// An event at a node or at the controller. The `usize` field is the index of the node, unless stated otherwise. A step
+/// that does not apply, such as an append at a follower, has no effect.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Step {
     Append(usize),
     Flush(usize),
     /// A leader deletes its committed records.
     DeleteRecords(usize),
-    /// A follower's fetch reaches its leader. If the response to its previous fetch was not delivered, it is lost.
+    /// A follower's fetch reaches its leader. Any undelivered response to the follower's previous fetch is lost.
     SendFetch(usize),
     DeliverResponse(usize),
     /// A follower fetches, handles the response, flushes, and fetches again.
@@ -38,7 +40,8 @@ pub(super) enum Step {
     /// A leader receives fetches with impossible positions.
     InvalidFetches(usize),
     Elect,
-    /// The controller handles the ISR change at this index among those it has not handled yet.
+    /// The controller handles an ISR change. The field is an index into the changes that are still unhandled, oldest
+    /// first.
     AlterPartition(usize),
     /// The leader learns the outcome of its oldest ISR change that the controller has handled.
     DeliverOutcome,
@@ -66,8 +69,10 @@ struct Replica {
     /// This node's copy of the controller's state, which may be stale.
     controller: ModelController,
     deadline: Option<MonotonicTime>,
-    /// The fetch cached in the leader's fetch session. An identical fetch is not passed to the protocol again.
+    /// This follower's latest served fetch, as cached in the leader's fetch session. An identical fetch is not passed
+    /// to the protocol again.
     session: Option<Fetch>,
+    /// The leader's response to this follower's latest fetch, until it is delivered.
     response: Option<Response>,
 }
 
@@ -98,6 +103,7 @@ struct Response {
     is_prefix: bool,
 }
 
+/// An ISR change that a leader has requested. `outcome` is set once the controller has handled it.
 struct Proposal {
     change: IsrChange,
     outcome: Option<IsrOutcome>,
@@ -268,7 +274,7 @@ impl<'a> Harness<'a> {
         }
     }
 
-    /// Reports an outcome to the leader, for the oldest awaited proposal for which `outcome` returns one.
+    /// Finds the oldest awaited proposal for which `outcome` returns `Some`, and reports that outcome to the leader.
     fn report_outcome(&mut self, outcome: fn(&Proposal) -> Option<IsrOutcome>) {
         let mut awaited = self.proposals.iter_mut().filter(|proposal| proposal.is_awaited);
         let Some((outcome, proposal)) = awaited.find_map(|proposal| Some((outcome(proposal)?, proposal))) else {

@@ -29,6 +29,7 @@ impl ModelController {
         PartitionMetadata { state: &self.state, min_insync_replicas: self.min_isr, active_nodes: &self.active_nodes }
     }
 
+    /// Returns the replicas that may become the leader: the ISR and the eligible leader replicas (ELR).
     pub(super) fn electable(&self) -> impl Iterator<Item = NodeId> {
         self.state.isr.iter().chain(&self.state.eligible_leaders).copied()
     }
