@@ -219,6 +219,12 @@ impl LogDir {
         Ok(())
     }
 
+    /// Returns `true` if a partition directory has no files, except perhaps a temporary `partition.metadata`.
+    pub(super) fn is_unused_partition(&self, name: &TopicPartition) -> bool {
+        let is_temporary = |entry: &DirEntry| entry.name.strip_suffix(".tmp") == Some(partition_metadata::NAME);
+        self.storage.list(&self.path(&name.to_string())).is_ok_and(|entries| entries.iter().all(is_temporary))
+    }
+
     /// Reads the topic id from a partition's `partition.metadata`, if there is a valid one.
     pub(super) fn read_topic_id(&self, name: &TopicPartition) -> Result<Option<TopicId>> {
         let path = self.path(&name.to_string()).join(partition_metadata::NAME);

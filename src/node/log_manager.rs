@@ -242,8 +242,16 @@ impl LogManager {
                     self.checkpoints.remove(&name);
                     strays.push((name, id));
                 }
+                // The replica was moved away after an attempt to create it had failed.
+                Ok(None)
+                    if let Some(topic) = image.topic(&name.topic)
+                        && is_stray(topic.id, &name)
+                        && self.log_dir.is_unused_partition(&name) =>
+                {
+                    strays.push((name, topic.id));
+                }
                 Err(error @ Error::Io { .. }) => result = Err(error),
-                // A directory without a valid topic id may hold anything, so it is never deleted.
+                // Any other directory without a valid topic id may hold anything, so it is never deleted.
                 _ => {}
             }
         }

@@ -121,6 +121,18 @@ fn replica_moved_away_and_back_while_its_node_is_unreachable_starts_empty() {
 }
 
 #[test]
+fn directory_whose_creation_was_interrupted_is_deleted_after_a_move() {
+    let cluster = cluster_with_records(3, 2);
+    cluster.kill(3);
+    let (storage, directory) = (cluster.storage(3), Path::new(DIRECTORY).join("t-0"));
+    storage.create_directory(&directory).unwrap();
+    storage.set_contents(directory.join("partition.metadata.tmp"), b"").unwrap();
+    cluster.restart(3);
+    cluster.run_for(MINUTE);
+    assert!(!cluster.storage(3).paths().iter().any(|path| path.starts_with(&directory)));
+}
+
+#[test]
 fn sole_replica_survives_a_power_loss_right_after_its_move() {
     let cluster = cluster_with_records(2, 1);
     cluster.log(0).reassign(&plan(&[2])).unwrap();
