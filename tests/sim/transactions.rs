@@ -510,9 +510,9 @@ impl World {
     /// Checks that a new instance of each transactional id can commit a transaction that spans all partitions.
     pub(super) fn commit_to_all_partitions(&mut self) {
         for actor_index in 0..self.txn_producers.len() {
+            self.txn_producers[actor_index].buffer_memory = 32 << 20;
             assert!(self.open_instance(actor_index), "failed to open transactional producer");
             let instance_index = self.txn_producers[actor_index].instances.len() - 1;
-            self.txn_producers[actor_index].buffer_memory = 32 << 20;
             assert!(self.begin_txn(actor_index, instance_index), "failed to begin transaction");
             for name in self.topic_names() {
                 let topic = self.observe_topic(name).unwrap();
