@@ -14,7 +14,7 @@ use crate::{metrics, trace};
 
 /// The response to corruption in durable data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Handling {
+pub(super) enum CorruptionHandling {
     /// Opening fails. In this mode, the partition writes neither the manifest nor the findings file.
     Fail,
     /// The node restores the data from another replica.
@@ -27,7 +27,7 @@ pub(super) enum Handling {
 /// lock is never held during I/O.
 #[derive(Debug)]
 pub(super) struct CorruptionTracker {
-    handling: Handling,
+    handling: CorruptionHandling,
     topic: String,
     /// `None` if there is nothing to track, which keeps healthy partitions small.
     state: Mutex<Option<Box<CorruptionState>>>,
@@ -47,12 +47,12 @@ pub(super) struct CorruptionState {
 }
 
 impl CorruptionTracker {
-    pub(super) fn new(handling: Handling, topic: &str) -> Self {
+    pub(super) fn new(handling: CorruptionHandling, topic: &str) -> Self {
         let (needs_repair, rejects_clients) = Default::default();
         Self { handling, topic: topic.to_owned(), state: Mutex::new(None), needs_repair, rejects_clients }
     }
 
-    pub(super) const fn handling(&self) -> Handling {
+    pub(super) const fn handling(&self) -> CorruptionHandling {
         self.handling
     }
 
@@ -82,9 +82,9 @@ impl CorruptionTracker {
             |range: &CorruptRange| range.segment().is_some_and(|base| unrepairable.contains_key(&base));
         let is_corrupt = ranges.iter().any(|range| range.was_durable);
         let rejects_clients = match self.handling {
-            Handling::Fail => false,
-            Handling::Repair => replay_from.is_some() && !(is_corrupt && ranges.iter().all(is_unrepairable)),
-            Handling::Report(policy) => is_corrupt && policy == CorruptionPolicy::Offline,
+            CorruptionHandling::Fail => false,
+            CorruptionHandling::Repair => replay_from.is_some() && !(is_corrupt && ranges.iter().all(is_unrepairable)),
+            CorruptionHandling::Report(policy) => is_corrupt && policy == CorruptionPolicy::Offline,
         };
         self.needs_repair.store(is_corrupt || replay_from.is_some(), Ordering::Release);
         self.rejects_clients.store(rejects_clients, Ordering::Release);
@@ -105,7 +105,7 @@ impl CorruptionTracker {
     /// Returns the range to restore, if this is a replica and a copy from another replica can resolve `error`.
     pub(super) fn repairable_range(&self, error: &Error) -> Option<CorruptRange> {
         let (path, position, offsets, reason) = match error {
-            _ if self.handling != Handling::Repair => return None,
+            _ if self.handling != CorruptionHandling::Repair => return None,
             // The checksum is valid, so every replica has the same bad records and copying would not help.
             Error::Corrupt { reason: Corruption::Record { .. } | Corruption::Compression { .. }, .. } => return None,
             Error::Corrupt { path, position, offsets, reason } => (path, *position, Some(offsets), reason.clone()),
@@ -131,7 +131,7 @@ impl CorruptionTracker {
         self.with_state(|CorruptionState { findings, .. }| {
             let first =
                 findings.ranges.iter().filter(|range| range.was_durable).filter_map(CorruptRange::segment).min();
-            if let Some(base) = first.filter(|_| self.handling == Handling::Repair) {
+            if let Some(base) = first.filter(|_| self.handling == CorruptionHandling::Repair) {
                 findings.require_replay(base);
             }
         });

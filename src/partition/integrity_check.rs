@@ -4,7 +4,7 @@
 
 use std::ops::Range;
 
-use super::corruption_tracker::{CorruptionState, Handling};
+use super::corruption_tracker::{CorruptionHandling, CorruptionState};
 use super::manifest::Manifest;
 use super::partition_dir::{CheckpointedOffsets, PartitionDir};
 use super::recovery_report::CorruptRange;
@@ -49,7 +49,7 @@ impl<'a> IntegrityCheck<'a> {
         let unsynced_writes_survived =
             !is_reopen && manifest.is_from_current_boot(&*dir.storage) && !dir.has_failed_sync();
         let active_base = manifest.active_base_offset().filter(|_| unsynced_writes_survived);
-        let is_replica = dir.corruption.handling() == Handling::Repair;
+        let is_replica = dir.corruption.handling() == CorruptionHandling::Repair;
         let committed = checkpoints.high_watermark.filter(|_| unsynced_writes_survived && is_replica);
         let known_ends = [checkpoints.recovery_point, active_base, committed];
         let durable_end = known_ends.into_iter().flatten().fold(manifest.synced_offset, Offset::max);
@@ -114,7 +114,7 @@ impl<'a> IntegrityCheck<'a> {
         let Some(segment) = state.segments.last() else { return Ok(()) };
         let (position, reason) = state.corrupt_tail.take().unwrap_or((segment.size(), Corruption::Missing));
         // The end of a replica's log may not have been committed, so the node decides whether to restore it.
-        let was_durable = self.dir.corruption.handling() != Handling::Repair;
+        let was_durable = self.dir.corruption.handling() != CorruptionHandling::Repair;
         self.dir.corruption.with_state(|known| known.findings.ranges.retain(|range| range.offsets.start < lost.start));
         self.dir.corruption.add(&CorruptRange {
             path: segment.reader().path(),
@@ -134,7 +134,7 @@ impl<'a> IntegrityCheck<'a> {
         tracker.with_state(|CorruptionState { findings, .. }| {
             findings.replay_from = None;
             findings.ranges.retain(|range| range.offsets.start < state.end || range.segment() < active_base);
-            if matches!(tracker.handling(), Handling::Report(_)) {
+            if matches!(tracker.handling(), CorruptionHandling::Report(_)) {
                 let saved_tail = report.truncated_tail.clone().filter(|tail| tail.saved_to.is_some());
                 findings.truncated_tail = saved_tail.or(findings.truncated_tail.take());
                 findings.restarted_at = report.restarted_at.or(findings.restarted_at);

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use super::corruption_tracker::Handling;
+use super::corruption_tracker::CorruptionHandling;
 use super::findings::{FINDINGS_FILE, Findings};
 use super::manifest::ManifestWriter;
 use super::open::{LogContext, PartitionBuilder};
@@ -31,9 +31,12 @@ pub(crate) fn repair_partition(
 ) -> Result<()> {
     let (path, policy) = (&verified.path, CorruptionPolicy::Offline);
     let dir = match &log {
-        Some(log) => {
-            PartitionDir::open_in_log(Arc::clone(storage), path, Arc::clone(&log.checkpoints), Handling::Report(policy))
-        }
+        Some(log) => PartitionDir::open_in_log(
+            Arc::clone(storage),
+            path,
+            Arc::clone(&log.checkpoints),
+            CorruptionHandling::Report(policy),
+        ),
         None => PartitionDir::open_standalone(Arc::clone(storage), path, policy),
     }?;
     prepare_recovery(&dir, verified)?;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::corruption_tracker::Handling;
+use super::corruption_tracker::CorruptionHandling;
 use super::flush_state::FlushListener;
 use super::handles::Handles;
 use super::health::Status;
@@ -168,9 +168,9 @@ impl PartitionBuilder {
             None => (PartitionDir::open_standalone(storage, &self.directory, self.corruption_policy)?, None),
             Some(log) => {
                 let handling = match (log.fail_on_corruption, replicated) {
-                    (true, _) => Handling::Fail,
-                    (false, true) => Handling::Repair,
-                    (false, false) => Handling::Report(self.corruption_policy),
+                    (true, _) => CorruptionHandling::Fail,
+                    (false, true) => CorruptionHandling::Repair,
+                    (false, false) => CorruptionHandling::Report(self.corruption_policy),
                 };
                 let dir = PartitionDir::open_in_log(storage, &self.directory, log.checkpoints, handling)?;
                 dir.ensure_topic_id(log.topic_id)?;

@@ -61,7 +61,7 @@ use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::corruption_tracker::{CorruptionTracker, Handling};
+use super::corruption_tracker::{CorruptionHandling, CorruptionTracker};
 use super::findings::{FINDINGS_FILE, Findings};
 use super::manifest::ManifestWriter;
 use super::offset_checkpoints::{CheckpointKind, OffsetCheckpoints};
@@ -167,7 +167,7 @@ pub(super) struct PartitionDir {
     /// It starts at one, so that the first swap looks for leftovers.
     pub(super) cleaned_segments: AtomicUsize,
     pub(super) corruption: CorruptionTracker,
-    /// Maintains `segments.taffrail`. `None` under `Handling::Fail`, which does not use that file.
+    /// Maintains `segments.taffrail`. `None` under `CorruptionHandling::Fail`, which does not use that file.
     pub(super) manifest: Option<ManifestWriter>,
 }
 
@@ -214,7 +214,7 @@ impl PartitionDir {
         }
         let store = CheckpointStore::Standalone(Mutex::new(locks));
         Ok(Self {
-            corruption: CorruptionTracker::new(Handling::Report(policy), &name.topic),
+            corruption: CorruptionTracker::new(CorruptionHandling::Report(policy), &name.topic),
             manifest: Some(ManifestWriter::new(&storage, directory)),
             storage,
             path: directory.to_owned(),
@@ -235,7 +235,7 @@ impl PartitionDir {
         storage: Arc<dyn Storage>,
         directory: &Path,
         checkpoints: Arc<OffsetCheckpoints>,
-        handling: Handling,
+        handling: CorruptionHandling,
     ) -> Result<Self> {
         let file_name = directory.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let name = TopicPartition::from_directory_name(file_name)?;
@@ -252,7 +252,7 @@ impl PartitionDir {
         let store = CheckpointStore::Log { checkpoints };
         Ok(Self {
             corruption: CorruptionTracker::new(handling, &name.topic),
-            manifest: (handling != Handling::Fail).then(|| ManifestWriter::new(&storage, directory)),
+            manifest: (handling != CorruptionHandling::Fail).then(|| ManifestWriter::new(&storage, directory)),
             storage,
             path: directory.to_owned(),
             name,
@@ -272,7 +272,7 @@ impl PartitionDir {
 
     /// Returns whether recovery must fail, rather than truncate, on corruption that a torn write cannot explain.
     pub(super) fn fails_on_corruption(&self) -> bool {
-        self.corruption.handling() == Handling::Fail
+        self.corruption.handling() == CorruptionHandling::Fail
     }
 
     /// Fails if the partition rejects clients because of corruption.
@@ -284,7 +284,7 @@ impl PartitionDir {
     #[cold]
     fn offline_error(&self) -> Option<Error> {
         let partition = self.name.clone();
-        if self.corruption.handling() == Handling::Repair {
+        if self.corruption.handling() == CorruptionHandling::Repair {
             return Some(Error::ReplicaUnderRepair { partition });
         }
         let cause = self.corruption.findings().ranges.iter().find(|range| range.was_durable)?.to_error();
@@ -610,7 +610,7 @@ impl PartitionDir {
         let found = match self.read_topic_id() {
             // A replica does not restore a corrupt id, because its directory may be left over from a deleted topic with
             // the same name.
-            Err(error @ Error::CorruptFile { .. }) if self.corruption.handling() != Handling::Repair => {
+            Err(error @ Error::CorruptFile { .. }) if self.corruption.handling() != CorruptionHandling::Repair => {
                 trace::warn(&self.path, || format!("restoring the topic id from the metadata: {error}"));
                 None
             }

@@ -20,7 +20,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::corruption_tracker::Handling;
+use super::corruption_tracker::CorruptionHandling;
 use super::integrity_check::IntegrityCheck;
 use super::leftover_files::{DirectoryContents, clean_up_directory};
 use super::local_log::LocalLogFiles;
@@ -193,7 +193,10 @@ impl LogLoader<'_> {
     /// Returns whether new records must skip the offsets lost from the end of the log, so that the lost records can
     /// still be restored.
     fn reserves_lost_offsets(&self) -> bool {
-        matches!(self.dir.corruption.handling(), Handling::Repair | Handling::Report(CorruptionPolicy::Offline))
+        matches!(
+            self.dir.corruption.handling(),
+            CorruptionHandling::Repair | CorruptionHandling::Report(CorruptionPolicy::Offline)
+        )
     }
 
     /// Returns the log start offset and splits off the segments entirely below it, always keeping the last one. The

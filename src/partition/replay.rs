@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::corruption_tracker::Handling;
+use super::corruption_tracker::CorruptionHandling;
 use super::partition_dir::{PartitionDir, PartitionFlags};
 use super::producer_state::{ProducerState, parse_control_record};
 use super::recovery_report::{CorruptRange, RecoveryReport};
@@ -272,7 +272,7 @@ fn replay_segment(
     now: Timestamp,
 ) -> Result<Vec<AbortedTransaction>> {
     let mut aborted = Vec::new();
-    let (is_replica, mut has_bad_checksum) = (dir.corruption.handling() == Handling::Repair, false);
+    let (is_replica, mut has_bad_checksum) = (dir.corruption.handling() == CorruptionHandling::Repair, false);
     let has_bad_header = reader.for_each_batch(range.start, range.end, &mut |header, bytes| {
         has_bad_checksum |= is_replica && verify_checksum(bytes, header).is_err();
         aborted.extend(producers.apply(header, parse_control_record(header, bytes), now));

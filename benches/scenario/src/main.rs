@@ -1,10 +1,10 @@
 //! Runs a realistic workload with the default settings, on one node and on three.
 //!
 //! ```text
-//! cargo bench --bench scenario                  about two minutes
-//! cargo bench --bench scenario -- --quick       under a minute
-//! cargo bench --bench scenario -- --nodes 3     only the cluster
-//! cargo bench --bench scenario -- --rate 50000  events per second
+//! cargo bench -p taffrail-scenario                  about two minutes
+//! cargo bench -p taffrail-scenario -- --quick       under a minute
+//! cargo bench -p taffrail-scenario -- --nodes 3     only the cluster
+//! cargo bench -p taffrail-scenario -- --rate 50000  events per second
 //! ```
 //!
 //! One producer publishes 1 KiB events, keyed by account, to 200 partitions at a fixed rate. Four consumer groups read

@@ -33,14 +33,14 @@ pub(crate) fn repair(
     on_progress: &mut dyn FnMut(Progress),
 ) -> Result<RepairReport> {
     let mut scanner = Scanner::new(&**storage, path, /* decode records */ false)?;
-    let (path, is_partition) = (&scanner.path.clone(), scanner.layout == Layout::Partition);
+    let (path, is_partition) = (&scanner.path.clone(), scanner.layout == Layout::SinglePartition);
     let root = parent_of(path).filter(|_| is_partition).unwrap_or(path);
     if mode == RepairMode::Write && backup_dir::is_backup(&list(&**storage, path)?) {
         return Err(Error::PolicyViolation(
             "cannot repair a backup; back up to a new directory, or open a copy as a log and then repair the copy",
         ));
     }
-    if scanner.layout == Layout::Partitions {
+    if scanner.layout == Layout::WithoutMetadata {
         return Err(Error::PolicyViolation(
             "cannot repair a directory without a metadata log; import it first, or repair each standalone partition",
         ));

@@ -32,11 +32,11 @@ const PROGRESS_INTERVAL_BYTES: u64 = 1 << 20;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Layout {
     /// The files of a single partition.
-    Partition,
+    SinglePartition,
     StandaloneLog,
     ClusterNode,
     /// Partitions without a metadata log, as in a broker's directory.
-    Partitions,
+    WithoutMetadata,
 }
 
 /// The result of checking a directory.
@@ -75,14 +75,14 @@ impl<'a> Scanner<'a> {
         } else if exists(METADATA_DIR) || checkpoints.partitions().any(|name| name.to_string() == METADATA_DIR) {
             Layout::StandaloneLog
         } else if is_partition_listing(&entries) || checkpoints.partitions().any(is_own_name) {
-            Layout::Partition
+            Layout::SinglePartition
         } else if entries.iter().any(is_partition) {
-            Layout::Partitions
+            Layout::WithoutMetadata
         } else {
             return Err(Error::InvalidLogDir { path: path.to_owned(), reason: LogDirProblem::NoPartitions });
         };
         // A path such as `.` does not contain the partition's name, so make it absolute.
-        let is_unnamed = layout == Layout::Partition && path.file_name().is_none();
+        let is_unnamed = layout == Layout::SinglePartition && path.file_name().is_none();
         let path = is_unnamed.then(|| std::path::absolute(path).ok()).flatten().unwrap_or_else(|| path.to_owned());
         Ok(Self { storage, path, layout, decode_records, checkpoints })
     }
@@ -102,7 +102,7 @@ impl<'a> Scanner<'a> {
         let mut result = VerifiedDirectory { metadata: self.check_metadata()?, ..VerifiedDirectory::default() };
         let metadata =
             result.metadata.as_ref().map(|(_, metadata)| metadata).filter(|_| self.layout == Layout::StandaloneLog);
-        let root = if self.layout == Layout::Partition { enclosing_log(&self.path) } else { Some(&*self.path) };
+        let root = if self.layout == Layout::SinglePartition { enclosing_log(&self.path) } else { Some(&*self.path) };
         self.checkpoints =
             root.map(|root| StoredCheckpoints::read(self.storage, root)).transpose()?.unwrap_or_default();
         result.problems.clone_from(&self.checkpoints.problems);
@@ -120,8 +120,11 @@ impl<'a> Scanner<'a> {
                     on_progress(progress);
                 }
             };
-            let path =
-                if self.layout == Layout::Partition { self.path.clone() } else { self.path.join(name.to_string()) };
+            let path = if self.layout == Layout::SinglePartition {
+                self.path.clone()
+            } else {
+                self.path.join(name.to_string())
+            };
             // A running log may have recreated the topic since the metadata was read. After a `Directory` problem, such
             // as a wrong topic id, read the metadata again and repeat the check.
             let mut topic_id = expected_topic_id(metadata, &name);
@@ -154,12 +157,12 @@ impl<'a> Scanner<'a> {
         let is_log = |entry: &&DirEntry| Path::new(&entry.name).extension().is_some_and(|name| name == "log");
         let size = |entries: &[DirEntry]| entries.iter().filter(is_log).map(|entry| entry.len).sum::<u64>();
         let entries = list(self.storage, &self.path)?;
-        if self.layout == Layout::Partition {
+        if self.layout == Layout::SinglePartition {
             let name =
                 TopicPartition::of_standalone_directory(&self.path.file_name().unwrap_or_default().to_string_lossy());
             return Ok([(name, size(&entries))].into());
         }
-        let expected = self.checkpoints.partitions().filter(|_| self.layout != Layout::Partitions);
+        let expected = self.checkpoints.partitions().filter(|_| self.layout != Layout::WithoutMetadata);
         let mut sizes: BTreeMap<_, _> = expected.map(|name| (name.clone(), 0)).collect();
         for name in entries.iter().filter_map(|entry| parse_partition_dir(entry).ok().flatten()) {
             match self.storage.list(&self.path.join(name.to_string())) {
