@@ -219,10 +219,15 @@ impl LogDir {
         Ok(())
     }
 
-    /// Returns `true` if a partition directory has no files, except perhaps a temporary `partition.metadata`.
+    /// Returns `true` if a partition directory has only empty, temporary or derived files, as after an interrupted
+    /// creation.
     pub(super) fn is_unused_partition(&self, name: &TopicPartition) -> bool {
-        let is_temporary = |entry: &DirEntry| entry.name.strip_suffix(".tmp") == Some(partition_metadata::NAME);
-        self.storage.list(&self.path(&name.to_string())).is_ok_and(|entries| entries.iter().all(is_temporary))
+        const DERIVED_SUFFIXES: [&str; 3] = [".tmp", ".index", ".timeindex"];
+        let is_unused = |entry: &DirEntry| {
+            !entry.is_directory
+                && (entry.len == 0 || DERIVED_SUFFIXES.iter().any(|suffix| entry.name.ends_with(suffix)))
+        };
+        self.storage.list(&self.path(&name.to_string())).is_ok_and(|entries| entries.iter().all(is_unused))
     }
 
     /// Reads the topic id from a partition's `partition.metadata`, if there is a valid one.

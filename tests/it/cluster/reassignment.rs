@@ -126,7 +126,9 @@ fn directory_whose_creation_was_interrupted_is_deleted_after_a_move() {
     cluster.kill(3);
     let (storage, directory) = (cluster.storage(3), Path::new(DIRECTORY).join("t-0"));
     storage.create_directory(&directory).unwrap();
-    storage.set_contents(directory.join("partition.metadata.tmp"), b"").unwrap();
+    for name in ["partition.metadata.tmp", "00000000000000000000.index"] {
+        storage.set_contents(directory.join(name), &[0; 8]).unwrap();
+    }
     cluster.restart(3);
     cluster.run_for(MINUTE);
     assert!(!cluster.storage(3).paths().iter().any(|path| path.starts_with(&directory)));
