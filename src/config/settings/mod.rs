@@ -129,7 +129,6 @@ pub(crate) struct Lookup<'a> {
 }
 
 impl<'a> Lookup<'a> {
-    /// Starts a search for `key`. Like Kafka, this ignores the spaces around `value`.
     pub(crate) const fn new(kind: &'static str, key: &'a str, value: &'a str) -> Self {
         Self { kind, key, value, outcome: None, valid_keys: Vec::new() }
     }

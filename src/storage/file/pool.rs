@@ -7,9 +7,9 @@
 //! A dirty file (one with unsynced writes) is never closed, because a later writeback error could go unreported. If no
 //! clean file can be closed, the least recently used dirty file is synced first.
 //!
-//! Every open file is either in the queue exactly once, or held by a thread that is trying to close it. The pool's lock
-//! is never held while a file is opened, synced or closed. Concurrent opens can exceed the limit by one file per
-//! thread.
+//! Every open file is either in the queue, or held by a thread that is trying to close it. A file that its owner closes
+//! and reopens can have several entries, until an eviction reaches them. The pool's lock is never held while a file is
+//! opened, synced or closed. Concurrent opens can exceed the limit by one file per thread.
 
 use std::collections::VecDeque;
 use std::fmt;
