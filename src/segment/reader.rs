@@ -190,7 +190,12 @@ impl SegmentReader {
     /// Returns [`Error::Io`] if the `.log` file cannot be read.
     pub fn largest_timestamp(&self) -> Result<Option<Timestamp>> {
         let validator = BatchValidator::new(self.log.base_offset);
-        let indexed = self.time_index(&validator)?.last().map(|entry| entry.timestamp);
+        let time_index = self.time_index(&validator)?;
+        let indexed = time_index.last().map(|entry| entry.timestamp);
+        if indexed.is_none() && !time_index.is_empty() {
+            // The last entry could not be read. Callers cache the result, so it must not be too low.
+            return self.scan_largest_timestamp();
+        }
         let position = self.offset_index(&validator)?.last().map_or(0, |entry| entry.position);
         Ok(indexed.max(self.log.largest_timestamp_from(position, &validator, validator.expected_anywhere())?))
     }

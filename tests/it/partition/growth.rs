@@ -2,7 +2,7 @@
 
 use taffrail::config::CleanupPolicy;
 use taffrail::partition::TruncateMode;
-use taffrail::storage::{MemoryStorage, Operation, OperationKind};
+use taffrail::storage::{Fault, MemoryStorage, Operation, OperationKind};
 use taffrail::{BatchBuilder, Offset, Partition, Record, Timestamp};
 
 use crate::support::wal;
@@ -74,4 +74,23 @@ fn truncation_does_not_list_the_directory() {
     let partition = partition_with_segments(&storage, 20, CleanupPolicy::Delete);
     let truncate = || assert_eq!(partition.truncate_to(Offset(18), TruncateMode::Force).unwrap(), Offset(18));
     assert_eq!(count_listings(&operations_of(&storage, truncate)), 0);
+}
+
+#[test]
+fn failed_index_read_does_not_hide_a_segment_from_later_lookups() {
+    let storage = MemoryStorage::new(1);
+    let partition = wal::open(&storage, wal::config().segment_bytes(1 << 20).index_interval_bytes(1));
+    for timestamp in [1000, 500, 500, 500] {
+        let mut batch = BatchBuilder::new();
+        batch.push(&Record::new("value").timestamp(Timestamp(timestamp))).unwrap();
+        partition.append(&mut batch).unwrap().wait().unwrap();
+    }
+    partition.roll().unwrap();
+    storage.fail_when(|operation| {
+        let is_time_index = operation.path.extension().is_some_and(|extension| extension == "timeindex");
+        (is_time_index && operation.kind == OperationKind::Read).then_some(Fault::Io)
+    });
+    drop(partition.offset_for_timestamp(Timestamp(900)));
+    storage.clear_faults();
+    assert_eq!(partition.offset_for_timestamp(Timestamp(900)).unwrap().map(|found| found.offset), Some(Offset(0)));
 }
