@@ -1,6 +1,7 @@
 //! The names and contents of the journal's files. Integers are big-endian.
 //!
-//! A journal file starts with an empty frame (see `storage::checkpoint::framed`) that holds the version. Entries follow:
+//! A journal file starts with an empty frame (see `storage::checkpoint::framed`) that holds the version. Entries
+//! follow:
 //!
 //! ```text
 //!  position  size  field
@@ -13,8 +14,9 @@
 //!        32    ..  data
 //! ```
 //!
-//! Each entry stands alone, so a reader skips invalid bytes by searching for the next magic. A record cannot pose as an
-//! entry, because its producer does not know the random id of the marker.
+//! The *marker* is a file whose name ties a random id to a partition (see `Marker`). Each entry can be decoded by
+//! itself, so a reader skips invalid bytes by searching for the next magic. Record data that resembles an entry is
+//! never accepted, because its producer does not know the marker's id.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -31,6 +33,7 @@ pub(crate) const FILE_NAMES: [&str; 2] = ["journal-0.taffrail", "journal-1.taffr
 pub(super) const VERSION: u16 = 1;
 pub(super) const ENTRY_HEADER_BYTES: usize = 32;
 const MAGIC: [u8; 4] = *b"TAFJ";
+/// The checksum covers an entry from this byte position onwards.
 const CHECKSUMMED_START: usize = 8;
 
 pub(super) fn file_header() -> Vec<u8> {
@@ -85,7 +88,8 @@ impl Entry {
     }
 }
 
-/// An empty file in a partition directory. The entries with its id apply to that partition for as long as it exists.
+/// An empty file in a partition directory, with a random id in its name. The journal entries that carry this id apply
+/// to the partition only while the file exists.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Marker {
     pub(crate) directory: PathBuf,
@@ -112,7 +116,8 @@ impl Marker {
         storage.modified(&self.path()).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
     }
 
-    /// Durably removes the file, which needs no free space. The data of its entries must be synced in the segments.
+    /// Durably removes the file, which needs no free space. The data of the marker's entries must already be synced in
+    /// the segments.
     pub(crate) fn remove(&self, storage: &dyn Storage) -> Result<()> {
         match storage.remove(&self.path()) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(Error::io("remove", self.path(), error)),

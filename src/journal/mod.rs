@@ -1,26 +1,28 @@
 //! A write-ahead journal that makes the appends to many partitions durable with one fsync.
 //!
-//! Batches are always written to their segments first. A *commit* copies the unsynced tail of each waiting partition
-//! into the journal, and syncs only the journal. After a crash, the *replay* writes the entries back into the segments,
-//! before those are recovered.
+//! Batches are always written to their segments first. A *commit* copies each waiting partition's *tail* (the unsynced
+//! bytes at its end) into the journal, and syncs only the journal. After a crash, the *replay* writes the entries back
+//! into the segments, before the partitions are recovered.
 //!
 //! The journal has two files. When one is full, commits continue in the other, and a *checkpoint* syncs the segments
-//! that have data in the full one. That file can then be overwritten.
+//! that have data in the full file. The full file can then be overwritten. (This is unrelated to Kafka's checkpoint
+//! files.)
 //!
 //! The journal is only an optimization. If it is full, disabled or fails, each partition syncs its own segment.
 //!
 //! # Invariants
 //!
-//! 1. An entry applies only while the [`Marker`] with its id exists in the partition's directory.
-//! 2. While a marker exists, the bytes that its entries describe never change. A partition syncs its segment and removes
-//!    the marker before it truncates or replaces a segment, and a new marker gets a new id. Any valid entry can
+//! 1. Each entry carries the id of a [`Marker`], an empty file in the partition's directory. The entry applies only
+//!    while that file exists.
+//! 2. While a marker exists, the bytes that its entries describe never change. A partition syncs its segment and
+//!    removes the marker before it truncates or replaces a segment, and a new marker gets a new id. Any valid entry can
 //!    therefore be replayed at any time, even a stale one in a reused file or one from a failed commit.
 //! 3. An entry is overwritten only after its bytes are synced in the segment, or its marker is removed.
 //!
 //! # Locks
 //!
-//! The journal's locks are never held during I/O or a call to a partition. A thread that holds a partition's writer lock
-//! must not wait for a commit.
+//! The journal's locks are never held during I/O or a call to a partition. The exception is `Journal::writer`, which
+//! only the committing thread takes. A thread that holds a partition's writer lock must not wait for a commit.
 
 mod format;
 mod replay;
@@ -44,14 +46,17 @@ use format::ENTRY_HEADER_BYTES;
 pub(crate) use format::{Entry, FILE_NAMES, Marker};
 pub(crate) use replay::{JournalContents, LogMarkers, PendingReplays, remove_files};
 
-/// A larger tail is synced in its segment, because writing it twice would cost more than an fsync.
+/// The maximum size of a tail that goes into the journal. A larger tail is synced in its segment instead, because
+/// writing it twice would cost more than an fsync.
 pub(crate) const MAX_TAIL_BYTES: u64 = 64 << 10;
-/// A file is full once it has this much per partition, on average. The journal then takes no more space than the
-/// preallocation that those partitions would otherwise have, and a checkpoint still needs few fsyncs.
+/// A journal file counts as full once it holds more than this many bytes for each partition with entries in it, on
+/// average. The journal then takes no more space than the preallocation that those partitions would otherwise have, and
+/// a checkpoint still needs few fsyncs.
 const FILE_BYTES_PER_PARTITION: u64 = 256 << 10;
 /// Limits the memory that a commit uses. Further partitions wait for the next commit.
 const MAX_COMMIT_BYTES: u64 = 4 << 20;
-/// Larger writes make Linux cache the file in larger units, each of which a later small commit writes out in full.
+/// The maximum size of one write call. Larger writes make Linux cache the file in larger units, and a later small
+/// commit would have to write out a whole unit.
 const WRITE_BYTES: usize = 64 << 10;
 
 /// A partition, as the journal sees it.
@@ -59,8 +64,8 @@ pub(crate) trait JournalClient: Send + Sync {
     /// Returns the partition's directory.
     fn directory(&self) -> &Path;
 
-    /// Returns the unsynced tail for a commit, which must later call [`Self::finish_commit`]. Returns `None` if the
-    /// partition is busy or must sync its own files.
+    /// Returns the unsynced tail for a commit. If there is one, the journal must later call [`Self::finish_commit`].
+    /// Returns `None` if the partition is busy or must sync its own files.
     fn begin_commit(&self) -> Option<Tail>;
 
     /// Reports whether the entry from [`Self::begin_commit`] has become durable.
@@ -79,7 +84,7 @@ pub(crate) struct Tail {
     pub(crate) generation: u64,
 }
 
-/// Partitions with entries in a journal file, by marker id.
+/// The *dependents* of a journal file: the partitions that have entries in it, by marker id.
 type Dependents = BTreeMap<u64, (Marker, Weak<dyn JournalClient>)>;
 
 /// The journal of a log directory.
@@ -100,11 +105,12 @@ pub(crate) struct Journal {
 struct State {
     is_enabled: bool,
     is_committing: bool,
-    /// The partitions with unsynced appends, by a key of their choice.
+    /// The partitions with unsynced appends, by the key that each got from `Journal::new_key`.
     waiting: BTreeMap<u64, Weak<dyn JournalClient>>,
     /// The dependents of the previous file that the checkpoint has yet to sync.
     unsynced: Dependents,
-    /// The dependents of the previous file whose sync failed. Each keeps the file in use until it is reopened or deleted.
+    /// The dependents of the previous file whose sync failed. The file cannot be reused until each of these partitions
+    /// has been reopened or deleted.
     failed: Dependents,
     is_checkpointing: bool,
 }
@@ -117,7 +123,7 @@ struct FileWriter {
     current: usize,
     position: u64,
     dependents: Dependents,
-    /// Whether any file may exist.
+    /// Whether a write has been attempted, so that there may be journal files to remove on close.
     is_used: bool,
     /// Whether the last commit failed.
     has_failed: bool,
@@ -154,6 +160,7 @@ impl Journal {
         MAX_TAIL_BYTES.min(self.file_bytes() / 4)
     }
 
+    /// Returns the maximum size of each of the two files.
     const fn file_bytes(&self) -> u64 {
         self.config.max_bytes / 2
     }
@@ -165,8 +172,8 @@ impl Journal {
 
     /// Returns a marker with a new id, without creating its file.
     pub(crate) fn new_marker(&self, directory: &Path) -> Marker {
-        // A run with the same seed repeats the random numbers. The name keeps a marker that was left over from such a
-        // run from matching the entries of another partition.
+        // A run with the same seed repeats the random numbers. Mix in the directory name, so that a marker left over
+        // from such a run cannot match the entries of another partition.
         let name = crc32fast::hash(directory.file_name().unwrap_or_default().as_encoded_bytes());
         Marker { directory: directory.to_owned(), id: self.new_key() ^ u64::from(name) }
     }
@@ -213,6 +220,7 @@ impl Journal {
         }
     }
 
+    /// Returns whether `free_bytes` is enough for an entry of the maximum size.
     fn fits_entry(&self, free_bytes: u64) -> bool {
         free_bytes >= self.max_tail_bytes() + ENTRY_HEADER_BYTES as u64
     }
@@ -274,8 +282,9 @@ impl Journal {
         file.sync().map_err(|error| Error::io("sync", &path, error))
     }
 
-    /// Continues in the other file and starts the checkpoint of the current one. Returns `false` if the other file is
-    /// still in use, and then retries the failed part of its checkpoint.
+    /// Continues in the other file and starts the checkpoint of the current one. Returns `false` without switching if
+    /// the other file is still needed, because its checkpoint is running or has failed. In the latter case, also
+    /// requests a retry for the partitions that failed.
     fn switch_files(&self, writer: &mut FileWriter) -> bool {
         let mut state = self.state.lock();
         if state.is_checkpointing {
@@ -345,7 +354,8 @@ impl Drop for CommitGuard<'_> {
     fn drop(&mut self) {
         let mut state = self.0.state.lock();
         state.is_committing = false;
-        // The partitions of an interrupted commit would assume that their tails are in the journal.
+        // Disable the journal after a panic. The partitions of the interrupted commit wrongly assume that their tails
+        // were written, so their next entries would leave a gap.
         state.is_enabled &= !std::thread::panicking();
         self.0.commit_finished.notify_all();
     }

@@ -12,10 +12,10 @@ use crate::storage::directory::{list, sync_directory};
 use crate::storage::{Storage, StorageFile};
 use crate::types::{Offset, TopicPartition};
 
-/// Half of the largest configurable journal.
+/// The maximum size of one of the two files: half of the largest configurable journal.
 const MAX_FILE_BYTES: u64 = 1 << 30;
 
-/// The entries of some markers.
+/// The journal entries that belong to a given set of markers.
 pub(crate) struct JournalContents {
     /// The entries by marker id, sorted by segment and position.
     entries: BTreeMap<u64, Vec<Entry>>,
@@ -46,7 +46,7 @@ impl JournalContents {
     /// Writes a marker's entries into the segments, syncs them, and removes the marker. An interrupted call can be
     /// repeated.
     ///
-    /// `open_file` returns the `.log` file of a segment that this process already has open.
+    /// `open_file` returns a segment's `.log` file if this process already has it open.
     pub(crate) fn replay(
         &self,
         storage: &dyn Storage,
@@ -55,12 +55,13 @@ impl JournalContents {
     ) -> Result<()> {
         for (base_offset, path, entries) in self.segments(marker) {
             let file = match open_file(base_offset).map_or_else(|| storage.open(&path, 0), Ok) {
-                // Retention has deleted the segment. If it was lost instead, recovery reports that.
+                // Retention has deleted the segment. If the segment was lost instead, recovery reports the loss.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 result => result.map_err(|error| Error::io("open", &path, error))?,
             };
-            // Write even the bytes that read back correctly, because a sync of them may have failed. A gap before an
-            // entry means that synced bytes were lost, which recovery reports when it finds the zeros.
+            // Write even the bytes that read back correctly, because after a failed sync they may exist only in the
+            // page cache. A gap before an entry means that synced bytes were lost, which recovery reports when it finds
+            // the zeros.
             let write = |entry: &Entry| {
                 file.extend(entry.position.into())?;
                 file.write(entry.position.into(), &[IoSlice::new(&entry.data)])
@@ -143,7 +144,7 @@ pub(crate) fn remove_files(storage: &dyn Storage, directory: &Path) -> Result<()
 }
 
 /// The partitions whose segments lack data that is in the journal, as after a power loss. Code that reads a log without
-/// recovering it must reject them, or it would miss acknowledged records.
+/// recovering it must reject these partitions, to avoid missing acknowledged records.
 #[derive(Debug, Default)]
 pub(crate) struct PendingReplays(OnceLock<Vec<Marker>>);
 
@@ -161,8 +162,8 @@ impl PendingReplays {
         if self.0.get().is_none() {
             drop(self.0.set(Self::find(storage, log_directory)?));
         }
-        // A writer removes the marker after a replay, and before any other change that makes the segments differ from
-        // the journal.
+        // A marker that has since been removed needs no replay. The process that has the log open removes it after a
+        // replay, and also before any change that makes the segments differ from the journal.
         let is_pending = |marker: &Marker| {
             self.0.get().into_iter().flatten().any(|pending| pending.id == marker.id) && !marker.is_removed(storage)
         };

@@ -31,6 +31,7 @@ pub struct AppendInfo<'p> {
     /// The group commit generation in which the offsets were assigned. The generation changes when the log is truncated
     /// or reopened.
     pub(super) generation: u64,
+    /// The period as leader in which the append happened. `None` for follower appends and outside a cluster.
     pub(super) leadership: Option<LeadershipId>,
     /// The timestamp of all records, if the partition uses `LogAppendTime`.
     pub(crate) append_time: Option<Timestamp>,
@@ -39,6 +40,7 @@ pub struct AppendInfo<'p> {
 /// The conditions of a leader append that are checked under the writer lock.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct AppendPreconditions {
+    /// The required log end offset, if any.
     pub(super) log_end: Option<Offset>,
     /// The epoch in which this replica must be the leader. Ignored unless the partition is replicated.
     pub(super) leader_epoch: Option<LeaderEpoch>,
@@ -206,6 +208,7 @@ impl Partition {
             if let Some(offsets) = offsets? {
                 return Ok(AppendInfo { offsets, duplicate, partition: self, generation, leadership, append_time });
             }
+            // Nothing was appended, because the active segment must be synced before it can roll. Sync it and retry.
             inner.flusher.sync_for_roll()?;
         }
     }

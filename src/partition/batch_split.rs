@@ -38,7 +38,8 @@ pub(super) struct BatchSplit {
 }
 
 impl BatchSplit {
-    /// Returns whether a valid batch starts below `offset` and contains it.
+    /// Returns whether truncating at `offset` would split a valid batch, that is, one that starts below `offset` and
+    /// contains it.
     pub(super) fn is_needed(view: &LogSegments, offset: Offset) -> Result<bool> {
         let index = view.segment_index(offset);
         let Some(segment) = view.segments.get(index) else { return Ok(false) };

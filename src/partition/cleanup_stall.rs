@@ -62,7 +62,8 @@ impl StallTracker {
         self.segment.lock().map(|(base_offset, timestamp)| CleanupStall::FutureTimestamp { base_offset, timestamp })
     }
 
-    /// Checks `next`, the segment that must become old enough before the task can continue.
+    /// Records whether `next` has a future timestamp. `next` is the segment that must become old enough before the task
+    /// can continue.
     pub(super) fn update(&self, directory: &Path, next: Option<&SegmentReader>, now: Timestamp) {
         let current = next.filter(|segment| segment.size() > 0).and_then(|segment| {
             // Ignore read errors, because the task itself reports them.

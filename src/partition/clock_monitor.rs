@@ -42,8 +42,8 @@ impl ClockMonitor {
         bounds
     }
 
-    /// Returns `wall` or the upper bound from the last `observe`, whichever is later, so that a backward jump has no
-    /// effect. Takes no lock.
+    /// Returns `wall` or the upper bound from the last `observe`, whichever is later, so that a backward jump of the
+    /// clock has no effect. Takes no lock.
     pub(super) fn latest(&self, wall: Timestamp) -> Timestamp {
         wall.max(Timestamp(self.latest.load(Ordering::Relaxed)))
     }

@@ -15,7 +15,8 @@ use crate::{metrics, trace};
 /// The response to corruption in durable data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CorruptionHandling {
-    /// Opening fails. In this mode, the partition writes neither the manifest nor the findings file.
+    /// Opening fails. In this mode, the partition writes neither the manifest (its list of expected segments) nor the
+    /// findings file (its record of unresolved corruption).
     Fail,
     /// The node restores the data from another replica.
     Repair,
@@ -28,6 +29,7 @@ pub(super) enum CorruptionHandling {
 #[derive(Debug)]
 pub(super) struct CorruptionTracker {
     handling: CorruptionHandling,
+    /// The label for the corruption metric.
     topic: String,
     /// `None` if there is nothing to track, which keeps healthy partitions small.
     state: Mutex<Option<Box<CorruptionState>>>,
@@ -81,6 +83,8 @@ impl CorruptionTracker {
         let is_unrepairable =
             |range: &CorruptRange| range.segment().is_some_and(|base| unrepairable.contains_key(&base));
         let is_corrupt = ranges.iter().any(|range| range.was_durable);
+        // A replica rejects clients until it has rebuilt its producer state, unless none of its corrupt ranges can be
+        // repaired, in which case it would wait forever.
         let rejects_clients = match self.handling {
             CorruptionHandling::Fail => false,
             CorruptionHandling::Repair => replay_from.is_some() && !(is_corrupt && ranges.iter().all(is_unrepairable)),

@@ -3,10 +3,10 @@
 //! Sealed segments are hard-linked. The active segment is copied without its preallocation. The result is a cleanly
 //! closed partition that Kafka's tools can read.
 //!
-//! An export takes these steps, each durable before the next. If it is interrupted, the marker file prevents the
-//! directory from being opened.
+//! An export takes these steps, each durable before the next. If it is interrupted, the file created in step 1 prevents
+//! the directory from being opened.
 //!
-//! 1. Create the unfinished-export marker.
+//! 1. Create a marker file that identifies the export as unfinished.
 //! 2. Sync the source and capture its state.
 //! 3. Link and copy the segments.
 //! 4. Write the metadata files, then the clean-shutdown file.
@@ -64,7 +64,8 @@ impl Partition {
             return Err(Error::PolicyViolation("the export directory must be empty"));
         }
         target.begin_export()?;
-        // Copy the user metadata first. It may refer to offsets in the log, and the export must contain those records.
+        // Copy the user metadata before the log. The metadata may refer to offsets, and this order ensures that the
+        // export contains the records at those offsets.
         self.user_metadata()?.map_or(Ok(()), |value| user_metadata::write(&target, &value))?;
         // Everything below the export's recovery point must be synced.
         inner.flusher.flush()?;

@@ -1,8 +1,8 @@
 //! Stores a partition's *findings*: the corruption and data loss that have been neither repaired nor acknowledged.
 //!
 //! `corruption.taffrail` exists only while there are findings. Version 1 is a 4-byte count followed by entries, each of
-//! which starts with a 1-byte type. Numbers have 8 bytes. A *location* is a file name, a byte position, and the reason
-//! as text, which is empty for missing data.
+//! which starts with a 1-byte type. Offsets, positions and sizes have 8 bytes. A *location* is a file name, a byte
+//! position, and the reason as text, which is empty for missing data.
 //!
 //! ```text
 //!  0  corrupt range   location, start offset, end offset, 1 byte that is 1 if the data was durable
@@ -58,8 +58,8 @@ impl Findings {
 
     /// Adds `range`. Returns `false` if it was already known.
     pub(super) fn add(&mut self, range: CorruptRange) -> bool {
-        // Reads detect missing data only through a `Corruption::Missing` entry. Such a range is therefore added even if
-        // an entry with another reason covers the same offsets.
+        // A range for missing data is added even if an entry with another reason covers the same offsets, because reads
+        // detect missing data only through a `Corruption::Missing` entry.
         let is_comparable =
             |known: &CorruptRange| known.path == range.path && (known.is_missing() || !range.is_missing());
         let mut comparable: Vec<_> = self.ranges.iter_mut().filter(|known| is_comparable(known)).collect();
@@ -76,6 +76,7 @@ impl Findings {
         true
     }
 
+    /// Records that the producer state and the transaction indexes must be rebuilt, starting at or before `offset`.
     pub(super) fn require_replay(&mut self, offset: Offset) {
         self.replay_from = Some(self.replay_from.map_or(offset, |earlier| earlier.min(offset)));
     }

@@ -20,8 +20,8 @@ pub(super) struct FlushState {
     /// Notified when the flush timer starts.
     listener: Option<Arc<dyn FlushListener>>,
     journal: OnceLock<JournalHandle>,
-    /// Held shared while the active segment is synced outside the writer lock, until any failure has poisoned the
-    /// partition. Its holder must not acquire the writer lock.
+    /// Held in shared mode by each sync of the active segment that runs outside the writer lock. A failed sync poisons
+    /// the partition before it releases this lock. A thread that holds this lock must not acquire the writer lock.
     segment_syncs: RwLock<()>,
     /// Whether the `PartitionFlags` have a change that is not yet on disk.
     dirty_flags: AtomicBool,
@@ -31,7 +31,8 @@ pub(super) struct FlushState {
     published: Arc<PublishedState>,
 }
 
-/// The log's journal, and the partition's identity in it.
+/// The log's journal, which makes the appends of many partitions durable with one fsync, and the partition's identity
+/// in it.
 pub(super) struct JournalHandle {
     pub(super) journal: Arc<Journal>,
     pub(super) key: u64,
@@ -61,7 +62,8 @@ pub(super) struct PendingSync {
     /// Set if the directory needs a sync. Holds the active segment's base offset and a deletion counter, so it changes
     /// whenever a segment is created or deleted.
     pub(super) directory_version: Option<(Offset, u64)>,
-    /// Whether the partition has a journal marker, so that a checkpoint of the journal may sync it at the same time.
+    /// Whether the partition has a journal marker file. If so, the journal's checkpoint may sync the same segment
+    /// concurrently.
     pub(super) uses_journal: bool,
     /// Identifies the roll that is waiting for this sync, if any.
     pub(super) roll_request: Option<u64>,
@@ -118,8 +120,8 @@ impl FlushState {
         self.segment_syncs.try_write().is_none()
     }
 
-    /// Waits for the syncs of the active segment that are in progress. The operating system may report a failure to only
-    /// one of several concurrent syncs, so a successful one proves nothing until the others have finished.
+    /// Waits for the syncs of the active segment that are in progress. The operating system may report a failure to
+    /// only one of several concurrent syncs, so a successful sync proves nothing until the others have finished.
     pub(super) fn wait_for_segment_syncs(&self) {
         drop(self.segment_syncs.write());
     }
@@ -191,7 +193,8 @@ impl FlushState {
         }
     }
 
-    /// Stops the flush timer of a partition that a commit has already removed from the waiting ones.
+    /// Stops the flush timer without withdrawing the partition from the journal. Used during a journal commit, which
+    /// has already taken the partition off its waiting list.
     pub(super) fn clear_timer_for_journal_commit(&self) {
         self.unsynced_since.store(0, Ordering::Release);
     }

@@ -4,12 +4,13 @@
 //! and, if needed, the directory. The high watermark advances afterwards. The recovery point never passes the synced
 //! offset.
 //!
-//! Inside a log, a small tail is first offered to the journal, which can make it durable together with those of other
-//! partitions. The synced offset then covers it, although the segment is synced only later.
+//! If the partition belongs to a `Log` and has only a little unsynced data, that data is first offered to the log's
+//! *journal*, which makes the data of many partitions durable with one fsync. The synced offset then covers the data,
+//! although the segment itself is synced only later.
 //!
 //! The *group commit* lets concurrent waiters share one fsync. Each truncation or reopen starts a new *generation* of
-//! it. Offsets can be reused afterwards, so a request to sync names both an offset and the generation in which that
-//! offset was observed.
+//! the group commit. Offsets can be reused afterwards, so a request to sync names both an offset and the generation in
+//! which that offset was observed.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -115,7 +116,7 @@ impl Flusher {
         }
     }
 
-    /// Starts the flush timer again after a sync that had stopped it was abandoned.
+    /// Starts the flush timer again after an abandoned sync, because every sync stops the timer when it begins.
     fn resume_timer(&self) {
         let _writer = self.writer.lock();
         if self.needs_flush() && self.health.check_open().is_ok() {
@@ -123,8 +124,8 @@ impl Flusher {
         }
     }
 
-    /// Writes pending changes to the `PartitionFlags`. This happens before the sync, because any failure during the
-    /// sync poisons the partition, and a full disk should not.
+    /// Writes pending changes to the `PartitionFlags`. This happens before the sync, so that a full disk only causes an
+    /// error. During the sync, any failure would poison the partition.
     fn flush_flags_before_sync(&self) -> Result<()> {
         let writer = self.writer.lock();
         if self.health.check_writable().is_err() {
@@ -163,14 +164,15 @@ impl Flusher {
         }
     }
 
-    /// Syncs the active segment after [`Writer::try_roll`] has asked for that.
+    /// Syncs the active segment so that it can be rolled. Call this when [`Writer::try_roll`] returns `false`.
     pub(super) fn sync_for_roll(&self) -> Result<()> {
-        // Unacknowledged records go through the group commit, so that all their waiters see a failure.
+        // Sync through the group commit first, so that a failure reaches everyone who is waiting for these records.
         self.flush()?;
         if self.writer.lock().is_roll_waiting() { self.sync_own_files() } else { Ok(()) }
     }
 
-    /// Syncs the partition's own files, even if the synced offset is at the log end.
+    /// Syncs the partition's own files, bypassing the journal and the group commit, even if the synced offset is at the
+    /// log end.
     fn sync_own_files(&self) -> Result<()> {
         if self.state.has_dirty_flags() {
             self.flush_flags_before_sync()?;

@@ -30,6 +30,7 @@ pub(super) struct Handles {
     /// `None` unless the partition is replicated.
     pub(super) role: Option<Arc<Role>>,
     pub(super) producers: Arc<Mutex<ProducerState>>,
+    /// Held while records are removed, replaced or pinned. See the lock order on `Components`.
     pub(super) removal_lock: Arc<Mutex<()>>,
     pub(super) pins: Arc<PinRegistry>,
     pub(super) pending_deletes: Arc<PendingDeletes>,

@@ -1,8 +1,8 @@
 //! Tracks whether a partition is open, poisoned or closed.
 //!
 //! After a failed fsync the state of the disk is unknown, so the partition is poisoned. Reads below the high watermark
-//! continue, but writers and waiters get an error until a reopen has recovered it. A marker file forces the same
-//! recovery in the next process.
+//! continue, but writers and waiters get an error until a reopen has recovered it. If the process exits first, the file
+//! `sync-failed.taffrail` makes the next open perform the same recovery.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, OnceLock};

@@ -25,10 +25,11 @@ pub(super) struct HighWatermark {
 struct ManualTarget {
     /// The high watermark that the application or the node has requested.
     offset: Offset,
+    /// Whether new requests are ignored, during a truncation or reopen.
     is_suspended: bool,
 }
 
-/// Makes [`HighWatermark::request`] do nothing until it is dropped.
+/// A guard that makes [`HighWatermark::request`] do nothing while the guard exists.
 pub(super) struct SuspendedRequests(Arc<HighWatermark>);
 
 impl Drop for SuspendedRequests {

@@ -15,6 +15,7 @@ use crate::types::{Offset, ProducerId, Timestamp};
 
 /// Enough for a time index entry for every batch of the largest segment.
 const MAX_INDEX_BYTES: u64 = 512 << 20;
+/// Limits the memory of a scan. On reaching this number, the scan forgets the open transactions.
 const MAX_OPEN_TRANSACTIONS: usize = 100_000;
 
 /// The index entries of one segment that no batch has matched yet.
@@ -95,6 +96,7 @@ impl IndexVerifier {
                 self.report_time_entry(entry);
             }
         }
+        // Stays set if the batch is an abort marker that no transaction index entry covers.
         let mut unindexed = aborted_from;
         while let Some(entry) = self.aborted.pop_front_if(|entry| entry.last_offset <= last) {
             if header.is_control() && entry.last_offset == last && header.producer_id() == Some(entry.producer_id) {

@@ -36,8 +36,9 @@ impl Partition {
     /// Returns [`Error::Io`] if a file operation fails, [`Error::LegacyFormat`] for Kafka's old message formats, or
     /// [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable.
     ///
-    /// A segment file that was deleted after the partition was opened causes [`Error::Io`]. A replica instead starts to
-    /// restore the file, and returns either its range or [`Error::ReplicaUnderRepair`].
+    /// A segment file that was deleted after the partition was opened causes [`Error::Io`]. In a cluster, the replica
+    /// instead starts to restore the file, and the call returns either the segment's range or
+    /// [`Error::ReplicaUnderRepair`].
     pub fn verify(&self) -> Result<Vec<CorruptRange>> {
         let (mut offset, end, mut found) = (self.log_start_offset(), self.log_end_offset(), Findings::default());
         while offset < end {
@@ -144,8 +145,8 @@ impl Partition {
 
     /// Empties a replica, so that it copies the leader's whole log.
     ///
-    /// A compacted log cannot be combined with parts of another replica's. One of the two may have removed a tombstone
-    /// or a transaction marker, while the other still has the records that it applies to.
+    /// This is needed because parts of two replicas' compacted logs cannot be combined. One replica may have removed a
+    /// tombstone or a transaction marker, while the other still has the records that it applies to.
     pub(crate) fn discard_log(&self) -> Result<()> {
         let set_discarding = |is_discarding| {
             let _writer = self.inner.lock_writer()?;
@@ -169,7 +170,7 @@ impl Partition {
     }
 
     /// Records that no replica can repair the segment at `base`. Reads of its corrupt ranges then report the corruption
-    /// instead of a retriable error. Returns `false` if that was already known.
+    /// instead of a retriable error. Returns `false` if the segment was already marked.
     pub(crate) fn mark_unrepairable(&self, base: Offset) -> bool {
         let is_new = self.inner.dir.corruption.with_state(|state| {
             let is_new = !state.unrepairable.contains_key(&base);
@@ -203,8 +204,9 @@ impl Partition {
         Ok(())
     }
 
-    /// Reads the first batches of `wanted` for a replica that is repairing itself. This works regardless of this
-    /// replica's role and its other corruption. Returns the batches and the offset up to which they are complete.
+    /// Reads the first batches of `wanted` for another replica that is repairing itself. This works whether this
+    /// replica is a leader or a follower, and even if it has corruption elsewhere. Returns the batches and the
+    /// exclusive end of the offsets that they cover.
     ///
     /// # Errors
     ///

@@ -20,8 +20,8 @@ const READ_BYTES: usize = 1 << 20;
 pub(super) struct IntegrityCheck<'a> {
     dir: &'a PartitionDir,
     manifest: Manifest,
-    /// Set if only the process was restarted, with no reboot or failed sync. The last write may then be incomplete, but
-    /// all earlier writes are intact.
+    /// Set if the process was restarted, but there was no reboot and no failed sync. The last write may then be
+    /// incomplete, but all earlier writes are intact.
     unsynced_writes_survived: bool,
     /// Records below this offset should have survived the crash, so a missing one indicates corruption.
     durable_end: Offset,
@@ -79,7 +79,8 @@ impl<'a> IntegrityCheck<'a> {
         self.durable_end
     }
 
-    /// Records the missing ranges, forgets those whose files were restored, and tells `state` what to verify.
+    /// Adds the missing ranges to the findings, removes earlier findings whose data has been restored, and tells
+    /// `state` what to verify.
     pub(super) fn prepare(&self, state: &mut RecoveryState) -> Result<()> {
         let tracker = &self.dir.corruption;
         for range in tracker.findings().ranges {
@@ -113,7 +114,8 @@ impl<'a> IntegrityCheck<'a> {
     pub(super) fn record_lost_tail(&self, state: &mut RecoveryState, lost: Range<Offset>) -> Result<()> {
         let Some(segment) = state.segments.last() else { return Ok(()) };
         let (position, reason) = state.corrupt_tail.take().unwrap_or((segment.size(), Corruption::Missing));
-        // The end of a replica's log may not have been committed, so the node decides whether to restore it.
+        // A replica does not mark the range as durable, because the lost records may never have been committed. The
+        // node decides later whether to restore them.
         let was_durable = self.dir.corruption.handling() != CorruptionHandling::Repair;
         self.dir.corruption.with_state(|known| known.findings.ranges.retain(|range| range.offsets.start < lost.start));
         self.dir.corruption.add(&CorruptRange {
@@ -127,7 +129,7 @@ impl<'a> IntegrityCheck<'a> {
     }
 
     /// Merges the report with the earlier findings and saves them. Call this before updating the checkpoints or the
-    /// manifest. Once those are updated, another recovery can no longer detect the loss.
+    /// manifest. Once they are updated, another recovery can no longer detect the loss.
     pub(super) fn save_findings(&self, state: &mut RecoveryState) -> Result<()> {
         let (tracker, report) = (&self.dir.corruption, &mut state.report);
         let active_base = state.segments.last().map(Segment::base_offset);

@@ -29,8 +29,8 @@ impl AppendTicket {
         self.end
     }
 
-    /// Returns whether the log was truncated or reopened, or its leader resigned, between the two appends. If so, the
-    /// outcome of one implies nothing about the other.
+    /// Returns whether the log was truncated or reopened, or its leader resigned, between the appends of the two
+    /// tickets. If so, the outcome of either append implies nothing about the other.
     pub(crate) fn has_different_generation(self, other: Self) -> bool {
         self.generation != other.generation || self.leadership != other.leadership
     }
@@ -117,7 +117,8 @@ impl Partition {
         self.inner.flusher.state().flush_deadline()
     }
 
-    /// Starts the next periodic flush now, because a reader has run out of records. Does not block.
+    /// Requests the next periodic flush now instead of at its deadline. Called when a reader has run out of visible
+    /// records. Does not block.
     pub(crate) fn expedite_flush(&self) {
         if self.flush_deadline().is_some() {
             self.request_flush();

@@ -1,4 +1,6 @@
-//! Tracks a partition's marker and entries in the log's journal. See [`crate::journal`] for the invariants.
+//! Tracks a partition's entries in the log's journal, which makes the appends of many partitions durable with one
+//! fsync. Each entry is a copy of the *tail*, the unsynced end of the active segment. Entries are replayed after a
+//! crash only if the partition's *marker* file exists. See [`crate::journal`] for the invariants.
 
 use std::ops::Range;
 
@@ -16,7 +18,8 @@ pub(super) struct JournalState {
     /// The byte position in the active segment at which the next entry starts. Earlier bytes are durable, or are part
     /// of a sync or commit in progress. Zero is always safe.
     tail_start: u64,
-    /// The offsets that have been copied to the journal but are not synced in the segment. All are in the active one.
+    /// The offsets that have been copied to the journal but are not synced in the segment. All of them are in the
+    /// active segment.
     journal_only: Option<Range<Offset>>,
 }
 
@@ -76,7 +79,7 @@ impl JournalState {
         self.journal_only = remaining.filter(|offsets| !offsets.is_empty());
     }
 
-    /// Makes all entries so far inapplicable. The segments must be synced.
+    /// Removes the marker, so that the existing entries are never replayed. The segments must already be synced.
     pub(super) fn remove_marker(&mut self, dir: &PartitionDir) -> Result<()> {
         self.marker.take().map_or(Ok(()), |marker| marker.remove(&*dir.storage))
     }

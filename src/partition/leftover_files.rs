@@ -1,4 +1,5 @@
-//! Cleans up the files that a crash left in a partition directory, like Kafka's `LogLoader`.
+//! Cleans up the files that a crash left in a partition directory, like Kafka's `LogLoader`. A *swap* replaces segments
+//! with rewritten ones, which are named `.cleaned` at first and `.swap` once it commits (see `segment_swap.rs`).
 //!
 //! - `.deleted` and `.tmp` files are removed.
 //! - A `.cleaned` file indicates an uncommitted swap. All `.swap` files with the same or a higher base offset are
@@ -40,7 +41,9 @@ pub(super) struct DirectoryContents {
     /// Base offset and file size of each segment, in ascending order.
     pub(super) segment_files: Vec<(Offset, u64)>,
     pub(super) snapshots: SnapshotFiles,
+    /// Whether the flags file exists. A directory that was copied from a Kafka broker has none.
     pub(super) has_flags: bool,
+    /// Whether `sync-failed.taffrail` exists.
     pub(super) has_failed_sync: bool,
     pub(super) journal_markers: Vec<Marker>,
 }
@@ -161,8 +164,8 @@ fn complete_interrupted_swap(
     }
     dir.sync_directory()?;
     let swap_files = |is_log: bool| swaps.iter().filter(move |(name, _)| name.ends_with(".log.swap") == is_log);
-    // A renamed `.log` file without an index would look like an old segment after a crash, so in that case sync after
-    // each rename.
+    // After a crash, a renamed `.log` file is recognized as new only by its `.swap` index. If any new segment has no
+    // index, sync after each rename, so that the renames become durable in order.
     let has_index = |base: &Offset| swap_files(false).any(|(_, swap)| swap == base);
     let batch_renames = log_bases.iter().all(has_index);
     for base in log_bases.iter().copied().collect::<BTreeSet<_>>() {

@@ -196,7 +196,8 @@ impl LocalLog {
         Ok(())
     }
 
-    /// Makes the preallocation grow from zero again, after a sync that had no use for it.
+    /// Makes the size of the preallocation grow from zero again. Called when a sync does not benefit from
+    /// preallocation, because it is large or goes through the journal.
     pub(super) const fn restart_preallocation(&mut self) {
         self.appended_bytes = 0;
     }
@@ -241,8 +242,8 @@ impl LocalLog {
         self.files.unsynced.retain(|segment| !removed.contains(&Arc::as_ptr(segment)));
     }
 
-    /// Deletes segments that are no longer in the published view. Their deletion has already taken effect, so a failed
-    /// rename is retried later rather than returned.
+    /// Deletes segments that are no longer in the published view. The deletion has thus already taken effect, so a
+    /// failure to rename their files is not returned. The rename is retried later.
     pub(super) fn delete_segments(&mut self, deleted: Vec<Arc<SegmentReader>>) {
         self.remove_from_unsynced(&deleted);
         for segment in deleted {
@@ -254,7 +255,7 @@ impl LocalLog {
     }
 
     /// Retries renaming deleted segments. Skips those that are no longer below the first segment in the view. Only a
-    /// truncation can cause that, and the truncation has already removed their files.
+    /// truncation can move the first segment back, and it has already removed the files of those segments.
     pub(super) fn retry_failed_deletes(&mut self) {
         let start = self.published.view().segments.first().map_or(Offset::ZERO, |segment| segment.base_offset());
         for segment in std::mem::take(&mut self.failed_deletes) {

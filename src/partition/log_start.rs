@@ -30,8 +30,8 @@ impl Partition {
     /// [`Retention::hold_for_groups`](crate::config::Retention::hold_for_groups) are ignored. The log start offset
     /// never moves backwards.
     ///
-    /// In a cluster, this does not wait for the followers. If one of them is elected before it learns the new offset,
-    /// the records become readable again.
+    /// In a cluster, this does not wait for the followers. If a follower becomes the leader before it learns the new
+    /// offset, the records become readable again.
     ///
     /// # Errors
     ///
@@ -50,8 +50,8 @@ impl Partition {
     /// Equivalent to Kafka's `DeleteRecords` (KIP-107). Ignores
     /// [`Retention::hold_for_groups`](crate::config::Retention::hold_for_groups).
     ///
-    /// In a cluster, this does not wait for the followers. If one of them is elected before it learns the new offset,
-    /// the records become readable again.
+    /// In a cluster, this does not wait for the followers. If a follower becomes the leader before it learns the new
+    /// offset, the records become readable again.
     ///
     /// # Errors
     ///

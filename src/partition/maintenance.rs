@@ -74,14 +74,14 @@ impl Partition {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Io`](crate::Error::Io) if a file operation fails, or any error from [`Partition::sync`].
-    /// Earlier tasks stay done. Retention is the last task that can fail, so deleted segments are always reported.
-    /// Compaction errors are only available from [`Partition::compaction_error`].
+    /// Returns [`Error::Io`](crate::Error::Io) if a file operation fails, or any error from [`Partition::sync`]. The
+    /// tasks before the failed one are not undone. Retention is the last task that can fail, so deleted segments are
+    /// always reported. Compaction errors are only available from [`Partition::compaction_error`].
     pub fn maintain(&self, now: ClockReading) -> Result<MaintenanceReport> {
         self.maintain_with_group_progress(now, None)
     }
 
-    /// Runs [`Self::maintain`] with the progress of the groups that retention waits for.
+    /// Runs [`Self::maintain`] with the committed offsets of the consumer groups that retention waits for.
     pub(crate) fn maintain_with_group_progress(
         &self,
         now: ClockReading,
@@ -131,7 +131,8 @@ impl Partition {
 
     /// Returns the reason that retention or compaction could not make progress when it last ran, if any.
     ///
-    /// Waiting for a retention pin, a group hold or an open transaction does not count as a stall.
+    /// Waiting for a retention pin, a consumer group in `hold_for_groups` or an open transaction does not count as a
+    /// stall.
     #[must_use]
     pub fn cleanup_stall(&self) -> Option<CleanupStall> {
         self.inner.retention_stall.stall().or_else(|| self.inner.cleaner.stall())

@@ -11,12 +11,12 @@
 //! ```
 //!
 //! The first frame is overwritten after each sync. The whole file is overwritten when the list of segments changes, and
-//! zeros at the end of the second frame keep it from shrinking.
+//! the second frame is padded with zeros so that the file never shrinks.
 //!
 //! These writes are not synced, so a power loss can leave an older version or none. An outdated file must not make
-//! recovery report deliberately removed data as lost. Before segments are truncated or replaced, they are therefore
-//! *retracted*: the file is rewritten to stop expecting their data, and synced. Segments below the checkpointed log
-//! start offset need no retraction.
+//! recovery report deliberately removed data as lost. Segments are therefore *retracted* before they are truncated or
+//! replaced: the file is rewritten to stop expecting their data, and synced. Segments below the checkpointed log start
+//! offset need no retraction.
 
 use std::io::{self, IoSlice};
 use std::ops::Range;
@@ -127,7 +127,8 @@ pub(super) struct ManifestWriter {
     directory: PathBuf,
     /// The highest synced offset since the last retraction. The lock serializes changes to the file.
     synced_offset: Mutex<Offset>,
-    /// The handle that records syncs. Opening the file for each sync would cost half as much as a fast sync itself.
+    /// A cached handle for writing the synced offset. Opening the file after each sync would add half the cost of a
+    /// fast fsync.
     file: Mutex<Option<Arc<dyn StorageFile>>>,
 }
 
@@ -198,7 +199,7 @@ impl ManifestWriter {
         }
     }
 
-    /// Closes the file until the next sync.
+    /// Closes the cached handle. The next `record_sync` opens the file again.
     pub(super) fn release_file(&self) {
         *self.file.lock() = None;
     }

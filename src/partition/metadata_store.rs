@@ -21,6 +21,7 @@ use crate::types::{LeaderEpoch, Offset};
 /// Keeps a [`LogMetadata`] consistent with its files. Guarded by the writer lock.
 pub(super) struct MetadataStore {
     current: LogMetadata,
+    /// Whether epochs have been dropped in memory that may still be in the leader epoch checkpoint.
     has_forgotten_epochs: bool,
     dir: Arc<PartitionDir>,
     published: Arc<PublishedState>,
@@ -136,8 +137,9 @@ impl MetadataStore {
         Ok(epoch)
     }
 
-    /// Returns the leader epochs as they will be after `chunk` is appended. A conflicting local epoch without records
-    /// is dropped. Returns `None` if the chunk only continues the latest epoch.
+    /// Returns the leader epochs as they will be after `chunk` is appended. If the chunk starts in an older epoch than
+    /// the latest local one, local epochs that have no records are dropped. Returns `None` if the chunk only continues
+    /// the latest epoch.
     pub(super) fn epochs_after_append(&self, chunk: &[BatchHeader]) -> Result<Option<LeaderEpochCache>> {
         if let Some(&(latest, start)) = self.current.epochs.entries().last()
             && start <= self.published.log_end()
@@ -220,7 +222,8 @@ impl MetadataStore {
         self.update_flags(PartitionFlags { highest_epoch: Some(self.current.epoch), ..self.current.flags })
     }
 
-    /// Removes a trailing leader epoch without records, if the application manages epochs.
+    /// Removes a trailing leader epoch without records, if the high watermark is manual, in which case the application
+    /// or the node manages the epochs.
     pub(super) fn remove_empty_epoch(&mut self, end: Offset) -> Result<()> {
         let mut epochs = self.current.epochs.clone();
         if self.high_watermark.is_manual() && epochs.truncate_from_end(end) {
@@ -267,7 +270,7 @@ impl MetadataStore {
         self.has_forgotten_epochs = true;
     }
 
-    /// Returns whether the checkpoint may have epochs from below the log start offset.
+    /// Returns whether the leader epoch checkpoint may still have epochs from below the log start offset.
     pub(super) const fn has_forgotten_epochs(&self) -> bool {
         self.has_forgotten_epochs
     }

@@ -199,13 +199,14 @@ impl Partition {
     /// Opens the partition in `directory`, creating or recovering it as needed.
     ///
     /// The directory can have any name, and should be used for nothing else. If it is named `<topic>-<partition>`, as
-    /// in a [`Log`](crate::Log) or a Kafka broker, it also respects the lock and the checkpoints of its parent.
+    /// in a [`Log`](crate::Log) or a Kafka broker, the partition also takes a shared lock on the parent directory's
+    /// lock file, and uses the parent's checkpoints if it has none of its own.
     ///
     /// By default, all partitions in the process share one limit on open files; see [`PartitionBuilder::storage`]. To
     /// open many partitions, use several threads, since opening is I/O-bound.
     ///
-    /// A parent directory that the process can traverse but not read cannot be synced. This is not an error, but its
-    /// owner is then responsible for making the new directory entry durable.
+    /// If the process can traverse a parent directory but not read it, that directory cannot be synced. This is not an
+    /// error, but the directory's owner is then responsible for making the new entry in it durable.
     ///
     /// # Errors
     ///

@@ -46,6 +46,7 @@ pub(crate) fn repair_partition(
     let config = PartitionConfig { high_watermark_mode: HighWatermarkMode::Manual, ..PartitionConfig::new() };
     let builder = PartitionBuilder::new(path).config(config).storage(Arc::clone(storage));
     let partition = log.into_iter().fold(builder, PartitionBuilder::in_log).open()?;
+    // Recovery does not scan the whole log, so add the corruption that the verifier has found.
     for problem in verified.problems.iter().filter(|problem| problem.kind == ProblemKind::Records) {
         if let Some((base, position)) = base_offset(&problem.path).zip(problem.position) {
             partition.inner.dir.corruption.add(&CorruptRange {

@@ -67,7 +67,7 @@ impl CheckpointKind {
 pub(crate) struct OffsetCheckpoints {
     storage: Arc<dyn Storage>,
     directory: PathBuf,
-    /// Whether the last process closed all partitions of the log.
+    /// Whether the previous process shut the log down cleanly.
     clean_shutdown: bool,
     by_kind: [Mutex<CheckpointState>; 4],
     /// Partitions whose directory this process started to create but has not finished.
@@ -177,8 +177,8 @@ impl OffsetCheckpoints {
         }
     }
 
-    /// Sets an entry and writes the file. On error the entry remains set in memory, and may or may not be on disk. If a
-    /// new log start offset cannot be written because the disk is full, the previous entry is restored instead.
+    /// Sets an entry and writes the file. On error the entry remains set in memory, and may or may not be on disk. The
+    /// exception is a log start offset that cannot be written because the disk is full: its previous entry is restored.
     pub(super) fn write(&self, kind: CheckpointKind, partition: &TopicPartition, offset: Offset) -> Result<()> {
         let mut state = self.state(kind).lock();
         if state.entries.get(partition) == Some(&offset) && !state.is_dirty {

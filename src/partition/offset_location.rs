@@ -16,11 +16,11 @@ pub(crate) struct OffsetLocation {
     pub(crate) last_stable_offset: Offset,
     pub(crate) high_watermark: Offset,
     pub(crate) log_end_offset: Offset,
-    /// Set if a truncation removed the record before the offset. Holds the offset at which the log diverged, which the
-    /// fields below then use instead.
+    /// The offset at which the log diverged, if a truncation removed the record before the requested offset. The fields
+    /// below then describe this offset instead of the requested one.
     pub(crate) truncated_at: Option<Offset>,
-    /// Approximate bytes between the offset and the last stable offset. The index is sparse, so each end can be early
-    /// by one index interval plus one batch.
+    /// Approximate bytes between the offset and the last stable offset. The index is sparse, so each of the two byte
+    /// positions can be too low by one index interval plus one batch.
     pub(crate) lag_bytes: u64,
     /// Total size of the segments after the one that contains the offset.
     pub(crate) bytes_after_segment: u64,

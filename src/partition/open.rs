@@ -209,7 +209,7 @@ impl PartitionBuilder {
 }
 
 impl Partition {
-    /// Stages the partition's current offsets in the log's checkpoints, for the log to save.
+    /// Sets the partition's current offsets in the log's in-memory checkpoints. The log writes them to disk later.
     pub(crate) fn stage_checkpoints(&self) -> Result<()> {
         let dir = &self.inner.dir;
         dir.stage_checkpoint(CheckpointKind::RecoveryPoint, self.inner.writer.lock().recovery_point())?;
@@ -224,12 +224,13 @@ impl Partition {
         self.inner.flusher.state().set_journal(Arc::clone(journal), Arc::downgrade(&self.inner.flusher) as _);
     }
 
-    /// Counts the partition's size towards a quota until it is closed.
+    /// Counts the partition's size towards the log's disk quota until the partition is closed.
     pub(crate) fn set_quota(&self, quota: QuotaShare) {
         self.inner.writer.lock().set_quota(Some(quota));
     }
 
-    /// Returns whether the partition had files from a standalone open when the log opened it.
+    /// Returns whether the directory had its own lock file when the log opened it. That file and the directory's own
+    /// checkpoints are left behind when the partition is opened standalone.
     pub(crate) fn has_standalone_files(&self) -> bool {
         self.inner.dir.has_standalone_files()
     }

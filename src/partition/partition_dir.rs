@@ -45,16 +45,16 @@
 //! batch, which is early enough because recovery scans everything above the recovery point. If there are segments but
 //! no file, as in a directory copied from a broker, all bits count as set.
 //!
-//! As in Kafka, truncation drops epochs without records from the epoch checkpoint. The highest epoch is saved here
-//! first, so that it is never reused.
+//! As in Kafka, truncation drops epochs without records from the epoch checkpoint. The highest epoch is saved in this
+//! file first, so that it is never reused.
 //!
 //! # `sync-failed.taffrail`
 //!
 //! After a failed fsync, later fsyncs do not cover earlier writes (assumption 4 in [`crate::storage`]), even in another
-//! process. This empty file is created when a partition is poisoned or fails to recover. It is removed once recovery
-//! has rewritten everything above the recovery point. Creating the file needs no fsync, because a power loss also
-//! discards the cached writes that may not have reached the disk. The file must not outlast a successful recovery: a
-//! replica that starts with this file reports that it may have lost records.
+//! process. This empty file records such a failure. It is created when a partition is poisoned or fails to recover. It
+//! is removed once recovery has rewritten everything above the recovery point. Creating the file needs no fsync,
+//! because a power loss also discards the cached writes that may not have reached the disk. The file must not outlast a
+//! successful recovery: a replica that starts with this file reports that it may have lost records.
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
@@ -163,8 +163,9 @@ pub(super) struct PartitionDir {
     is_creating: AtomicBool,
     /// Set while the leader epoch checkpoint lacks changes that recovery could not write on a full disk.
     has_deferred_epochs: AtomicBool,
-    /// The number of `.cleaned` segments created since the last successful swap (see `segment_swap.rs`).
-    /// It starts at one, so that the first swap looks for leftovers.
+    /// The number of `.cleaned` segments created since the last successful swap (see `segment_swap.rs`). A swap looks
+    /// for leftover files if this differs from its own number of segments. The initial value is one, so that the first
+    /// swap always looks.
     pub(super) cleaned_segments: AtomicUsize,
     pub(super) corruption: CorruptionTracker,
     /// Maintains `segments.taffrail`. `None` under `CorruptionHandling::Fail`, which does not use that file.
@@ -242,6 +243,7 @@ impl PartitionDir {
         let entries = list_or_create_unsynced(&*storage, directory)?;
         let had_lock_file = entries.iter().any(|entry| entry.name == LOCK_FILE_NAME);
         if had_lock_file {
+            // Take the lock only to check that the partition is not open standalone elsewhere.
             drop(acquire_lock(&*storage, &directory.join(LOCK_FILE_NAME), LockMode::Exclusive)?);
         }
         // Resume a creation that an earlier attempt left unfinished.
@@ -291,8 +293,8 @@ impl PartitionDir {
         Some(Error::PartitionOffline { partition, cause: Arc::new(cause) })
     }
 
-    /// Loads the known corruption from `corruption.taffrail`. If that file is itself corrupt, makes recovery verify the
-    /// whole log.
+    /// Loads the *findings* (the unresolved corruption and data loss) from `corruption.taffrail`. If that file is
+    /// itself corrupt, makes recovery verify the whole log.
     pub(super) fn load_findings(&self) -> Result<()> {
         let stored = if self.fails_on_corruption() {
             Ok(Findings::default())
@@ -324,7 +326,8 @@ impl PartitionDir {
         result
     }
 
-    /// Durably removes the manifest, so that recovery does not report segments that are removed on purpose.
+    /// Durably removes the manifest (`segments.taffrail`), so that recovery does not report deliberately removed
+    /// segments as lost.
     pub(super) fn invalidate_manifest(&self) -> Result<()> {
         self.manifest.as_ref().map_or(Ok(()), ManifestWriter::invalidate)
     }
@@ -335,6 +338,7 @@ impl PartitionDir {
         }
     }
 
+    /// Returns whether the directory had its own `.lock` file on open, which shows that it was once opened standalone.
     pub(super) const fn has_standalone_files(&self) -> bool {
         self.had_lock_file
     }
@@ -414,8 +418,8 @@ impl PartitionDir {
         }
     }
 
-    /// Creates the marker file that makes the next recovery rewrite unsynced data. If this fails, it is retried on
-    /// close.
+    /// Creates the marker file that makes the next recovery rewrite unsynced data. If the file cannot be created,
+    /// closing the partition tries again.
     pub(super) fn mark_failed_sync(&self) {
         match self.storage.create(&self.join(SYNC_FAILED_FILE), 0) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
@@ -430,7 +434,7 @@ impl PartitionDir {
         self.storage.modified(&self.join(SYNC_FAILED_FILE)).is_ok()
     }
 
-    /// Removes the marker file. Everything above the recovery point must have been rewritten.
+    /// Removes `sync-failed.taffrail`. Everything above the recovery point must have been rewritten.
     pub(super) fn clear_failed_sync(&self) -> Result<()> {
         self.remove(SYNC_FAILED_FILE)
     }

@@ -25,7 +25,8 @@ impl PendingDeletes {
     pub(super) fn add(&self, segment: &Arc<SegmentReader>, now: MonotonicTime) {
         let pending = PendingDelete { reader: Arc::downgrade(segment), bytes: segment.size(), deleted_at: now };
         let mut segments = self.segments.lock();
-        // Pruning only instead of growing keeps the deletion of many segments linear.
+        // Prune only when the vector would otherwise have to grow. Pruning on every call would make the deletion of
+        // many segments take quadratic time.
         if segments.len() == segments.capacity() {
             segments.retain(|segment| segment.reader.strong_count() > 0);
         }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::sync::Mutex;
 use crate::types::Offset;
 
-/// Protects the records at and after an offset from deletion and compaction until it is dropped.
+/// Protects the records at and after an offset from deletion and compaction until the pin is dropped.
 ///
 /// Created by [`Partition::pin`](crate::Partition::pin). A pin does not prevent truncation.
 #[derive(Debug)]

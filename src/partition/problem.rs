@@ -65,8 +65,8 @@ impl Problem {
         Self { kind, path: path.to_owned(), position: None, offsets: None, description: description.into() }
     }
 
-    /// Returns `content`, the result of reading a file. If the file is invalid, adds a `DerivedFile` problem and
-    /// returns `None` instead.
+    /// Passes through `content`, the result of reading a file. If it shows that the file is invalid, adds a
+    /// `DerivedFile` problem to `problems` and returns `None` instead.
     pub(crate) fn record_if_invalid<T>(problems: &mut Vec<Self>, content: Result<Option<T>>) -> Result<Option<T>> {
         let (path, description) = match content {
             Err(Error::CorruptFile { path, reason }) => (path, reason.to_string()),

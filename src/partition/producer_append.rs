@@ -19,9 +19,9 @@ impl Partition {
     ///
     /// A [`Log`](crate::Log) writes the markers for its own transactions, so this method is for applications that
     /// coordinate transactions themselves. If the partition belongs to a `Log`, use producer ids that the log never
-    /// allocates. When the log is opened, it may end any open transaction that has one of its producer ids but is
-    /// unknown to its coordinators. It skips topics imported from existing directories, such as a broker's, until their
-    /// config is set.
+    /// allocates. Otherwise the log may end your open transactions when it is next opened, because they have its
+    /// producer ids but are unknown to its coordinators. The log makes an exception for a topic that it discovered in
+    /// existing directories, such as a broker's, until that topic's config is set.
     ///
     /// # Errors
     ///

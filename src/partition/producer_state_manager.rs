@@ -108,8 +108,8 @@ impl ProducerStateManager {
         }
     }
 
-    /// Writes the transaction index entry for an abort marker ahead of the marker itself, so that a failure leaves
-    /// neither on disk. Returns the entry, if one was written.
+    /// Writes the transaction index entry for an abort marker ahead of the marker itself, so that a failure to write
+    /// the entry cannot leave a marker without one. Returns the entry, if one was written.
     pub(super) fn index_abort(
         &self,
         active: &mut Segment,

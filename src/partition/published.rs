@@ -8,8 +8,8 @@
 //! - Last stable offset ≤ high watermark ≤ log end offset.
 //! - The view contains everything below the offsets. Appends, rolls and recovery publish data before advancing the
 //!   offsets. Truncation lowers the offsets before publishing its view.
-//! - The view cannot be replaced while a reader loads it together with the offsets, so those offsets never exceed that
-//!   view.
+//! - A reader loads the view and the offsets together, and the view cannot be replaced during that load. The loaded
+//!   offsets therefore never exceed the loaded view.
 //! - Reads stop at the high watermark or last stable offset, unless they request [`ReadLimit::LogEnd`].
 
 use std::fmt;
@@ -79,8 +79,9 @@ impl LogSegments {
         }
     }
 
-    /// Returns a segment's largest timestamp, or its modification time if it has none. The time index is only a hint,
-    /// so a value before `cutoff` is confirmed against the batch headers.
+    /// Returns a segment's largest timestamp, or its modification time if it has none. The time index can underestimate
+    /// the timestamp. If its value is before `cutoff`, which would make the segment count as old, the batch headers are
+    /// scanned for the exact value.
     pub(super) fn largest_timestamp(
         &self,
         dir: &PartitionDir,

@@ -11,6 +11,7 @@ use crate::config::{DiskQuota, QuotaPolicy};
 pub(crate) struct QuotaUsage {
     quota: DiskQuota,
     bytes: AtomicU64,
+    /// Whether appends that would exceed the quota fail.
     rejects_excess: AtomicBool,
 }
 
@@ -49,7 +50,8 @@ impl QuotaShare {
         Self { usage: Arc::clone(usage), bytes: 0, is_exempt }
     }
 
-    /// Counts an append of `bytes`, or rejects it. Transaction markers are accepted, so that transactions can end.
+    /// Counts an append of `bytes`, or rejects it. Transaction markers are always accepted, so that transactions can
+    /// end.
     pub(super) fn try_add(&mut self, bytes: u64, are_markers: bool) -> io::Result<()> {
         let max_bytes = self.usage.quota.max_bytes;
         let may_exceed = are_markers || self.is_exempt || !self.usage.rejects_excess.load(Ordering::Relaxed);

@@ -282,8 +282,9 @@ impl FetchSplitter {
         Self { rest: fetched, next_batch: 0 }
     }
 
-    /// Returns the next `max_records` visible records, and the splitter if any are left. The part's next offset and
-    /// leader epoch are those of a read that ended after its last record. Use only its records, not its batches.
+    /// Returns a part with up to `max_records` visible records, and the splitter if more records remain. The part's
+    /// next offset and leader epoch are those of a read that ended after its last record. Callers must use only the
+    /// part's records, not its batches.
     pub(crate) fn split(mut self, max_records: usize) -> (FetchData, Option<Self>) {
         let (batches, segment) = (self.rest.batches.empty_clone(), self.rest.segment.clone());
         let mut part = FetchData { batches, aborted: Vec::new(), segment, ..self.rest };
@@ -483,7 +484,8 @@ impl Partition {
         self.with_view(|view, offsets| search_by_timestamp(view, offsets, options.max_offset(offsets), timestamp))
     }
 
-    /// Runs `read` on behalf of a client or a follower.
+    /// Runs `read` on behalf of a client or a follower. Fails if the partition is offline. If a replica's read finds
+    /// corruption, schedules a repair.
     pub(super) fn with_view<T>(&self, read: impl Fn(&LogSegments, LogOffsets) -> Result<T>) -> Result<T> {
         self.inner.dir.check_online()?;
         self.with_consistent_view(read).map_err(|error| self.on_read_error(error))
@@ -509,8 +511,8 @@ impl Partition {
         }
     }
 
-    /// Blocks until `offset` is readable, reading it would fail, or the wait times out. Requests a flush of any unsynced
-    /// records, and flushes them itself if their deadline passes first.
+    /// Blocks until `offset` is readable, reading it would fail, or the wait times out. Requests a background flush of
+    /// any unsynced records. If their flush deadline passes during the wait, flushes them on the calling thread.
     fn wait_for_data(&self, offset: Offset, options: ReadOptions) -> Result<()> {
         let deadline = self.inner.clock.monotonic().after(options.max_wait);
         loop {
@@ -602,8 +604,8 @@ fn last_fetched_epoch(fetched: &FetchData, epoch_of_gap: impl FnOnce() -> Option
     }
 }
 
-/// Fails if the record before `position` was truncated (KIP-320). This cannot be detected if the log has no epochs, or
-/// below its first epoch.
+/// Fails if the record before `position` was truncated (KIP-320). The truncation goes undetected if the log has no
+/// epochs, or if the record precedes the log's first epoch.
 fn check_epoch(
     partition: &TopicPartition,
     view: &LogSegments,
@@ -691,6 +693,7 @@ fn collect_aborted_transactions(view: &LogSegments, fetched: &FetchData) -> Resu
                 let AbortedTransaction { producer_id, first_offset, last_offset, .. } = entry;
                 entries.push(AbortedRange { producer_id, first_offset, last_offset });
             }
+            // All transactions that overlap the fetch had ended by this entry, so no later entry is relevant.
             if entry.last_stable_offset >= fetched.next_offset {
                 return Ok(entries);
             }

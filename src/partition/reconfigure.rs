@@ -51,7 +51,8 @@ impl Partition {
         let needs_flush = writer.set_config(config);
         drop(writer);
         inner.published.notify();
-        // This also retries a flush that failed in an earlier call.
+        // `needs_flush` is also set if an earlier call required syncs but failed to flush, so that flush is retried
+        // here.
         if needs_flush? { inner.flusher.flush() } else { Ok(()) }
     }
 }

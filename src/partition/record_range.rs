@@ -46,7 +46,7 @@ impl Partition {
     /// partition can no longer be used.
     pub fn get(&self, offset: Offset) -> Result<Option<OwnedRecord>> {
         let fetched = self.with_view(|view, offsets| {
-            // During a reset, the log end offset can be below the log start offset.
+            // During `reset_to`, the log end offset can be below the log start offset.
             let is_beyond_log = offset >= offsets.log_end.max(view.log_start);
             (!is_beyond_log).then(|| self.read_below(view, offsets, offset..offsets.log_end, 0)).transpose()
         })?;
@@ -148,7 +148,7 @@ impl Partition {
             let log_start = self.log_start_offset();
             match read() {
                 Some(Err(Error::LogChanged { .. })) => {}
-                // The range may have been deleted, although newer records exist.
+                // Retry, because the records in the range may have been deleted while newer ones were appended.
                 None if self.log_start_offset() != log_start => {}
                 result => return result.transpose(),
             }
@@ -178,9 +178,11 @@ pub struct RecordRange<'a> {
     end: Offset,
     /// The fetched records at and after `end`.
     back: VecDeque<OwnedRecord>,
+    /// The size limit of the next fetch. It starts at zero, which fetches one batch.
     fetch_bytes: usize,
     /// The group commit generation in which the log was last known to be unchanged below `original_end`.
     generation: u64,
+    /// The value of `end` when the range was created.
     original_end: Offset,
 }
 

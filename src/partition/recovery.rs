@@ -1,7 +1,7 @@
 //! Loads a partition from disk and recovers it after a crash, like Kafka's `LogLoader`.
 //!
 //! 1. Clean up leftover files and replay any entries in the log's journal. Then read the checkpoints, leader epochs and
-//!    flags, and compare the segments with the manifest.
+//!    flags, and compare the segments with the manifest (the stored list of expected segments).
 //! 2. Verify every batch from the recovery point onwards. After a clean shutdown, check only the active segment from
 //!    its last index entry.
 //! 3. Truncate any incomplete write at the end of the active segment, and delete segments below the log start offset.
@@ -159,8 +159,8 @@ impl LogLoader<'_> {
         self.finish(state, verified_from, (end, synced, cleaned))
     }
 
-    /// Removes leftover files and replays the journal. In a directory that is being imported, also splits segments whose
-    /// offsets overflow.
+    /// Removes leftover files and replays the journal. If the directory came from a Kafka broker and is opened for the
+    /// first time, also splits the segments whose offsets do not fit in an index entry.
     fn prepare_directory(&mut self) -> Result<DirectoryContents> {
         loop {
             let mut replaced = BTreeSet::new();
@@ -178,8 +178,8 @@ impl LogLoader<'_> {
         }
     }
 
-    /// Replays this partition's entries. A log replays those of all partitions when it starts, so this is needed only if
-    /// that failed, on a reopen, and for a partition that is opened without its log.
+    /// Replays this partition's journal entries. A log replays the entries of all its partitions when it starts. This
+    /// is therefore needed only if that replay failed, on a reopen, or if the partition is opened without its log.
     fn replay_journal(&self, markers: &[Marker]) -> Result<()> {
         let storage = &*self.dir.storage;
         let contents = JournalContents::read(storage, parent_of(&self.dir.path).unwrap_or(Path::new(".")), markers)?;
@@ -221,12 +221,12 @@ impl LogLoader<'_> {
         if obsolete.is_empty() { Ok(()) } else { self.dir.sync_directory() }
     }
 
-    /// Renames a segment to `.kept` because the log ends below its start offset.
+    /// Sets a segment aside by renaming it to `.kept`. Called if the log end offset is below the log start offset.
     ///
     /// There are two possible causes. Under `Durability::Os`, a power loss can drop unsynced records below a log start
     /// offset that was already durable. Alternatively, the checkpoint may be corrupt. Kafka deletes the segments in
-    /// both cases. The cases are indistinguishable and the second would lose the whole log, so the files are kept and
-    /// reported.
+    /// both cases. The cases are indistinguishable, and in the second one deletion would lose the whole log, so the
+    /// files are kept and reported.
     fn quarantine(&self, base: Offset, quarantined: &mut Vec<PathBuf>) -> Result<()> {
         let names: Vec<_> = self.dir.list()?.into_iter().map(|entry| entry.name).collect();
         for extension in ["log", "txnindex"] {
@@ -313,8 +313,8 @@ impl LogLoader<'_> {
         }
     }
 
-    /// Lowers a manual high watermark on disk if it is beyond the log end, so that the next recovery does not treat new
-    /// records as committed.
+    /// Lowers the checkpoint of a manual high watermark if it is beyond the log end, so that the next recovery does not
+    /// treat new records as committed.
     fn repair_high_watermark_checkpoint(&self, checkpoints: &CheckpointedOffsets, end: Offset) -> Result<()> {
         if self.config.high_watermark_mode == HighWatermarkMode::Manual && checkpoints.high_watermark > Some(end) {
             self.dir.write_checkpoint(CheckpointKind::HighWatermark, end)?;

@@ -89,8 +89,8 @@ pub struct CorruptRange {
     /// The kind of corruption. If an earlier open found the range, every kind except [`Corruption::Missing`] becomes
     /// [`Corruption::Malformed`] with the same message.
     pub reason: Corruption,
-    /// `false` if a power loss explains the range, because it may never have been synced. Such a range does not take
-    /// the partition offline.
+    /// Whether the data had been durable. `false` if it may never have been synced, so that a power loss can explain
+    /// the corruption. Such a range does not take the partition offline.
     pub was_durable: bool,
 }
 

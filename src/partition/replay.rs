@@ -117,7 +117,7 @@ impl RecoveryState {
         let scan = segment.recover(&options, &mut replayer)?;
         self.flags.has_producers |= replayer.has_producers;
         if scan.next_offset.is_none() && start_position > 0 {
-            // The very first batch was invalid, so scan the whole segment to find where the log ends.
+            // The batch at `start_position` was invalid, so scan the whole segment to find where the log ends.
             if self.flags.has_producers {
                 self.rebuild_producers(dir, base)?;
             }
@@ -182,7 +182,7 @@ impl BatchReplayer<'_> {
 
 impl RecoveryState {
     /// Rebuilds the producer state up to `end` from the newest snapshot. If a transaction index is invalid, first
-    /// replays from its segment to repair it.
+    /// rebuilds that index by replaying the log from its segment onwards.
     pub(super) fn rebuild_producers(&mut self, dir: &PartitionDir, end: Offset) -> Result<()> {
         let readers = SegmentList::from(readers_of(&self.segments));
         if let Some(first_invalid) = self.first_invalid_txn_index(&readers)? {
@@ -193,7 +193,7 @@ impl RecoveryState {
     }
 
     /// Loads the newest snapshot at or below `max_snapshot_offset` and replays the log up to `end`. Rebuilds any
-    /// transaction index that lacks an abort, since it would expose aborted records.
+    /// transaction index that lacks an abort, since such an index would expose aborted records.
     fn replay_producers(
         &mut self,
         dir: &PartitionDir,

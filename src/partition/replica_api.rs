@@ -10,8 +10,8 @@ use crate::error::{Error, Result};
 use crate::sync::Arc;
 use crate::types::{LeaderEpoch, Offset};
 
-/// A consistent snapshot of a partition's offsets and leader epochs. Do not store it, because it keeps the files of
-/// deleted segments on disk.
+/// A consistent snapshot of a partition's offsets and leader epochs. Do not store the snapshot, because it keeps the
+/// files of deleted segments on disk.
 #[derive(Clone, Debug)]
 pub(crate) struct LogState {
     pub(crate) log_start: Offset,
@@ -52,7 +52,8 @@ impl Partition {
     }
 
     /// Durably starts `epoch` at the log end offset, unless it has already started, and accepts leader appends. Returns
-    /// the epoch's start offset. If this replica is already the leader, its pending appends can still be committed.
+    /// the epoch's start offset. If this replica is already the leader, appends that are pending from its earlier epoch
+    /// can still be committed.
     ///
     /// # Errors
     ///
@@ -110,8 +111,8 @@ impl Partition {
 
     /// Sets the offset below which every assigned replica, in sync or not, has synced the log. It starts at zero.
     ///
-    /// Compaction keeps the tombstones and transaction markers from there on. A replica that missed one would keep the
-    /// deleted key, or never end the transaction.
+    /// Compaction keeps all tombstones and transaction markers at or after this offset. Otherwise a lagging replica
+    /// could miss one, and would keep the deleted key, or never end the transaction.
     pub(crate) fn set_fully_replicated_offset(&self, offset: Offset) {
         self.inner.settings.set_fully_replicated_offset(offset);
     }

@@ -1,8 +1,8 @@
 //! Decides which of the oldest segments to delete. Performs no I/O.
 //!
 //! The rules apply in the order of Kafka's `UnifiedLog.deleteOldSegments`: log start offset, `retention.bytes`, then
-//! `retention.ms`. Only segments entirely below the high watermark are eligible. If that includes the active segment,
-//! the caller rolls first.
+//! `retention.ms`. Only segments entirely below the high watermark are eligible. If the active segment is to be deleted
+//! too, the caller rolls first.
 //!
 //! Two mechanisms delay deletion. A [`RetentionPin`](super::RetentionPin) protects records unconditionally. A
 //! [`GroupHold`] protects a segment that consumer groups have not finished reading, as long as that segment and all
@@ -150,8 +150,8 @@ pub(super) fn deletable(
     })
 }
 
-/// Selects the segments to delete, given their total size. `max_timestamp` returns the largest timestamp of the segment at an index, and is
-/// only called if the decision depends on age.
+/// Selects the segments to delete. `total_bytes` is the size of all of `segments`. `max_timestamp` returns the largest
+/// timestamp of the segment at an index, and is only called if the decision depends on age.
 pub(super) fn plan(
     segments: impl ExactSizeIterator<Item = SegmentSummary>,
     total_bytes: u64,

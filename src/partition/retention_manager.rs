@@ -52,7 +52,7 @@ impl RetentionManager {
         &self.pending_deletes
     }
 
-    /// Pins the whole log. The caller must hold the writer lock.
+    /// Pins the whole log. The caller must hold the removal lock and the writer lock.
     pub(super) fn pin_log_start(&self) -> RetentionPin {
         self.pins.add(self.published.view().log_start)
     }
@@ -197,7 +197,8 @@ impl RetentionManager {
         self.delete_oldest_segments(writer, &vec![DeletionReason::Quota; count], start)
     }
 
-    /// Rejects an offset above the log end offset or the high watermark. One below the log start offset is accepted.
+    /// Rejects an offset above the log end offset or the high watermark. An offset below the log start offset is
+    /// accepted.
     fn check_deletable(&self, requested: Offset) -> Result<()> {
         let requested = requested.max(self.published.view().log_start);
         self.check_offset_in_range(requested)?;
@@ -305,8 +306,8 @@ impl RetentionManager {
     /// Deletes `planned`, which are the oldest segments, and advances the log start offset to at least `start`. The
     /// caller must hold the removal lock. Appends continue meanwhile.
     ///
-    /// If the disk is too full for the checkpoint, the oldest segments are deleted one at a time until it fits. Some
-    /// segments may therefore have been deleted even if an error is returned.
+    /// If the disk is too full for the checkpoint, the oldest segments are deleted one at a time until the checkpoint
+    /// can be written. Some segments may therefore have been deleted even if an error is returned.
     fn delete_segments(&self, mut planned: &[SegmentSummary], start: Offset) -> Result<()> {
         loop {
             let error = match self.checkpoint_and_delete(planned, start) {
@@ -321,7 +322,7 @@ impl RetentionManager {
         }
     }
 
-    /// The order of the steps ensures that a crash leaves a suffix of the log:
+    /// Makes one attempt to delete `planned`. The order of the steps ensures that a crash leaves a suffix of the log:
     ///
     /// 1. Roll, if the active segment is among `planned`.
     /// 2. Checkpoint the new log start offset. From here on, recovery deletes the segments below it.
@@ -347,7 +348,8 @@ impl RetentionManager {
         Ok(())
     }
 
-    /// Returns the number of segments in `planned`, less the last one if it was active and has grown since.
+    /// Returns how many leading segments in `planned` still have their planned size. Only the last one can differ, if
+    /// it was the active segment and has grown since.
     fn count_unchanged(&self, planned: &[SegmentSummary]) -> usize {
         let view = self.published.view();
         planned
@@ -359,7 +361,8 @@ impl RetentionManager {
 
     /// Makes a deletion durable, without holding the writer lock.
     fn persist_deletion(&self, deletion: &PendingDeletion, previous_start: Offset) -> Result<()> {
-        // The snapshot may come from a previous process that never synced it.
+        // Sync the producer snapshot even if it is not listed as unsynced, because it may come from a previous process
+        // that never synced it.
         if let Some(offset) = deletion.snapshot
             && !snapshot_files::sync(&self.dir, offset)?
         {

@@ -4,8 +4,8 @@
 //! Sealed segments do not change, so their sizes, largest timestamps and whether they have aborted transactions are
 //! cached, per segment and per block. A sum or a search then visits each block instead of each segment.
 //!
-//! A segment must not change while it is not the last of the published list. Truncation therefore publishes a list
-//! that ends with the truncated segment before anything is appended to it.
+//! Because of these caches, only the last segment of the published list may change. A truncation therefore publishes a
+//! list that ends with the truncated segment before anything is appended to that segment.
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
@@ -32,7 +32,7 @@ pub(super) struct SegmentList {
 struct Block {
     entries: Vec<Entry>,
     bytes: u64,
-    /// The maximum of the entries' values.
+    /// For each cached value, its maximum over all entries.
     cache: Cache,
 }
 
@@ -126,8 +126,9 @@ impl SegmentList {
         self.blocks[..block].iter().map(|block| block.bytes).chain(entries).sum()
     }
 
-    /// Returns the index of the first segment from `start` onwards that a search for `timestamp` must visit. It skips
-    /// sealed segments whose records are all older, unless they are known to lack records.
+    /// Returns the index of the first segment from `start` onwards that a search for `timestamp` must visit. Sealed
+    /// segments whose records are all older are skipped. A segment that has lost data is never skipped, so that the
+    /// search reports the loss.
     pub(super) fn skip_older(&self, start: usize, timestamp: Timestamp) -> Result<usize> {
         let largest = |segment: &SegmentReader| {
             if segment.is_incomplete() { Ok(Some(Timestamp(i64::MAX))) } else { segment.largest_timestamp() }
@@ -140,7 +141,8 @@ impl SegmentList {
         self.skip_below(start, true, |cache| &cache.has_aborts, |segment| Ok(!segment.txn_index()?.is_empty()))
     }
 
-    /// Skips the sealed segments from `start` onwards whose value is below `limit`.
+    /// Skips the sealed segments from `start` onwards whose value is below `limit`, and returns the index of the next
+    /// segment. `compute` returns a segment's value, and `cell` selects the field that caches it.
     fn skip_below<T: Copy + Ord + Default>(
         &self,
         start: usize,
@@ -217,7 +219,7 @@ impl SegmentList {
             let later = self.split_off_sealed(range.start).skip(range.len());
             return self.extend_sealed(new.chain(later));
         }
-        // The later segments keep their indexes, so their blocks stay.
+        // The later segments keep their positions in the list, so their blocks need not be rebuilt.
         for (index, entry) in range.zip(new) {
             let (block, position) = self.locate(index);
             let mut entries = self.blocks[block].entries.clone();

@@ -30,6 +30,7 @@ pub(crate) struct SegmentRepair {
     remaining: Range<Offset>,
     /// The end of the latest unreadable range.
     unreadable_end: Offset,
+    /// Whether the copy so far has an offset gap before any of its batches.
     has_gaps: bool,
     /// Whether the original's transaction index is missing or corrupt, and must be rebuilt after the repair.
     lost_txn_index: bool,
@@ -40,9 +41,12 @@ pub(crate) struct SegmentRepair {
 
 /// The result of [`SegmentRepair::advance`].
 pub(crate) enum RepairStep {
+    /// The repair made progress. Call `advance` again.
     Copied,
-    /// The caller must fill or skip at least the start of this range.
+    /// The original cannot be read in this range. To continue, the caller must cover at least the start of the range
+    /// with `fill` or `skip_to`.
     Unreadable(WantedRange),
+    /// The copy is complete and can be installed.
     Complete,
 }
 

@@ -1,4 +1,5 @@
-//! Splits imported segments whose offsets do not fit in an index entry, like Kafka's `splitOverflowedSegment`.
+//! Splits segments from a Kafka broker whose relative offsets do not fit in an index entry, like Kafka's
+//! `splitOverflowedSegment`.
 //!
 //! Old brokers could write such segments during compaction (KAFKA-6264). The parts replace the segment through the same
 //! `.cleaned` and `.swap` files as a compaction, so a crash leaves either the original or all parts.

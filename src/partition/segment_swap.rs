@@ -7,7 +7,7 @@
 //! 4. Publish the new segments to readers, and delete the producer snapshots that no longer match a segment.
 //!
 //! A power loss can reorder unsynced renames, so a directory sync separates any two that depend on each other. Appends
-//! wait for these syncs, so there are normally at most five, regardless of the number of segments.
+//! wait for these syncs, so a swap normally performs at most five syncs, regardless of the number of segments.
 //!
 //! Recovery discards the new segments while any file of the first one is still named `.cleaned`. Leftovers of earlier
 //! attempts are therefore removed before step 1: a stale `.cleaned` file with a lower base offset would make this swap
@@ -35,7 +35,8 @@ pub(super) fn create(dir: &PartitionDir, base: Offset, config: &SegmentConfig) -
 
 /// Removes all `.cleaned` and `.swap` files except the `.cleaned` files of `new`.
 pub(super) fn remove_stale_files(dir: &PartitionDir, new: &[Segment]) -> Result<()> {
-    // Listing takes time proportional to the number of segments, so skip it if there has been no other attempt.
+    // Listing takes time proportional to the number of segments, so skip it if `new` accounts for all `.cleaned`
+    // segments created since the last swap.
     if dir.cleaned_segments.load(Ordering::Relaxed) == new.len() {
         return Ok(());
     }

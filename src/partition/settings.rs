@@ -36,7 +36,7 @@ pub(super) struct AtomicSettings {
     flush_interval_nanos: AtomicU64,
     max_timestamp_before_ms: AtomicI64,
     max_timestamp_after_ms: AtomicI64,
-    /// A recent wall-clock time, or `i64::MIN`. Most timestamps can be accepted with it, without reading the clock.
+    /// A recent wall-clock time, or `i64::MIN`. It lets most timestamps be checked without reading the clock.
     cached_wall_time: AtomicI64,
 }
 
@@ -156,7 +156,8 @@ impl AtomicSettings {
         if size > limit { Err(Error::BatchTooLarge { size, limit }) } else { Ok(()) }
     }
 
-    /// Rejects a compressed batch that would exceed the decompression limit when read.
+    /// Rejects a compressed batch that would exceed the decompression limit when read. `size` is the uncompressed size
+    /// of the batch in bytes, including its header.
     pub(super) fn check_decompressed_size(&self, header: &BatchHeader, size: usize) -> Result<()> {
         let (records_size, limit) = (size - HEADER_BYTES, self.max_decompressed_bytes());
         if header.compression() != Compression::None && records_size > limit {

@@ -41,7 +41,8 @@ pub(super) struct SnapshotFiles {
     offsets: BTreeSet<Offset>,
     /// The subset of `offsets` that may not be synced.
     unsynced: BTreeSet<Offset>,
-    /// The subset of `offsets` that is not known to be at the base offset of a sealed segment.
+    /// The subset of `offsets` that `prune` must examine. The others are known to be at the base offset of a sealed
+    /// segment, and so are kept.
     unchecked: BTreeSet<Offset>,
 }
 
@@ -116,8 +117,9 @@ impl SnapshotFiles {
         Ok(None)
     }
 
-    /// Durably rewrites the snapshots so that the transactions that `markers` end are no longer listed as open. Must
-    /// run before the markers are removed. The transactions have no records left at that point.
+    /// Durably rewrites each snapshot that lists a transaction as open, if one of `markers` ends that transaction. The
+    /// new snapshot no longer lists it as open. Must run before the markers are removed. The transactions have no
+    /// records left at that point.
     pub(super) fn close_transactions(&mut self, dir: &PartitionDir, markers: &[RemovedMarker]) -> Result<()> {
         let Some(last) = markers.iter().map(|marker| marker.offset).max() else { return Ok(()) };
         let offsets: Vec<_> = self.offsets.range(..=last).copied().collect();

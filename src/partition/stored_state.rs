@@ -152,6 +152,8 @@ impl StoredState {
         }
     }
 
+    /// Reports the invalid producer snapshots. After a crash, those from the recovery point onwards may be unsynced,
+    /// and are not checked.
     fn check_snapshots(&mut self, storage: &dyn Storage, directory: &Path, entries: &[DirEntry]) -> Result<()> {
         for (offset, _) in
             files(entries, ".snapshot").filter(|(offset, _)| self.is_clean || *offset < self.recovery_point)

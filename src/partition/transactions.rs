@@ -14,7 +14,8 @@ pub(super) struct UnstableTransactions {
     /// First offset of each open transaction, which identifies it uniquely.
     ongoing: BTreeSet<Offset>,
     /// First offset and marker offset of completed transactions whose marker is not yet below the high watermark, in
-    /// marker order. A transaction is left out if one that ends later starts earlier, so the first offsets ascend too.
+    /// marker order. A transaction that lies entirely within another one is left out, because it cannot affect the last
+    /// stable offset. The first offsets are therefore in ascending order too.
     unreplicated: VecDeque<(Offset, Offset)>,
 }
 

@@ -13,9 +13,9 @@ impl Partition {
     /// Durably removes the records at and after `offset`, and returns the new log end offset.
     ///
     /// All records below `offset` are kept, even across a crash during the call, and the log start offset does not
-    /// change. A batch that contains `offset` is rewritten without the removed records, and starts a new segment. It
-    /// keeps its compression, its leader epoch and its producer, whose sequence numbers continue after the last
-    /// remaining record.
+    /// change. A batch that contains `offset` is rewritten without the removed records, and starts a new segment. The
+    /// rewritten batch keeps its compression, its leader epoch and its producer, whose sequence numbers continue after
+    /// the last remaining record.
     ///
     /// The log then ends at `offset`, with three exceptions:
     ///
@@ -27,9 +27,9 @@ impl Partition {
     /// that consumers that read the removed records get [`Error::LogTruncation`]. Under [`HighWatermarkMode::Manual`],
     /// a trailing leader epoch that has no records is removed, and is not reused.
     ///
-    /// Records that were already read stay valid. If any of them borrows the memory map of the segment that is
-    /// truncated, that segment may have to be copied, so drop them first. The call waits for a running step of
-    /// compaction.
+    /// Records that were already read stay valid. However, if any of them borrows the memory map of the truncated
+    /// segment, that segment may have to be copied. Drop such records first to avoid the copy. The call waits for a
+    /// running step of compaction.
     ///
     /// ```
     /// use taffrail::partition::TruncateMode;
@@ -98,11 +98,13 @@ impl Partition {
     /// Durably discards all records, and continues with an empty log that starts and ends at `offset`.
     ///
     /// `offset` can be below, within or beyond the current log. Use this to start a new partition at an offset other
-    /// than zero, or after installing a snapshot. Committed and [pinned](Partition::pin) records are discarded too, and
-    /// so is the state of idempotent producers. Under [`HighWatermarkMode::Automatic`], a new leader epoch starts.
+    /// than zero, or after the application has installed a snapshot of its own state. Committed and
+    /// [pinned](Partition::pin) records are discarded too, and so is the state of idempotent producers. Under
+    /// [`HighWatermarkMode::Automatic`], a new leader epoch starts.
     ///
-    /// A crash during the call leaves either the empty log or a prefix of the old one, which may also be empty. Store
-    /// the snapshot first, and repeat the call after a restart if the log does not start at `offset`.
+    /// A crash during the call leaves either the empty log or a prefix of the old one, which may also be empty. When
+    /// installing a snapshot, store it before this call, and repeat the call after a restart if the log does not start
+    /// at `offset`.
     ///
     /// Equivalent to Kafka's `truncateFullyAndStartAt`.
     ///

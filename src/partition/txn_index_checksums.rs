@@ -13,8 +13,8 @@
 //! would expose aborted records, because opening a partition does not scan every batch. The checksums are therefore
 //! recorded on each roll and on close. If an index does not match on open, it is rebuilt from the batches.
 //!
-//! The file is a hint and is not synced. It is only created once a transaction has aborted. If it is missing or has an
-//! older version, the indexes are trusted, as in Kafka.
+//! The file is optional and is not synced. It is only created once a transaction has aborted. If it is missing or has
+//! an older version, the indexes are trusted, as in Kafka.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -39,7 +39,7 @@ const MAX_FILE_BYTES: u64 = ENTRY_BYTES as u64 * 1_000_000;
 #[derive(Debug, Default)]
 pub(super) struct TxnIndexChecksums {
     by_segment: BTreeMap<Offset, IndexChecksum>,
-    /// Whether the file lacks changes.
+    /// Whether there are changes that have not been written to the file.
     is_dirty: bool,
 }
 
@@ -165,7 +165,8 @@ impl TxnIndexChecksums {
         self.write_if_dirty(dir);
     }
 
-    /// Writes the file if it lacks changes. On failure, logs a warning and leaves the write to the next call.
+    /// Writes the file if there are unwritten changes. On failure, logs a warning and leaves the write to the next
+    /// call.
     fn write_if_dirty(&mut self, dir: &PartitionDir) {
         if self.is_dirty {
             match dir.write_unsynced(FILE_NAME, &framed::frame(VERSION, &self.encode())) {

@@ -61,7 +61,8 @@ impl Partition {
         }
         let value = read(&*dir.storage, &dir.path)?;
         if value.is_some() {
-            // The write may have stopped after renaming the file.
+            // An earlier write may have renamed the file but not synced the directory. Make the value durable before
+            // returning it.
             dir.sync_directory()?;
         }
         *state = UserMetadata::Durable(value.clone());

@@ -23,6 +23,7 @@ use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
 
 /// Once a segment has this many problems, further ones are merged into the last.
 const MAX_PROBLEMS_PER_SEGMENT: usize = 64;
+/// The decompression limit for one batch, if records are decoded.
 const MAX_DECOMPRESSED_BYTES: usize = 64 << 20;
 
 /// A partition directory to check.
@@ -32,6 +33,7 @@ pub(crate) struct PartitionVerifier<'a> {
     pub(crate) name: &'a TopicPartition,
     /// The topic id in the log's metadata, if it is known.
     pub(crate) topic_id: Option<TopicId>,
+    /// Whether to decompress and decode the records, in addition to verifying the checksums.
     pub(crate) decode_records: bool,
 }
 
@@ -155,7 +157,8 @@ impl<'a> Scan<'a> {
         // Check only indexes that no longer change. Those above the recovery point are still being written, or will be
         // rebuilt by recovery.
         let is_final = state.is_clean || next_base.is_some_and(|next| next <= state.recovery_point);
-        // A backup has no transaction indexes until it is opened.
+        // Without a clean shutdown, check the indexes only if the offset index exists. A backup has no indexes until it
+        // is opened, and its missing transaction indexes must not be reported.
         let has_indexes = state.is_clean || is_final && storage.modified(&path.with_extension("index")).is_ok();
         let mut indexes =
             has_indexes.then(|| IndexVerifier::read(storage, path, base, &state.txn_checksums)).transpose()?;

@@ -59,8 +59,9 @@ pub(super) const OFFSET_OVERFLOW: &str = "the log end offset would exceed the ma
 
 /// Performs all changes to the log. The mutex around it is the writer lock.
 ///
-/// Callers check the partition's health after acquiring the lock, and wake readers after releasing it.
-/// [`Self::complete_deletion`] and [`Self::delete_first_segment`] wake them themselves.
+/// Callers check the partition's health after acquiring the lock, and wake readers after releasing it. The exceptions
+/// are [`Self::complete_deletion`] and [`Self::delete_first_segment`], which wake the readers without help from the
+/// caller.
 pub(super) struct Writer {
     config: PartitionConfig,
     log: LocalLog,
@@ -71,6 +72,7 @@ pub(super) struct Writer {
     /// The number of times that a sync has been requested for a roll.
     roll_requests: u64,
     quota: Option<QuotaShare>,
+    /// The number of truncations and reopens.
     rewind_count: u64,
     /// The base offsets of the segments whose files were replaced during a reopen that then failed. The next attempt
     /// must not reuse their file handles.
@@ -91,13 +93,16 @@ pub(super) struct Writer {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RollState {
     Idle,
-    /// The active segment has its final length, and a sync that starts from now on completes it.
+    /// The active segment has its final length. The roll is waiting for a sync that starts after this state was
+    /// entered.
     NeedsSync,
+    /// The active segment is synced, so the roll can finish.
     Synced,
 }
 
 /// A deletion of the oldest segments that has been prepared, but is not durable yet.
 pub(super) struct PendingDeletion {
+    /// The number of segments to delete.
     count: usize,
     /// The new log start offset.
     pub(super) start: Offset,
@@ -197,7 +202,7 @@ impl Writer {
         health_error.map_or(Ok(needs_flush), Err)
     }
 
-    /// Starts or stops counting the partition's size towards a quota.
+    /// Starts or stops counting the partition's size towards the log's disk quota.
     pub(super) fn set_quota(&mut self, quota: Option<QuotaShare>) {
         self.quota = quota;
         self.update_quota();
@@ -221,7 +226,8 @@ impl Writer {
         let skips_entry = mutants::is_enabled(mutants::CLUSTER_SKIPPED_EPOCH_ENTRY);
         let start = if skips_entry { self.published.log_end() } else { self.metadata.begin_or_resume_epoch(epoch)? };
         if role.leadership().is_none() {
-            // Transaction markers that were replicated from another leader have not cleared their verification guards.
+            // Drop any verification guards that were set on this follower, because replicated transaction markers do
+            // not clear them.
             self.producers.clear_verification_guards();
         }
         role.become_leader(epoch);
@@ -273,8 +279,8 @@ impl Writer {
     /// Appends a sealed batch that has passed producer validation. If `expected` is given, it must equal the log end
     /// offset.
     ///
-    /// Returns `None` without appending if the caller must call [`Flusher::sync_for_roll`](super::flusher::Flusher) and
-    /// try again.
+    /// Returns `None` without appending if a roll needs a sync first. The caller must then call
+    /// [`Flusher::sync_for_roll`](super::flusher::Flusher) and try again.
     #[expect(clippy::inline_always, reason = "the CPU mispredicts function returns that follow a system call")]
     #[inline(always)]
     pub(super) fn append_as_leader(
@@ -311,7 +317,7 @@ impl Writer {
     }
 
     /// Appends the batches in chunks that fit in a segment. A larger batch gets a segment of its own. Returns the first
-    /// offset, or `None` like [`Self::append_as_leader`].
+    /// offset, or `None` if a roll needs a sync first, like [`Self::append_as_leader`].
     pub(super) fn append_as_follower(&mut self, bytes: &[u8], headers: &[BatchHeader]) -> Result<Option<Offset>> {
         self.check_follower()?;
         let actual = self.published.log_end();
@@ -347,7 +353,8 @@ impl Writer {
         if !is_empty || first.last_offset() < end {
             return Ok(false);
         }
-        // The new segment may get the name of a deleted one that still has entries in the journal.
+        // Invalidate the journal entries. The new segment may get the name of a deleted segment, whose entries must not
+        // be replayed into it.
         self.leave_journal()?;
         // Checkpoint the log start offset, because the new first segment will start below it.
         self.dir.write_checkpoint(CheckpointKind::LogStart, end)?;
@@ -355,8 +362,8 @@ impl Writer {
         Ok(true)
     }
 
-    /// Validates a chunk's leader epochs, then persists the flags and epochs and rolls if needed. Returns `false`
-    /// like [`Self::make_room`], and can then be repeated.
+    /// Validates a chunk's leader epochs, then persists the flags and epochs and rolls if needed. Returns `false` if
+    /// the roll needs a sync first, like [`Self::make_room`]. The call can then be repeated.
     fn prepare_follower_append(&mut self, chunk: &[BatchHeader], bytes: u64) -> Result<bool> {
         let Some(first) = chunk.first() else { return Ok(true) };
         let epochs = self.metadata.epochs_after_append(chunk)?;
@@ -430,8 +437,8 @@ impl Writer {
         self.try_roll(base)
     }
 
-    /// Rolls like [`Self::roll`], unless that needs a sync. Then returns `false`, and the caller must call
-    /// [`Flusher::sync_for_roll`](super::flusher::Flusher) and try again.
+    /// Rolls like [`Self::roll`] and returns `true`, unless the active segment must be synced first. In that case
+    /// returns `false`, and the caller must call [`Flusher::sync_for_roll`](super::flusher::Flusher) and try again.
     pub(super) fn try_roll(&mut self, base: Offset) -> Result<bool> {
         if self.active_size() == 0 || self.roll_state == RollState::Synced || !self.roll_requires_sync() {
             return self.roll(base).map(|()| true);
@@ -456,8 +463,8 @@ impl Writer {
 
     /// Returns whether the active segment must be durable before the next one receives a record.
     fn roll_requires_sync(&self) -> bool {
-        // Sync if the log can have offset gaps. Recovery would mistake the lost tail of a sealed segment for a gap left
-        // by compaction, and the replica would rejoin the ISR without those records.
+        // A replica must sync if its log can have offset gaps. Otherwise recovery would mistake the lost tail of a
+        // sealed segment for a gap left by compaction, and the replica would rejoin the ISR without those records.
         let could_hide_loss = self.settings.is_replicated() && !self.published.view().contiguous;
         self.settings.requires_sync() || could_hide_loss || self.has_journal_only_records()
     }
@@ -516,7 +523,7 @@ impl Writer {
         self.flush_flags()?;
         self.sync_segments()?;
         if self.flush.synced_offset() < end && self.log.unsynced_directory_version().is_some() {
-            // Segments may have been created before syncs became required.
+            // Segments that were created before syncs became required may not be durable in the directory yet.
             self.dir.sync_directory().map_err(|error| self.health.poison(error))?;
         }
         self.mark_all_synced();
@@ -605,6 +612,7 @@ impl Writer {
 
     // The journal
 
+    /// Returns whether some records have been copied to the journal, but are not yet synced in their segment.
     pub(super) fn has_journal_only_records(&self) -> bool {
         self.journal.journal_only_start().is_some()
     }
@@ -621,7 +629,7 @@ impl Writer {
             && self.log.unsynced_sealed().is_empty()
             && self.log.unsynced_directory_version().is_none()
             && self.producers.unsynced_snapshots().is_empty()
-            // The tail starts where that sync ends, so it must not be acknowledged before that sync has succeeded.
+            // The entry would start where a running sync ends, so it must not be acknowledged until that sync succeeds.
             && !self.flush.is_syncing_segment()
     }
 
@@ -636,13 +644,15 @@ impl Writer {
         Some(Tail { entry, end, generation: self.flush.generation() })
     }
 
-    /// Records that the commit of the last tail has failed, so that the next entry cannot continue after it.
+    /// Records that the journal failed to commit the last tail. The next entry starts at the beginning of the segment,
+    /// so that it leaves no gap.
     pub(super) const fn abandon_journal_tail(&mut self) {
         self.journal.set_tail_start(0);
     }
 
-    /// Makes the partition independent of the journal. This must precede any change to existing bytes of a segment,
-    /// which a replay would otherwise undo. A failure poisons the partition.
+    /// Syncs the records that are only in the journal, and invalidates the partition's journal entries. This must
+    /// precede any change to existing bytes of a segment, because a replay of the entries would undo the change. A
+    /// failure poisons the partition.
     fn leave_journal(&mut self) -> Result<()> {
         if self.has_journal_only_records() {
             self.sync_segments()?;
@@ -712,7 +722,8 @@ impl Writer {
     /// Fails if `mode` does not allow the log to end at `new_end`. Requests to advance the high watermark must be
     /// suspended.
     fn check_truncation(&self, new_end: Offset, mode: TruncateMode) -> Result<()> {
-        // An in-flight sync could otherwise advance the high watermark after the check and acknowledge its waiters.
+        // Invalidate any sync in progress. It could otherwise advance the high watermark after this check, and
+        // acknowledge records that are about to be removed.
         self.flush.group_commit().invalidate_in_flight(self.published.log_end().0);
         let high_watermark = self.published.high_watermark();
         if new_end < high_watermark && mode == TruncateMode::UncommittedOnly {
@@ -822,7 +833,8 @@ impl Writer {
     /// partition requires syncs, earlier segments are synced here, because there may be no waiter left to trigger a
     /// sync.
     fn sync_after_truncation(&mut self, new_end: Offset) -> Result<()> {
-        // A `RecordRange` that was created during the truncation may have returned removed records.
+        // Start a new generation, so that a `RecordRange` created during the truncation fails. It may already have
+        // returned removed records.
         self.flush.group_commit().invalidate_in_flight(new_end.0);
         self.flush_flags()?;
         if self.settings.requires_sync() {
@@ -848,13 +860,14 @@ impl Writer {
         self.dir.save_findings()
     }
 
-    /// Durably deletes the first segment without using disk space. The name of the next segment then implies the log
-    /// start offset. Returns `false` if that is not possible.
+    /// Durably deletes the first segment when the disk is too full to checkpoint the log start offset. Recovery then
+    /// derives that offset from the name of the next segment. Returns `false` if the segment cannot be deleted this
+    /// way.
     pub(super) fn delete_first_segment(&mut self) -> Result<bool> {
         let view = self.published.view();
         let (Some(first), Some(next)) = (view.segments.first(), view.segments.get(1)) else { return Ok(false) };
-        // Only the cluster's metadata log fails on corruption. It cannot be replayed from an arbitrary segment, so its
-        // segments must not be deleted one at a time.
+        // This condition identifies the cluster's metadata log. That log cannot be replayed from an arbitrary segment,
+        // so its segments must not be deleted one at a time.
         if self.dir.fails_on_corruption() {
             return Ok(false);
         }
@@ -864,7 +877,7 @@ impl Writer {
         if self.metadata.flags().has_producers {
             self.producers.ensure_durable_snapshot(next.base_offset())?;
         }
-        // Recovery would load an earlier segment whose deletion had failed, and find a gap after it.
+        // Remove earlier segments whose deletion failed. Recovery would otherwise load them and find a gap after them.
         self.log.remove_stray_segments(&view)?;
         self.log.delete_newest_first(std::slice::from_ref(first)).map_err(|error| self.health.poison(error))?;
         let start = next.base_offset().max(view.log_start);
@@ -878,8 +891,8 @@ impl Writer {
         Ok(true)
     }
 
-    /// Prepares to delete the `count` oldest segments, which must be sealed. The caller must hold the removal lock until
-    /// [`Self::complete_deletion`].
+    /// Prepares to delete the `count` oldest segments, which must be sealed. The caller must hold the removal lock
+    /// until [`Self::complete_deletion`].
     ///
     /// The new log start offset is the greater of `start` and the first remaining base offset. If no segment is
     /// deleted, it is `start` even if the first segment begins later, because the high watermark may still be below
@@ -1049,7 +1062,7 @@ impl Writer {
     pub(super) fn reload(&mut self) -> Result<RecoveryReport> {
         let _suspended = self.high_watermark.suspend_requests();
         if self.journal.has_marker() {
-            // Recovery removes the marker, so a commit in progress must not acknowledge its entry.
+            // Recovery removes the journal marker, so a journal commit in progress must not acknowledge its entry.
             self.flush.group_commit().invalidate_in_flight(self.published.log_end().0);
         }
         let previous_view = self.published.view();

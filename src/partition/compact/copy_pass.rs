@@ -5,8 +5,8 @@
 //!
 //! Two kinds of batch keep their header even if all their records are removed. One is the last batch of the pass, which
 //! preserves the next offset. The other is the last batch of a group, if the output would otherwise contain nothing
-//! from the group's last segment. Recovery from an interrupted swap deletes only the old segments that overlap the
-//! output's offset range, so it would fail to delete that last segment.
+//! from the group's last segment. The output must reach into that segment, because recovery from an interrupted swap
+//! deletes only the old segments that overlap the output's offset range.
 
 use std::sync::Arc;
 
@@ -60,6 +60,7 @@ struct SegmentGroup {
     /// Index of the source being read. `position` is the byte position within it.
     index: usize,
     position: u64,
+    /// The lowest offset at which the next source batch may start.
     next_offset: Offset,
     output: CleanedSegmentWriter,
     /// Transaction markers that the swap will remove.

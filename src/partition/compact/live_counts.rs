@@ -5,8 +5,9 @@
 //! by record. On a 268 MB log with half of its 100-record batches obsolete, this reduces the copy pass from 147 ms to
 //! 97 ms of CPU time.
 //!
-//! A batch is tracked only if all its records are dirty and have both a key and a value. At most [`MAX_BATCHES`] are
-//! tracked. If the offset map fills up in the middle of a tracked batch, the remaining records always count as live.
+//! A batch is tracked only if all its records are dirty (not compacted yet) and have both a key and a value. At most
+//! [`MAX_BATCHES`] are tracked. If the offset map fills up in the middle of a tracked batch, the remaining records
+//! always count as live.
 
 use crate::record::batches::Batch;
 use crate::record::header::{BatchHeader, HEADER_BYTES, crc32c};

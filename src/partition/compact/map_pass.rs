@@ -1,4 +1,4 @@
-//! The first compaction pass, which builds the offset map from the dirty part of the log.
+//! The first compaction pass, which builds the offset map from the dirty (not yet compacted) part of the log.
 //!
 //! Control batches and aborted records are skipped. If the map fills up, the pass ends at the record that did not fit,
 //! even in the middle of a batch.
@@ -62,7 +62,9 @@ pub(super) struct MapPass {
     /// Exclusive end of the offsets mapped so far.
     pub(super) end: Offset,
     source_index: usize,
+    /// The byte position of the next read in the source segment at `source_index`.
     position: u64,
+    /// The lowest offset at which the next batch may start.
     next_offset: Offset,
     /// Scratch buffer, reused for each batch.
     batch_keys: Vec<(KeyHash, Offset)>,

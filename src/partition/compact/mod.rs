@@ -12,8 +12,8 @@
 //! # Invariants
 //!
 //! - Record offsets never change, nor do a batch's offset range, sequence numbers and leader epoch.
-//! - Only sealed, synced segments below the last stable offset are compacted. A record is never removed in favour of
-//!   one that a power loss, truncation or abort could undo.
+//! - Only sealed, synced segments below the last stable offset are compacted. A record is never removed because of a
+//!   newer record that a power loss, truncation or abort could undo.
 //! - Truncation, reopening, closing, retention pins and config changes take priority over compaction. If one of them
 //!   invalidates the plan ([`CompactionPlan::is_valid`]), the round is abandoned and output that has not been swapped
 //!   in is deleted.
@@ -124,7 +124,7 @@ struct CleanerFailure {
 enum RoundTrigger {
     /// Start if the dirty ratio or the maximum compaction lag requires it.
     IfNeeded,
-    /// Start regardless of the dirty ratio, unless a round with a higher id than the given one has completed.
+    /// Start regardless of the dirty ratio. The value is a round id: once a later round has completed, start no more.
     ForceAfter(u64),
 }
 
@@ -278,7 +278,7 @@ impl Cleaner {
             return Ok(None);
         }
         let selected = self.select(&self.planner(), &state, self.clock_monitor.observe(now));
-        // Compaction would hit the same error, so count it as a failure.
+        // If the selection fails, a compaction round would fail in the same way, so record the error as a failure.
         let selected = selected.inspect_err(|error| self.record_failure(&mut state, now, error))?;
         let selection = selected.filter(|selection| selection.needs_compaction);
         Ok(selection.map(|selection| {
@@ -322,6 +322,7 @@ impl Cleaner {
         Ok(selected)
     }
 
+    /// Returns whether compaction is disabled, because of known corruption or a permanent failure.
     fn is_uncleanable(&self) -> bool {
         self.dir.corruption.needs_repair() || self.failure.lock().as_ref().is_some_and(|failure| failure.is_permanent)
     }
@@ -543,6 +544,7 @@ impl Cleaner {
         if matches!(error, Error::Poisoned { .. } | Error::Closed { .. } | Error::Forked) {
             return;
         }
+        // A replica repairs corruption from other replicas, so such an error does not count as a failure.
         if let Some(range) = self.dir.corruption.repairable_range(error) {
             self.dir.corruption.add(&range);
             self.published.notify();

@@ -21,7 +21,7 @@ use crate::types::Offset;
 
 /// Maximum load factor, in tenths.
 const MAX_LOAD_TENTHS: u64 = 9;
-/// Load factor used if memory allows, for shorter probe sequences.
+/// The load factor, in tenths, to use if memory allows. It is below the maximum to keep probe sequences short.
 const TARGET_LOAD_TENTHS: u64 = 7;
 
 /// The two halves of the key hash, followed by `offset + 1`.

@@ -154,7 +154,8 @@ impl Planner {
         }
     }
 
-    /// Returns the sealed segment that follows `selection`, if `min.compaction.lag.ms` applies to it.
+    /// Returns the segment that `min.compaction.lag.ms` may be holding back: the first one after `selection`. Returns
+    /// `None` if that segment is active or the lag is zero.
     pub(super) fn next_delayed_segment(&self, selection: CleanableRange) -> Option<&SegmentReader> {
         let segments = &self.view.segments;
         let index = segments.find(selection.first_uncleanable).filter(|index| index + 1 < segments.len())?;
@@ -241,7 +242,8 @@ impl CompactionPlan {
             && pins.min_offset().is_none_or(|pinned| pinned >= end)
     }
 
-    /// Returns the leader epochs whose first batch must keep its header.
+    /// Returns the leader epochs whose first batch must keep its header. Only a cluster needs this, because its
+    /// followers learn the epochs from the batches.
     pub(super) fn preserved_leader_epochs(&self) -> &[(LeaderEpoch, Offset)] {
         if self.is_replicated { &self.epochs } else { &[] }
     }

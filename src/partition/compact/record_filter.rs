@@ -14,7 +14,7 @@
 //! - it is an active producer's last data batch, which carries the last sequence number;
 //! - it is a marker that carries the epoch of a producer with no data batches;
 //! - it starts a leader epoch in a cluster, where followers learn the epochs from the batches; or
-//! - it is the last batch of the pass, which preserves the next offset.
+//! - the copy pass requires it, as for the last batch of the pass, which preserves the next offset.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,8 +47,8 @@ impl AbortedTransactions {
     /// Returns whether `header` is a data batch of an aborted transaction.
     pub(super) fn contains_batch(&self, header: &BatchHeader) -> bool {
         let is_data = header.is_transactional() && !header.is_control();
-        // If the marker was lost, `last_offset` is the base offset of the producer's next batch, which is not part of
-        // the transaction.
+        // Require the transaction to end after the batch's base offset, not at it. If the marker was lost,
+        // `last_offset` is the base offset of the producer's next batch, which is not part of the transaction.
         let min_last_offset = header.base_offset().plus(1);
         let entry =
             header.producer_id().filter(|_| is_data).and_then(|id| self.first_ending_at_or_after(id, min_last_offset));
@@ -267,12 +267,14 @@ impl RecordFilter<'_> {
             && header.next_offset() <= self.fully_replicated_offset
     }
 
+    /// Returns whether the batch must keep its header even if all its records are removed.
     fn is_header_needed(&self, header: &BatchHeader) -> bool {
         let starts_epoch =
             self.preserved_leader_epochs.binary_search_by_key(&header.base_offset(), |(_, start)| *start);
         starts_epoch.is_ok() || self.is_last_of_producer(header)
     }
 
+    /// Returns whether this is an active producer's last data batch or, if it has none, a marker in its current epoch.
     fn is_last_of_producer(&self, header: &BatchHeader) -> bool {
         let last = header.producer_id().and_then(|id| self.producers.get(&id));
         last.is_some_and(|last| match last.last_data_offset {

@@ -13,6 +13,7 @@ use crate::record::header::BatchHeader;
 use crate::segment::{AbortedTransaction, RollParams, Segment, SegmentConfig, SegmentReader};
 use crate::types::{Offset, Timestamp};
 
+/// The current segment is synced each time this many bytes have been written to it.
 const MAX_UNSYNCED_BYTES: u64 = 32 << 20;
 
 /// A buffered writer for `.cleaned` segments.

@@ -143,7 +143,7 @@ fn first_uncleanable_index(
     Ok(end_index)
 }
 
-/// Returns whether a dirty segment's first batch is older than `max.compaction.lag.ms`.
+/// Returns whether any dirty segment's first batch is older than `max.compaction.lag.ms`.
 fn exceeds_max_lag(
     dirty: std::ops::Range<usize>,
     policy: CompactionPolicy,

@@ -10,9 +10,9 @@
 //!   epoch.
 //! - While a transaction is open, its producer cannot append non-transactional batches or batches with a newer epoch.
 //!   This keeps the records of different transactions apart.
-//! - A transaction that the log coordinates needs a verification guard to start
-//!   ([`ProducerState::set_verification_guard`], KIP-890). The transaction's marker clears the guard, so a delayed
-//!   batch cannot follow the marker, even if the producer has expired.
+//! - A transaction that the log coordinates can start only with a *verification guard*, a permission that is set for
+//!   its producer beforehand ([`ProducerState::set_verification_guard`], KIP-890). The transaction's marker clears the
+//!   guard, so a delayed batch cannot follow the marker, even if the producer has expired.
 //! - A producer's inactivity is measured from the timestamp of its last batch, or from the local time at which that
 //!   batch was appended or loaded, whichever is later. A producer with an open transaction never expires. Retention
 //!   does not remove producers.
@@ -168,8 +168,8 @@ impl ProducerState {
         Ok(())
     }
 
-    /// Allows the producer to open a transaction until its next marker. Must be called before checking with the
-    /// coordinator.
+    /// Allows the producer to open a transaction until its next marker. Must be called before asking the coordinator
+    /// whether the transaction is ongoing.
     pub(super) fn set_verification_guard(&mut self, id: ProducerId, epoch: ProducerEpoch) {
         // A fenced producer must not overwrite its successor's guard.
         let guard_epoch = self.verification_guards.entry(id).or_insert(epoch);
@@ -255,8 +255,8 @@ impl ProducerState {
         Some(AbortedTransaction { producer_id, first_offset, last_offset, last_stable_offset })
     }
 
-    /// Applies a data batch. If it has a newer epoch than the open transaction, that transaction's marker was lost and
-    /// it is treated as aborted.
+    /// Applies a data batch. If the batch has a newer epoch than the producer's open transaction, that transaction's
+    /// marker was lost, and the transaction is treated as aborted.
     fn apply_data(
         &mut self,
         batch: &BatchHeader,

@@ -46,7 +46,8 @@ pub(crate) struct PartitionFiles {
     /// In ascending order. Empty while the partition is being created.
     pub(crate) segments: Vec<SegmentFile>,
     pub(crate) log_start: Offset,
-    /// An invalid batch counts as corruption below this offset, and as an unfinished write from this offset on.
+    /// The offset below which the log is known to be synced. An invalid batch counts as corruption below this offset,
+    /// and as an unfinished write from this offset on.
     pub(super) durable_end: Offset,
     /// The offset up to which records may be read, if the files specify one.
     pub(crate) high_watermark: Option<Offset>,
@@ -91,7 +92,8 @@ impl PartitionFiles {
         Ok(BatchHeader::parse(&bytes.map_err(|error| Error::io("read", &segment.path, error))?) == Ok(batch.header))
     }
 
-    /// Reports missing data if the first segment starts after `from`. Without segments, checks `durable_end` instead.
+    /// Reports missing data if the first segment starts after `from`. If there are no segments, reports the offsets
+    /// from `from` to `durable_end` as missing.
     pub(crate) fn check_first_segment(&self, from: Offset) -> Result<()> {
         let offsets = from..self.segments.first().map_or(self.durable_end, |first| first.base_offset);
         if offsets.is_empty() {
@@ -156,8 +158,8 @@ impl PartitionFiles {
                 Ok(_) => return Ok(None),
                 Err(reason) => reason,
             };
-            // A batch that is being split remains in this segment for a while after the next segment has replaced it
-            // (see `batch_split.rs`).
+            // A truncation inside a batch writes the shortened batch to a new segment. The original remains at the end
+            // of this segment for a while (see `batch_split.rs`).
             let is_replaced =
                 matches!(reason, Corruption::UnexpectedBaseOffset { found, .. } if found == required_end.to_i64());
             let is_gap = (reason == Corruption::Missing || is_replaced)
@@ -194,7 +196,7 @@ impl PartitionFiles {
         ]
     }
 
-    /// Indexes are only hints, so an unreadable one counts as empty.
+    /// Reads an index file of a segment. Indexes are only hints, so an unreadable one counts as empty.
     fn read_index(&self, log_path: &Path, extension: &str) -> Bytes {
         read_all(&*self.storage, &log_path.with_extension(extension), MAX_INDEX_BYTES)
             .ok()

@@ -11,7 +11,8 @@ use crate::partition::raw_fetch::AbortedRange;
 use crate::segment::AbortedTransaction;
 use crate::types::{LeaderEpoch, Offset, Timestamp};
 
-/// The transactions in a range of offsets. It is kept between reads, so that a long transaction is scanned once.
+/// The outcomes of the transactions in a range of offsets. A reader keeps its lookahead between reads, so that a long
+/// transaction is scanned once.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Lookahead {
     /// The offsets that have been scanned.

@@ -2,8 +2,8 @@
 //!
 //! Each operation lists the directory, reads what it needs, and lists the directory again. The operation is repeated if
 //! segments were replaced in between. Files are never mapped, because the writer can shorten them, and they are not
-//! kept open, so that deleted segments free their space. The log ends at the first invalid batch after the synced
-//! offset, which covers both preallocation and a write in progress.
+//! kept open, so that deleted segments free their space. The first invalid batch after the synced offset is taken as
+//! the end of the log, because it can be zero-filled preallocation or a write in progress.
 
 mod files;
 mod lookahead;
@@ -294,7 +294,7 @@ impl ReadOnlyPartition {
                 Ok(end < limit)
             });
             match scanned {
-                // The next read reports the corruption.
+                // Return the batches before the corruption. The next read reports it.
                 Err(Error::Corrupt { .. }) if !records.is_empty() => {}
                 other => end = other?.unwrap_or(end),
             }

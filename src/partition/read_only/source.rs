@@ -65,7 +65,7 @@ pub(crate) enum Visibility {
     /// The records below the synced offset that the writer stores in the manifest (`segments.taffrail`). If the machine
     /// has rebooted since then, all records count, because only data that reached the disk is left.
     Synced,
-    /// The records below the high watermark. It is taken to be the highest of the given offset, the high watermark
+    /// The records below the high watermark, which is taken to be the highest of the given offset, the high watermark
     /// checkpoint and the cleaner checkpoint, since only committed records are compacted.
     Replicated(Offset),
 }
@@ -92,7 +92,8 @@ impl PartitionSource {
             let result = operation(&files);
             let later = self.list()?;
             let has_shrunk = later.log_start != files.log_start || later.durable_end < files.durable_end;
-            // What looks like a roll may have moved the last batch to the new segment (see `batch_split.rs`).
+            // Also retry an error after an apparent roll. The new segment may come from a truncation inside a batch,
+            // which moves that batch there (see `batch_split.rs`).
             let has_rolled = later.active_base_offset() != files.active_base_offset();
             if files.is_continued_by(&later) && (result.is_ok() || !has_shrunk && !has_rolled) {
                 return result;
@@ -113,7 +114,8 @@ impl PartitionSource {
         let manifest = Manifest::read(storage, &directory)?;
         let is_from_current_boot = manifest.is_from_current_boot(storage);
         if !is_from_current_boot {
-            // Without a reboot, the segments have all that was written to them, synced or not.
+            // Only a reboot can leave the segments without data that is in the journal. Otherwise they contain
+            // everything that was written, synced or not.
             self.log.pending_replays.check(storage, &self.log.directory, &directory)?;
         }
         let durable_end = manifest.synced_offset.max(checkpoint(CheckpointKind::RecoveryPoint)?);

@@ -25,7 +25,8 @@ pub(crate) struct Tail {
 }
 
 impl Tail {
-    /// Returns the state at the current end of the log. Skips corrupt batches, which reads report.
+    /// Returns the state at the current end of the log. Corrupt batches are skipped here, and reported only when they
+    /// are read.
     pub(crate) fn advanced(&self, files: &PartitionFiles) -> Result<Self> {
         let is_in_place = self.last_batch.map_or(Ok(true), |batch| files.contains(&batch))?;
         let limit = files.high_watermark.max(self.limit.filter(|_| is_in_place));

@@ -8,6 +8,7 @@ use crate::clock::ClockReading;
 use crate::storage::Fault;
 use crate::types::Compression;
 
+/// Returns the clock reading `days` days after `NOW`.
 fn after_days(days: i64) -> ClockReading {
     let clock = ManualClock::at(NOW);
     clock.advance(std::time::Duration::from_secs(days.unsigned_abs() * 86_400));
@@ -23,6 +24,7 @@ fn catch_up(follower: &Partition, leader: &Partition) {
     follower.update_high_watermark(leader.high_watermark());
 }
 
+/// Rolls, commits all records, and compacts as if `days` days had passed.
 fn commit_and_compact(partition: &Partition, days: i64) {
     partition.roll().unwrap();
     partition.update_high_watermark(partition.log_end_offset());

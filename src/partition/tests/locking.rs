@@ -23,6 +23,7 @@ fn rolls_deletions_and_checkpoints_sync_outside_the_writer_lock() {
 
     let syncs = Arc::new(Mutex::new(Vec::new()));
     let (observed, writer) = (Arc::clone(&syncs), Arc::downgrade(&partition.inner.writer));
+    // Inject no faults, but record for each sync whether the writer lock was free.
     storage.fail_when(move |operation| {
         if matches!(operation.kind, OperationKind::Sync | OperationKind::SyncDirectory) {
             observed.lock().push((operation.path.clone(), writer.upgrade()?.try_lock().is_some()));

@@ -39,6 +39,7 @@ fn open_with_manual_watermark(storage: &MemoryStorage, config: PartitionConfig) 
     builder(storage, config.high_watermark_mode(HighWatermarkMode::Manual)).open().unwrap()
 }
 
+/// Creates the partition directory, and returns the context with which a log opens a replica in it.
 fn context(storage: &MemoryStorage, clean_shutdown: bool) -> LogContext {
     crate::storage::directory::list_or_create(&*storage.shared(), Path::new("data/t-0")).unwrap();
     let checkpoints = Arc::new(OffsetCheckpoints::open(storage.shared(), Path::new("data"), clean_shutdown).unwrap());
@@ -86,6 +87,7 @@ fn idempotent_batch(sequence: i32) -> BatchBuilder {
     batch
 }
 
+/// Returns a one-record transactional batch from producer 1.
 fn transactional(sequence: i32) -> BatchBuilder {
     let mut batch = idempotent_batch(sequence);
     batch.transactional(true);
@@ -118,6 +120,7 @@ fn patched(mut bytes: Vec<u8>, position: usize, patch: &[u8]) -> Vec<u8> {
     bytes
 }
 
+/// Appends encoded batches as a follower, and waits until they are durable.
 fn replicate(partition: &Partition, bytes: &[u8]) -> Result<()> {
     partition.append_from_leader(bytes, LeaderEpoch(i32::MAX))?.wait()
 }
