@@ -234,7 +234,7 @@ fn read_to_end(log: &Log, reader: &mut Reader) -> AppResult<Vec<Flight>> {
     Ok(flights)
 }
 
-/// Groups flights by tail number, keeping their order. Records without a key have no order, so those are sorted.
+/// Groups flights by tail number, keeping their order. Flights without one have no defined order and are sorted.
 fn by_key(flights: &[Flight]) -> BTreeMap<Option<&str>, Vec<&Flight>> {
     let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for flight in flights {

@@ -44,7 +44,7 @@ fn main() -> ExitCode {
         let text = arguments.first().map(std::fs::read_to_string).transpose()?;
         let config: Config = toml::from_str(text.as_deref().unwrap_or(DEFAULT_CONFIG))?;
 
-        // Opening, administering and closing the log block, so they happen outside the runtime.
+        // Open, administer and close the log outside the runtime, because those calls block.
         let directory = tempfile::tempdir()?;
         let log = Log::open(directory.path())?;
         log.ensure_topic("orders", config.topic.clone())?;

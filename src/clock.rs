@@ -3,7 +3,8 @@
 //! Wall-clock time can move backwards, so it is never used to decide how long to wait.
 //!
 //! If the wall clock jumps by more than 10 seconds relative to the monotonic clock, nothing is deleted or expired
-//! because of the jump until it has lasted for an hour.
+//! because of the jump until the jump has lasted for an hour. The jump is then *confirmed*, and the new time is
+//! trusted.
 
 use std::fmt;
 use std::sync::OnceLock;
@@ -41,7 +42,7 @@ pub struct ClockReading {
 
 /// Changes of the wall clock up to this size count as drift, and take effect immediately.
 const MAX_DRIFT_MS: u64 = 10_000;
-/// How long a larger change must last before it takes effect.
+/// How long a change of more than `MAX_DRIFT_MS` must last before it is confirmed and takes effect.
 const JUMP_CONFIRMATION: Duration = Duration::from_secs(3600);
 
 /// The range in which the true time lies. The bounds differ only during an unconfirmed jump of the wall clock.
@@ -57,9 +58,10 @@ pub(crate) struct WallBounds {
 /// Detects jumps of the wall clock by tracking its *skew*: wall-clock time minus monotonic time, in milliseconds.
 ///
 /// The first reading is trusted. Suspending the machine looks like a forward jump, because the monotonic clock stops
-/// during it.
+/// while the machine is suspended.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct JumpDetector {
+    /// The skew without the unconfirmed jump, or `None` before the first reading.
     trusted_skew: Option<i64>,
     /// The start of the unconfirmed jump, and its smallest size since then in milliseconds (negative if backwards).
     jump: Option<(MonotonicTime, i64)>,

@@ -144,8 +144,8 @@ pub(crate) fn end_offset_for(
     Some((floor_epoch, end))
 }
 
-/// Checks whether the log was truncated below a reader's `position`, and if so returns the offset from which the log
-/// differs from what the reader saw (KIP-320). `epoch` is the leader epoch of the last record that the reader saw.
+/// If the log was truncated below a reader's `position`, returns the first offset at which the log differs from what
+/// the reader saw (KIP-320). `epoch` is the leader epoch of the last record that the reader saw.
 pub(crate) fn divergent_offset(
     entries: &[(LeaderEpoch, Offset)],
     log_end: Offset,

@@ -52,7 +52,7 @@ pub enum ErrorKind {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Corruption {
-    /// The segment file was deleted, or has lost its end.
+    /// The segment file was deleted or truncated.
     #[error("the segment was deleted or truncated")]
     Missing,
     /// The data ends in the middle of a batch.
@@ -219,7 +219,8 @@ pub enum LogDirProblem {
     /// The first backup to the directory was interrupted, or is still running.
     #[error("it contains an unfinished backup and no earlier one; run the backup again")]
     UnfinishedBackup,
-    /// A backup has all its data, but its files have not all been moved into place, which needs write access.
+    /// A backup has all its data, but some of its files have not been moved into place yet. Moving them needs write
+    /// access.
     #[error(
         "its backup is complete, but some files are not in place yet; run the backup again, or open a copy for writing"
     )]
@@ -266,7 +267,8 @@ pub enum MembershipProblem {
     /// The consumer has not joined the group yet.
     #[error("it has not joined yet; poll first")]
     NotJoined,
-    /// The consumer's partitions are assigned manually, and the group has members.
+    /// The consumer is not a member, because its partitions are assigned manually. Such a consumer can commit only
+    /// while the group has no members.
     #[error("only members can commit while the group has members; subscribe, or use another group")]
     NotSubscribed,
     /// The consumer did not poll within this interval (Kafka: `max.poll.interval.ms`).
@@ -345,7 +347,7 @@ pub enum Error {
     PartitionOffline {
         /// The affected partition.
         partition: TopicPartition,
-        /// The first unreadable range.
+        /// The error for the first range of offsets that cannot be read.
         cause: Arc<Error>,
     },
     /// A batch supplied by the caller is corrupt.
@@ -478,15 +480,15 @@ pub enum Error {
         /// The limit in bytes.
         limit: u64,
     },
-    /// A record exceeds the limits of the record format or the producer's buffer memory, or an offset commit or a
-    /// partition's user metadata is too large.
+    /// A record exceeds the limits of the record format or the producer's buffer memory. Also returned if an offset
+    /// commit or a partition's user metadata is too large.
     ///
     /// The format limits the size of a key, value or header, and the number of headers, to 2^31 − 1. In a producer, a
     /// batch containing only this record must fit in
     /// [`ProducerBuilder::buffer_memory`](crate::producer::ProducerBuilder::buffer_memory).
     #[error("cannot write {size} bytes: {container} is limited to {limit} bytes")]
     RecordTooLarge {
-        /// The size in bytes of the record or, in a producer or an offset commit, of its batch.
+        /// The size of the record in bytes. For a producer's record or an offset commit, this is the size of the batch.
         size: u64,
         /// The limit in bytes.
         limit: u64,
@@ -903,7 +905,7 @@ pub enum Error {
     /// A cluster did not reach the requested state in time. It may still reach it later.
     #[error("timed out waiting for {condition}")]
     WaitTimedOut {
-        /// The requested state, and what is missing.
+        /// A description of the requested state, and of the part that was not reached.
         condition: String,
     },
     /// The producer was fenced by a newer instance with a higher epoch. Nothing was written.
@@ -1107,7 +1109,8 @@ pub enum Error {
         /// The id of the node.
         node: NodeId,
     },
-    /// A request was sent under a registration of the node with the controller that is no longer current.
+    /// A node sent a request with an outdated node epoch (Kafka: broker epoch). It must register with the controller
+    /// again.
     #[error("the registration of node {node} is not current; it must register again")]
     #[doc(alias = "STALE_BROKER_EPOCH")]
     StaleNodeEpoch {
@@ -1134,14 +1137,15 @@ pub enum Error {
     #[error("the fetch session is unknown or out of sequence; start a new one")]
     #[doc(alias = "FETCH_SESSION_ID_NOT_FOUND")]
     InvalidFetchSession,
-    /// A running node with another directory has the same id.
+    /// The node id is already in use by a running node that has a different log directory.
     #[error("another running node has the id {node}; give each node its own id")]
     #[doc(alias = "DUPLICATE_BROKER_REGISTRATION")]
     DuplicateNodeId {
         /// The id of the node.
         node: NodeId,
     },
-    /// A request to move replicas, or to cordon or unregister a node, was rejected.
+    /// A request to move replicas, to cordon a node (exclude it from new replicas) or to unregister a node was
+    /// rejected.
     #[error("{reason}")]
     #[doc(alias = "INVALID_REPLICA_ASSIGNMENT")]
     InvalidReassignment {
@@ -1440,7 +1444,8 @@ pub(crate) fn classify_io_error(error: &io::Error) -> ErrorKind {
 struct Abbreviated<'a>(&'a str);
 
 impl Abbreviated<'_> {
-    /// The maximum length of a topic name (Kafka: `Topic.MAX_NAME_LENGTH`).
+    /// Longer names are shortened. This is the maximum length of a topic name (Kafka: `Topic.MAX_NAME_LENGTH`), so
+    /// valid topic names are shown in full.
     const MAX_CHARS: usize = 249;
 }
 

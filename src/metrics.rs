@@ -1,8 +1,8 @@
 //! Metric definitions, reported through the `metrics` facade if that feature is enabled.
 //!
 //! Nothing here is called per record. The maintenance thread and lag monitors update gauges and totals periodically,
-//! and rare events are counted as they occur. Counters start when the log is opened and continue if a topic is
-//! recreated. Gauges of deleted topics and groups are reset and then no longer updated.
+//! and rare events are counted as they occur. Counters start when the log is opened, and are not reset if a topic is
+//! deleted and created again. Gauges of deleted topics and groups are reset and then no longer updated.
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MetricKind {

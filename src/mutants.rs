@@ -24,7 +24,7 @@ pub(crate) const TXN_COMMIT_NOT_DURABLE: &str = "txn-commit-not-durable";
 pub(crate) const TXN_MARKER_REMOVED_EARLY: &str = "txn-marker-removed-early";
 /// Compaction removes a tombstone before its retention has expired.
 pub(crate) const TOMBSTONE_REMOVED_EARLY: &str = "tombstone-removed-early";
-/// A new leader does not start its leader epoch in the log, so its batches continue the previous one.
+/// A new leader does not start its leader epoch in the log, so its batches get the previous leader's epoch.
 pub(crate) const CLUSTER_SKIPPED_EPOCH_ENTRY: &str = "cluster-skipped-epoch-entry";
 
 /// A journal file is overwritten before the segments that have data in it are synced.
@@ -41,7 +41,7 @@ pub(crate) const CLUSTER_ACK_BEFORE_FOLLOWERS: &str = "cluster-ack-before-follow
 pub(crate) const CLUSTER_TRUNCATE_TO_HIGH_WATERMARK: &str = "cluster-truncate-to-high-watermark";
 /// The leader serves a follower whose log diverges, and counts it towards the high watermark, as if its log matched.
 pub(crate) const CLUSTER_COUNTS_DIVERGING_FOLLOWER: &str = "cluster-counts-diverging-follower";
-/// The leader counts records towards the high watermark that a follower has written but not synced.
+/// The leader advances the high watermark over records that a follower has written but not synced.
 pub(crate) const CLUSTER_WRITTEN_AS_DURABLE: &str = "cluster-written-as-durable";
 
 /// The metadata quorum reports entries as committed as soon as they are in the local log.

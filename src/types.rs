@@ -362,7 +362,9 @@ impl TopicPartition {
         Ok(Self { topic: topic.to_owned(), partition })
     }
 
-    /// Returns the name of a standalone partition, whose directory can have any name.
+    /// Derives the topic and index of a standalone partition from its directory name, which can be anything. Unless the
+    /// name has the form `<topic>-<n>`, the index is 0 and the topic is the whole name, or `partition` if that is not a
+    /// valid topic name.
     pub(crate) fn of_standalone_directory(name: &str) -> Self {
         let topic = if check_topic_name(name).is_ok() { name } else { "partition" };
         Self::from_directory_name(name).unwrap_or_else(|_| (topic, 0).into())

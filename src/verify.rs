@@ -78,17 +78,22 @@ impl<'a> Verifier<'a> {
 
     /// Makes a closed log or standalone partition usable again, with every intact batch at its original offset.
     ///
-    /// The affected files are first copied to [`RepairReport::originals`], so the disk needs space for them and for one
-    /// more segment. A transaction that lost records or its marker is no longer atomic.
+    /// The affected files are first copied to [`RepairReport::originals`], so the disk needs space for the copies and
+    /// for one more segment. If the corruption destroyed records or the marker of a transaction, the repair cannot make
+    /// that transaction atomic again.
     ///
     /// In a cluster, this repairs only a metadata log that can be recovered without loss. A running node restores its
     /// partitions from the other replicas.
     ///
     /// # Errors
     ///
-    /// Fails like [`Self::verify`]. Also returns [`Error::PolicyViolation`] for a broker's directory or a single
-    /// partition of a log. With [`RepairMode::Write`], returns that error for a backup too, and [`Error::Locked`] if
-    /// the log is open. After an error or a crash, run the repair again.
+    /// Fails like [`Self::verify`]. Also returns [`Error::PolicyViolation`] if the directory belongs to a Kafka broker,
+    /// or is one partition inside a log directory.
+    ///
+    /// With [`RepairMode::Write`], also returns [`Error::PolicyViolation`] if the directory is a backup, and
+    /// [`Error::Locked`] if the log is open.
+    ///
+    /// After an error or a crash, run the repair again.
     pub fn repair(mut self, mode: RepairMode) -> Result<RepairReport> {
         repair(&self.storage, &self.directory, mode, &mut *self.on_progress)
     }

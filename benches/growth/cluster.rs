@@ -1,4 +1,4 @@
-//! The sweep of replica lag, on two nodes in one process.
+//! Measures how long a follower takes to catch up, for several amounts of lag. Both nodes run in this process.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -33,7 +33,8 @@ pub(crate) fn replica_lag(directory: &Path, records: u32) -> Result<Costs> {
         }
         producer.flush()?;
         if is_cold {
-            // Mapped pages stay cached, but the leader has not read these records yet.
+            // Eviction skips mapped pages. That does not affect these records, because the leader has not read them
+            // yet.
             evict(directory)?;
         }
         let (end, follower, started) = (leader.partition(TOPIC, 0)?.log_end_offset(), open(FOLLOWER)?, Instant::now());
@@ -47,5 +48,8 @@ pub(crate) fn replica_lag(directory: &Path, records: u32) -> Result<Costs> {
         follower.close()?;
         Ok(seconds / f64::from(records))
     };
-    Ok(vec![("catch up, per record", catch_up(false)?), ("catch up, per record (cold)", catch_up(true)?)])
+    Ok(vec![
+        ("catch up, per record", catch_up(/* is_cold */ false)?),
+        ("catch up, per record (cold)", catch_up(/* is_cold */ true)?),
+    ])
 }

@@ -1,5 +1,5 @@
-//! Sweeps of a standalone log with the default settings. The log has a manual clock and no background threads, so that
-//! background work runs and is timed in `Log::tick`.
+//! Sweeps of a standalone log with the default settings. A *sweep* times the same operations at several sizes. The log
+//! has a manual clock and no background threads, so that background work runs and is timed in `Log::tick`.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -47,7 +47,7 @@ fn time_tick(log: &Log, clock: &ManualClock, step: Duration) -> Result<f64> {
     Ok(time(tick)?.0)
 }
 
-/// Every partition has a record, but only one is in use.
+/// Measures a topic with `count` partitions. Every partition has a record, but only partition 0 receives more.
 pub(crate) fn partitions(directory: &Path, count: u32) -> Result<Costs> {
     let (log, clock) = create(directory, count)?;
     let producer = log.producer().open()?;
@@ -93,7 +93,7 @@ fn join(log: &Log, group: String) -> taffrail::Result<Consumer> {
     Ok(consumer)
 }
 
-/// Each group has a committed offset and no members.
+/// Measures a log with `count` groups, each with a committed offset and no members.
 pub(crate) fn groups(directory: &Path, count: u32) -> Result<Costs> {
     let (log, clock) = create(directory, 1)?;
     let commit = |consumer: &mut Consumer| consumer.commit_offsets([((TOPIC, 0), Offset::ZERO)]);
@@ -118,7 +118,8 @@ pub(crate) fn groups(directory: &Path, count: u32) -> Result<Costs> {
     ])
 }
 
-/// Each consumer is the only member of its group. Their heartbeats are spread evenly over the interval.
+/// Measures a log with `count` consumers, each the only member of its group. Their heartbeats are spread evenly over
+/// the heartbeat interval.
 pub(crate) fn consumers(directory: &Path, count: u32) -> Result<Costs> {
     let (log, clock) = create(directory, 1)?;
     let (step, mut consumers) = (HEARTBEAT_INTERVAL / count, Vec::new());
@@ -135,7 +136,7 @@ pub(crate) fn consumers(directory: &Path, count: u32) -> Result<Costs> {
     Ok(vec![("join", join), ("heartbeat", heartbeat)])
 }
 
-/// The coordinator's work for one group with four partitions per member, without I/O.
+/// Measures the coordinator's work, without I/O, for one group with `count` members and four partitions per member.
 pub(crate) fn group_members(_directory: &Path, count: u32) -> Result<Costs> {
     let mut group = SimulatedGroup::stable(count as usize, 4 * count);
     let heartbeat = median(|| Ok(group.heartbeat(0)))?;
@@ -144,7 +145,7 @@ pub(crate) fn group_members(_directory: &Path, count: u32) -> Result<Costs> {
     Ok(vec![("heartbeat", heartbeat), ("assignment, per member", assignment / f64::from(count))])
 }
 
-/// All producers but one are idle.
+/// Measures a log with `count` producers, of which all but one are idle.
 pub(crate) fn producers(directory: &Path, count: u32) -> Result<Costs> {
     let (log, clock) = create(directory, 1)?;
     let producers = (0..count).map(|_| log.producer().open()).collect::<taffrail::Result<Vec<_>>>()?;
@@ -155,7 +156,8 @@ pub(crate) fn producers(directory: &Path, count: u32) -> Result<Costs> {
     Ok(vec![("send and wait", send), ("scheduler pass", tick)])
 }
 
-/// Each open transaction has its own transactional id, and a record in the same partition.
+/// Measures a commit while `count` other transactions are open. Each has its own transactional id, and a record in the
+/// same partition.
 pub(crate) fn open_transactions(directory: &Path, count: u32) -> Result<Costs> {
     let (log, _clock) = create(directory, 1)?;
     let open = |id| log.transactional_producer(format!("id-{id}")).open();

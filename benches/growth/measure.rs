@@ -52,7 +52,7 @@ pub(crate) fn evict(directory: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Does nothing, so the cold rows measure a warm cache.
+/// Does nothing on this platform, so the results labelled "cold" measure a warm cache.
 #[cfg(not(target_os = "linux"))]
 pub(crate) fn evict(_directory: &Path) -> Result<()> {
     Ok(())

@@ -1,4 +1,5 @@
-//! Sweeps of a standalone partition. They use `Durability::Os`, so that no fsync hides the cost of an append or a roll.
+//! Sweeps of a standalone partition. A *sweep* times the same operations at several sizes. These sweeps use
+//! `Durability::Os`, so that no fsync hides the cost of an append or a roll.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -34,7 +35,8 @@ impl<'a> Fixture<'a> {
         Ok(Self { directory, config, clock, partition, sequence: Sequence(0) })
     }
 
-    /// Closes and opens the partition, and returns the duration of the open.
+    /// Closes and opens the partition, and returns the duration of the open in seconds. If `is_cold` is set, first
+    /// removes the files from the page cache.
     fn reopen(&mut self, is_cold: bool) -> Result<f64> {
         // A closed partition keeps its files mapped until it is dropped, so replace it with an empty one.
         let placeholder = Partition::open(self.directory.join("placeholder-0"), PartitionConfig::new())?;
@@ -86,7 +88,8 @@ fn timestamp_of(offset: Offset) -> Timestamp {
     Timestamp(START.0 + offset.0.cast_signed())
 }
 
-/// Each segment holds one committed transaction, and so has a producer snapshot too.
+/// Measures a partition with `count` segments. Each holds one committed transaction, and so has a producer snapshot
+/// too.
 pub(crate) fn segments(directory: &Path, count: u32) -> Result<Costs> {
     let mut log = Fixture::new(directory, PartitionConfig::new())?;
     let mut newest = Offset::ZERO;
@@ -94,10 +97,10 @@ pub(crate) fn segments(directory: &Path, count: u32) -> Result<Costs> {
         newest = log.transaction(TransactionResult::Committed)?;
         log.partition.roll()?;
     }
-    let open_cold = log.reopen(true)?;
+    let open_cold = log.reopen(/* is_cold */ true)?;
     let first_fetch = time(|| log.fetch(Offset::ZERO))?.0;
     let first_lookup = time(|| log.find_timestamp(newest))?.0;
-    let [open] = medians(3, || Ok([log.reopen(false)?]))?;
+    let [open] = medians(3, || Ok([log.reopen(/* is_cold */ false)?]))?;
     let mut costs = vec![
         ("open, per segment", open / f64::from(count)),
         ("open, per segment (cold)", open_cold / f64::from(count)),
@@ -125,7 +128,8 @@ pub(crate) fn segments(directory: &Path, count: u32) -> Result<Costs> {
     Ok(costs)
 }
 
-/// All keys are distinct and no two segments fit in one, so compaction replaces each segment separately.
+/// Measures the compaction of `count` segments. All keys are distinct and the segments are too large to merge, so
+/// compaction replaces each segment separately.
 pub(crate) fn compacted_segments(directory: &Path, count: u32) -> Result<Costs> {
     let log =
         Fixture::new(directory, PartitionConfig::new().cleanup_policy(CleanupPolicy::Compact).segment_bytes(200))?;
@@ -139,7 +143,7 @@ pub(crate) fn compacted_segments(directory: &Path, count: u32) -> Result<Costs> 
     Ok(vec![("compaction, per segment", compaction / f64::from(count)), ("check for dirty segments", check)])
 }
 
-/// One segment with an index entry for every batch.
+/// Measures one segment with `count` batches, each of which has an index entry.
 pub(crate) fn index_entries(directory: &Path, count: u32) -> Result<Costs> {
     let mut log = Fixture::new(directory, PartitionConfig::new().index_interval_bytes(4))?;
     for _ in 0..count {
@@ -152,10 +156,10 @@ pub(crate) fn index_entries(directory: &Path, count: u32) -> Result<Costs> {
     read_all(&log);
     let mut costs =
         vec![("append", median(|| log.append())?), ("fetch, active segment", median(|| log.fetch(any_offset()))?)];
-    costs.push(("open", medians(3, || Ok([log.reopen(false)?]))?[0]));
+    costs.push(("open", medians(3, || Ok([log.reopen(/* is_cold */ false)?]))?[0]));
     log.partition.roll()?;
     let [first_fetch] = medians(3, || {
-        log.reopen(true)?;
+        log.reopen(/* is_cold */ true)?;
         Ok([time(|| log.fetch(any_offset()))?.0])
     })?;
     read_all(&log);
@@ -167,7 +171,7 @@ pub(crate) fn index_entries(directory: &Path, count: u32) -> Result<Costs> {
     Ok(costs)
 }
 
-/// Each idempotent producer has appended one batch.
+/// Measures a partition to which `count` idempotent producers have each appended one batch.
 pub(crate) fn producer_ids(directory: &Path, count: u32) -> Result<Costs> {
     let mut log = Fixture::new(directory, PartitionConfig::new())?;
     let mut next_id = 0;
@@ -182,7 +186,7 @@ pub(crate) fn producer_ids(directory: &Path, count: u32) -> Result<Costs> {
     }
     let [roll, open, open_cold] = medians(3, || {
         append(&log)?;
-        Ok([time(|| log.partition.roll())?.0, log.reopen(false)?, log.reopen(true)?])
+        Ok([time(|| log.partition.roll())?.0, log.reopen(/* is_cold */ false)?, log.reopen(/* is_cold */ true)?])
     })?;
     Ok(vec![
         ("append", median(|| append(&log))?),
@@ -193,13 +197,13 @@ pub(crate) fn producer_ids(directory: &Path, count: u32) -> Result<Costs> {
     ])
 }
 
-/// All transactions are in the active segment.
+/// Measures a partition with `count` aborted transactions, all in the active segment.
 pub(crate) fn aborted_transactions(directory: &Path, count: u32) -> Result<Costs> {
     let mut log = Fixture::new(directory, PartitionConfig::new())?;
     for _ in 0..count {
         log.transaction(TransactionResult::Aborted)?;
     }
-    let [open, open_cold] = medians(3, || Ok([log.reopen(false)?, log.reopen(true)?]))?;
+    let [open, open_cold] = medians(3, || Ok([log.reopen(/* is_cold */ false)?, log.reopen(/* is_cold */ true)?]))?;
     let fetch = median(|| log.fetch(Offset(count.into())))?;
     let [abort, fetch_newest] = medians(101, || {
         let (abort, offset) = time(|| log.transaction(TransactionResult::Aborted))?;
@@ -214,7 +218,8 @@ pub(crate) fn aborted_transactions(directory: &Path, count: u32) -> Result<Costs
     ])
 }
 
-/// The transactions are complete but above the high watermark, as on a leader whose followers lag.
+/// Measures a partition with `count` transactions that are complete but above the high watermark, as on a leader whose
+/// followers lag.
 pub(crate) fn unreplicated_transactions(directory: &Path, count: u32) -> Result<Costs> {
     let mut log = Fixture::new(directory, PartitionConfig::new().high_watermark_mode(HighWatermarkMode::Manual))?;
     for _ in 0..count {
@@ -227,7 +232,7 @@ pub(crate) fn unreplicated_transactions(directory: &Path, count: u32) -> Result<
     Ok(vec![("commit", commit), ("advance the high watermark", advance)])
 }
 
-/// A follower has one batch from each leader epoch.
+/// Measures a follower that has one batch from each of `count` leader epochs.
 pub(crate) fn leader_epochs(directory: &Path, count: u32) -> Result<Costs> {
     let log = Fixture::new(directory, PartitionConfig::new())?;
     let append = |epoch: u32| {

@@ -1,10 +1,10 @@
 //! Command-line parsing. The `--bench` flag that cargo adds is ignored. A *row* is one benchmark in the output table.
-//! In each *round*, it runs the workload and its baseline once.
+//! In each *round*, a row runs its workload and its baseline once.
 
 use std::time::{Duration, Instant};
 
-/// After this long, a quick run may stop each benchmark after a single round, so that it finishes in time on a busy
-/// disk.
+/// After this long, a quick run may stop each benchmark after a single round, so that the whole run finishes in time on
+/// a busy disk.
 const QUICK_RUN_BUDGET: Duration = Duration::from_secs(20);
 
 #[expect(clippy::struct_excessive_bools, reason = "independent command-line flags")]

@@ -1,7 +1,7 @@
 //! Workloads on three nodes in one process, with three replicas, `Acks::All` and the default durability.
 //!
-//! The nodes share this machine's cores and file system, and each writes every record. One third of the throughput of a
-//! standalone log therefore means that replication itself adds no cost.
+//! The nodes share this machine's cores and file system, and each writes every record. If replication itself added no
+//! cost, the cluster would therefore reach one third of the throughput of a standalone log.
 
 use std::fs::{self, File};
 use std::io::Write as _;

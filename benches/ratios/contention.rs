@@ -39,6 +39,7 @@ pub(crate) enum Background {
     RawScan,
     /// An idle reader that holds a batch from the oldest segment.
     HeldBatch,
+    /// No reader.
     Idle,
 }
 

@@ -1,8 +1,8 @@
 //! Producers with default settings that flush regularly, and their baseline.
 //!
-//! The baseline buffers the records of one flush per file. It checksums each buffer and writes it to its file, writes all
-//! of them to one journal, and syncs only the journal. Whenever the journal has reached [`JOURNAL_BYTES`], it syncs the
-//! files and starts the journal over.
+//! The baseline buffers the records of one flush per file. It checksums each buffer and writes it to its file, writes
+//! all buffers to one journal, and syncs only the journal. Whenever the journal has reached [`JOURNAL_BYTES`], it syncs
+//! the files and starts the journal over.
 
 use std::fs::{self, File};
 use std::hint::black_box;
@@ -29,7 +29,8 @@ pub(crate) fn send(directory: &Path, partitions: u32, flushes: usize) -> Workloa
     Box::new(move || run(&path, partitions, flushes, RECORDS_PER_FLUSH).0)
 }
 
-/// Returns the time that the flushes took, and the number of bytes that the process wrote meanwhile, if it is known.
+/// Returns the time that the sends and flushes took, and the number of bytes that the process wrote meanwhile, if it is
+/// known.
 fn run(path: &Path, partitions: u32, flushes: usize, records_per_flush: usize) -> (Duration, Option<u64>) {
     let mut source = RecordSource::new(RECORD_BYTES);
     let keys: Vec<_> = (0..KEYS).map(|index| format!("customer-{index}")).collect();

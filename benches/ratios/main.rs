@@ -73,7 +73,7 @@ fn main() -> ExitCode {
             }
         }
     }
-    // The idle cluster takes long to create, so a quick run includes it only if no other row was selected.
+    // The next three rows are slow, so a quick run includes one of them only if no earlier row has run.
     if arguments.is_selected(cluster::IDLE_ROW) && !(arguments.quick && has_run_a_row) {
         has_run_a_row = true;
         println!("\n{}", cluster::idle_summary(Duration::from_secs(arguments.full_or_quick(30, 10))));

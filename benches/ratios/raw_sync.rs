@@ -8,7 +8,8 @@
 //! Writes go to zero-filled, preallocated space, so that few syncs change the file length. With one thread, the whole
 //! file is preallocated before timing starts. With several, preallocation is incremental, as in taffrail: if less than
 //! half of the space remains, the syncing thread extends the file first. The baseline and taffrail therefore write the
-//! same bytes. `--filled` preallocates these files fully too, which a log of unknown final size cannot do.
+//! same bytes. With `--filled`, the whole file is preallocated even with several threads. A real log cannot do that,
+//! because it does not know its final size.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;

@@ -195,15 +195,21 @@ fn sync_row(name: &'static str, params: SyncParams, noise: bool) -> Row {
     }
 }
 
-/// Compares a producer with raw writes: one per record for a single partition, or buffered per file for several.
+/// Compares a producer with raw writes. With one partition, the baseline writes each record separately. With several,
+/// it buffers the records of each file.
 fn producer_row(name: &'static str, partitions: u32, records: usize, noise: bool) -> Row {
     let params = AppendParams { record_bytes: 1024, batch_records: 1, batches: records };
     let baseline = move |directory: PathBuf| match partitions {
         1 => raw::append(directory, params),
         files => producer::baseline(&directory, files as usize, records),
     };
-    let subject =
-        move |path: PathBuf| if noise { baseline(path) } else { producer::send(&path, partitions, records, true) };
+    let subject = move |path: PathBuf| {
+        if noise {
+            baseline(path)
+        } else {
+            producer::send(&path, partitions, records, /* idempotent */ true)
+        }
+    };
     Row {
         name,
         unit: Unit::Operations,
@@ -236,7 +242,7 @@ fn durable_scaling_row(flushes: usize, noise: bool) -> Row {
 
 /// Compares a producer in a three-node cluster with one on a standalone log with `Durability::Os`.
 fn replicated_row(name: &'static str, on: ProducerNode, records: usize, noise: bool) -> Row {
-    let baseline = move |path: PathBuf| producer::send(&path, 1, records, true);
+    let baseline = move |path: PathBuf| producer::send(&path, 1, records, /* idempotent */ true);
     let subject = move |path: PathBuf| if noise { baseline(path) } else { cluster::send(&path, on, records) };
     let units = records as u64;
     let prepare = move || Comparison { units, subject: in_temp_dir(subject), baseline: in_temp_dir(baseline) };
@@ -312,7 +318,7 @@ fn idempotent_producer_row(name: &'static str, partitions: u32, records: usize, 
         prepare: Box::new(move || Comparison {
             units: records as u64,
             subject: in_temp_dir(workload(!noise)),
-            baseline: in_temp_dir(workload(false)),
+            baseline: in_temp_dir(workload(/* idempotent */ false)),
         }),
     }
 }

@@ -26,7 +26,7 @@ fn start_service(directory: &Path) -> (Runtime, AsyncProducer, Log) {
     (runtime, producer, log)
 }
 
-/// Runs `tasks` tasks that each send `rounds` records, one at a time. Calls `on_finish` whenever one has finished.
+/// Runs `tasks` tasks that each send `rounds` records, one at a time. Calls `on_finish` once for each finished task.
 async fn publish(producer: &AsyncProducer, tasks: usize, rounds: usize, mut on_finish: impl FnMut()) {
     let spawn = |producer: AsyncProducer| {
         tokio::spawn(async move {
@@ -42,6 +42,7 @@ async fn publish(producer: &AsyncProducer, tasks: usize, rounds: usize, mut on_f
     }
 }
 
+/// Returns the workload under test: `TASKS` tasks that each send `rounds` records.
 pub(crate) fn subject(directory: &Path, rounds: usize) -> Workload {
     let (runtime, producer, log) = start_service(directory);
     Box::new(move || {

@@ -49,8 +49,8 @@ fn free_addresses() -> io::Result<String> {
     Ok(addresses.collect::<io::Result<Vec<_>>>()?.join(","))
 }
 
-/// A child process, which is killed on drop. If the parent is killed instead, the child's input ends, and the child
-/// exits when its current call returns or times out.
+/// A child process, which is killed on drop. If the parent is killed instead, the child's stdin closes, and it exits
+/// once any blocking call returns or times out.
 struct Process {
     child: Child,
     lines: Receiver<String>,

@@ -56,8 +56,8 @@ impl Admin<'_> {
         };
         // A directory may be left over from a failed deletion. If so, that failure is the more useful error.
         available.map_err(|conflict| failures.remove(topic).unwrap_or(conflict))?;
-        // Check the disk space before the new count is committed, which cannot be undone. If the new partitions of a
-        // topic with records cannot be created, the log fails to open.
+        // Check the disk space first, because a committed partition count cannot be reduced. If the topic has records
+        // and its new partitions cannot be created, the log would fail to open.
         if matches!(command, Command::AddPartitions { .. })
             && (1..total).contains(&current_count)
             && total <= MAX_PARTITIONS

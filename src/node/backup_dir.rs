@@ -26,7 +26,9 @@ use crate::types::{Offset, Timestamp};
 const COMPLETE_FILE: &str = "backup.taffrail";
 const PENDING_FILE: &str = "backup-pending.taffrail";
 const UNFINISHED_FILE: &str = "backup-unfinished.taffrail";
+/// The format version of a file that holds a `FileList`.
 const VERSION: u16 = 0;
+/// The size limit for a file that holds a `FileList`.
 const MAX_LIST_BYTES: u64 = 1 << 30;
 /// The size of the chunks in which files are copied and compared.
 pub(super) const COPY_BYTES: u64 = 1 << 20;
@@ -57,7 +59,8 @@ pub(super) struct FileCopy {
 }
 
 impl FileCopy {
-    /// Returns whether the file needs a staged file. An empty file does, because it may still have to be created.
+    /// Returns whether this copy needs a staged file, which is the case if it has new bytes. An empty file needs one
+    /// too, because it may not exist in the previous backup.
     pub(super) const fn is_staged(&self) -> bool {
         self.len > self.reused || self.len == 0
     }
@@ -160,7 +163,7 @@ impl BackupDir {
         self.root.join(format!("backup-{number}.staged"))
     }
 
-    /// Opens or creates a file, and changes it.
+    /// Opens or creates a file, and calls `change` on it.
     pub(super) fn modify(&self, path: &Path, change: &dyn Fn(&dyn StorageFile) -> io::Result<()>) -> Result<()> {
         let file = match self.storage.open(path, 0) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => self.storage.create(path, 0),
@@ -269,6 +272,7 @@ impl BackupDir {
     }
 }
 
+/// Returns `true` if a directory with these `entries` holds a backup, complete or not.
 pub(super) fn is_backup(entries: &[DirEntry]) -> bool {
     [COMPLETE_FILE, PENDING_FILE, UNFINISHED_FILE].iter().any(|name| contains(entries, name))
 }

@@ -1,7 +1,8 @@
 //! The scheduled tasks of a node's clients.
 //!
-//! A scheduler pass visits only the *active* tasks, so idle producers cost nothing. A task that
-//! [activates itself](ScheduledTask::activates_itself) stops being active when it has no deadline.
+//! A scheduler pass visits only the *active* tasks, so idle producers cost nothing. A task that [activates
+//! itself](ScheduledTask::activates_itself) stops being active when it has no deadline. All other tasks are always
+//! active.
 
 use std::sync::{Arc, Weak};
 
@@ -47,9 +48,9 @@ impl ClientTasks {
         self.state.lock().all.iter().filter_map(Weak::upgrade).collect()
     }
 
-    /// Returns the tasks that may have a deadline, and deactivates those that have none.
+    /// Returns the active tasks. Those that activate themselves and have no deadline are deactivated for later calls.
     pub(super) fn active(&self) -> Vec<Arc<dyn ScheduledTask>> {
-        // Every upgraded task is returned, because dropping the last reference to one must not happen under the lock.
+        // Return the idle tasks too. Dropping an `Arc` here could run the task's destructor under the lock.
         let mut tasks = Vec::new();
         self.state.lock().active.retain(|task| {
             let Some(task) = task.upgrade() else { return false };

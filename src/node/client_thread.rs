@@ -1,8 +1,8 @@
 //! A thread that runs one client's blocking calls and callbacks, in the order in which they were submitted.
 //!
-//! Each client that needs such a thread has its own, so a slow callback or an unreachable coordinator delays no other
-//! client, and never a heartbeat. The node treats the thread like one of the application's: it may block on the disk
-//! and on other nodes, and closing the log does not wait for it.
+//! Each client that needs such a thread has its own, so a slow callback or an unreachable coordinator cannot delay
+//! other clients or heartbeats. The node treats the thread like an application thread: the thread is allowed to block
+//! on the disk and on other nodes, and closing the log does not wait for it.
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};

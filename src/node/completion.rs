@@ -14,6 +14,7 @@ pub(crate) struct Completion<T> {
     signal: Signal,
     waker: Mutex<Option<Waker>>,
     completed: AtomicBool,
+    /// Set by `mark_awaited`.
     awaited: AtomicBool,
 }
 

@@ -59,8 +59,8 @@ impl ControllerClient {
         }
     }
 
-    /// Waits until this node has applied all metadata that was committed before the call. Fails before `deadline` if
-    /// the controller does not respond within a few seconds.
+    /// Waits until this node has applied all metadata that was committed before the call. Fails if the controller does
+    /// not respond within a few seconds, even if `deadline` has not passed yet.
     pub(crate) async fn sync_metadata(&self, deadline: MonotonicTime) -> Result<()> {
         match self.cluster() {
             Some(member) => member.sync_metadata(deadline).await,
@@ -72,8 +72,8 @@ impl ControllerClient {
     /// its followers' fetches. Returns `true` if the metadata caught up first. Returns `false` if the wait ended
     /// because of `followers_decided` or `deadline`.
     ///
-    /// `followers_decided` must return `true` once the followers' fetches have settled the question. Both sources are
-    /// used because the controller responds sooner than idle followers fetch, but may be down.
+    /// `followers_decided` must return `true` once the followers' fetches have settled the question. The controller
+    /// usually responds before an idle follower's next fetch. The followers are needed in case the controller is down.
     pub(super) async fn wait_for_confirmation(
         &self,
         executor: &Executor,

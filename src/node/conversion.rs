@@ -91,7 +91,8 @@ fn enable_cluster(node: &Node, node_id: NodeId, cluster: &ClusterConfig, log_id:
     let topics = node.local_topics().snapshot();
     let partitions = topics.values().flat_map(|topic| topic.local_partitions());
     // Include the coordinator epochs of the existing transaction markers. A coordinator uses its leader epoch as its
-    // coordinator epoch, so it would be fenced by an imported partition whose markers have a higher epoch.
+    // coordinator epoch, so it would be fenced if a partition copied from another log or a Kafka broker had markers
+    // with a higher epoch.
     let epochs = partitions.map(|partition| partition.leader_epoch().max(partition.max_coordinator_epoch()));
     let command = Command::ConvertToCluster {
         cluster_id: cluster.id.clone(),

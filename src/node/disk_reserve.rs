@@ -4,8 +4,8 @@
 //! [`DiskReserve::storage`]. If one fails for lack of space, the reserve shrinks as far as the operation's [`Priority`]
 //! allows, and the operation is retried.
 //!
-//! A file may grow only while the reserve has the size that its priority requires. Space that becomes free therefore
-//! goes to the reserve before it goes to new records.
+//! Each priority must leave a certain part of the reserve untouched. While the reserve is smaller than that, files of
+//! that priority cannot grow. Space that becomes free therefore goes to the reserve before it goes to new records.
 
 use std::ffi::OsStr;
 use std::io::{self, IoSlice};
@@ -25,9 +25,10 @@ use crate::types::Timestamp;
 use crate::{journal, metrics, mutants, trace};
 
 const FILE_NAME: &str = "reserve.taffrail";
-/// Creating an internal topic takes about 1 MiB, and a log has two of them.
+/// The default size of the reserve. It leaves room to create both internal topics, which take about 1 MiB each.
 pub(crate) const DEFAULT_RESERVE_BYTES: u64 = 4 << 20;
-/// The amount released for the first retry of an operation. It doubles with each further retry.
+/// The number of bytes by which the reserve shrinks before the first retry of an operation. The amount doubles with
+/// each further retry.
 const FIRST_RELEASE_BYTES: u64 = 16 << 10;
 
 /// Determines how much of the reserve an operation may use.
@@ -37,7 +38,8 @@ enum Priority {
     Low,
     /// Internal topics, producer snapshots and compaction output may use all but a sixteenth.
     Medium,
-    /// The metadata log, checkpoints and directory entries may use all of it, because opening and deleting need them.
+    /// The metadata log, checkpoints and directory entries may use all of it, because these writes are needed to open
+    /// the log and to delete data.
     High,
 }
 
@@ -68,6 +70,7 @@ impl Priority {
 pub(crate) struct DiskReserve {
     storage: Arc<dyn Storage>,
     directory: PathBuf,
+    /// The configured size of the reserve.
     full_bytes: u64,
     /// The size of the file. It is assumed to be `full_bytes` until the file is first opened.
     bytes: AtomicU64,
@@ -76,7 +79,7 @@ pub(crate) struct DiskReserve {
 }
 
 impl DiskReserve {
-    /// Performs no I/O. The file is created by [`Self::refill`].
+    /// Creates the reserve without performing I/O. The file is created by [`Self::refill`].
     pub(super) fn new(storage: Arc<dyn Storage>, directory: &Path, full_bytes: u64) -> Arc<Self> {
         let (directory, bytes) = (directory.to_owned(), AtomicU64::new(full_bytes));
         Arc::new(Self { storage, directory, full_bytes, bytes, resize_lock: Mutex::new(()) })
@@ -92,6 +95,7 @@ impl DiskReserve {
         self.bytes.load(Ordering::Relaxed)
     }
 
+    /// Returns `true` if the reserve has its full size.
     pub(super) fn is_complete(&self) -> bool {
         self.bytes() >= self.full_bytes
     }
@@ -193,8 +197,8 @@ impl DiskReserve {
         result
     }
 
-    /// Runs a repeatable operation that restores acknowledged records, with as much of the reserve as an internal topic
-    /// may use.
+    /// Runs an operation that restores acknowledged records. On a full disk, retries it with as much of the reserve as
+    /// an internal topic may use, so the operation must be safe to repeat.
     pub(super) fn run_recovery(&self, operation: impl Fn(&dyn Storage) -> Result<()>) -> Result<()> {
         self.retry(Priority::Medium, || operation(&*self.storage), Error::is_disk_full)
     }
@@ -222,7 +226,8 @@ impl ReservingStorage {
         Arc::new(ReservingFile { inner, reserve: Arc::clone(&self.reserve), priority: Priority::of_file(path) })
     }
 
-    /// Returns the priority of adding a directory entry for a file.
+    /// Returns the priority of adding a directory entry for a file. Paths outside the log directory get `Low`, so that
+    /// they never use the reserve.
     fn entry_priority(&self, path: &Path) -> Priority {
         if path.starts_with(&self.reserve.directory) { Priority::High } else { Priority::Low }
     }

@@ -22,7 +22,9 @@ pub(crate) struct Environment {
     clock_monitor: Arc<ClockMonitor>,
     random: Mutex<Random>,
     closed: OnceLock<CloseReason>,
+    /// The fatal error that stopped the node, if any.
     failure: OnceLock<Error>,
+    /// Fires when `failure` is set.
     failed: Notify,
 }
 

@@ -39,7 +39,7 @@ type PanicHandler = Box<dyn Fn(Box<dyn Any + Send>) + Send + Sync>;
 pub(crate) struct Executor {
     clock: Arc<dyn Clock>,
     queue: Arc<RunQueue>,
-    /// Unset without background threads. Control tasks then use `queue`.
+    /// The queue of the control tasks. It is unset without background threads, and control tasks then use `queue`.
     control_queue: OnceLock<Arc<RunQueue>>,
     tasks: Mutex<Tasks>,
     /// The wakers of the sleeping futures, by deadline and timer id.
@@ -48,6 +48,7 @@ pub(crate) struct Executor {
     next_id: AtomicU64,
     blocking_jobs: Mutex<Option<Sender<BlockingJob>>>,
     panic_handler: OnceLock<PanicHandler>,
+    /// The number of jobs that `run_scan` has in the blocking pool.
     running_scans: Arc<Mutex<usize>>,
     scan_finished: Notify,
 }
@@ -159,8 +160,8 @@ impl Executor {
     }
 
     /// Like [`Self::run_blocking`], for long reads that many tasks may start at once. At most [`MAX_SCANS`] of them are
-    /// in the pool at a time, so that they cannot delay metadata updates or heartbeats. The others wait in their tasks,
-    /// so cancelling such a task leaves no job in the queue.
+    /// in the pool at a time, so that they cannot delay metadata updates or heartbeats. Any further scan waits here
+    /// before it is queued, so cancelling its task leaves no job in the pool's queue.
     pub(crate) async fn run_scan<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
         if self.blocking_jobs.lock().is_none() {
             return work();
@@ -273,12 +274,13 @@ impl Executor {
 
     fn poll_task(&self, task: Arc<TaskWaker>) {
         let id = task.id;
-        // A waker that finds the task already queued only writes this flag. Using a swap instead of a store
-        // synchronizes with that write, so this poll sees the waker's earlier changes.
+        // A thread that wakes an already queued task writes this flag, but does not lock the queue. A swap, unlike a
+        // store, synchronizes with that write, so this poll sees the changes that the thread made before the wake.
         task.is_queued.swap(false, Ordering::AcqRel);
         let Some(mut future) = self.tasks.lock().by_id.get_mut(&id).and_then(Option::take) else { return };
         let poll = self.catch_panic(|| future.as_mut().poll(&mut Context::from_waker(&Waker::from(task))));
-        // The lock is released before `future` is dropped, which can cancel other tasks.
+        // `tasks` is dropped before `future`. This matters because dropping `future` can cancel other tasks, which
+        // takes this lock.
         let mut tasks = self.tasks.lock();
         match tasks.by_id.get_mut(&id) {
             Some(slot) if poll == Some(Poll::Pending) => *slot = Some(future),
@@ -444,6 +446,7 @@ struct RunQueue {
 #[derive(Default)]
 struct RunQueueState {
     ready: VecDeque<Arc<TaskWaker>>,
+    /// Whether a thread holds the `Runner` of this queue.
     has_runner: bool,
 }
 
@@ -458,6 +461,7 @@ impl RunQueue {
         }
     }
 
+    /// Returns `true` if tasks are ready and no thread is polling them.
     fn needs_runner(&self) -> bool {
         let state = self.state.lock();
         !state.ready.is_empty() && !state.has_runner

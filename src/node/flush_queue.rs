@@ -39,7 +39,8 @@ impl FlushQueue {
         })
     }
 
-    /// Syncs one segment and queues the rest of the checkpoint again, so that it does not delay other flushes.
+    /// Syncs one partition for the journal's checkpoint. Queues the remaining work again, so that the checkpoint does
+    /// not delay other flushes.
     fn continue_checkpoint(&self, journal: Weak<Journal>) {
         if journal.upgrade().is_some_and(|journal| journal.checkpoint_one()) {
             drop(self.sender.send(FlushMessage::Checkpoint(journal)));
@@ -107,6 +108,7 @@ impl FlushQueue {
 
 #[derive(Debug)]
 enum FlushMessage {
+    /// The partition has unsynced data, and must be synced at its flush deadline.
     Partition(Arc<PartitionFlusher>),
     /// A request to sync the partition immediately. At most one request per partition is queued.
     Request(Arc<PartitionFlusher>),
@@ -203,8 +205,8 @@ struct PendingFlushes {
 }
 
 impl PendingFlushes {
-    /// Schedules a flusher at its partition's deadline. If the partition is already synced, uses `now` so that the
-    /// queued flag is cleared.
+    /// Schedules a flusher at its partition's deadline. If the partition is already synced, schedules it for `now`,
+    /// because the flusher must still run to clear its `is_queued` flag.
     fn schedule(&mut self, flusher: Arc<PartitionFlusher>, now: MonotonicTime) {
         let deadline = flusher.partition().and_then(|partition| partition.flush_deadline());
         self.schedule_at(flusher, deadline.unwrap_or(now));

@@ -62,7 +62,8 @@ pub(super) fn decode_heartbeat(request: ConsumerGroupHeartbeatRequest) -> Result
             decode_epoch(epoch).ok_or_else(|| Error::invalid_request("the member epoch is below -2"))?,
         ),
     };
-    // In Kafka, a missing field is unchanged. Treating it as empty could release partitions that are still in use.
+    // In Kafka, an omitted field means "unchanged". That is not supported here, and treating the field as empty could
+    // release partitions that are still in use, so reject the request.
     let (Some(rebalance_timeout), Some(topics), Some(owned)) =
         (request.rebalance_timeout, request.subscribed_topic_names, request.topic_partitions)
     else {
@@ -89,8 +90,8 @@ pub(super) fn encode_heartbeat_reply(reply: Reply) -> ConsumerGroupHeartbeatResp
     let left =
         ConsumerGroupHeartbeatResponse { member_epoch: LEAVE_EPOCH, ..ConsumerGroupHeartbeatResponse::default() };
     let Reply::Heartbeat(response) = reply else { return left };
-    // The codec rounds durations up to whole milliseconds. A longer timeout would let the member keep its partitions
-    // after the coordinator has reassigned them.
+    // Round the timeouts down to whole milliseconds, because the codec would round them up. A longer timeout would let
+    // the member keep its partitions after the coordinator has reassigned them.
     let round_down = |lease: Duration| Duration::new(lease.as_secs(), lease.subsec_millis() * 1_000_000);
     ConsumerGroupHeartbeatResponse {
         member_epoch: response.epoch.to_i32(),

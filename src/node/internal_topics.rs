@@ -1,4 +1,5 @@
-//! The configuration of the coordinators' state topics, whether they are created or imported.
+//! The configuration of the coordinators' state topics, whether this log creates them or imports them from a Kafka
+//! broker.
 
 use crate::config::{CleanupPolicy, TopicConfig};
 use crate::group::{OFFSETS_PARTITIONS, OFFSETS_TOPIC};
@@ -6,7 +7,8 @@ use crate::txn::{MAX_STATE_BATCH_BYTES, STATE_PARTITIONS};
 
 /// Kafka's default for `offsets.topic.segment.bytes` and `transaction.state.log.segment.bytes`.
 const SEGMENT_BYTES: u32 = 100 << 20;
-/// Large enough for the concurrent commits of many members to fit in one batch.
+/// The batch size limit of the offsets topic. It is large enough for the concurrent commits of many members to fit in
+/// one batch.
 const MAX_OFFSETS_BATCH_BYTES: u32 = 64 << 20;
 
 /// Returns the configuration of the internal topic `name`, with the default partition count.

@@ -1,4 +1,7 @@
 //! Replays the journal that an unclean shutdown left in a log directory.
+//!
+//! A *marker* here is a file in a partition's directory, which shows that the journal may hold data of that partition.
+//! It is unrelated to transaction markers.
 
 use super::disk_reserve::DiskReserve;
 use super::log_dir::LogDir;
@@ -25,7 +28,8 @@ pub(super) fn replay_journal(
     let results = for_each(&markers, &|marker| {
         let replay = |storage: &dyn Storage| contents.replay(storage, marker, &|_| None);
         let result = reserve.map_or_else(|| replay(storage), |reserve| reserve.run_recovery(replay));
-        // The failed operation may have been an fsync, which also affects the bytes that are not in the journal.
+        // Record the failure as a failed sync. If it was an fsync that failed, bytes that are not in the journal may be
+        // lost too, and repeating the replay cannot restore those.
         result.inspect_err(|_| drop(storage.create(&marker.directory.join(SYNC_FAILED_FILE), 0)))
     });
     results.into_iter().chain(error.map(Err)).collect::<Result<()>>()?;

@@ -125,8 +125,8 @@ pub(crate) struct Route {
     preferred_follower: Option<NodeId>,
 }
 
-/// The replica to send a request to. [`Route::target`] returns the leader, and [`Route::preferred_follower`] a
-/// follower.
+/// The replica to send a request to. It is the leader if it comes from [`Route::target`], and a follower if it comes
+/// from [`Route::preferred_follower`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Target<'a> {
     Local(&'a Arc<Replica>),
@@ -149,8 +149,8 @@ impl Route {
         self.state.isr.contains(&self.local_node)
     }
 
-    /// Directs consumers to an in-sync follower if it is closer than the leader (KIP-392). The partition `index` spreads
-    /// the load over several followers in this node's rack.
+    /// Directs consumers to an in-sync follower if it is closer than the leader (KIP-392). If several followers are in
+    /// this node's rack, the partition `index` selects one, which spreads the load over them.
     pub(super) fn prefer_closest_replica(&mut self, image: &MetadataImage, index: u32) {
         let rack = |node: NodeId| image.node(node)?.registration.rack.as_deref();
         let is_in_rack = |node: &NodeId| rack(*node).is_some() && rack(*node) == rack(self.local_node);
@@ -172,6 +172,7 @@ impl Route {
         }
     }
 
+    /// Returns the partition's leader.
     #[inline]
     pub(crate) fn target(&self) -> Target<'_> {
         match (self.state.leader, &self.replica) {

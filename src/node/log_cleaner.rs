@@ -19,10 +19,11 @@ use crate::sync::Mutex;
 use crate::trace;
 use crate::types::TopicId;
 
-/// The maximum amount of I/O in one compaction step.
+/// The maximum number of bytes of I/O in one compaction step.
 const MAX_STEP_BYTES: u64 = 4 << 20;
 /// With an I/O limit, each second's budget is divided into this many steps.
 const STEPS_PER_SECOND: u64 = 20;
+/// The smallest I/O budget of a step, however low the I/O limit is.
 const MIN_STEP_BYTES: u64 = 64 << 10;
 
 /// Schedules compaction across all partitions, like Kafka's `LogCleaner`.

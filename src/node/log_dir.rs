@@ -12,9 +12,9 @@
 //!   <log>/<topic>-<n>/             the partitions
 //! ```
 //!
-//! An existing log ignores subdirectories that are not partitions. Creating a new log fails if there are any, because
-//! they suggest a wrong path. The exceptions are hidden directories, and those that a Kafka broker has renamed to
-//! `*-delete`, `*-future` or `*-stray`.
+//! An existing log ignores subdirectories that are not partitions. Creating a new log fails if there are such
+//! subdirectories, because they suggest a wrong path. Even a new log ignores hidden directories, and those that a Kafka
+//! broker has renamed to `*-delete`, `*-future` or `*-stray`.
 
 use std::io;
 use std::ops::Range;
@@ -179,7 +179,7 @@ impl LogDir {
 
     /// Checks that the disk has room for `count` new partitions, by briefly allocating it.
     pub(super) fn check_space_for_partitions(&self, count: u32) -> Result<()> {
-        /// One block for the directory and for each of its files.
+        /// The size of an empty partition: one file system block for the directory, and one for each of its files.
         const PARTITION_BYTES: u64 = 6 * 4096;
         let path = self.path("space-check.tmp");
         let file = self.storage.open(&path, 0).or_else(|_| self.storage.create(&path, 0));
@@ -189,8 +189,8 @@ impl LogDir {
             .map_err(|error| Error::io("add partitions to", &self.directory, error))
     }
 
-    /// Returns `false` for a directory that is named like a partition but contains no partition files, or that is
-    /// hidden and unreadable.
+    /// Returns whether a directory that is named like a partition really is one. It is not if it contains no partition
+    /// files, or if it is hidden and unreadable.
     pub(super) fn is_partition(&self, name: &TopicPartition) -> Result<bool> {
         match check_is_partition(&*self.storage, &self.path(&name.to_string())) {
             Err(Error::InvalidLogDir { .. }) => Ok(false),
@@ -219,8 +219,8 @@ impl LogDir {
         Ok(())
     }
 
-    /// Returns `true` if a partition directory has only empty, temporary or derived files, as after an interrupted
-    /// creation.
+    /// Returns `true` if a partition directory has only empty files, temporary files and indexes, as after an
+    /// interrupted creation.
     pub(super) fn is_unused_partition(&self, name: &TopicPartition) -> bool {
         const DERIVED_SUFFIXES: [&str; 3] = [".tmp", ".index", ".timeindex"];
         let is_unused = |entry: &DirEntry| {
@@ -240,7 +240,7 @@ impl LogDir {
     }
 
     /// Rewrites a `partition.metadata` that differs in exactly one byte from the file for topic id `expected`. Topic
-    /// ids are random, so such a file is corrupt and does not belong to another topic.
+    /// ids are random, so a difference this small means that the file is corrupt, not that it belongs to another topic.
     pub(super) fn correct_topic_id(&self, name: &TopicPartition, expected: TopicId) -> Result<()> {
         let path = self.path(&name.to_string()).join(partition_metadata::NAME);
         let expected = partition_metadata::render(&expected.0).into_bytes();

@@ -38,8 +38,8 @@ pub(crate) struct LogManager {
     scheduler: Arc<Scheduler>,
     log_dir: LogDir,
     checkpoints: Arc<OffsetCheckpoints>,
-    /// The controller opens this partition, but it is checkpointed and closed with the others. Unset on a node that is
-    /// not a member of the metadata quorum.
+    /// The metadata log. The controller opens this partition, but it is checkpointed and closed with the others. Unset
+    /// on a node that is not a member of the metadata quorum.
     metadata_partition: OnceLock<Partition>,
     /// Whether a partition that is not published may need recovery.
     needs_recovery: AtomicBool,
@@ -161,8 +161,8 @@ impl LogManager {
         }
     }
 
-    /// Checkpoints the recovered partitions, then deletes the files left over from any earlier use of a partition
-    /// outside a log.
+    /// Checkpoints the recovered partitions, then deletes their own checkpoint and lock files. A partition has such
+    /// files if it was once opened on its own, outside a log.
     pub(super) fn finish_startup(&self) -> Result<()> {
         let topics = self.topics.snapshot();
         self.all_partitions(&topics).try_for_each(Partition::stage_checkpoints)?;
@@ -213,8 +213,8 @@ impl LogManager {
         self.checkpoints.save()
     }
 
-    /// Removes the partition directories that are not open and satisfy `is_stray`, and sets aside those from other
-    /// logs. Continues after an error.
+    /// Removes the partition directories that are not open and satisfy `is_stray`. A directory that was copied in from
+    /// another log is moved to a `*-stray` directory instead. Continues after an error.
     ///
     /// A corrupt topic id is first corrected from `image`, so that it is not mistaken for that of another topic.
     pub(super) fn remove_strays(
@@ -231,8 +231,8 @@ impl LogManager {
                 image.topic(&name.topic).map_or(Ok(()), |topic| self.log_dir.correct_topic_id(&name, topic.id));
             match corrected.and_then(|()| self.log_dir.read_topic_id(&name)) {
                 Ok(Some(id)) if self.is_foreign(image, &name, id) => {
-                    // If this log has a topic of the same name, the foreign directory may have overwritten its replica.
-                    // Keep the checkpoint then, so that `is_suspect` detects the loss.
+                    // If this log has a topic of the same name, the foreign directory may have overwritten that topic's
+                    // replica. In that case, keep the checkpoint so that `is_suspect` detects the loss.
                     if image.topic(&name.topic).is_none() {
                         self.checkpoints.remove(&name);
                     }
@@ -274,8 +274,9 @@ impl LogManager {
         image.topic_by_id(id).is_none() && !image.recently_deleted().contains(&id) && !was_deleted_long_ago
     }
 
-    /// Returns `true` if a replica that is about to be opened may have lost data: it has a checkpoint, but its topic id
-    /// is missing or unreadable, or one of its syncs failed.
+    /// Returns `true` if a replica that is about to be opened may have lost data. This applies only to a replica that
+    /// has a checkpoint, and so existed before. Such a replica is suspect if its topic id is missing or unreadable, or
+    /// if one of its syncs failed.
     pub(super) fn is_suspect(&self, request: &PartitionToOpen<'_>) -> bool {
         let name = request.name();
         let was_poisoned =
@@ -342,7 +343,8 @@ impl LogManager {
         topics.values().flat_map(|topic| topic.local_partitions()).chain(self.metadata_partition())
     }
 
-    /// Writes the clean-shutdown file, unless a partially opened topic needs recovery on the next open.
+    /// Writes the clean-shutdown file, unless a partition may need recovery on the next open or a background task has
+    /// panicked.
     fn mark_clean_shutdown(&self) -> Result<()> {
         // A panic may have interrupted a write.
         let has_panicked = matches!(self.env.failure(), Some(Error::Internal(_)));

@@ -59,7 +59,7 @@ impl Worker for Maintenance {
         self.last_runs.lock().maintenance.after(MAINTENANCE_INTERVAL)
     }
 
-    /// Always returns a full interval, so that slow runs do not keep the thread busy.
+    /// Always returns a full interval, so that the thread pauses even after a run that took longer than the interval.
     fn sleep_duration(&self, _clock: &dyn Clock) -> Duration {
         MAINTENANCE_INTERVAL
     }

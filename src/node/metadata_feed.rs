@@ -20,8 +20,8 @@ pub(super) type Snapshot = (EntryId, Bytes);
 
 /// The latest committed image and the most recent entries.
 ///
-/// Entries come from this node's own voter, if it has one, and from fetches from other nodes. Both may deliver the same
-/// entries, so those that are already applied are ignored.
+/// Entries are fetched from other nodes. If this node is a voter, they also come from its own copy of the metadata log.
+/// Both sources may deliver the same entries, so those that are already applied are ignored.
 #[derive(Debug)]
 pub(super) struct MetadataFeed {
     snapshot_interval: u64,
@@ -51,7 +51,8 @@ impl MetadataFeed {
         Self { snapshot_interval, write_lock: Mutex::default(), state: Mutex::default(), changed: Notify::default() }
     }
 
-    /// Returns the number of entries between snapshots, which is also the maximum number that the feed keeps.
+    /// Returns the number of entries between snapshots, which is also the maximum number of entries that the feed
+    /// keeps.
     pub(super) const fn snapshot_interval(&self) -> u64 {
         self.snapshot_interval
     }

@@ -44,9 +44,9 @@ use crate::types::{LeaderEpoch, Offset, Timestamp, TopicId};
 pub(super) const SNAPSHOT_FILE: &str = "catalogue.taffrail";
 pub(super) const RECEIVED_SNAPSHOT_FILE: &str = "received.taffrail";
 pub(super) const SNAPSHOT_VERSION: u16 = 0;
-/// Enough for 100,000 topics with long names and every setting.
+/// The size limit of a snapshot file. It is enough for 100,000 topics with long names and every setting.
 pub(super) const MAX_SNAPSHOT_BYTES: u64 = 256 << 20;
-/// This id ends in 1, like the id of Kafka's metadata topic.
+/// The topic id of the metadata log. It ends in 1, like the id of Kafka's metadata topic.
 pub(super) const METADATA_TOPIC_ID: TopicId = TopicId(*b"taffrail\0\0\0\0\0\0\0\x01");
 const SEGMENT_BYTES: u32 = 16 << 20;
 /// The approximate batch size for rewriting the Raft log after a snapshot.
@@ -153,7 +153,8 @@ impl MetadataLog {
                 format!("the log ends here, but the snapshot includes entry {last_included}"),
             ));
         }
-        // The log start offset advances only after a snapshot marker has been written.
+        // The log start offset advances only after a snapshot marker has been written, so a missing marker means that
+        // data was lost.
         if self.partition.log_start_offset() > Offset::ZERO && raft_log.snapshot().is_none() {
             let reason =
                 format!("the log starts at offset {} but has no snapshot marker", self.partition.log_start_offset());
@@ -257,7 +258,8 @@ pub(super) fn read_image(source: &PartitionSource) -> Result<sync::Arc<MetadataI
         replay.finish().map_err(|reason| corrupt(end.unwrap_or_default(), reason))
     })?;
     let (feed, start) = (MetadataFeed::default(), raft_log.start_index());
-    // The writer removes a received snapshot only after it has replaced the other file.
+    // The writer removes `RECEIVED_SNAPSHOT_FILE` only after it has updated `SNAPSHOT_FILE`. Reading them in this order
+    // therefore cannot miss the latest snapshot.
     for name in [RECEIVED_SNAPSHOT_FILE, SNAPSHOT_FILE] {
         if let Some(bytes) = read_framed(&*source.log.storage, &path.join(name), SNAPSHOT_VERSION, MAX_SNAPSHOT_BYTES)?
         {

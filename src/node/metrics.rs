@@ -65,7 +65,7 @@ impl LogTotals {
 /// Topics that were deleted since the log was opened.
 #[derive(Debug, Default)]
 struct DeletedTopics {
-    /// The sum of their final counters, and those of replicas that moved to other nodes.
+    /// The sum of the final counters of these topics. It also includes the replicas that moved to other nodes.
     counters: Counters,
     /// The topics whose final metrics have not been reported.
     unreported: Vec<DeletedTopic>,
@@ -120,8 +120,8 @@ impl LogMetrics {
         self.topics.publish(topics);
     }
 
-    /// Replaces the node's topics with `topics`, which no longer have the replicas in `removed`, and keeps their
-    /// counters in the totals.
+    /// Replaces the node's topics with `topics`, which no longer have the replicas in `removed`. Keeps the counters of
+    /// the removed replicas in the totals.
     pub(super) fn publish_replica_removal(&self, removed: &[Partition], topics: Topics) {
         let mut reported = self.reported.lock();
         if metrics::ENABLED {

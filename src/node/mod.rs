@@ -56,7 +56,8 @@
 //! The timer thread appends producers' batches, so it can block on the admin lock. A thread that holds the admin lock
 //! must therefore never wait for the timer thread.
 //!
-//! Only application threads block on another node. They must hold none of these locks then, except for the close lock.
+//! Only application threads block on another node. While they do, they must hold none of these locks except for the
+//! close lock.
 
 mod admin;
 mod apis;
@@ -372,7 +373,8 @@ impl Node {
         })
     }
 
-    /// Returns the partitions that were missing from the topics imported at startup.
+    /// Returns the partitions that had no directory when their topic was found on disk and imported at startup. They
+    /// were created empty.
     pub(crate) fn absent_partitions(&self) -> Vec<TopicPartition> {
         match self.controller.mode() {
             ControllerMode::Standalone(controller) => controller.absent_partitions(),
@@ -386,7 +388,7 @@ impl Node {
     /// marked clean. The first error is returned.
     ///
     /// A concurrent call blocks until the node is closed. On a background thread it returns immediately instead,
-    /// because the first caller joins that thread.
+    /// because blocking would deadlock with the first caller, which joins that thread.
     pub(crate) fn close(&self) -> Result<()> {
         self.close_with(CloseReason::LogClosed)
     }
@@ -587,7 +589,8 @@ mod tests {
     #[test]
     fn dropping_the_node_frees_all_components() {
         for background_threads in [false, true] {
-            // The environment and the partitions hold the clock, and the other components hold the environment.
+            // The environment and the partitions hold the clock, and the other components hold the environment. A leak
+            // of any component therefore shows in the clock's reference count.
             let clock: Arc<dyn Clock> = Arc::new(SystemClock);
             let options = NodeOptions {
                 disk_quota: None,

@@ -3,7 +3,8 @@
 //! A block is committed before its first id is used, so no id is assigned twice, even after a crash. As in Kafka, the
 //! unused part of a block is discarded on restart.
 //!
-//! A standalone log skips the ids found in partitions copied from another log. A cluster imports no partitions.
+//! A standalone log skips the ids found in partitions copied from another log. A cluster does not need to, because it
+//! never adopts such partitions.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -28,6 +29,7 @@ pub(crate) struct ProducerIdManager {
     topics: Arc<LocalTopics>,
     controller: Arc<ControllerClient>,
     available: Mutex<AvailableIds>,
+    /// Wakes `prefetch` to check whether the block is running low.
     id_taken: Notify,
 }
 
@@ -141,7 +143,7 @@ impl ProducerIdManager {
         self.skip_below(ProducerId(max_id.map_or(0, |id| id.0.saturating_add(1))));
     }
 
-    /// Returns the id below which ids may be in use although the controller has not allocated them.
+    /// Returns the lowest id that may be assigned. Lower ids may be in use even if the controller never allocated them.
     pub(super) fn min_id(&self) -> ProducerId {
         ProducerId(self.available.lock().min_id)
     }

@@ -26,8 +26,8 @@ use crate::sync::Mutex;
 use crate::trace;
 use crate::types::{Offset, Timestamp, TopicPartition};
 
-/// How long a group's offsets remain usable after they were requested. Older offsets count as unknown, because they may
-/// have been reset since.
+/// How long a group's offsets remain usable after they were requested. Older offsets count as unknown, because the
+/// group's offsets may have been reset to an earlier position in the meantime.
 const MAX_OFFSET_AGE: Duration = Duration::from_secs(5);
 
 /// A request for a group's offsets, and the time at which it expires.
@@ -89,13 +89,14 @@ impl RetentionManager {
                         trace::warn(self.env.directory(), || format!("partition maintenance failed: {error}"));
                     }
                 }
-                // The result is not needed: the call updates the partition's count of appended bytes, which must happen
-                // before compaction or retention removes those bytes.
+                // Called only for its side effect: it updates the partition's count of appended bytes. New bytes must
+                // be counted before compaction or retention removes them.
                 partition.append_totals();
             }
         }
         if let Some(usage) = quota.filter(|usage| usage.quota().policy == QuotaPolicy::DeleteOldest) {
             let is_freed = self.delete_oldest(&topics, &group_offsets, usage.excess_bytes(), now.wall);
+            // If deleting could not bring the log within its disk quota, make appends fail instead.
             usage.set_rejects_excess(!is_freed);
         }
         if self.env.cluster().is_some() {
@@ -151,7 +152,9 @@ impl RetentionManager {
     /// Returns the offsets that are available without waiting for another node.
     fn take_offsets(&self, groups: &BTreeSet<&String>, now: MonotonicTime) -> HeldGroupOffsets {
         if self.env.cluster().is_none() {
-            let fetch = |&group: &&String| Some((group.clone(), self.groups.fetch_offsets(group, None, false).ok()?));
+            let fetch = |&group: &&String| {
+                Some((group.clone(), self.groups.fetch_offsets(group, None, /* require_stable */ false).ok()?))
+            };
             return groups.iter().filter_map(fetch).collect();
         }
         let mut arrived = Vec::new();
@@ -169,7 +172,9 @@ impl RetentionManager {
         let deadline = self.executor.now().after(MAX_OFFSET_AGE);
         for &group in groups {
             let (client, name) = (Arc::clone(&self.groups), group.clone());
-            let fetch = async move { client.fetch_offsets_async(&name, None, false, deadline).await };
+            let fetch = async move {
+                client.fetch_offsets_async(&name, None, /* require_stable */ false, deadline).await
+            };
             self.offset_fetches.lock().entry(group.clone()).or_insert_with(|| (self.executor.spawn(fetch), deadline));
         }
     }

@@ -6,8 +6,8 @@
 //! ```
 //!
 //! Commands that arrive while a batch is in flight share the next batch. Replies without events are also deferred,
-//! because they may reflect uncommitted state. After a failed append or a loss of leadership, the owner must fail the
-//! callers returned by [`StateMachineRunner::drain_responders`] and rebuild the runner from the log.
+//! because they may reflect uncommitted state. After a failed append or a loss of leadership, the runner's owner must
+//! fail the callers returned by [`StateMachineRunner::drain_responders`] and rebuild the runner from the log.
 //!
 //! A *responder* identifies the caller that waits for a reply. An *action* is a side effect that the state machine asks
 //! the owner to perform, such as writing transaction markers.
@@ -91,8 +91,8 @@ impl<M: StateMachine, A> StateMachineRunner<M, A> {
 
     /// Passes a command to the state machine, applies the resulting events and defers the reply.
     ///
-    /// Calls `check_producer` before applying transactional events. If that returns a reply,
-    /// the events are discarded and the caller receives that reply instead.
+    /// Calls `check_producer` before applying transactional events. It rejects the command by returning a reply. The
+    /// events are then discarded, and the responder receives that reply instead.
     pub(super) fn submit(
         &mut self,
         now: ClockReading,

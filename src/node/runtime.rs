@@ -4,9 +4,9 @@
 //! mutex-protected context. A group id or transactional id hashes to one context ([`CoordinatorRuntime::context_for`]).
 //!
 //! In a standalone log, a caller that needs a reply syncs the shard's pending writes itself, while other callers sleep.
-//! Once it has its reply, it wakes another caller to take over, so no thread works longer than its own request takes.
-//! This is called *driving* the shard. The flush threads sync the writes that no caller waits for, and the timer thread
-//! polls them.
+//! This is called *driving* the shard. Once the caller has its reply, it wakes another caller to take over, so no
+//! thread works longer than its own request takes. The flush threads sync the writes that no caller waits for, and the
+//! timer thread checks whether those writes have completed.
 //!
 //! In a cluster, each context has a [`ShardTask`]. It keeps the shard loaded while this node leads the partition with
 //! enough in-sync replicas, and completes the writes as the high watermark advances.
@@ -64,8 +64,8 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
     }
 
     /// In a cluster, spawns a [`ShardTask`] for each partition of the state topic, once that topic exists. Calls
-    /// `on_change` on the executor, without any locks, after a shard was loaded or unloaded or its writes may have been
-    /// committed.
+    /// `on_change` after a shard is loaded or unloaded, and whenever its writes may have been committed. The call runs
+    /// on the executor, with no locks held.
     pub(super) fn start_shards(self: &Arc<Self>, on_change: impl Fn(&Mutex<K>) + Send + Sync + 'static) {
         let (runtime, on_change): (_, ChangeListener<K>) = (Arc::clone(self), Arc::new(on_change));
         let start = async move {
@@ -78,7 +78,8 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
         self.scheduler.executor().spawn(start).detach();
     }
 
-    /// Returns the contexts, or none if they have not been initialized, even if the state topic exists.
+    /// Returns the contexts, or an empty slice if they have not been initialized. Does not initialize them, even if the
+    /// state topic exists.
     pub(super) fn contexts_if_initialized(&self) -> &[Mutex<K>] {
         self.contexts.get().map_or(&[], Vec::as_slice)
     }
@@ -169,8 +170,8 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
         }
     }
 
-    /// Returns the contexts, initializing them on first use, or none if the state topic does not exist. Also works
-    /// during shutdown.
+    /// Returns the contexts, initializing them on first use, or an empty slice if the state topic does not exist. Also
+    /// works during shutdown.
     pub(super) fn contexts_if_topic_exists(&self) -> &[Mutex<K>] {
         match (self.contexts_if_initialized(), self.topics.snapshot().get(K::TOPIC)) {
             ([], Some(topic)) => self.get_or_init(topic),
@@ -402,8 +403,8 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> CoordinatorContext<M, 
         responder
     }
 
-    /// In a standalone log, loads the shard if it has records but is not loaded, for example after a write failure. The
-    /// shard's actions and timeouts must proceed even if no request arrives.
+    /// In a standalone log, loads the shard if it has records but is not loaded, for example after a write failure. A
+    /// request would load it too, but the shard's actions and timeouts must proceed even if no request arrives.
     pub(super) fn reload(&mut self, now: ClockReading) {
         if self.driver.needs_load() {
             self.step(now, Input::Load);

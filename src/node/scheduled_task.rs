@@ -12,7 +12,8 @@ pub(crate) trait ScheduledTask: Send + Sync {
     fn deadline(&self) -> Option<MonotonicTime>;
 
     /// Returns whether the task calls `Scheduler::activate` instead of `Scheduler::wake`, so that the scheduler can
-    /// ignore it while it is idle. A change of the topics activates it too. Its [`Self::deadline`] must take no locks.
+    /// ignore it while it is idle. Such a task is also activated whenever the topics change, and its [`Self::deadline`]
+    /// must take no locks.
     fn activates_itself(&self) -> bool {
         false
     }

@@ -55,12 +55,13 @@ const NETWORK_THREAD_WAIT: Duration = Duration::from_millis(100);
 const STANDBY_INTERVAL: Duration = Duration::from_millis(25);
 /// The longest that the standby thread waits for a frame while it replaces the network thread.
 const STANDBY_NETWORK_WAIT: Duration = Duration::from_millis(2);
-/// The longest that a blocking call waits for a frame if there is no network thread. Signals cannot interrupt the wait.
+/// The longest that a blocking call waits for a frame if there is no network thread. The limit is short because raising
+/// the caller's `Signal` does not interrupt this wait.
 const CALLER_NETWORK_WAIT: Duration = Duration::from_millis(20);
 /// Bounds the duration of [`Scheduler::tick`] under continuous traffic.
 const MAX_FRAMES_PER_TICK: usize = 1024;
 /// The timer thread's pause between runs while it is busy. The thread counts as awake during the pause, so producers
-/// need not wake it. A wake-up costs more than appending a record.
+/// need not wake it. This matters because a wake-up costs more than appending a record.
 const COALESCE_DELAY: Duration = Duration::from_micros(200);
 
 /// Recurring work that blocks on I/O, and therefore has its own thread.
@@ -110,10 +111,12 @@ pub(crate) struct Scheduler {
     client_tasks: ClientTasks,
     node_tasks: OnceLock<NodeTasks>,
     executor: Arc<Executor>,
+    /// Raises the signals passed to `listen`.
     listeners: Arc<Event>,
     timer_waker: Arc<TimerWaker>,
     threads: Mutex<Threads>,
     stopping: AtomicBool,
+    /// Lets `block_on` poll briefly for its result before it puts the thread to sleep.
     spinner: Spinner,
 }
 
@@ -403,7 +406,8 @@ impl Scheduler {
             task.run(now);
         }
         let mut any_ran = !expired.is_empty();
-        // Check each coordinator only now, because the tasks before it may have given it work.
+        // Check each coordinator's deadline just before running it, because the tasks and coordinators that ran earlier
+        // may have given it work.
         for coordinator in self.running_coordinators().filter(is_expired) {
             coordinator.run(now);
             any_ran = true;

@@ -8,8 +8,8 @@
 //! ```
 //!
 //! [`ShardDriver::step`] does not wait for appends to be committed. It returns a [`PendingWrite`], and the caller
-//! reports the result as another input. The loaded state counts as committed once its records are. A failed write
-//! unloads the shard and fails all pending requests.
+//! reports the result as another input. After a load, the shard's state counts as committed only once the replayed
+//! records are committed. A failed write unloads the shard and fails all pending requests.
 //!
 //! In a standalone log, a command loads the shard if necessary, reopening the partition first if it is poisoned. In a
 //! cluster, the runtime loads it for one leader epoch, and appends fail in any other epoch.
@@ -187,7 +187,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
     }
 
     /// Returns how many times the shard has been loaded, or `None` if it is not loaded now. When this number changes,
-    /// the caller must supply any state that is not stored in the partition again.
+    /// the shard has lost any state that is not stored in the partition, and the caller must supply that state again.
     pub(super) fn load_count(&self) -> Option<u64> {
         self.active.as_ref().map(|_| self.load_count)
     }
@@ -338,7 +338,8 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         let replica = self.replica()?;
         match replica.poll_committed(ticket) {
             _ if mutants::is_enabled(mutants::CLUSTER_COORDINATOR_ACKS_EARLY) => self.on_committed(end_offset),
-            // Mutants are bugs that tests inject. Here, `SKIPS_CORRUPT_RECORDS` only identifies the group coordinator.
+            // Mutants are bugs that tests inject. The argument is `is_group_coordinator`: only the group coordinator
+            // has `SKIPS_CORRUPT_RECORDS` set.
             _ if mutants::commits_before_sync(M::SKIPS_CORRUPT_RECORDS) => self.on_committed(end_offset),
             Some(Ok(())) => self.on_committed(end_offset),
             Some(Err(error)) => self.fail(&error),
@@ -368,7 +369,8 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         }
         let Some(mut active) = self.active.take() else { return };
         self.unloaded.notify();
-        // The records of the pending requests may already be in the log.
+        // The records of the pending requests may already be in the log, so the error must not claim that nothing was
+        // written.
         if let Error::NotEnoughReplicas { partition, in_sync, required } = error {
             error = Error::NotEnoughReplicasAfterAppend { partition, in_sync, required };
         }

@@ -4,8 +4,9 @@
 //! neither stays pending nor commits with the producer's next transaction.
 //!
 //! Detecting a missed marker relies on KIP-890: each transaction has its own producer epoch, and its marker has that
-//! epoch or the next. In imported topics written with the older protocol, transactions share an epoch, so the marker of
-//! a later transaction can still commit the records whose own marker was missed.
+//! epoch or the next. The detection fails for topics that a Kafka broker wrote with the older protocol, in which
+//! transactions share an epoch. There, the marker of a later transaction can commit the records whose own marker was
+//! missed.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -98,7 +99,8 @@ impl<M: CoordinatorShard + Default> LoadedShard<M> {
         Ok(())
     }
 
-    /// Records that `producer` has an open transaction, and aborts any open one from another epoch.
+    /// Records that `producer` has an open transaction, and aborts its previous transaction if that is still open and
+    /// has a different epoch.
     fn track_transaction(&mut self, offset: Offset, producer: ProducerIdentity) {
         if let Some(epoch) =
             self.open_transactions.insert(producer.id, producer.epoch).filter(|epoch| *epoch != producer.epoch)
@@ -107,7 +109,8 @@ impl<M: CoordinatorShard + Default> LoadedShard<M> {
         }
     }
 
-    /// Ends the producer's open transaction. It is aborted if the marker belongs to a later transaction.
+    /// Ends the producer's open transaction with `result`. If the marker belongs to a later transaction, the open
+    /// transaction's own marker was missed, so it is aborted instead.
     fn replay_marker(&mut self, offset: Offset, producer: ProducerIdentity, result: TransactionResult) {
         let matches_epoch = |open_epoch: ProducerEpoch| {
             producer.epoch == open_epoch || producer.epoch.0 == open_epoch.0.wrapping_add(1)

@@ -1,9 +1,10 @@
 //! Runs the controller of a standalone log, and *reconciles* the partitions with the committed metadata: it creates,
 //! reconfigures and deletes them to match.
 //!
-//! Any command can change any topic, even if it is rejected or only reads: it may reload the metadata log and so commit
-//! an earlier change whose fsync had failed. Every command must therefore be followed by reconciliation. Other modules
-//! can reach the controller only through [`AdminGuard::execute`], which does both.
+//! Any command can change any topic, even a command that is rejected or only reads. The reason is that after a failed
+//! fsync, the next command reloads the metadata log, which can commit the change that had failed. Every command must
+//! therefore be followed by reconciliation. Other modules can reach the controller only through
+//! [`AdminGuard::execute`], which does both.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -33,7 +34,7 @@ pub(super) struct StandaloneController {
     /// Serializes changes to the log directory by controller commands, maintenance and shutdown.
     admin_lock: Mutex<ReconciledImage>,
     controller: Mutex<QuorumController>,
-    /// The partitions that were missing from the topics imported at startup.
+    /// The partitions that had no directory when their topic was imported at startup.
     absent_partitions: Mutex<Vec<TopicPartition>>,
 }
 
@@ -55,7 +56,8 @@ impl StandaloneController {
         }
     }
 
-    /// Starts the controller, opens the known partitions and imports the unknown ones.
+    /// Starts the controller and opens the partitions that the metadata lists. Then *imports* any other partition
+    /// directories, which means adding them to the metadata.
     pub(super) fn start(
         &self,
         node_id: NodeId,

@@ -47,7 +47,8 @@ pub(super) struct Startup {
     pub(super) was_clean: bool,
     pub(super) checkpoints: Arc<OffsetCheckpoints>,
     pub(super) node_id: NodeId,
-    /// The seed for this run. It is derived from the configured seed so that the ids of earlier runs are not repeated.
+    /// The seed for this run. It combines the configured seed with stored state, so that this run does not generate the
+    /// same ids as an earlier one.
     pub(super) seed: u64,
     pub(super) mode: StartupMode,
 }

@@ -120,7 +120,12 @@ impl StoredLog {
                 Entry::Occupied(entry) => entry.into_mut(),
                 Entry::Vacant(entry) => {
                     let id = self.source.topic_id(name)?.unwrap_or(TopicId([0; 16]));
-                    entry.insert(StoredTopic::new(&name.topic, id, TopicConfig::with_unlimited_retention(), true))
+                    entry.insert(StoredTopic::new(
+                        &name.topic,
+                        id,
+                        TopicConfig::with_unlimited_retention(),
+                        /* imported */ true,
+                    ))
                 }
             };
             topic.config.partitions = topic.config.partitions.max(name.partition + 1);

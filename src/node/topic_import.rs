@@ -13,7 +13,8 @@ use crate::state_machine::partition_for::partition_for;
 use crate::storage::directory::list;
 use crate::types::{TopicId, TopicPartition};
 
-/// The maximum number of absent partitions that an internal topic is assumed to have after its last directory.
+/// Limits the search for an internal topic's partition count: at most this many partitions are assumed to follow the
+/// highest one that has a directory.
 const MAX_TRAILING_ABSENT: u32 = 1000;
 
 /// A topic with partition directories that are not in the cluster metadata.
@@ -78,7 +79,7 @@ fn plan_import(
 /// Infers the original partition count of an internal topic: the count for which each group id or transactional id
 /// hashes to the partition that stores it. Prefers the default count, and then the lowest.
 ///
-/// The directory names give only `min_count`, because the last partitions may be on other brokers.
+/// The directory names give only the lower bound `min_count`, because the last partitions may be on other brokers.
 fn infer_partition_count(log_dir: &LogDir, topic: &str, names: &[TopicPartition], min_count: u32) -> Result<u32> {
     let preferred = internal_topic_config(topic).partitions.max(min_count);
     let max_count = MAX_PARTITIONS.min(min_count + MAX_TRAILING_ABSENT);

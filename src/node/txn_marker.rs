@@ -1,9 +1,10 @@
 //! Appends a commit or abort marker to one partition.
 //!
-//! In a cluster, a higher coordinator epoch in the partition fences the marker. A standalone log has only one
-//! coordinator per transactional id, so a partition with a higher epoch must have been copied from elsewhere. The
-//! marker is then written with the higher epoch, because read-committed consumers are blocked until the transaction
-//! ends.
+//! In a cluster, a partition rejects the marker if it has seen a higher coordinator epoch.
+//!
+//! A standalone log has only one coordinator per transactional id, so a partition with a higher epoch must have been
+//! copied from elsewhere. The marker is then written with that higher epoch. Otherwise, the transaction would never
+//! end, and would block read-committed consumers.
 //!
 //! A marker must end only its own transaction. After a power loss, an unsynced partition can keep the records of an
 //! aborted transaction but lose its marker and everything after it. Before the producer's next marker is appended, that

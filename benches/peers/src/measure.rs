@@ -68,7 +68,7 @@ impl Tally {
 /// Runs `row` in a new store. Opening and closing it are not timed.
 pub fn measure<S: Store>(directory: &Path, row: &Row) -> Result<Sample> {
     let mut store = S::open(directory, row)?;
-    // Forget the memory that was needed only while opening the store.
+    // Reset the peak resident size, so that it excludes memory that was needed only while opening the store.
     let _ = fs::write("/proc/self/clear_refs", "5");
     let written_before = process_counter("io", "wchar:");
     let mut elapsed = if row.threads > 1 { write_concurrently(&store, row)? } else { write(&mut store, row, || ())? };

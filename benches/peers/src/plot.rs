@@ -13,11 +13,13 @@ type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
 
 const WIDTH: u32 = 880;
 const HEADER_HEIGHT: u32 = 60;
+/// The vertical distance between the centers of adjacent bars, in pixels.
 const BAR_PITCH: u32 = 22;
 /// Fits a title and six bars.
 const PANEL_HEIGHT: u32 = 44 + 6 * BAR_PITCH;
 const TAFFRAIL_COLOR: RGBColor = RGBColor(0x1f, 0x6f, 0xb5);
 const PEER_COLOR: RGBColor = RGBColor(0xb4, 0xba, 0xc1);
+/// The color of a bar for which taffrail is slower than the fastest other library.
 const LOSS_COLOR: RGBColor = RGBColor(0xd9, 0x6b, 0x1e);
 const TEXT_COLOR: RGBColor = RGBColor(0x24, 0x29, 0x2f);
 

@@ -6,7 +6,7 @@ pub struct Row {
     pub name: &'static str,
     pub operation: Operation,
     pub record_bytes: usize,
-    /// The number of records in each append. Rows that read use it to write the log beforehand.
+    /// The number of records in each append. A row that measures reads uses this batch size to fill the log beforehand.
     pub batch_records: usize,
     pub threads: usize,
     /// The number of logs. Each append divides its records evenly among them.

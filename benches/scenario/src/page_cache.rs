@@ -11,7 +11,8 @@ pub(crate) fn disk_read_bytes() -> Option<u64> {
     counters.lines().find_map(|line| line.strip_prefix("read_bytes: ")?.parse().ok())
 }
 
-/// Evicts the segments below `directory`. `posix_fadvise` skips dirty and mapped pages, so those are handled first.
+/// Evicts the segments below `directory`. `posix_fadvise` skips dirty and mapped pages, so this first syncs the files
+/// and pages out their mappings.
 #[cfg(target_os = "linux")]
 pub(crate) fn evict(directory: &Path) -> Result<()> {
     use std::os::fd::AsRawFd as _;

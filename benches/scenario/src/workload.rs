@@ -25,7 +25,7 @@ const ACCOUNTS: usize = 100_000;
 const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 const POLL_TIMEOUT: Duration = Duration::from_millis(50);
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
-/// A group has caught up once its lag is less than the events of this period.
+/// A group has caught up once its lag is at most the number of events that are published in this period.
 const CAUGHT_UP_LAG: Duration = Duration::from_millis(100);
 /// Limits the waits before and after publishing.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -35,9 +35,11 @@ pub(crate) struct Settings {
     pub(crate) nodes: u32,
     /// Events per second.
     pub(crate) rate: u32,
-    /// How long the stopping group runs, is stopped, and runs again.
+    /// How long all groups run before one of them stops.
     pub(crate) steady: Duration,
+    /// How long that group stays stopped.
     pub(crate) stopped: Duration,
+    /// How long publishing continues after that group is due to restart.
     pub(crate) resumed: Duration,
 }
 
@@ -164,7 +166,8 @@ fn open_nodes(directory: &Path, count: u32) -> Result<Vec<Log>> {
     Ok(nodes)
 }
 
-/// Sends each event at its intended time, or as soon as possible afterwards. Returns when the last was acknowledged.
+/// Sends each event at its intended time, or as soon as possible afterwards. Returns the time at which the last event
+/// was acknowledged.
 fn publish(producer: Producer, progress: &Arc<Progress>) -> Result<Duration> {
     let (mut random, mut value, mut sequences) = (fastrand::Rng::with_seed(1), [0; EVENT_BYTES], vec![0; ACCOUNTS]);
     random.fill(&mut value);

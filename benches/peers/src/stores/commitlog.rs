@@ -10,13 +10,15 @@ use super::Store;
 use crate::measure::Tally;
 use crate::rows::Row;
 
-/// The default of 8 KiB needs more system calls. This size is below the threshold at which glibc maps each buffer.
+/// The size of each read when iterating. commitlog's default of 8 KiB needs more system calls. From 128 KiB on, glibc
+/// would allocate each buffer with `mmap`.
 const READ_BYTES: usize = 120 << 10;
 
 pub struct CommitLogStore {
     log: CommitLog,
     batch: MessageBuf,
-    /// Reads are limited in bytes, not in records. Knowing the size lets commitlog read exactly the records needed.
+    /// The stored size of each record. Reads are limited in bytes, not in records, so knowing this size lets commitlog
+    /// read exactly the records needed.
     message_bytes: usize,
 }
 

@@ -63,9 +63,10 @@ pub trait Store: Send + Sized {
     }
 }
 
-/// The exclusion of a library without any support for several logs.
+/// The reason that `Store::exclusion` gives if the library does not support several logs.
 const SINGLE_LOG: &str = "it has one log per instance";
-/// The exclusion of a library that addresses records by byte position and has no reverse iterator.
+/// The reason that `Store::exclusion` gives if the library addresses records by byte position and has no reverse
+/// iterator.
 const FORWARDS_ONLY: &str = "it iterates only forwards";
 
 /// A named [`Store`].
@@ -83,7 +84,8 @@ impl Library {
 
 pub const TAFFRAIL: Library = Library { name: "taffrail", exclusion: |_| None, measure: taffrail::measure };
 
-/// Reads the log of a `reverse` row with the same iterator, but forwards. It is a reference, not a peer.
+/// Reads the log of a `reverse` row with the same iterator, but forwards. It shows the cost of reading backwards, and
+/// does not count as a competing library.
 pub const TAFFRAIL_FORWARDS: Library =
     Library { name: "taffrail forwards", exclusion: |_| None, measure: taffrail::measure_forwards };
 

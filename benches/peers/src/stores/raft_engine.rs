@@ -17,7 +17,8 @@ use crate::rows::Row;
 
 /// The number of entries per read when iterating.
 const READ_ENTRIES: u64 = 100;
-/// The file size in durable rows. The default of 128 MiB would only make the preparation slower.
+/// The size of raft-engine's files in the benchmarks that sync. The default of 128 MiB would only make the preparation
+/// slower.
 const RECYCLED_FILE_SIZE: ReadableSize = ReadableSize::mb(16);
 
 /// The smallest possible entry type: a message with only the record, which contains its own index.
@@ -74,7 +75,8 @@ impl RaftEngineStore {
 }
 
 /// Opens an engine in the state that it reaches in long use, where it overwrites recycled files. That makes its syncs
-/// faster. The first file is never a recycled one, so it is filled here.
+/// faster. The first file is never a recycled one, so this function fills it, which moves the engine on to a recycled
+/// file.
 fn open_with_recycled_files(config: Config, row: &Row) -> Result<Engine> {
     let directory = config.dir.clone();
     let engine = Engine::open(Config {

@@ -1,4 +1,5 @@
-//! taffrail: a standalone `Partition` for one log, and a `Producer` on a topic for several.
+//! The adapter for taffrail. A workload with one log uses a standalone `Partition`. A workload with several logs uses a
+//! `Producer`, and a topic with one partition per log.
 
 use std::path::Path;
 
@@ -20,6 +21,7 @@ pub fn measure(directory: &Path, row: &Row) -> Result<Sample> {
     }
 }
 
+/// Runs `row`, but reads oldest first with `Partition::range`, for comparison with the reverse read.
 pub fn measure_forwards(directory: &Path, row: &Row) -> Result<Sample> {
     measure::measure::<PartitionStore<true>>(directory, &Row { operation: Operation::Iterate, ..*row })
 }

@@ -12,7 +12,8 @@ use super::{FORWARDS_ONLY, SINGLE_LOG, Store};
 use crate::measure::Tally;
 use crate::rows::{Operation, Row};
 
-/// Every write syncs, and reads do not depend on the batch size, so rows that read use batches of this many records.
+/// The batch size for filling the log before a read benchmark. Large batches save time because every write syncs, and
+/// they do not affect the reads.
 const PREPARATION_BATCH_RECORDS: usize = 1000;
 
 #[derive(Clone)]
@@ -21,7 +22,7 @@ pub struct WriteAheadStore {
     wal: Arc<WriteAhead<SimpleFile>>,
     is_durable: bool,
     pending: Vec<Vec<u8>>,
-    /// writeahead has no index, so in rows that read the application keeps the position of each record.
+    /// writeahead has no index, so for read benchmarks this adapter keeps the position of each record.
     positions: Vec<RecordID>,
 }
 
