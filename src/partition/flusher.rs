@@ -211,10 +211,9 @@ impl Flusher {
         };
         self.sync_pending(&mut pending)?;
         drop(in_progress);
-        if pending.uses_journal {
-            self.state.wait_for_segment_syncs();
-            self.health.check_open()?;
-        }
+        // The sync for a roll or a journal checkpoint can overlap with that of a group commit.
+        self.state.wait_for_segment_syncs();
+        self.health.check_open()?;
         self.sync_count.fetch_add(1, Ordering::Relaxed);
         let has_other_files =
             !pending.sealed.is_empty() || !pending.snapshots.is_empty() || pending.directory_version.is_some();

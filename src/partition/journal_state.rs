@@ -7,6 +7,7 @@ use std::ops::Range;
 use super::partition_dir::PartitionDir;
 use crate::error::Result;
 use crate::journal::{Entry, Journal, Marker};
+use crate::record::header::{BatchHeader, verify_checksum};
 use crate::segment::SegmentReader;
 use crate::types::Offset;
 
@@ -45,8 +46,8 @@ impl JournalState {
     /// Returns an entry for the tail of `active`, and creates the marker if there is none. `unsynced` is the range from
     /// the synced offset to the log end offset.
     ///
-    /// Returns `None` if the tail is empty or cannot be read, or if the marker cannot be created. Fails only if the
-    /// directory cannot be synced.
+    /// Returns `None` if the tail is empty, unreadable or corrupt, or if the marker cannot be created. Fails only if
+    /// the directory cannot be synced.
     pub(super) fn take_tail(
         &mut self,
         journal: &Journal,
@@ -56,7 +57,9 @@ impl JournalState {
     ) -> Result<Option<Entry>> {
         let len = self.tail_bytes(active);
         let data = active.log_file().read(self.tail_start..active.size()).ok();
-        let data = data.filter(|data| len > 0 && data.len() as u64 == len);
+        // If writing back the tail has failed, the operating system may have discarded it. The segment's own sync then
+        // reports the error.
+        let data = data.filter(|data| len > 0 && data.len() as u64 == len && has_only_valid_batches(data));
         let (Some(data), Ok(position)) = (data, u32::try_from(self.tail_start)) else { return Ok(None) };
         let marker_id = if let Some(marker) = &self.marker {
             marker.id
@@ -83,4 +86,14 @@ impl JournalState {
     pub(super) fn remove_marker(&mut self, dir: &PartitionDir) -> Result<()> {
         self.marker.take().map_or(Ok(()), |marker| marker.remove(&*dir.storage))
     }
+}
+
+fn has_only_valid_batches(mut bytes: &[u8]) -> bool {
+    while let Ok(header) = BatchHeader::parse(bytes)
+        && let Some((batch, rest)) = usize::try_from(header.size()).ok().and_then(|size| bytes.split_at_checked(size))
+        && verify_checksum(batch, &header).is_ok()
+    {
+        bytes = rest;
+    }
+    bytes.is_empty()
 }

@@ -1064,6 +1064,8 @@ impl Writer {
         if self.journal.has_marker() {
             // Recovery removes the journal marker, so a journal commit in progress must not acknowledge its entry.
             self.flush.group_commit().invalidate_in_flight(self.published.log_end().0);
+            // A concurrent sync could receive the error that the replay's own sync must see.
+            self.flush.wait_for_segment_syncs();
         }
         let previous_view = self.published.view();
         let loaded = LogLoader {

@@ -294,6 +294,22 @@ fn partitions_share_one_fsync() {
     assert_eq!(synced_paths(&storage), [FIRST_FILE]);
 }
 
+/// After a failed writeback, a read can return other bytes than were written. Only the segment's sync reports that.
+#[test]
+fn corrupt_tail_is_not_copied_to_the_journal() {
+    const SEGMENT: &str = "data/t-0/00000000000000000000.log";
+    let storage = MemoryStorage::new(1);
+    let (log, _) = start(builder(&storage), 1);
+    let partitions: Vec<_> = (0..PARTITIONS).map(|index| log.partition("t", index).unwrap()).collect();
+    for partition in &partitions {
+        append(partition, "value").unwrap();
+    }
+    storage.flip_bit(SEGMENT, partitions[0].stats().bytes - 1, 0).unwrap();
+    storage.record_history();
+    partitions[0].sync().unwrap();
+    assert_eq!(synced_paths(&storage), [FIRST_FILE, SEGMENT]);
+}
+
 #[test]
 fn few_partitions_and_large_tails_bypass_the_journal() {
     let (small, large) = ("x".to_owned(), "x".repeat(65 << 10));
