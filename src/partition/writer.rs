@@ -840,6 +840,8 @@ impl Writer {
         if self.settings.requires_sync() {
             self.log.sync_sealed()?;
         }
+        // A concurrent sync may have received the error that this truncation's sync would have reported.
+        self.health.check_open()?;
         if self.log.unsynced_sealed().is_empty() {
             self.log.mark_directory_synced();
             self.flush.mark_synced(new_end);
@@ -1029,6 +1031,8 @@ impl Writer {
             self.dir.sync_directory()?;
             skip_if_disk_full(self.dir.write_epochs(self.metadata().epochs.entries()))?;
         }
+        // A concurrent sync may have received the error that the sync above would have reported.
+        self.health.check_open()?;
         self.flush.mark_synced(end);
         if self.settings.requires_sync() {
             self.high_watermark.mark_durable(end);
