@@ -10,7 +10,9 @@ use taffrail::{Error, Log, Reader, Record, TopicConfig};
 
 use crate::support::{WATCHDOG, wait_until};
 
+/// The number of producer threads.
 const THREADS: u64 = 4;
+/// The number of distinct keys that each producer thread uses.
 const KEYS: u64 = 40;
 const INITIAL_PARTITIONS: u32 = 8;
 const FINAL_PARTITIONS: u32 = 10;
@@ -48,7 +50,8 @@ fn produce(log: &Log, thread: u64, stop: &AtomicBool) -> BTreeMap<String, u64> {
     sent
 }
 
-/// Reads until `total` is known and that many records have arrived.
+/// Reads until all records have arrived. `total` returns the number of records sent, or `None` while the producers are
+/// still running.
 fn read(mut reader: Reader, total: impl Fn() -> Option<u64>) -> Received {
     let (mut received, mut count, started) = (Received::new(), 0, Instant::now());
     while total().is_none_or(|total| count < total) {
@@ -63,6 +66,7 @@ fn read(mut reader: Reader, total: impl Fn() -> Option<u64>) -> Received {
     received
 }
 
+/// Waits until each of the first `partitions` partitions has at least 200 records.
 fn wait_for_records(log: &Log, partitions: u32) {
     let has_records = |index| log.partition("orders", index).unwrap().log_end_offset().0 >= 200;
     wait_until("every partition has records", || (0..partitions).all(has_records));

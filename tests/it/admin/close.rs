@@ -19,13 +19,13 @@ fn open(storage: &MemoryStorage, clock: &Arc<ManualClock>, use_background_thread
 fn tick_after_close_does_no_io() {
     let storage = MemoryStorage::new(1);
     let clock = Arc::new(ManualClock::at(Timestamp(0)));
-    let log = open(&storage, &clock, false);
+    let log = open(&storage, &clock, /* use_background_threads */ false);
     storage.fail_when(|operation| (operation.kind == OperationKind::CreateDirectory).then_some(Fault::NoSpace));
     assert!(log.create_topic("a", TopicConfig::new().partitions(3)).is_err());
     let other_handle = log.clone();
     log.close().unwrap();
     storage.clear_faults();
-    let reopened = open(&storage, &clock, false);
+    let reopened = open(&storage, &clock, /* use_background_threads */ false);
     reopened.delete_topic("a").unwrap();
     let operations = storage.operation_count();
     for _ in 0..20 {
@@ -43,7 +43,7 @@ fn close_waits_for_in_flight_admin_calls() {
     for round in 0..60_u64 {
         let storage = MemoryStorage::new(round);
         let clock = Arc::new(ManualClock::at(Timestamp(0)));
-        let log = open(&storage, &clock, round % 2 == 0);
+        let log = open(&storage, &clock, /* use_background_threads */ round % 2 == 0);
         let (other_handle, started) = (log.clone(), AtomicBool::new(false));
         let created = std::thread::scope(|scope| {
             let creator = scope.spawn(|| {
@@ -62,17 +62,22 @@ fn close_waits_for_in_flight_admin_calls() {
             assert_eq!(storage.operation_count(), operations, "round {round}");
             created
         });
-        assert_eq!(open(&storage, &clock, false).list_topics().len(), created, "round {round}");
+        assert_eq!(
+            open(&storage, &clock, /* use_background_threads */ false).list_topics().len(),
+            created,
+            "round {round}"
+        );
     }
 }
 
-/// If the second caller returned early, the process could exit before the shutdown is complete.
+/// If the second call to `close` returned without waiting for the first, the process could exit before the shutdown is
+/// complete.
 #[test]
 fn concurrent_closes_all_wait_for_shutdown() {
     for round in 0..40 {
         let storage = MemoryStorage::new(round);
         let clock = Arc::new(ManualClock::at(Timestamp(0)));
-        let log = open(&storage, &clock, true);
+        let log = open(&storage, &clock, /* use_background_threads */ true);
         log.create_topic("a", TopicConfig::new().partitions(8)).unwrap();
         std::thread::scope(|scope| {
             for log in [log.clone(), log.clone()] {
@@ -106,7 +111,7 @@ fn topic_ids_are_unique_with_fixed_seed() {
 fn concurrent_add_partitions_calls_are_serialized() {
     let storage = MemoryStorage::new(1);
     let clock = Arc::new(ManualClock::at(Timestamp(0)));
-    let log = open(&storage, &clock, true);
+    let log = open(&storage, &clock, /* use_background_threads */ true);
     for round in 0..20 {
         let name = format!("t{round}");
         log.create_topic(&name, TopicConfig::new()).unwrap();

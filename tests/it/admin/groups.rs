@@ -64,6 +64,7 @@ fn describe_group_reports_members_and_offsets(mode: Mode) {
     fixture.advance(Duration::from_secs(6));
     fixture.settle();
     let group = fixture.log.describe_group("g").unwrap();
+    // The flag identifies the member: only the first one has an instance id.
     let states: Vec<_> = group.members.iter().map(|member| (member.instance_id.is_some(), member.state)).collect();
     assert!(states.contains(&(true, MemberState::UnrevokedPartitions)), "{states:?}");
     assert!(states.contains(&(false, MemberState::UnreleasedPartitions)), "{states:?}");
@@ -167,7 +168,7 @@ fn deletes_individual_offsets(mode: Mode) {
     assert!(matches!(result, Err(Error::UnknownGroup { .. })), "{result:?}");
 }
 
-/// An inactive group's offsets expire after a week. Those of a deleted topic are removed immediately.
+/// An inactive group's offsets expire after a week. A deleted topic's offsets are removed immediately.
 fn offsets_are_removed_on_expiry_and_topic_deletion(mode: Mode) {
     let fixture = setup(mode);
     fixture.create_topic("visits", 1);

@@ -293,7 +293,7 @@ impl Clock for BlockingClock {
     }
 }
 
-/// The whole buffer is held by a batch whose append is stalled on another thread.
+/// The send times out because the whole buffer is held by a batch whose append is stalled on another thread.
 #[test]
 fn full_buffer_times_out_with_block_policy() {
     let clock = Arc::new(BlockingClock {
@@ -327,6 +327,7 @@ fn full_buffer_times_out_with_block_policy() {
 
 /// A named operation on a handle.
 type Call<'c, T> = (&'c str, &'c dyn Fn(&T) -> Result<()>);
+/// A named operation on a reader.
 type ReaderCall<'c> = (&'c str, &'c dyn Fn(&mut Reader) -> Result<()>);
 
 fn handles_reject_use_after_close(mode: Mode) {

@@ -1,6 +1,6 @@
 //! Tests metadata changes that commit *late*: the admin call returns an error because its fsync failed, but the change
-//! is in the metadata log and commits when the controller reloads that log. The call that causes the reload must also
-//! open or close the affected partitions.
+//! is in the metadata log and commits when the controller reloads that log. Whichever later call causes the reload must
+//! also open or close the partitions that the change affects.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

@@ -1,7 +1,8 @@
 //! Runs random topic admin commands under power loss and I/O errors. Acknowledged commands must be durable, and failed
 //! commands must be atomic.
 //!
-//! By default a crash is injected at every third storage operation. Set `TAFFRAIL_CRASH_STRIDE=1` to test all of them.
+//! By default a crash is injected at every third storage operation. Set `TAFFRAIL_CRASH_STRIDE=1` to inject one at
+//! every operation.
 //!
 //! `storage.kill()` simulates a process crash, and `storage.crash(seed)` a power loss. Both return the storage as the
 //! next process finds it. `storage.snapshot()` copies the in-memory storage, and is unrelated to metadata snapshots.
@@ -28,7 +29,7 @@ const TOPIC_NAMES: [&str; 4] = ["audit", "billing", "claims", "drafts"];
 /// The expected state of a topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct TopicModel {
-    /// `None` if the create command returned an error.
+    /// The topic id, or `None` if it is unknown because the create command returned an error.
     id: Option<TopicId>,
     partitions: u32,
     retention_bytes: u64,
@@ -272,7 +273,7 @@ fn crash_at_each_operation(
     (baseline.kill(), expected)
 }
 
-/// Returns one in `divisor` of the configured seeds, for expensive tests.
+/// Returns the first `1 / divisor` of the configured seeds, for expensive tests.
 fn reduced_seeds(divisor: u64) -> std::ops::Range<u64> {
     let range = seeds();
     range.start..range.start + (range.end - range.start).div_ceil(divisor)
@@ -371,7 +372,7 @@ fn random_fault(random: &mut Random) -> Fault {
     }
 }
 
-/// A failed command may or may not take effect, but must not take effect partially.
+/// A failed command must take effect either completely or not at all.
 #[test]
 fn recovers_from_io_errors_without_reopening() {
     for seed in seeds() {
@@ -419,7 +420,7 @@ fn run_with_faults(
     for _ in 0..2 {
         let start = storage.operation_count() + random.below(40);
         storage.fail_between(start..start + 1 + random.below(4), random_fault(random));
-        // Until a command fails, there is only one possible state.
+        // `models` has only one element here, because the function returns as soon as a command fails.
         let command = generator.next(&models[0]);
         if matches!(command, Command::Append { .. } | Command::DeleteRecords { .. }) {
             continue;

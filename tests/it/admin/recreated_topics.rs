@@ -80,7 +80,8 @@ fn recreated_topic_keeps_records_after_crash() {
     }
 }
 
-/// Directories left by an interrupted deletion must not be imported as a new topic or prevent the log from opening.
+/// Directories left by an interrupted deletion must not prevent the log from opening. Nor may the log *import* them,
+/// that is, adopt them as a new topic.
 #[test]
 fn interrupted_deletion_resumes_on_open() {
     let clock = Arc::new(ManualClock::at(Timestamp(0)));
@@ -117,7 +118,7 @@ fn interrupted_deletion_resumes_on_open() {
 }
 
 /// A crashed process may have removed a directory without syncing its parent. If a power loss restored the directory,
-/// it would conflict with a recreated topic and fail the open.
+/// that directory would conflict with a recreated topic, and the log would fail to open.
 #[test]
 fn deletion_by_crashed_process_is_made_durable() {
     let clock = Arc::new(ManualClock::at(Timestamp(0)));
@@ -200,8 +201,8 @@ fn check_recreated_topic(log: &Log, old_topic_id: TopicId) -> bool {
     is_recreated
 }
 
-/// Recreating the topic reloads the metadata log, which commits the deletion although its sync had failed. The old
-/// offsets must not reach the new topic, wherever the creation crashes.
+/// Recreating the topic reloads the metadata log, which commits the deletion although its sync had failed. The new
+/// topic must not inherit the old topic's committed offsets, wherever the creation crashes.
 #[test]
 fn recreated_topic_inherits_no_offsets_after_failed_deletion_and_crash() {
     let mut created = 0;

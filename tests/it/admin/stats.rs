@@ -136,7 +136,8 @@ fn produce_rate_requires_a_lag_monitor() {
 #[test]
 fn open_files_are_counted_for_file_storage() {
     let temp_dir = tempfile::tempdir().unwrap();
-    // By default, the count would include the files of other tests.
+    // By default, all storages in the process share one count of open files, which would include the files of other
+    // tests. Setting a limit gives this storage its own count.
     let storage = Arc::new(taffrail::storage::FileStorage::new().max_open_files(100));
     let log =
         Log::builder(temp_dir.path().join("data")).storage(storage).background_threads(false).seed(1).open().unwrap();

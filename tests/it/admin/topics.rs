@@ -120,7 +120,8 @@ fn reader_receives_produced_records_in_order(mode: Mode) {
     assert!(matches!(fixture.poll(&mut reader), Err(Error::Closed { .. })));
 }
 
-/// The records in this Kafka directory are years old, so time-based retention would delete them immediately.
+/// A log *imports* a topic if it finds partition directories but no metadata for them. Retention must then be
+/// unlimited: the records in this Kafka directory are years old, so time-based retention would delete them immediately.
 #[test]
 fn broker_topic_is_imported_with_unlimited_retention() {
     let temp_dir = tempfile::tempdir().unwrap();

@@ -1,6 +1,8 @@
 //! Formatting of log directories, node lifecycle, metadata propagation and topic administration.
 //!
 //! By default, node 0 is the controller and holds no replicas. The data nodes are numbered from 1.
+//!
+//! A *voter* is a member of the metadata quorum. The other nodes are *observers*, which only fetch the metadata log.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -40,6 +42,7 @@ fn expect_log_dir_problem<T: std::fmt::Debug>(result: Result<T>) -> LogDirProble
     }
 }
 
+/// Returns the paths in the directory of `partition`, which is a name such as `t-0`.
 fn files(storage: &MemoryStorage, partition: &str) -> Vec<PathBuf> {
     storage.paths().into_iter().filter(|path| path.starts_with(Path::new(DIRECTORY).join(partition))).collect()
 }
@@ -68,6 +71,7 @@ fn rejoin(cluster: &TestCluster, id: u32) {
     cluster.log(id).wait_for_nodes(1, MINUTE).unwrap();
 }
 
+/// Returns whether the controller reports that committed records may have been lost.
 fn reports_loss(cluster: &TestCluster) -> bool {
     !cluster.log(0).describe_cluster().unwrap().possible_loss.is_empty()
 }
@@ -287,7 +291,8 @@ fn controller_recovers_from_a_failed_sync() {
 #[test]
 fn new_observer_catches_up_from_a_snapshot_in_several_chunks() {
     let cluster = TestCluster::new(1);
-    // Keep the node registered but down, so that no directories are created.
+    // Keep node 1 registered but down, so that it is assigned the 30,000 partitions but creates no directories for
+    // them.
     cluster.kill(1);
     cluster.log(0).create_topic("large", TopicConfig::new().partitions(30_000)).unwrap();
     cluster.log(0).create_topic("small", TopicConfig::new()).unwrap();
@@ -300,7 +305,7 @@ fn new_observer_catches_up_from_a_snapshot_in_several_chunks() {
 fn lagging_observer_catches_up_after_its_entries_are_discarded() {
     let cluster = cluster_with_record(1, TopicConfig::new());
     cluster.isolate(1);
-    // The controller takes a snapshot every 1,000 changes, and discards the entries that it covers.
+    // The controller takes a snapshot every 1,000 changes, and discards the entries that the snapshot covers.
     for round in 0..1100 {
         cluster.log(0).set_topic_config("t", TopicConfig::new().segment_bytes((1 << 24) + round)).unwrap();
     }

@@ -31,6 +31,7 @@ fn config(voter: u32) -> ClusterConfig {
     ClusterConfig::new("test", [NodeId(voter)])
 }
 
+/// Converts the standalone log in `storage` to a cluster whose only voter is node `id`.
 fn convert(storage: &MemoryStorage, id: u32) -> Result<()> {
     builder(storage).convert_to_cluster(NodeId(id), &config(id))
 }
@@ -75,7 +76,7 @@ fn expect_log_dir_problem<T: std::fmt::Debug>(result: Result<T>) -> LogDirProble
 #[test]
 fn converted_log_keeps_its_state_and_gains_nodes() {
     let mut storage = standalone();
-    // Each recovery starts a leader epoch.
+    // Raise the leader epoch by crashing repeatedly. Each recovery starts a new epoch.
     for _ in 0..5 {
         let log = builder(&storage).open().unwrap();
         send(&log, "b");
@@ -107,7 +108,8 @@ fn converted_log_keeps_its_state_and_gains_nodes() {
     assert_eq!(remote.describe_cluster().unwrap().possible_loss, []);
 }
 
-/// If the new producer reused the producer id in the copied partition, its record would be dropped as a duplicate.
+/// A standalone log imports (adopts) a partition directory that is copied into it. If a new producer were given a
+/// producer id that occurs in that partition, its record would be dropped as a duplicate.
 #[test]
 fn producer_ids_of_imported_partitions_are_not_reused() {
     let storage = MemoryStorage::new(2);
@@ -210,8 +212,8 @@ fn copy_partition(from: &MemoryStorage, to: &MemoryStorage) {
     to.sync_directory(&directory).and(to.sync_directory(Path::new(DIRECTORY))).unwrap();
 }
 
-/// Counts the `-stray` directories in `storage` whose first segment equals that of `t-0` in `original`. A node gives
-/// this suffix to a partition directory that does not belong to its cluster.
+/// Counts the `-stray` directories in `storage` whose first segment equals that of `t-0` in `original`. A node adds the
+/// `-stray` suffix to a partition directory that does not belong to its cluster.
 fn stray_copies(storage: &MemoryStorage, original: &MemoryStorage) -> usize {
     let expected = original.contents(format!("{DIRECTORY}/t-0/{SEGMENT}"));
     let strays = storage.paths().into_iter().filter(|path| path.to_string_lossy().contains("-stray/"));

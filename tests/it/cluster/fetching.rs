@@ -1,4 +1,6 @@
 //! Fetches and offset lookups from any node. Node 0 holds no replicas.
+//!
+//! `cluster.block(from, to)` drops the messages that one node sends to another, until `cluster.heal()`.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -394,7 +396,8 @@ fn group_offsets_are_reset_from_a_node_without_replicas_during_a_failover() {
     reset(OffsetResetTarget::Shift(9), 5);
 }
 
-/// A node has at most 256 fetches in flight to each leader. The idle readers' long polls use all of them.
+/// A node has at most 256 fetches in flight to each leader. The idle readers' long polls reach that limit, but the
+/// other reader must still get its record.
 #[test]
 fn idle_readers_do_not_starve_another_reader() {
     let cluster = cluster_with_topic(1, 1);

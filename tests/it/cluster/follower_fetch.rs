@@ -1,6 +1,8 @@
 //! Consumers that fetch from followers (KIP-392).
 //!
 //! By default, node 0 is the controller and holds no replicas. The data nodes are numbered from 1.
+//!
+//! `cluster.block(from, to)` drops the messages that one node sends to another, until `cluster.heal()`.
 
 use std::time::Duration;
 
@@ -94,7 +96,7 @@ fn follower_with_a_stale_high_watermark_does_not_block_the_consumer() {
 #[test]
 fn only_the_leader_decides_that_a_position_is_invalid() {
     let cluster = start();
-    // The client does not learn that the follower leaves the ISR.
+    // Cut the client off from the controller, so that it does not learn that the follower leaves the ISR.
     cluster.block(0, CLIENT);
     cluster.block(LEADER, FOLLOWER);
     send(&cluster, "a");

@@ -1,6 +1,8 @@
 //! Consumer groups whose coordinator is on another node, moves, or is unreachable.
 //!
 //! By default, node 0 is the controller and holds no replicas. The data nodes are numbered from 1.
+//!
+//! `cluster.block(from, to)` drops the messages that one node sends to another, until `cluster.heal()`.
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
@@ -83,7 +85,8 @@ fn committed(cluster: &TestCluster, node: u32) -> Option<u64> {
     manual_consumer(cluster, node).committed([(TOPIC, 0)]).unwrap().values().next().map(|committed| committed.offset.0)
 }
 
-/// Polls until each member has partitions and all are assigned, and checks that none ever has two owners.
+/// Polls until every member has a partition and every partition is assigned. Checks that no partition ever has two
+/// owners.
 #[track_caller]
 fn poll_until_balanced(cluster: &TestCluster, members: &mut [&mut Consumer]) {
     cluster.run_until("the group is balanced", || {
@@ -242,7 +245,7 @@ fn poll_respects_its_timeout_while_the_coordinator_is_unreachable() {
     };
     poll_repeatedly(&mut member);
 
-    // Only the first poll waits for the committed offsets, until the request times out.
+    // A consumer's first poll is an exception: it waits for the committed offsets until that request times out.
     let (mut consumer, start) = (manual_consumer(&cluster, node), cluster.now());
     assert!(consumer.poll(Duration::ZERO).unwrap().is_empty());
     assert!(cluster.now().since(start) <= 5 * SECOND + MOMENT);

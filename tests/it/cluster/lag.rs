@@ -25,6 +25,7 @@ fn commit(cluster: &TestCluster, partition: u32, offset: u64) {
     consumer.commit_offsets([(("t", partition), Offset(offset))]).unwrap();
 }
 
+/// Starts a lag monitor, and returns it with a receiver for its alerts.
 fn monitor(log: &Log) -> (LagMonitor, Receiver<LagAlert>) {
     let (sender, alerts) = channel();
     (log.monitor().on_alert(move |alert| drop(sender.send(alert.clone()))).start().unwrap(), alerts)

@@ -1,5 +1,5 @@
-//! Malformed frames (the messages between nodes), nodes of another cluster and network faults, seen through the public
-//! API.
+//! Tests how a cluster handles malformed frames, nodes of another cluster and network faults. A *frame* is a message
+//! between nodes.
 
 use std::time::Duration;
 

@@ -1,6 +1,8 @@
 //! Producers in a cluster: acknowledgements, retries, ordering, memory and shutdown.
 //!
 //! By default, node 0 is the controller and holds no replicas. The data nodes are numbered from 1.
+//!
+//! `cluster.block(from, to)` drops the messages that one node sends to another, until `cluster.heal()`.
 
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
@@ -163,7 +165,7 @@ fn acks_all_is_rejected_with_two_nodes_down() {
     assert_eq!(replica_values(&cluster, [leader]), [""]);
     assert_eq!(produce(&unbatched(&cluster, 0).acks(Acks::Leader).open().unwrap(), "a"), [0]);
 
-    // `NotEnoughReplicas` means that nothing was written, so it is retried even without idempotence.
+    // `NotEnoughReplicas` means that nothing was written, so the batch is retried even without idempotence.
     let deliveries = send_each(&unbatched(&cluster, 0).idempotent(false).open().unwrap(), "bc");
     cluster.run_for(SECOND);
     cluster.restart(second);
@@ -175,7 +177,8 @@ fn stalled_high_watermark_blocks_acknowledgements_and_limits_batches_in_flight()
     for is_local in [true, false] {
         let (cluster, [leader, follower, _]) = start();
         let producer = unbatched(&cluster, if is_local { leader } else { 0 }).open().unwrap();
-        // Pipelining starts only after the first acknowledgement.
+        // The producer has only one batch in flight until its first acknowledgement, and up to five afterwards.
+        // `appended` is what the leader holds while the follower is paused.
         for (values, appended) in [("abc", "a"), ("defghij", "abcdefgh")] {
             cluster.pause(follower);
             let deliveries = send_each(&producer, values);
@@ -341,7 +344,8 @@ fn memory_is_bounded_while_the_leader_is_down() {
         producer.try_send(TOPIC, Record::new(&value)).ok()
     };
     let deliveries: Vec<_> = (0..200).map_while(send_slowly).collect();
-    // The first two batches have one record each. The other eight stay open past their linger time and fill up.
+    // The buffer has room for ten batches. The first two have one record each. The other eight stay open past their
+    // linger time, and fill up with eight records each.
     assert_eq!(deliveries.len(), 2 + 8 * 8);
     assert!(matches!(producer.send(TOPIC, Record::new(&value)), Err(Error::BufferExhausted { .. })));
     cluster.run_until("all are acknowledged", || deliveries.iter().all(|delivery| delivery.try_wait().is_some()));

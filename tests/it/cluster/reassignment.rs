@@ -18,7 +18,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
 const OFFSETS: &str = "__consumer_offsets";
 
-/// Starts a cluster in which `t-0` has 20 batches of about 1 kB on the nodes `1..=replicas`.
+/// Starts a cluster in which `t-0` has 20 batches of about 1 kB each, with replicas on the nodes `1..=replicas`.
 fn cluster_with_records(nodes: u32, replicas: u32) -> TestCluster {
     let cluster = TestCluster::new(nodes);
     cluster.create_topic("t", TopicConfig::new().replication_factor(replicas));
@@ -26,6 +26,7 @@ fn cluster_with_records(nodes: u32, replicas: u32) -> TestCluster {
     cluster
 }
 
+/// Writes `count` records of 1,000 bytes to a partition of `t`, each in its own batch.
 fn write(cluster: &TestCluster, partition: u32, count: usize) {
     let producer = cluster.log(0).producer().open().unwrap();
     for index in 0..count {
@@ -44,6 +45,7 @@ fn finish_reassignments(cluster: &TestCluster) {
     cluster.run_for(SECOND);
 }
 
+/// Moves `t-0` to the nodes in `target`, and waits until the move is complete.
 #[track_caller]
 fn move_to(cluster: &TestCluster, target: &[u32]) {
     cluster.log(0).reassign(&plan(target)).unwrap();
@@ -65,6 +67,7 @@ fn directory() -> PathBuf {
     Path::new(DIRECTORY).join("t-0")
 }
 
+/// Returns whether `node` has a directory for `t-0`.
 fn has_directory(cluster: &TestCluster, node: u32) -> bool {
     cluster.storage(node).list(&directory()).is_ok()
 }

@@ -14,8 +14,9 @@ use crate::support::damage::{Damage, files_in};
 use crate::support::wal;
 
 const SECOND: Duration = Duration::from_secs(1);
-/// Three segments with four batches each.
+/// The number of records in `t-0`. Each is in its own batch, and they fill three segments with four batches each.
 const RECORD_COUNT: u64 = 12;
+/// The size of each batch that `start` writes.
 const BATCH_BYTES: usize = 72;
 
 fn topic() -> TopicConfig {
@@ -30,7 +31,7 @@ fn values() -> Vec<String> {
     (0..RECORD_COUNT).map(|number| format!("{number:02}")).collect()
 }
 
-/// Returns a cluster that holds [`values`], and the leader followed by the followers.
+/// Starts a cluster in which `t-0` holds [`values`]. Returns the cluster and the ids of its data nodes, leader first.
 fn start(config: TopicConfig) -> (TestCluster, [u32; 3]) {
     let cluster = TestCluster::builder(3).config(|config| config.offsets_topic_partitions(1)).start();
     cluster.create_topic("t", config);
@@ -170,7 +171,7 @@ fn loss_on_the_only_eligible_leader_does_not_spread() {
 fn replicas_that_are_all_corrupt_repair_each_other() {
     for is_killed in [false, true] {
         let (cluster, nodes) = start(topic());
-        // Each of the three batches survives on only one replica.
+        // Each of the batches at offsets 8, 9 and 10 stays intact on only one replica.
         for (node, offsets) in nodes.into_iter().zip([[8, 9], [9, 10], [8, 10]]) {
             if is_killed {
                 cluster.kill(node);

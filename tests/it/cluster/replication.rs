@@ -2,6 +2,8 @@
 //! By default, node 0 is the controller and holds no replicas. The data nodes are numbered from 1.
 //!
 //! A replica is *poisoned* after a failed sync: it rejects writes until its node reopens it.
+//!
+//! `cluster.block(from, to)` drops the messages that one node sends to another, until `cluster.heal()`.
 
 use std::time::Duration;
 
@@ -22,6 +24,7 @@ const TOPIC: &str = "orders";
 const SECOND: Duration = Duration::from_secs(1);
 /// Enough for a few round trips, and much less than the time for which a leader lets an empty fetch wait.
 const MOMENT: Duration = Duration::from_millis(50);
+/// How long a follower can lag before it is removed from the ISR (Kafka's `replica.lag.time.max.ms`).
 const MAX_LAG: Duration = Duration::from_secs(4);
 
 fn topic() -> TopicConfig {
@@ -328,7 +331,8 @@ fn followers_compact_and_keep_tombstones_for_an_absent_replica() {
     }
     cluster.restart(absent);
     cluster.run_until("the follower rejoins", || cluster.isr(TOPIC, 0).len() == 3);
-    // Until the follower has synced the tombstone, a power loss could bring the key back.
+    // The leader still keeps the tombstone, because the follower that rejoined has not synced it. A power loss on that
+    // follower could otherwise bring the key back.
     assert_compacts_to(leader, &["2 k -", "3 other c"]);
     replica(&cluster, absent).roll().unwrap();
     for node in nodes {

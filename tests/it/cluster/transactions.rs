@@ -1,6 +1,8 @@
 //! Transactions whose producer, coordinator and partitions are on different nodes.
 //!
 //! By default, node 0 is the controller and holds no replicas. The data nodes are numbered from 1.
+//!
+//! `cluster.block(from, to)` drops the messages that one node sends to another, until `cluster.heal()`.
 
 use std::time::Duration;
 
@@ -45,7 +47,7 @@ fn start_with(change: impl FnOnce(ClusterConfig) -> ClusterConfig) -> (Fixture, 
     let coordinator = cluster.leader(STATE_TOPIC, 0);
     let remote_partition = (0..3).find(|index| cluster.leader(TOPIC, *index) != coordinator).unwrap();
     let leader = cluster.leader(TOPIC, remote_partition);
-    // The ids of the three data nodes add up to 6.
+    // The ids of the three data nodes add up to 6, so subtracting two of them gives the third.
     (Fixture { cluster, coordinator, remote_partition, leader, third_node: 6 - coordinator - leader }, producer)
 }
 
@@ -80,12 +82,14 @@ impl Fixture {
         self.leader_log(STATE_TOPIC, 0).log_end_offset()
     }
 
+    /// Returns whether the last stable offset of a partition has reached its log end offset, so that no transaction is
+    /// open in it.
     fn is_stable(&self, topic: &str, index: u32) -> bool {
         let log = self.leader_log(topic, index);
         log.last_stable_offset() == log.log_end_offset()
     }
 
-    /// Returns the committed values of a partition, in which no transaction may be open.
+    /// Returns the committed values of a partition. Panics if a transaction is open in that partition.
     #[track_caller]
     fn committed(&self, topic: &str, index: u32) -> Vec<String> {
         assert!(self.is_stable(topic, index), "a transaction is open in {topic}-{index}");
@@ -99,7 +103,7 @@ impl Fixture {
         values
     }
 
-    /// Gives the markers time to arrive, and checks every partition.
+    /// Gives the markers time to arrive, and asserts that the committed values of every partition are `expected`.
     #[track_caller]
     fn assert_committed(&self, expected: &[&str]) {
         self.cluster.run_for(3 * SECOND);
@@ -218,8 +222,9 @@ fn stalled_high_watermark_blocks_the_commit_and_its_markers() {
     fixture.assert_committed(&["a", "b"]);
 }
 
-/// The first marker request times out. Its retries then find an uncommitted marker in the log: either the same one, or
-/// one with a newer producer epoch.
+/// The first marker request times out. Its retries then find an uncommitted marker in the log: either the marker that
+/// the first request wrote, or a marker with a newer producer epoch. Here, "uncommitted" means that the high watermark
+/// has not passed the marker.
 #[test]
 fn uncommitted_marker_does_not_complete_the_transaction() {
     for has_newer_epoch in [false, true] {
@@ -272,7 +277,8 @@ fn restarted_nodes_keep_transactions_of_other_coordinators_open() {
 fn new_coordinator_sends_the_markers_of_a_prepared_transaction() {
     let (fixture, mut producer) = start_with(|config| config.api_timeout(5 * SECOND));
     let transaction = begin(&mut producer, "a");
-    // The followers replicate the decision to commit, but their next fetches never reach the coordinator.
+    // The followers replicate the decision to commit, but their next fetches never reach the coordinator. It therefore
+    // cannot tell that the decision is replicated, and sends no markers.
     fixture.cluster.run_for(SECOND / 10);
     fixture.cluster.block(fixture.leader, fixture.coordinator);
     fixture.cluster.block(fixture.third_node, fixture.coordinator);

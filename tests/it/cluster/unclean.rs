@@ -21,6 +21,7 @@ fn restart_and_join(cluster: &TestCluster, id: u32) {
     cluster.log(id).wait_for_nodes(1, 60 * SECOND).unwrap();
 }
 
+/// Lets the metadata propagate, and returns the possible losses that node `id` reports.
 fn losses(cluster: &TestCluster, id: u32) -> Vec<DataLoss> {
     cluster.run_for(SECOND);
     cluster.log(id).describe_cluster().unwrap().possible_loss
@@ -99,7 +100,7 @@ fn loss_report_survives_restarts_until_the_latest_loss_is_acknowledged() {
         loss
     });
     cluster.log(0).acknowledge_data_loss(&older).unwrap();
-    // This many changes make the controller write a snapshot.
+    // Make 1,000 metadata changes, so that the controller writes a snapshot.
     for bytes in 1000..2000 {
         cluster.log(0).set_topic_config("t", TopicConfig::new().index_interval_bytes(bytes)).unwrap();
     }
@@ -145,8 +146,8 @@ fn lost_markers_are_written_again_and_running_transactions_continue() {
     let (leader, follower) = (cluster.leader("t", 0), cluster.followers("t", 0)[0]);
     let mut producers =
         ["committed", "aborted", "running"].map(|id| (id, cluster.log(0).transactional_producer(id).open().unwrap()));
-    // Raise the coordinator epoch by restarting the nodes. The markers of the `earlier` transactions record that
-    // epoch in the partition, which then rejects markers with a lower one.
+    // Raise the coordinator epoch by restarting the nodes. The markers of the `earlier` transactions record that epoch
+    // in the partition, which then rejects markers with a lower coordinator epoch.
     for id in 1..=3 {
         restart_and_join(&cluster, id);
         cluster.run_for(SECOND);

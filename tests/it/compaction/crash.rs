@@ -24,14 +24,14 @@ use crate::support::compacted::*;
 use crate::support::env_count;
 
 /// Writes data that produces two kinds of segment group. Some groups have several segments, the last of which is fully
-/// superseded. Others are split into several segments by compaction.
+/// superseded. Other groups have so much remaining data that compaction splits them into several segments.
 fn fill(partition: &Partition) {
     for round in 0..4_u64 {
         for n in 0..4_u64 {
             put(partition, &[(Some(&format!("k{n}")), Some(&format!("{round}")), 1)]);
         }
         if round == 1 {
-            put_from_producer(partition, 9, 0, true, &[(Some("k1"), Some("aborted"), 1)]);
+            put_from_producer(partition, 9, 0, /* transactional */ true, &[(Some("k1"), Some("aborted"), 1)]);
             append_marker(partition, 9, TransactionResult::Aborted, 1);
         }
         partition.roll().unwrap();
@@ -39,7 +39,7 @@ fn fill(partition: &Partition) {
     for n in 0..8_u64 {
         put(partition, &[(Some(&format!("large-{n}")), Some(&"v".repeat(150)), 1)]);
     }
-    put_from_producer(partition, 9, 1, true, &[(Some("k0"), Some("aborted too"), 1)]);
+    put_from_producer(partition, 9, 1, /* transactional */ true, &[(Some("k0"), Some("aborted too"), 1)]);
     append_marker(partition, 9, TransactionResult::Aborted, 1);
     for n in 0..4_u64 {
         put(partition, &[(Some(&format!("k{n}")), Some("last"), 1)]);
@@ -163,26 +163,26 @@ fn crash_during_recovery(
 }
 
 /// A power loss may keep any subset of the unsynced renames. Recovery must produce either the old segment or all of the
-/// new ones, including the last one's transaction index.
+/// new segments. In the second case, the last new segment must have its transaction index.
 #[test]
 fn segment_split_is_atomic() {
     let long_value = "v".repeat(150);
     let prepare = || {
         let (storage, clock) = (MemoryStorage::new(3), Arc::new(ManualClock::at(Timestamp(1000))));
-        // The cleaner's key-to-offset map has four slots of 24 bytes and holds three keys, so the first pass ends
-        // before the aborted record and retains it.
+        // The cleaner's key-to-offset map has four slots of 24 bytes and holds three keys, so the first round ends
+        // before the aborted record and retains that record.
         let cleaner = CleanerConfig::new().dedupe_buffer_size(24 * 4);
         let partition = builder(&storage, &clock, config()).cleaner(cleaner).open().unwrap();
         put(&partition, &[(Some("gone"), Some("before"), 1)]);
         partition.roll().unwrap();
         partition.advance_log_start_offset(Offset(1)).unwrap();
         put(&partition, &[(Some("k0"), Some(&long_value), 1)]);
-        put_from_producer(&partition, 9, 0, true, &[(Some("k0"), Some("committed"), 1)]);
+        put_from_producer(&partition, 9, 0, /* transactional */ true, &[(Some("k0"), Some("committed"), 1)]);
         append_marker(&partition, 9, TransactionResult::Committed, 1);
         for n in 0..5_u64 {
             put(&partition, &[(Some(&format!("k{n}")), Some(&long_value), 1)]);
         }
-        put_from_producer(&partition, 9, 1, true, &[(Some("k0"), Some("aborted"), 1)]);
+        put_from_producer(&partition, 9, 1, /* transactional */ true, &[(Some("k0"), Some("aborted"), 1)]);
         append_marker(&partition, 9, TransactionResult::Aborted, 1);
         partition.roll().unwrap();
         put(&partition, &[(Some("z"), Some("in active segment"), 1)]);
@@ -216,7 +216,8 @@ fn segment_split_is_atomic() {
         drop(run_round(&partition));
         for seed in 0..env_count("TAFFRAIL_CRASH_SEEDS", 40).max(10) {
             let survivor = storage.crash(seed);
-            // Offset gaps must be accepted even if the cleanup policy has changed since.
+            // Recovery must accept the offset gaps that compaction left, even if the cleanup policy no longer includes
+            // compaction.
             let cleanup = if seed % 2 == 0 { CleanupPolicy::Compact } else { CleanupPolicy::Delete };
             let partition = builder(&survivor, &clock, config().cleanup_policy(cleanup)).open().unwrap();
             let recovered = batches(&partition);

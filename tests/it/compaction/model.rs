@@ -73,11 +73,12 @@ enum Step {
         min_lag_ms: u16,
         /// `delete.retention.ms`.
         delete_retention_ms: u16,
+        /// Whether the cleanup policy is `compact` rather than `delete`.
         compacts: bool,
     },
     /// Runs maintenance, which writes checkpoints and expires producers.
     Maintain,
-    /// Runs compaction and loses power during it. `after` is the delay in storage operations.
+    /// Runs compaction and loses power during it. `after` is the number of storage operations before the power loss.
     PowerLoss {
         after: u8,
         seed: u64,
@@ -216,7 +217,8 @@ impl Model {
             None => put(&self.partition, &borrowed).0,
             Some(id) => {
                 let sequence = self.sequences.entry(id).or_default();
-                let base_offset = put_from_producer(&self.partition, id, *sequence, true, &borrowed).0;
+                let base_offset =
+                    put_from_producer(&self.partition, id, *sequence, /* transactional */ true, &borrowed).0;
                 *sequence += i32::try_from(keys.len()).unwrap();
                 self.events.insert(
                     base_offset,
@@ -333,7 +335,8 @@ impl Model {
         }
     }
 
-    /// Records that a compaction round may start at the current time.
+    /// Sets `first_cleanable_at` to the current time for each record that has none yet. Called before each step that
+    /// can start a compaction round.
     fn record_round_start(&mut self) {
         let now = self.now();
         self.records
@@ -380,7 +383,8 @@ impl Model {
         self.events.range(..=offset).next_back().map_or(offset, |(base, _)| *base)
     }
 
-    /// Checks the partition against the model, then drops the records that compaction removed from the model.
+    /// Checks the partition against the model, then updates the model by dropping the records that compaction has
+    /// removed.
     fn check(&mut self) {
         let actual = self.compare();
         self.records.retain(|offset, _| actual.contains_key(offset));

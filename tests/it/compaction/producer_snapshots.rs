@@ -39,7 +39,7 @@ fn setup(durability: Durability, outcome: TransactionResult) -> (Partition, Memo
     let partition = builder(&storage, &clock, base_config(durability)).open().unwrap();
     let long_value = "x".repeat(220);
     put(&partition, &[(Some("x"), Some(&long_value), 1)]);
-    put_from_producer(&partition, 9, 0, true, &[(Some("a"), Some("1"), 1)]);
+    put_from_producer(&partition, 9, 0, /* transactional */ true, &[(Some("a"), Some("1"), 1)]);
     partition.roll().unwrap();
     clock.advance(Duration::from_secs(6));
     assert!(partition.maintain(clock.now()).unwrap().checkpointed);
@@ -97,13 +97,13 @@ fn completed_transaction_stays_closed_after_truncation() {
         new_partition(base_config(Durability::Sync).producer_id_expiration(Duration::from_secs(3600)));
     let long_value = "x".repeat(220);
     put(&partition, &[(Some("x"), Some(&long_value), 1)]);
-    put_from_producer(&partition, 9, 0, true, &[(Some("a"), Some("1"), 1)]);
+    put_from_producer(&partition, 9, 0, /* transactional */ true, &[(Some("a"), Some("1"), 1)]);
     partition.roll().unwrap();
     append_marker(&partition, 9, TransactionResult::Committed, 1);
     put(&partition, &[(Some("a"), Some(&long_value), 1)]);
     put(&partition, &[(Some("c"), Some("2"), 1)]);
     partition.roll().unwrap();
-    put_from_producer(&partition, 9, 1, true, &[(Some("b"), Some("1"), 1)]);
+    put_from_producer(&partition, 9, 1, /* transactional */ true, &[(Some("b"), Some("1"), 1)]);
     append_marker(&partition, 9, TransactionResult::Committed, 1);
     partition.roll().unwrap();
     put(&partition, &[(Some("z"), Some("1"), 1)]);

@@ -15,7 +15,7 @@ use taffrail::{Error, ErrorKind, Partition, Timestamp};
 
 use crate::support::compacted::*;
 
-/// Appends 20 records with three distinct keys in four segments. Values count up from `first`.
+/// Appends 20 records with three distinct keys in four segments. The record values count up from `first`.
 fn fill(partition: &Partition, first: u64) {
     for n in first..first + 20 {
         put(partition, &[(Some(&format!("k{}", n % 3)), Some(&format!("{n}")), 1)]);
@@ -114,7 +114,7 @@ fn compact_all_continues_after_in_flight_round() {
     assert_eq!(record_lines(&partition), ["37 k1 37", "38 k2 38", "39 k0 39"]);
 }
 
-/// A swap blocks appends, so its number of directory syncs must not grow with the number of segments.
+/// A swap blocks appends, so the number of directory syncs in a swap must not grow with the number of segments.
 #[test]
 fn segment_swap_uses_bounded_directory_syncs() {
     // Returns the number of segments after compaction and the number of directory syncs.

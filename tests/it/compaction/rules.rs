@@ -6,6 +6,8 @@
 //!
 //! `batch_layout` returns the (base offset, last offset, record count) of each batch. `record_lines` formats each
 //! committed record as "offset key value", with "-" for null.
+//!
+//! A *pin* keeps retention and compaction from removing the records at or after its offset.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,11 +63,18 @@ fn tombstone_is_removed_at_delete_horizon() {
     assert_eq!(batch_layout(&partition), [(4, 4, 1)], "an empty batch is removed unless it is the last");
 }
 
-/// An emptied batch keeps its header if it is the last batch of the round or a producer's last data batch.
+/// A batch whose records are all removed keeps its header in two cases: it is the last batch that the round cleans, or
+/// it is a producer's last data batch.
 #[test]
 fn emptied_batch_keeps_its_header_while_needed() {
     let (partition, ..) = new_partition(config().delete_retention(HUNDRED_MS));
-    put_from_producer(&partition, 7, 0, false, &[(Some("a"), Some("1"), 1), (Some("b"), Some("1"), 1)]);
+    put_from_producer(
+        &partition,
+        7,
+        0,
+        /* transactional */ false,
+        &[(Some("a"), Some("1"), 1), (Some("b"), Some("1"), 1)],
+    );
     put(&partition, &[(Some("a"), Some("2"), 2), (Some("b"), None, 2)]);
     put(&partition, &[(Some("c"), None, 3)]);
     partition.roll().unwrap();
@@ -77,7 +86,7 @@ fn emptied_batch_keeps_its_header_while_needed() {
     compact(&partition, 1100);
     assert_eq!(batch_layout(&partition), [(0, 1, 0), (2, 3, 1), (4, 4, 0)], "the last batch of the round is retained");
 
-    put_from_producer(&partition, 7, 2, false, &[(Some("a"), Some("3"), 5)]);
+    put_from_producer(&partition, 7, 2, /* transactional */ false, &[(Some("a"), Some("3"), 5)]);
     partition.roll().unwrap();
     compact(&partition, 1200);
     assert_eq!(batch_layout(&partition), [(5, 5, 1)], "neither empty batch is needed any more");
@@ -123,13 +132,19 @@ fn records_without_key_are_removed() {
 fn aborted_records_are_removed_before_their_marker() {
     let (partition, storage, clock) = new_partition(config().delete_retention(HUNDRED_MS));
     put(&partition, &[(Some("a"), Some("old"), 1)]);
-    put_from_producer(&partition, 9, 0, true, &[(Some("a"), Some("aborted"), 2), (Some("z"), Some("aborted"), 2)]);
-    put_from_producer(&partition, 8, 0, true, &[(Some("b"), Some("committed"), 2)]);
+    put_from_producer(
+        &partition,
+        9,
+        0,
+        /* transactional */ true,
+        &[(Some("a"), Some("aborted"), 2), (Some("z"), Some("aborted"), 2)],
+    );
+    put_from_producer(&partition, 8, 0, /* transactional */ true, &[(Some("b"), Some("committed"), 2)]);
     append_marker(&partition, 9, TransactionResult::Aborted, 3);
     append_marker(&partition, 8, TransactionResult::Committed, 3);
-    put_from_producer(&partition, 9, 2, true, &[(Some("c"), Some("committed"), 4)]);
+    put_from_producer(&partition, 9, 2, /* transactional */ true, &[(Some("c"), Some("committed"), 4)]);
     append_marker(&partition, 9, TransactionResult::Committed, 4);
-    put_from_producer(&partition, 8, 1, false, &[(Some("end"), Some("1"), 5)]);
+    put_from_producer(&partition, 8, 1, /* transactional */ false, &[(Some("end"), Some("1"), 5)]);
     partition.roll().unwrap();
     let expected = ["0 a old", "3 b committed", "6 c committed", "8 end 1"];
     assert_eq!(record_lines(&partition), expected);
@@ -170,7 +185,13 @@ fn aborted_records_are_removed_before_their_marker() {
 fn skipped_batches_update_transaction_state() {
     let (partition, ..) = new_partition(config().delete_retention(HUNDRED_MS));
     for sequence in 0..2 {
-        put_from_producer(&partition, 9, 2 * sequence, true, &[(Some("a"), Some("v"), 1), (Some("b"), Some("v"), 1)]);
+        put_from_producer(
+            &partition,
+            9,
+            2 * sequence,
+            /* transactional */ true,
+            &[(Some("a"), Some("v"), 1), (Some("b"), Some("v"), 1)],
+        );
         append_marker(&partition, 9, TransactionResult::Committed, 1);
     }
     put(&partition, &[(Some("a"), Some("w"), 1), (Some("b"), Some("w"), 1)]);
@@ -226,7 +247,7 @@ fn pinned_recent_and_unstable_records_are_not_compacted() {
     partition.set_config(config().min_compaction_lag(Duration::from_secs(7))).unwrap();
     compact(&partition, 9999);
     assert_eq!(batch_layout(&partition).len(), 2, "the record at 3000 ms is within the minimum lag");
-    put_from_producer(&partition, 5, 0, true, &[(Some("a"), Some("open"), 4000)]);
+    put_from_producer(&partition, 5, 0, /* transactional */ true, &[(Some("a"), Some("open"), 4000)]);
     partition.roll().unwrap();
     partition.set_config(config()).unwrap();
     compact(&partition, 20_000);
@@ -306,7 +327,7 @@ fn segments_are_merged_and_small_offset_map_gives_the_same_result() {
     assert!(report.rounds >= 1 && partition.log_end_offset() == reference.log_end_offset());
 }
 
-/// The batch has more distinct keys than the offset map can hold.
+/// A round ends in the middle of a batch if the batch has more distinct keys than the offset map can hold.
 #[test]
 fn round_can_end_mid_batch() {
     let (storage, clock) = (MemoryStorage::new(3), Arc::new(ManualClock::at(Timestamp(1000))));
@@ -409,7 +430,7 @@ fn dirty_ratio_and_max_lag_trigger_compaction() {
     assert_eq!(partition.stats().segments, 3, "exceeding the maximum lag must roll the segment");
 }
 
-/// Retention still applies to the compacted segments.
+/// With the `CompactAndDelete` policy, maintenance also applies retention to the compacted segments.
 #[test]
 fn maintenance_compacts_standalone_partition() {
     let compact_and_delete =
@@ -451,7 +472,7 @@ fn existing_fetches_keep_old_data_and_new_reads_see_compacted_data() {
             &partition,
             4,
             i32::try_from(n).unwrap(),
-            true,
+            /* transactional */ true,
             &[(Some(&format!("k{}", n % 3)), Some("v"), 1)],
         );
         if n % 5 == 4 {
@@ -611,7 +632,7 @@ fn records_appended_after_truncation_are_dirty() {
     assert_eq!(record_lines(&partition), ["0 k0 v", "2 k2 v", "3 k3 v", "4 k4 v", "5 k1 again", "6 k9 again"]);
 }
 
-/// The report mentions the full disk, and compaction is retried after the backoff.
+/// The compaction report gives the full disk as its stop reason, and compaction is retried after the backoff.
 #[test]
 fn full_disk_leaves_old_segments_intact() {
     let (partition, storage, clock) = new_partition(config());

@@ -1,4 +1,6 @@
 //! Tests for the log cleaner of a `Log`: scheduling, throttling and error reporting.
+//!
+//! A partition is *uncleanable* if the cleaner skips it because of an error.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -241,7 +243,8 @@ fn background_compaction_runs_during_appends() {
         let fetched = partition.try_read(Offset(0), ReadOptions::new()).unwrap();
         fetched.records().next().map_or(0, |record| record.offset().0)
     };
-    // Keep appending until the background cleaner has removed records, or has several segments to work on.
+    // Keep appending until the background cleaner has removed records. If the cleaner is slow, stop after 200,000
+    // records, which fill many segments, and wait for it below.
     while first_offset() < 10 && appended < 200_000 {
         append(&partition, 10, 100);
         appended += 100;
@@ -261,12 +264,12 @@ fn background_compaction_runs_during_appends() {
 #[test]
 fn range_compacted_by_kafka_is_preserved() {
     let directory = tempfile::tempdir().unwrap();
-    let path = copy_fixture(directory.path(), true);
+    let path = copy_fixture(directory.path(), /* with_broker_files */ true);
     let config = PartitionConfig::new().segment_bytes(32_768).cleanup_policy(CleanupPolicy::Compact);
     let partition = Partition::open(&path, config).unwrap();
     check_content(&partition);
-    // Kafka compacted the fixture up to offset 167. Records at or after a pin are not compacted, so this pin confines
-    // compaction to the same range.
+    // Kafka compacted the fixture up to offset 167. Pinning an offset keeps the records at or after it from being
+    // compacted, so this pin confines compaction to the same range.
     let pin = partition.pin(Offset(167)).unwrap();
     let (before, layout) = (read(&partition, IsolationLevel::ReadCommitted), batch_layout(&partition));
     // This time is before every delete horizon in the fixture.

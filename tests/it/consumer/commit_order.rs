@@ -13,6 +13,7 @@ use taffrail::{Log, Offset, Record, TopicConfig};
 
 use crate::support::env_count;
 
+/// The number of asynchronous commits in each commit sequence.
 const COMMITS: u64 = 30;
 
 /// `TAFFRAIL_SEEDS` scales the number of commit sequences that are checked.
@@ -28,7 +29,8 @@ fn last_async_commit_wins_across_epoch_changes() {
     }
     producer.flush().unwrap();
     let shutdown = Arc::new(AtomicBool::new(false));
-    // Other members keep joining and leaving without committing, which bumps the member epoch.
+    // Other members keep joining and leaving without committing, which bumps the member epoch of the consumer under
+    // test.
     let churn_threads: Vec<_> = (0..2)
         .map(|_| {
             let (log, shutdown) = (log.clone(), Arc::clone(&shutdown));

@@ -225,8 +225,8 @@ fn async_commit_callbacks_run_in_later_calls(mode: Mode) {
     assert_eq!(count(), 0, "tick should not run callbacks");
     fixture.try_poll(&mut consumer).unwrap();
     if fixture.is_remote() {
-        // Only one commit is in flight at a time, so the last poll has only sent commit 2. Poll again, without
-        // consuming records, until all have completed.
+        // Only one commit is in flight at a time, so the previous poll sent commit 2 but not commit 3. Poll again,
+        // without consuming records, until all commits have completed.
         consumer.pause("orders").unwrap();
         fixture.drain(&mut consumer);
         consumer.resume("orders").unwrap();
@@ -324,7 +324,7 @@ impl Clock for CountingClock {
     }
 }
 
-/// A poll with nothing to commit blocks, however short the auto-commit interval is.
+/// A poll that has nothing to commit must sleep rather than spin, however short the auto-commit interval is.
 #[test]
 fn zero_auto_commit_interval_does_not_spin() {
     let clock = Arc::new(CountingClock::default());
@@ -358,7 +358,8 @@ fn start_offset_error_affects_only_its_partition(mode: Mode) {
         assert_eq!(consumer.last_error_partition().unwrap().to_string(), "orders-1");
         for _ in 0..4 {
             fixture.settle();
-            // In a cluster, time passes, so the lookup is retried and fails again.
+            // Only in a cluster can this poll fail: there, `settle` advances the clock, so the lookup is retried and
+            // fails again.
             assert!(consumer.try_poll().is_ok() || fixture.is_remote());
         }
         assert_eq!(consumer.position("orders", 0).unwrap().offset, Offset(3));

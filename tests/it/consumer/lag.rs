@@ -142,7 +142,8 @@ fn alert_callback_can_close_log() {
     log.close().unwrap();
 }
 
-/// The other thread's `close` is waiting for the thread that runs the callback.
+/// The callback calls `close` while another thread's `close` is waiting for the callback's thread. The two calls must
+/// not deadlock.
 #[test]
 fn alert_callback_can_close_log_during_concurrent_close() {
     let directory = tempfile::tempdir().unwrap();
@@ -191,8 +192,9 @@ fn blocked_alert_callback_does_not_delay_lingering_batches() {
 }
 
 fn time_lag_is_known_after_any_amount_of_aborted_records(mode: Mode) {
-    // The time lag is the age of the first unread record that is not aborted, but the search for it stops after 16 MiB.
-    // With the larger size, the aborted records exceed that limit, so one of them supplies the timestamp.
+    // The time lag is the age of the first unread record that is not aborted, but the search for that record stops
+    // after 16 MiB. With the larger record size, the aborted records exceed that limit, so the time lag is the age of
+    // an aborted record instead.
     for (size, expected_ms) in [(10, 3_000), (900_000, 4_000)] {
         let fixture = ClientFixture::new(mode);
         let (log, start) = (&fixture.log, fixture.now().0);

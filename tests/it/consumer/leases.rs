@@ -18,7 +18,7 @@ use taffrail::{Log, Offset, Record, Timestamp, TopicConfig};
 use crate::support::clients::{ClientFixture, Mode};
 use crate::support::consumers::RecordingListener;
 
-/// The coordinator's storage fails, so heartbeats get no response.
+/// The disconnection is simulated by failing the coordinator's storage, so that heartbeats get no response.
 #[test]
 fn disconnected_consumer_stops_at_lease_expiry_and_resumes() {
     let fixture = ClientFixture::with_topic(Mode::Local, "orders", 1);
@@ -56,7 +56,7 @@ fn disconnected_consumer_stops_at_lease_expiry_and_resumes() {
     first.commit().unwrap();
 }
 
-/// A clock that jumps forward by one minute on a chosen read.
+/// A clock that jumps forward by one minute when the number of reads of its monotonic time reaches `stall_at_read`.
 #[derive(Debug)]
 struct StallingClock {
     time: ManualClock,
@@ -104,6 +104,6 @@ fn lease_is_checked_before_and_after_read() {
             assert_eq!(polls.iter().flatten().map(|record| record.offset()).collect::<Vec<_>>(), [Offset(0)]);
         }
     }
-    // One stall is caught by the lease check before the read, and one by the check after it.
+    // One stall is caught by the lease check before the poll reads records, and one by the check afterwards.
     assert_eq!(empty_polls, 2);
 }

@@ -1,4 +1,8 @@
 //! Tests unsubscribing, and removing static members.
+//!
+//! `fixture.member(topic)` returns a builder for a consumer that subscribes to `topic` in the group `g`.
+//! `fixture.send(topic, partition, count)` writes `count` records. `fixture.poll_for(consumers, seconds)` polls for
+//! that much virtual time and returns the records of each consumer.
 
 use std::time::Duration;
 
@@ -7,6 +11,7 @@ use taffrail::{Consumer, Error};
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
 use crate::support::consumers::{RecordingListener, assigned_names, committed_offset};
 
+// Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
 local_and_remote!(
     unsubscribe_leaves_the_group_until_the_next_subscription,
     unsubscribe_needs_no_membership_but_rejects_manual_assignment,

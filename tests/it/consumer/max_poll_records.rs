@@ -1,4 +1,6 @@
 //! Tests that positions and commits cover only the records that a poll limited by `max_poll_records` has returned.
+//!
+//! *Unreturned* records have been fetched, but no poll has returned them yet.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -10,6 +12,7 @@ use taffrail::{Consumer, Error, Offset, Record};
 use crate::support::clients::{ClientFixture, Mode, Poll, local_and_remote};
 use crate::support::consumers::{RecordingListener, committed_offset};
 
+// Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
 local_and_remote!(
     polls_split_and_span_batches,
     batch_is_decompressed_once,
@@ -46,6 +49,7 @@ fn member(fixture: &ClientFixture) -> Consumer {
     fixture.member("t").max_poll_records(3).open().unwrap()
 }
 
+/// Polls once, and asserts that the records have exactly the offsets in `expected`.
 #[track_caller]
 fn expect_poll(fixture: &ClientFixture, client: &mut dyn Poll, expected: Range<u64>) -> ConsumerRecords {
     let records = fixture.poll(client).unwrap();
@@ -71,7 +75,8 @@ fn polls_split_and_span_batches(mode: Mode) {
     expect_poll(&fixture, &mut reader, 15..19);
 }
 
-/// The polls are kept alive, so a second decompression could not reuse the first one's buffer.
+/// If the batch is decompressed only once, the values of consecutive records are a few bytes apart in memory. The test
+/// keeps the result of every poll alive, so that a second decompression could not reuse the same addresses.
 fn batch_is_decompressed_once(mode: Mode) {
     let fixture = ClientFixture::with_topic(mode, "t", 1);
     send_batch(&fixture, 0, 60, if cfg!(feature = "lz4") { Compression::Lz4 } else { Compression::None });

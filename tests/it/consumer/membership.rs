@@ -268,7 +268,7 @@ fn invalid_config_is_rejected_without_side_effects(mode: Mode) {
     ));
 }
 
-/// The session timeout is shorter than the default heartbeat interval.
+/// The member must stay in the group although its session timeout is shorter than the default heartbeat interval.
 fn heartbeats_keep_short_session_alive(mode: Mode) {
     let fixture = ClientFixture::with_topic(mode, "orders", 1);
     let listener = RecordingListener::default();
@@ -297,7 +297,7 @@ fn waker_interrupts_poll(mode: Mode) {
     assert!(consumer.paused().is_empty());
 }
 
-/// The join stalls because the coordinator cannot write.
+/// The waker must end a poll that is waiting to join the group. The join stalls because the coordinator cannot write.
 fn waker_interrupts_join(mode: Mode) {
     let fixture = ClientFixture::with_topic(mode, "orders", 1);
     fixture.join_and_drain(&mut fixture.member("orders").open().unwrap());

@@ -263,7 +263,7 @@ fn open_with_auto_advancing_clock(storage: &MemoryStorage) -> (Log, Arc<AutoAdva
     (log, clock)
 }
 
-/// The poll blocks for longer than the maximum poll interval.
+/// The consumer must stay in the group although its poll blocks for longer than the maximum poll interval.
 #[test]
 fn blocked_poll_keeps_membership_alive() {
     let (log, _) = open_with_auto_advancing_clock(&MemoryStorage::new(1));
@@ -310,7 +310,7 @@ fn blocked_poll_wakes_for_newly_assigned_partition() {
     let mut consumer = fixture.member("orders").rebalance_listener(listener.clone()).open().unwrap();
     consumer.poll(Duration::ZERO).unwrap();
     let poller = std::thread::spawn(move || consumer.poll(Duration::MAX).unwrap().records().count());
-    // The test passes without these pauses. They make it likely that the poll is blocked at each step.
+    // These pauses are not needed for the test to pass. They only make it likely that the poll is blocked at each step.
     let pause = || std::thread::sleep(Duration::from_millis(100));
     pause();
     fixture.create_topic("orders", 1);

@@ -40,7 +40,7 @@ struct SharedState {
     distinct_processed: AtomicU64,
     /// The id of the worker that owns each partition.
     owners: Mutex<BTreeMap<u32, usize>>,
-    /// When each hanging worker joined with short timeouts.
+    /// The time at which each hanging worker joined with short timeouts, by worker id.
     hanging_since: Mutex<BTreeMap<usize, Instant>>,
     start: Instant,
     shutdown: AtomicBool,
@@ -50,6 +50,7 @@ struct SharedState {
 
 /// The state of a worker that other threads can access.
 struct Member {
+    /// How the worker should exit, or `None` while it should keep running.
     exit: Mutex<Option<ExitMode>>,
 }
 
@@ -88,6 +89,7 @@ impl SharedState {
         }
     }
 
+    /// Returns whether the worker has hung for long enough that the coordinator could have removed it from the group.
     fn may_have_expired(&self, worker_id: usize) -> bool {
         lock(&self.hanging_since).get(&worker_id).is_some_and(|since| since.elapsed() >= MEMBER_TIMEOUT)
     }
@@ -185,7 +187,8 @@ fn join_and_hang(log: &Log, shared: &SharedState, worker_id: usize) -> Result<()
     Ok(())
 }
 
-/// Clears the worker's ownership before it leaves, and so before its partitions can be reassigned.
+/// Removes the worker from `owners`, then calls `leave_group`. In this order, no partition is reassigned while `owners`
+/// still lists the worker.
 fn leave(shared: &SharedState, worker_id: usize, leave_group: impl FnOnce() -> Result<()>) -> Result<()> {
     lock(&shared.owners).retain(|_, owner| *owner != worker_id);
     leave_group()

@@ -2,6 +2,8 @@
 //!
 //! Node 0 runs the controller and the clients, and nodes 1 to 3 hold the replicas. `send(log, topic, count)` writes
 //! `count` records of 60 kB.
+//!
+//! A *disk quota* limits the size of the data that a node stores. It is unrelated to Kafka's client quotas.
 
 use std::time::Duration;
 
@@ -15,7 +17,7 @@ fn topic() -> TopicConfig {
     TopicConfig::new().replication_factor(3).segment_bytes(200_000)
 }
 
-/// Starts a cluster with 20 records. If there is a quota, it applies to node 3.
+/// Starts a cluster with 20 records. If `quota` is set, it applies only to node 3.
 fn start(quota: Option<DiskQuota>) -> TestCluster {
     let builder = TestCluster::builder(3).config(|config| config.offsets_topic_partitions(1));
     let builder = builder.customize(move |id, builder| match quota {

@@ -37,7 +37,8 @@ impl Disk {
         Self::new(storage.shared(), Kind::Memory(storage))
     }
 
-    /// Uses the file system at `$TAFFRAIL_MOUNTS/<mebibytes>`, which only one test may use at a time.
+    /// Uses the file system that is mounted at `$TAFFRAIL_MOUNTS/<mebibytes>`. Tests that use the same mount must not
+    /// run concurrently.
     pub(super) fn mounted(mebibytes: u64) -> Self {
         let mounts = std::env::var("TAFFRAIL_MOUNTS").expect("run this test with `.ci/run disk_full`");
         let directory = tempfile::tempdir_in(format!("{mounts}/{mebibytes}")).unwrap();
@@ -88,13 +89,14 @@ impl Disk {
         self.builder().open().unwrap()
     }
 
-    /// Runs retention and writes the checkpoints.
+    /// Advances the clock so that the log runs retention and writes its checkpoints.
     pub(super) fn maintain(&self, log: &Log) {
         self.clock.advance(Duration::from_secs(5));
         log.tick();
     }
 }
 
+/// Returns the disk space that `path` and everything below it occupy.
 fn allocated_bytes(path: &Path) -> u64 {
     let children = fs::read_dir(path).into_iter().flatten().map(|entry| allocated_bytes(&entry.unwrap().path()));
     fs::metadata(path).unwrap().blocks() * 512 + children.sum::<u64>()

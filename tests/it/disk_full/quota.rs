@@ -1,4 +1,5 @@
-//! The disk quota of a standalone log.
+//! The disk quota of a standalone log, which limits the size of the data that the log stores. It is unrelated to
+//! Kafka's client quotas.
 //!
 //! `Disk::in_memory(n)` simulates a disk of `n` MiB. `send(log, topic, count)` writes `count` records of 60 kB, and
 //! `disk.maintain(log)` runs retention.

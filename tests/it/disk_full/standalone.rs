@@ -91,6 +91,8 @@ fn log_is_usable_with_nothing_free(disk: &Disk) {
     assert_usable(disk, 0);
 }
 
+/// Asserts that a log can be opened with only `free_bytes` left on its disk, and that consuming, committing and
+/// deleting still work.
 fn assert_usable(disk: &Disk, free_bytes: u64) {
     let log = disk.open();
     log.create_topic("t", TopicConfig::new()).unwrap();

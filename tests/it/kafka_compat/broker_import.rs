@@ -1,4 +1,5 @@
-//! Imports the directory of a real broker. `tests/data/kafka-broker/Workload.java` shows what it contains.
+//! Tests `import_from_kafka`, which copies the log directory of a Kafka broker into a new log. The fixture comes from a
+//! real broker, and `tests/data/kafka-broker/Workload.java` shows what it contains.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -71,6 +72,7 @@ fn import(storage: &MemoryStorage) -> Result<ImportReport> {
     builder(storage, "data").import_from_kafka("broker", |_| {})
 }
 
+/// Imports the broker's directory, simulates a power loss, and opens the new log.
 fn imported() -> ClientFixture {
     let storage = load("broker", &[]);
     import(&storage).unwrap();
@@ -173,8 +175,9 @@ fn open_suggests_import_and_broker_directory_is_never_modified() {
 
 #[test]
 fn settings_are_carried_over_or_reported() {
-    // The broker's metadata snapshots are its `.checkpoint` files. With none omitted, the import starts from the latest
-    // snapshot. Without that one, it starts from an earlier one. Without any, it replays the whole metadata log.
+    // The broker's metadata snapshots are its `.checkpoint` files. If none is omitted, the import starts from the
+    // latest snapshot. If the latest is omitted, the import starts from an earlier snapshot. If all are omitted, the
+    // import replays the whole metadata log.
     for omitted in [&[][..], &["192-0000000001.checkpoint"], &[".checkpoint"]] {
         let storage = load("broker", omitted);
         let skipped = import(&storage).unwrap().skipped_settings;
@@ -216,7 +219,8 @@ fn unusual_settings_do_not_delete_records() {
     append_setting(&storage, "orders", "min.insync.replicas", "2");
     append_setting(&storage, "orders", "message.timestamp.type", "LogAppendTime");
     append_setting(&storage, "profiles", "min.compaction.lag.ms", &i64::MAX.to_string());
-    // Type 23 is `BeginTransactionRecord`. A metadata transaction that never ends has no effect.
+    // Type 23 is `BeginTransactionRecord`. This metadata transaction never ends, so the setting that follows must have
+    // no effect.
     append_metadata(&storage, 23, 0, &[0]);
     append_setting(&storage, "payments", "retention.ms", "1");
     assert_eq!(import(&storage).unwrap().skipped_settings[0].name, "min.insync.replicas");
@@ -356,7 +360,8 @@ fn interrupted_import_is_recognized_and_can_be_repeated() {
     }
 }
 
-/// Without the broker's metadata log, opening the directory imports its topics in place instead of rejecting it.
+/// Opening a broker's directory normally fails. If the broker's metadata log is missing, however, the log adopts the
+/// topics in place, without copying them.
 #[test]
 fn internal_topics_imported_by_open_get_the_usual_settings() {
     let storage = load("data", &["__cluster_metadata", "__consumer_offsets-49"]);

@@ -1,5 +1,5 @@
-//! Tests that a log imports partition directories that are missing from its cluster metadata: a Kafka broker's topics
-//! and standalone partitions.
+//! Tests that a log imports (adopts in place) partition directories that are missing from its cluster metadata: a Kafka
+//! broker's topics and standalone partitions.
 //!
 //! The Kafka fixture has log end offset 354 and leader epoch 6. `copy_fixture(to, true)` copies it together with the
 //! broker's checkpoints and clean-shutdown file. `copy_fixture(to, false)` copies only the partition directory.
@@ -59,7 +59,7 @@ fn read_topic_id(partition: &Path) -> String {
 #[test]
 fn imported_topic_is_retained_until_configured() {
     let directory = tempfile::tempdir().unwrap();
-    let path = copy_fixture(directory.path(), true);
+    let path = copy_fixture(directory.path(), /* with_broker_files */ true);
     let (log, clock) = open_in_far_future(directory.path());
     assert_eq!(log.list_topics(), ["orders"]);
     let description = log.describe_topic("orders").unwrap();
@@ -102,7 +102,7 @@ fn imported_topic_is_retained_until_configured() {
 #[test]
 fn broker_clean_shutdown_file_is_honored() {
     let directory = tempfile::tempdir().unwrap();
-    copy_fixture(directory.path(), true);
+    copy_fixture(directory.path(), /* with_broker_files */ true);
     let (log, _) = open_in_far_future(directory.path());
     let partition = log.partition("orders", 0).unwrap();
     assert!(partition.recovery().clean_shutdown && partition.recovery().imported);
@@ -114,7 +114,7 @@ fn broker_clean_shutdown_file_is_honored() {
 #[test]
 fn crashed_broker_topic_is_recovered() {
     let directory = tempfile::tempdir().unwrap();
-    copy_fixture(directory.path(), true);
+    copy_fixture(directory.path(), /* with_broker_files */ true);
     std::fs::remove_file(directory.path().join(".kafka_cleanshutdown")).unwrap();
     let (log, _) = open_in_far_future(directory.path());
     let partition = log.partition("orders", 0).unwrap();
@@ -137,7 +137,7 @@ fn write_meta_properties(directory: &Path, cluster: &str) {
 #[test]
 fn broker_cluster_id_is_preserved() {
     let directory = tempfile::tempdir().unwrap();
-    copy_fixture(directory.path(), true);
+    copy_fixture(directory.path(), /* with_broker_files */ true);
     write_meta_properties(directory.path(), CLUSTER);
     let properties = std::fs::read(directory.path().join("meta.properties")).unwrap();
     for _ in 0..2 {
@@ -152,7 +152,7 @@ fn broker_cluster_id_is_preserved() {
 #[test]
 fn directory_of_another_cluster_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
-    copy_fixture(directory.path(), true);
+    copy_fixture(directory.path(), /* with_broker_files */ true);
     write_meta_properties(directory.path(), CLUSTER);
     let clean_shutdown_file = directory.path().join(".kafka_cleanshutdown");
     std::fs::write(&clean_shutdown_file, "").unwrap();
@@ -174,7 +174,7 @@ fn directory_of_another_cluster_is_rejected() {
     assert_rejected("after crash");
 }
 
-/// The metadata log also records the cluster id.
+/// The metadata log also records the cluster id, so a wrong id is detected even if `meta.properties` is missing.
 #[test]
 fn cluster_id_is_checked_without_meta_properties() {
     let directory = tempfile::tempdir().unwrap();
@@ -210,8 +210,9 @@ fn values(partition: &Partition) -> Vec<String> {
 
 /// Returns storage in which `orders-0` was opened standalone and left with offsets 7 to 9.
 ///
-/// If `created_by_log` is set, a `Log` creates the topic and writes the first 6 records, so its checkpoints are stale.
-/// If `closed_cleanly` is set, the standalone partition is closed before the process is killed.
+/// If `created_by_log` is set, a `Log` creates the topic and writes the first 6 records, so that the log's checkpoints
+/// are stale after the standalone use. If `closed_cleanly` is set, the standalone partition is closed before the
+/// process is killed.
 fn storage_after_standalone_use(created_by_log: bool, closed_cleanly: bool) -> MemoryStorage {
     let storage = MemoryStorage::new(1);
     if created_by_log {
@@ -244,6 +245,8 @@ fn standalone_files(storage: &MemoryStorage) -> Vec<String> {
     names.map(str::to_owned).collect()
 }
 
+/// Asserts that a log imports the partition that `storage_after_standalone_use` left, and can append to it and reopen
+/// it.
 fn assert_imported(storage: &MemoryStorage, context: &str) {
     let log = open_log(storage).unwrap_or_else(|error| panic!("{context}: {error}"));
     let partition = log.partition("orders", 0).unwrap();
@@ -310,7 +313,7 @@ fn crashed_standalone_partition_is_imported() {
 
 #[test]
 fn open_standalone_partition_blocks_log_open() {
-    let storage = storage_after_standalone_use(true, true);
+    let storage = storage_after_standalone_use(/* created_by_log */ true, /* closed_cleanly */ true);
     let standalone = Partition::builder("data/orders-0").storage(storage.shared()).open().unwrap();
     let before = snapshot_storage(&storage);
     let error = open_log(&storage).unwrap_err();

@@ -30,7 +30,7 @@ fn append_one(partition: &Partition, value: &str) -> Offset {
 #[test]
 fn kafka_partition_with_broker_checkpoints_opens_cleanly() {
     let directory = tempfile::tempdir().unwrap();
-    let path = copy_fixture(directory.path(), true);
+    let path = copy_fixture(directory.path(), /* with_broker_files */ true);
     let partition = Partition::open(&path, config()).unwrap();
     assert!(partition.recovery().clean_shutdown && partition.recovery().imported);
     assert_eq!(partition.leader_epoch(), LeaderEpoch(6));
@@ -48,7 +48,7 @@ fn kafka_partition_with_broker_checkpoints_opens_cleanly() {
 #[test]
 fn kafka_partition_without_broker_checkpoints_is_recovered() {
     let directory = tempfile::tempdir().unwrap();
-    let path = copy_fixture(directory.path(), false);
+    let path = copy_fixture(directory.path(), /* with_broker_files */ false);
     let partition = Partition::open(&path, config().durability(Durability::Os)).unwrap();
     let recovery = partition.recovery();
     assert!(
@@ -69,7 +69,7 @@ fn kafka_partition_without_broker_checkpoints_is_recovered() {
 #[test]
 fn transaction_indexes_are_rebuilt() {
     let directory = tempfile::tempdir().unwrap();
-    let path = copy_fixture(directory.path(), false);
+    let path = copy_fixture(directory.path(), /* with_broker_files */ false);
     let indexes: Vec<PathBuf> = fs::read_dir(&path)
         .unwrap()
         .map(|entry| entry.unwrap().path())
@@ -82,8 +82,8 @@ fn transaction_indexes_are_rebuilt() {
     check_content(&partition);
     check_timestamps(&partition);
     drop(partition);
-    // Compaction left only the marker of producer 4003's transaction, so the first segment's entry cannot be rebuilt.
-    // The other indexes match Kafka's byte for byte.
+    // Compaction left only the marker of producer 4003's transaction, so its entry in the first segment's transaction
+    // index cannot be rebuilt. The other transaction indexes match Kafka's byte for byte.
     for name in ["00000000000000000167.txnindex", "00000000000000000251.txnindex"] {
         let rebuilt = fs::read(path.join(name)).unwrap();
         let original = fs::read(fixture_path().join("orders-0").join(name)).unwrap();
@@ -96,7 +96,7 @@ fn transaction_indexes_are_rebuilt() {
 #[test]
 fn open_preserves_snapshots_and_partition_metadata() {
     let directory = tempfile::tempdir().unwrap();
-    let path = copy_fixture(directory.path(), true);
+    let path = copy_fixture(directory.path(), /* with_broker_files */ true);
     let metadata_files = |path: &Path| -> BTreeSet<(String, Vec<u8>)> {
         fs::read_dir(path)
             .unwrap()
@@ -113,7 +113,7 @@ fn open_preserves_snapshots_and_partition_metadata() {
     assert_eq!(metadata_files(&path), before);
     append_one(&partition, "one");
     partition.close().unwrap();
-    // The appended record has no producer id, so the producer state is unchanged.
+    // The appended record has no producer id, so the new snapshot has the same producer state as the previous snapshot.
     let snapshot_name = |offset: u64| format!("{offset:020}.snapshot");
     let last = before.iter().find(|(name, _)| *name == snapshot_name(354)).unwrap().1.clone();
     let expected = before.iter().cloned().chain([(snapshot_name(355), last)]).collect();
