@@ -15,7 +15,8 @@ fn append(partition: &Partition) {
 
 #[test]
 fn records_appended_during_a_deletion_are_kept() {
-    // Deleting all records syncs the active segment, rolls it, and then syncs the checkpoint.
+    // Deleting all records syncs the active segment, rolls it, and then syncs the checkpoint. Append just before each
+    // of these two syncs in turn.
     for file in ["00000000000000000000.log", "log-start-offset-checkpoint"] {
         let memory = MemoryStorage::new(1);
         let storage = HookedStorage::new(memory.shared());

@@ -68,11 +68,13 @@ fn check(fetched: &taffrail::partition::FetchData, from: Offset) -> u64 {
 struct Workload {
     partition: Partition,
     done: AtomicBool,
+    /// The total number of records that the readers have fetched.
     records: AtomicU64,
 }
 
 impl Workload {
-    /// Reads the log repeatedly until the writer finishes, resetting to the log start offset when out of range.
+    /// Reads the log repeatedly until the writer finishes, resetting to the log start offset when out of range. If
+    /// `retain_fetches` is set, keeps the first 50 results and checks at the end that they are still intact.
     fn follow(&self, limit: ReadLimit, retain_fetches: bool) {
         let options = ReadOptions::new().isolation_level(IsolationLevel::ReadUncommitted).up_to(limit).max_bytes(3_000);
         let mut offset = self.partition.log_start_offset();
@@ -98,6 +100,8 @@ impl Workload {
         }
     }
 
+    /// Appends one batch per round. In every 50 rounds, also runs maintenance, rolls, truncates and advances the log
+    /// start offset once each.
     fn write(&self, rounds: u64) {
         let mut builder = BatchBuilder::new();
         let mut generation = 0;
@@ -133,8 +137,8 @@ fn run(read_mode: ReadMode, max_open_files: usize) {
     let partition = open(&directory, read_mode, max_open_files);
     let workload = Workload { partition, done: AtomicBool::new(false), records: AtomicU64::new(0) };
     std::thread::scope(|scope| {
-        scope.spawn(|| workload.follow(ReadLimit::HighWatermark, false));
-        scope.spawn(|| workload.follow(ReadLimit::LogEnd, true));
+        scope.spawn(|| workload.follow(ReadLimit::HighWatermark, /* retain_fetches */ false));
+        scope.spawn(|| workload.follow(ReadLimit::LogEnd, /* retain_fetches */ true));
         workload.write(6_000);
     });
     assert!(workload.records.load(Ordering::Relaxed) > 1_000, "the readers read too few records");

@@ -33,7 +33,7 @@ fn at_nanos(nanoseconds: u64) -> ClockReading {
     ClockReading { monotonic: MonotonicTime(nanoseconds), wall: Timestamp(1_000_000) }
 }
 
-/// Makes every rename of a `.log` file fail.
+/// Makes every rename of a `.log` file fail. The cleanup of a deleted segment renames its file before removing it.
 fn fail_renames(storage: &MemoryStorage) {
     storage.fail_when(|operation| {
         let is_segment = operation.path.extension().is_some_and(|extension| extension == "log");
@@ -43,7 +43,7 @@ fn fail_renames(storage: &MemoryStorage) {
 
 #[test]
 fn failed_rename_after_deletion_is_retried() {
-    /// Deletes segments and returns a non-zero number on success.
+    /// One way to delete segments. Returns a non-zero number if the call reported the deletion.
     type Deletion = fn(&Partition) -> usize;
     let forever = Retention::forever;
     let deletions: [(Retention, Deletion); 4] = [

@@ -1,4 +1,4 @@
-//! A standalone partition in a directory that is not named like a partition of a log.
+//! Tests a standalone partition whose directory name does not have the form `<topic>-<partition>`.
 
 use taffrail::error::LogDirProblem;
 use taffrail::storage::MemoryStorage;
@@ -16,6 +16,7 @@ fn directory_can_have_any_name_and_be_renamed() {
     append(&partition, 5, "v");
     partition.advance_log_start_offset(Offset(3)).unwrap();
     partition.close().unwrap();
+    // Each case has a directory name and the partition name that is derived from it.
     for (directory, name) in [
         ("wal", "wal-0"),
         ("wal-", "wal--0"),
@@ -34,6 +35,7 @@ fn directory_can_have_any_name_and_be_renamed() {
     }
 }
 
+/// A checkpoint in the parent directory applies only if the partition's directory is named `<topic>-<partition>`.
 #[test]
 fn parent_directory_is_ignored() {
     let storage = MemoryStorage::new(1);
@@ -42,6 +44,7 @@ fn parent_directory_is_ignored() {
     assert_eq!(try_open(&storage, "data/wal-0", config()).unwrap().log_start_offset(), Offset(7));
 }
 
+/// The root directory of a `Log` cannot be opened as a partition.
 #[test]
 fn log_directory_is_rejected() {
     let fixture = ClientFixture::standalone(MemoryStorage::new(1));

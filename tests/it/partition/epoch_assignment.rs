@@ -99,8 +99,8 @@ fn truncated_epoch_is_not_reused() {
     }
 }
 
-/// Covers two epochs without records: one whose records were lost in a power failure, and one that was followed by a
-/// follower append from an earlier epoch.
+/// Covers two ways for an epoch to have no records. In the first, a power loss removes its records. In the second, the
+/// epoch begins, but the next append is a follower append from an earlier epoch.
 #[test]
 fn empty_epoch_is_not_reused() {
     let mut lost = 0;
@@ -132,8 +132,8 @@ fn empty_epoch_is_not_reused() {
     }
 }
 
-/// The follower's next fetch must carry the epoch of its last record. The removed epoch must still never be assigned
-/// again.
+/// Truncation removes the empty epoch from the epoch cache, because a follower's next fetch must carry the epoch of its
+/// last record. The partition must still remember the removed epoch, so that it is never begun again.
 #[test]
 fn truncation_at_log_end_removes_empty_epoch() {
     for kind in RESTART_KINDS {

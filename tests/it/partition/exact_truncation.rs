@@ -2,6 +2,8 @@
 //!
 //! The value of each record is its offset. `storage.kill()` simulates a process crash, and `storage.crash(seed)` a power
 //! loss. Both return the storage as the next process finds it.
+//!
+//! `storage.snapshot()` returns a copy of the storage as a process crash would leave it. The original stays usable.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -60,11 +62,13 @@ fn fill(partition: &Partition) {
     }
 }
 
+/// Forces a truncation, and asserts that the log then ends exactly at `offset`.
 fn truncate(partition: &Partition, offset: u64) -> Result<()> {
     partition.truncate_to(Offset(offset), TruncateMode::Force).map(|end| assert_eq!(end, Offset(offset)))
 }
 
-/// Checks that the verifier finds no lost records. Indexes and similar files are not synced, so a crash can damage them.
+/// Checks that the verifier finds no lost records. Problems in derived files, such as indexes, are allowed: those files
+/// are not synced, so a crash can damage them.
 #[track_caller]
 fn assert_verifies(storage: &MemoryStorage, context: &str) {
     let report = Verifier::new(DIRECTORY).storage(storage.shared()).verify().unwrap();
@@ -111,8 +115,9 @@ fn keeps_the_start_of_a_batch_with_every_codec_on_disk() {
     }
 }
 
-/// Runs `operation` on a copy of `original` once per storage operation and per way of interrupting it there. Passes each
-/// recovered partition to `check`, with a description of the interruption.
+/// Interrupts `operation` at each of its storage operations in turn, with a power loss, an I/O error and a process
+/// crash. Each run uses a fresh copy of `original`. Passes each recovered partition to `check`, with a description of
+/// the interruption.
 fn interrupt_everywhere(
     original: &MemoryStorage,
     config: &PartitionConfig,
@@ -166,7 +171,8 @@ fn interrupt_everywhere(
         drop(operation(&partition));
         let killed = storage.kill();
         recover(&killed.snapshot(), &format!("killed at {context}"));
-        // Interrupt the recovery too if it has to complete the replacement of a batch.
+        // A `.log.swap` file means that recovery has to complete the replacement of a batch. In that case, also
+        // interrupt the recovery, at one in every `stride` of its operations.
         let is_swapping = killed.paths().iter().any(|path| path.to_string_lossy().ends_with(".log.swap"));
         for recovery_step in (0..).take_while(|_| is_swapping).filter(|other| (step + other).is_multiple_of(stride)) {
             let storage = killed.snapshot();
@@ -180,6 +186,7 @@ fn interrupt_everywhere(
     }
 }
 
+/// Returns the storage of a closed partition that has the batches from `fill` and a log start offset of 3.
 fn filled_storage(config: PartitionConfig) -> MemoryStorage {
     let storage = MemoryStorage::new(1);
     let partition = open(&storage, config);
@@ -189,7 +196,8 @@ fn filled_storage(config: PartitionConfig) -> MemoryStorage {
     storage
 }
 
-/// Covers the first, a middle and the last batch of a sealed segment, and the only batch of the active one.
+/// The targets are inside the first, a middle and the last batch of a sealed segment, and inside the only batch of the
+/// active segment.
 #[test]
 fn truncation_survives_a_crash_at_every_operation() {
     let storage = filled_storage(config());
@@ -207,16 +215,17 @@ fn truncation_survives_a_crash_at_every_operation() {
     }
 }
 
-/// The split leaves the first segment entirely below the log start offset, so recovery deletes it.
+/// Truncating inside a batch splits its segment. Here the first part of that segment lies entirely below the log start
+/// offset, so recovery deletes that part.
 #[test]
 fn transactions_survive_a_crash_at_every_operation() {
     let storage = MemoryStorage::new(1);
     let partition = open(&storage, config());
-    partition.append(&mut producer_batch(0..9, 0, true)).unwrap().wait().unwrap();
+    partition.append(&mut producer_batch(0..9, 0, /* is_transactional */ true)).unwrap().wait().unwrap();
     partition.roll().unwrap();
     append_marker(&partition, 1, TransactionResult::Aborted, 1);
     append(&partition, 10..20);
-    partition.append(&mut producer_batch(20..29, 9, true)).unwrap().wait().unwrap();
+    partition.append(&mut producer_batch(20..29, 9, /* is_transactional */ true)).unwrap().wait().unwrap();
     append_marker(&partition, 1, TransactionResult::Aborted, 1);
     partition.advance_log_start_offset(Offset(12)).unwrap();
     partition.close().unwrap();
@@ -285,7 +294,8 @@ fn readers_never_miss_a_remaining_record() {
         for point in [HookPoint::BeforeCreate, HookPoint::BeforeSync, HookPoint::AfterSync] {
             let (reader, reads, is_reading) = (partition.clone(), Arc::clone(&reads), Arc::clone(&is_reading));
             storage.set_hook(point, move |path| {
-                // The writer creates an index under a lock that a read may need.
+                // Do not read during operations on an index, because the writer creates an index under a lock that a
+                // read may need.
                 let is_index = path.to_string_lossy().contains("index");
                 if let Some(_guard) = is_reading.try_lock().ok().filter(|_| !is_index) {
                     let (found, _) = read_from(&reader, Offset(0), ReadLimit::HighWatermark).unwrap();
@@ -365,13 +375,16 @@ fn read_only_logs_and_backups_never_miss_a_remaining_record() {
 fn producer_continues_after_the_last_remaining_record() {
     let storage = MemoryStorage::new(1);
     let partition = open(&storage, config());
-    partition.append(&mut producer_batch(0..10, 0, false)).unwrap().wait().unwrap();
+    partition.append(&mut producer_batch(0..10, 0, /* is_transactional */ false)).unwrap().wait().unwrap();
     truncate(&partition, 7).unwrap();
     for partition in [open(&storage.snapshot(), config()), partition] {
-        let error = partition.append(&mut producer_batch(7..9, 10, false)).unwrap_err();
+        let error = partition.append(&mut producer_batch(7..9, 10, /* is_transactional */ false)).unwrap_err();
         assert!(matches!(error, Error::OutOfOrderSequence { .. }), "{error}");
-        assert!(partition.append(&mut producer_batch(0..7, 0, false)).unwrap().duplicate);
-        assert_eq!(partition.append(&mut producer_batch(7..9, 7, false)).unwrap().offsets, Offset(7)..Offset(9));
+        assert!(partition.append(&mut producer_batch(0..7, 0, /* is_transactional */ false)).unwrap().duplicate);
+        assert_eq!(
+            partition.append(&mut producer_batch(7..9, 7, /* is_transactional */ false)).unwrap().offsets,
+            Offset(7)..Offset(9)
+        );
     }
 }
 
@@ -432,7 +445,8 @@ fn truncation_abandons_a_compaction_in_progress() {
     }
     truncate(&partition, 57).unwrap();
     partition.compact_all(far_future()).unwrap();
-    // The batch at offset 40 now has only its last record, which is truncated.
+    // Compaction has left only the record at offset 49 in the batch that starts at 40. Truncating to 47 removes that
+    // record and leaves an empty batch.
     truncate(&partition, 47).unwrap();
     assert_eq!(batch_layout(&partition).pop(), Some((40, 46, 0)));
     append(&partition, 47..48);

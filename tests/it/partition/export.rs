@@ -31,7 +31,7 @@ struct Race {
     copy: PathBuf,
     /// The operation that triggers the truncation: linking a segment or creating a copy of one.
     point: HookPoint,
-    /// The zero-based occurrence of that operation.
+    /// Which occurrence of that operation triggers the truncation, counting from 0.
     occurrence: usize,
     /// How long the `BeforeLink` hook waits for the truncation. The truncation is expected to stay blocked.
     timeout: Duration,
@@ -43,8 +43,8 @@ fn record_value(label: &str, offset: u64) -> String {
 }
 
 impl Race {
-    /// Exports 40 records while another thread truncates the log to `target` and appends to it. Appends again after the
-    /// export.
+    /// Exports 40 records while another thread truncates the log to `target` and then runs `append_again`. Appends more
+    /// records after the export. Asserts that the copy either has exactly the original 40 records or cannot be opened.
     fn run(&self, target: u64, append_again: fn(&Partition)) {
         let hooked = HookedStorage::new(Arc::clone(&self.storage));
         let source = Partition::builder(&self.directory).config(config()).storage(hooked.shared()).open();
@@ -220,8 +220,8 @@ fn failed_export_cannot_be_opened_or_overwritten() {
     assert_eq!(try_open(&storage, EXPORT_PATH, config()).unwrap().log_end_offset(), Offset(50));
 }
 
-/// If the exported transaction index listed the abort without its marker, the records would stay hidden even after the
-/// copy committed the transaction.
+/// A transaction is aborted during the export, so its marker is not copied. If the exported transaction index still
+/// listed the abort, the records would stay hidden even after the copy committed the transaction.
 #[test]
 fn export_excludes_abort_after_its_end_offset() {
     let append_marker = |partition: &Partition, result| {

@@ -16,7 +16,7 @@ use taffrail::{Error, ErrorKind, Offset, ReadOptions};
 use crate::support::wal;
 use crate::support::wal::{append, append_as_follower, config, leader_batch, offsets, open, read_all};
 
-/// A segment's index covers only 2^31 offsets, so a single append that spans more must roll.
+/// A segment's index covers only 2^31 offsets, so a single append that spans more offsets must roll the segment.
 #[test]
 fn append_spanning_large_offset_range_rolls() {
     const SPAN: u64 = i32::MAX as u64;
@@ -48,6 +48,7 @@ fn rejected_batch_does_not_disable_gap_detection() {
         append(&partition, 1, &"v".repeat(100));
     }
     partition.close().unwrap();
+    // Create an illegitimate gap by removing the last batch of the first segment.
     let first = storage.paths().into_iter().find(|path| path.extension().is_some_and(|e| e == "log"));
     let first = first.unwrap();
     let bytes = storage.contents(&first).unwrap();
@@ -57,13 +58,15 @@ fn rejected_batch_does_not_disable_gap_detection() {
         position += usize::try_from(BatchHeader::parse(&bytes[position..]).unwrap().size()).unwrap();
     }
     storage.set_contents(&first, &bytes[..last]).unwrap();
-    // `segments.taffrail` records the size of each segment. Without it, only the read can notice the gap.
+    // `segments.taffrail` records the size of each segment, which would reveal the missing batch at open. Remove it, so
+    // that only the read can notice the gap.
     storage.shared().remove(&first.with_file_name("segments.taffrail")).unwrap();
     let partition = open(&storage, config());
     assert!(matches!(read_all(&partition), Err(Error::Corrupt { .. })));
 }
 
-/// A rejected call must neither restart an empty log at another offset nor append the batches before the invalid one.
+/// A valid follower append that starts before the end of an empty log can restart the log at that lower offset. A
+/// rejected append must not do so, and must not append the batches before the invalid one either.
 #[test]
 fn rejected_append_has_no_effect() {
     let mut corrupt = [leader_batch(3, "a", 0), leader_batch(4, "x", 0)].concat();
@@ -154,8 +157,9 @@ fn log_start_offset_does_not_skip_gap() {
     assert_eq!(partition.high_watermark(), Offset(7));
 }
 
-/// A follower batch that starts before the end of an empty log makes the log restart at the batch's base offset. That
-/// deletes the only segment, so no append can succeed if the new segment cannot be created.
+/// A follower batch that starts before the end of an empty log makes the log restart at the batch's base offset. The
+/// restart deletes the only segment. If the new segment then cannot be created, the partition has no segment to append
+/// to and must be poisoned.
 #[test]
 fn failure_to_restart_empty_log_at_another_offset_poisons_partition() {
     let storage = MemoryStorage::new(1);

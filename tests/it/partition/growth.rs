@@ -1,4 +1,5 @@
-//! Tests that the number of storage operations does not grow with the number of segments.
+//! Tests that timestamp lookups, compaction and truncation do not scan every segment or list the directory repeatedly.
+//! Also tests that lookups stay correct when they skip segments.
 
 use taffrail::config::CleanupPolicy;
 use taffrail::partition::TruncateMode;
@@ -19,6 +20,7 @@ fn partition_with_segments(storage: &MemoryStorage, count: i64, policy: CleanupP
     partition
 }
 
+/// Returns the storage operations that `work` performs.
 fn operations_of(storage: &MemoryStorage, work: impl FnOnce()) -> Vec<Operation> {
     storage.record_history();
     let before = storage.history().len();

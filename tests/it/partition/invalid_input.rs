@@ -308,8 +308,9 @@ fn follower_append_validates_before_writing() {
             if partition.append_as_follower(&bytes, LeaderEpoch(0)).is_err() {
                 assert_eq!(partition.log_end_offset(), before);
             } else {
-                // The checksum does not cover the base offset, the length or the leader epoch. A wrong length can look
-                // like a partial batch.
+                // Only a flip in the first 16 bytes can go undetected: the checksum does not cover the base offset, the
+                // length or the leader epoch. A wrong length can make the batch look incomplete, and an incomplete
+                // batch is ignored without an error.
                 assert!(byte < 16, "flipping bit {bit} of byte {byte} went undetected");
                 partition.truncate_to(Offset(0), taffrail::partition::TruncateMode::Force).unwrap();
             }

@@ -16,6 +16,8 @@ use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, ReadOpti
 
 #[derive(Clone, Debug)]
 enum Step {
+    // `bytes` is the size of each value, `compression` is an index into the list of codecs, and `time_shift` is added
+    // to the record timestamps, in milliseconds.
     Append { records: u8, bytes: u16, compression: u8, time_shift: i16 },
     AppendAt { offsets_past_end: u8 },
     Read { offset: u16, max_bytes: u16 },
@@ -260,7 +262,8 @@ impl Model {
         assert_eq!(fetched.next_offset().0, actual.last().map_or(from, |(offset, ..)| offset + 1));
     }
 
-    /// Checks `first`, `last`, `get` and `range`. The bits of `sides` choose the end of the range to read next.
+    /// Checks `first`, `last`, `get` and `range`. Each bit of `sides` chooses whether one record is taken from the
+    /// front of the range (0) or from its back (1).
     fn range(&self, start: u16, len: u8, mut sides: u32) {
         let start = self.start + u64::from(start) % (self.end() - self.start + 2);
         let end = start + u64::from(len);
@@ -328,6 +331,7 @@ impl Model {
         }
     }
 
+    /// Advances the model's log start offset to `start`, and drops the batches that are entirely below it.
     fn drop_below(&mut self, start: u64) {
         self.start = self.start.max(start);
         self.log.retain(|batch| batch.end() > self.start);
@@ -377,7 +381,8 @@ impl Model {
             self.drop_below(removed.end_offset.0);
         }
         let stats = self.partition.stats();
-        // The log may exceed its retention size by up to two segments.
+        // The log may exceed its retention size by up to two segments. It may exceed it further if a pin or the high
+        // watermark blocks deletion.
         assert!(stats.bytes <= 6_000 + 3_000 || self.pin.is_some() || self.high_watermark < self.end());
     }
 

@@ -1,7 +1,7 @@
 //! Tests for changes to the log between a reader's snapshot of the segment list and its file read.
 //!
-//! A failed read is retried if the segment list has changed. Otherwise the error is returned. A storage hook makes the
-//! change inside the read, so the tests need no threads.
+//! A failed read is retried if the segment list has changed. Otherwise the error is returned. The tests need no
+//! threads, because a storage hook changes the log in the middle of the read.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -147,7 +147,7 @@ fn read_error_is_returned_if_log_is_unchanged() {
     assert_eq!(values(&partition, 7).unwrap(), ["old"; 3]);
 }
 
-/// An append leaves existing data unchanged, so it cannot explain the error.
+/// An append leaves existing data unchanged, so it cannot have caused the read error. The error is therefore returned.
 #[test]
 fn concurrent_append_does_not_trigger_retry() {
     let (storage, partition) = setup();

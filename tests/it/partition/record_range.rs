@@ -1,4 +1,5 @@
-//! `get`, `first`, `last` and `range`. The model tests cover them under random operations.
+//! Tests `Partition::get`, `first`, `last` and `range`. The tests in `model.rs` also cover these methods, under random
+//! operations.
 
 use std::ops::Bound;
 
@@ -97,14 +98,15 @@ fn offsets_outside_the_log() {
 #[test]
 fn gaps_markers_and_aborted_records_are_skipped() {
     let partition = open(&MemoryStorage::new(1), config());
+    // Each row is a record's key, value and timestamp.
     let rows = [(Some("k"), Some("v"), 1); 2];
     for (producer, result) in [(1, TransactionResult::Aborted), (2, TransactionResult::Committed)] {
-        put_from_producer(&partition, producer, 0, true, &rows);
+        put_from_producer(&partition, producer, 0, /* transactional */ true, &rows);
         append_marker(&partition, producer, result, 1);
     }
     partition.roll().unwrap();
     append_as_follower(&partition, &leader_batch(1000, "v", 0)).unwrap();
-    put_from_producer(&partition, 3, 0, true, &rows);
+    put_from_producer(&partition, 3, 0, /* transactional */ true, &rows);
     assert_eq!(offset(partition.last()), Some(1002), "an open transaction is visible");
     assert_eq!(offsets(partition.range(..partition.last_stable_offset())), [3, 4, 1000]);
     append_marker(&partition, 3, TransactionResult::Aborted, 1);
@@ -142,6 +144,7 @@ fn range_returns_the_records_on_its_side_of_a_corrupt_batch() {
         let storage = MemoryStorage::new(1);
         let partition = thirty_records(&storage);
         let batch_bytes = partition.stats().bytes / 30;
+        // Corrupt the batch at offset 10.
         storage.flip_bit(format!("{DIRECTORY}/{:020}.log", 0), 11 * batch_bytes - 2, 0).unwrap();
         let mut found: Vec<_> =
             if reverse { partition.range(..).rev().collect() } else { partition.range(..).collect() };
@@ -151,7 +154,7 @@ fn range_returns_the_records_on_its_side_of_a_corrupt_batch() {
     }
 }
 
-/// Runs `check` repeatedly while another thread runs `change` for each round.
+/// Runs `check` repeatedly while another thread calls `change` with each round number from 1 to 1,999.
 fn check_during_changes(change: impl Fn(u64) + Send, check: impl Fn()) {
     std::thread::scope(|scope| {
         let writer = scope.spawn(move || (1..2000).for_each(change));

@@ -5,6 +5,8 @@
 //!
 //! `storage.kill()` simulates a process crash, and `storage.crash(seed)` a power loss. Both return the storage as the
 //! next process finds it.
+//!
+//! `storage.snapshot()` returns a copy of the storage as a process crash would leave it. The original stays usable.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -92,8 +94,8 @@ fn truncating_marker_reopens_transaction() {
     }
 }
 
-/// A follower append after an offset gap can roll a segment and then fail. The next record must not be written to that
-/// segment, because its offset is below the segment's base offset.
+/// A follower append after an offset gap can roll a segment and then fail. The next record must not be written to the
+/// new segment, because that record's offset is below the segment's base offset.
 #[test]
 fn append_succeeds_after_failed_append_across_gap() {
     let config = || config().segment_bytes(200);
@@ -244,7 +246,7 @@ fn export_survives_power_loss() {
     }
 }
 
-/// If the high watermark were reset, an unforced truncation could remove records that readers have seen.
+/// If reopening reset the high watermark, an unforced truncation could remove records that readers have seen.
 #[test]
 fn reopen_preserves_manual_high_watermark() {
     let partition =
@@ -292,7 +294,7 @@ fn empty_epoch_survives_clean_shutdown() {
     assert_eq!(try_open(&storage, DIRECTORY, manual_watermark_config()).unwrap().leader_epoch(), LeaderEpoch(5));
 }
 
-/// Recovery would truncate any record beyond the maximum offset.
+/// A record beyond the maximum offset must be rejected, because recovery would truncate it.
 #[test]
 fn append_rejects_offset_overflow() {
     let partition = open(&MemoryStorage::new(1));
@@ -325,8 +327,8 @@ fn reopen_is_invisible_to_readers() {
     });
 }
 
-/// Once the log grows past the offset of a stale producer snapshot, that snapshot could introduce an open transaction
-/// that does not exist.
+/// A producer snapshot beyond the log end offset is stale. If recovery kept it, the snapshot would look valid once the
+/// log grew past its offset, and could introduce an open transaction that does not exist.
 #[test]
 fn recovery_deletes_snapshots_beyond_log_end() {
     let storage = MemoryStorage::new(1);
@@ -423,8 +425,8 @@ fn failed_reopen_reports_its_own_error() {
     partition.reopen().unwrap();
 }
 
-/// An in-flight sync must not advance the high watermark after an unforced truncation has checked it. The truncation
-/// would then remove acknowledged records.
+/// An in-flight sync must not advance the high watermark after an unforced truncation has compared its target with the
+/// high watermark. Otherwise the truncation would remove acknowledged records.
 #[test]
 fn truncation_during_sync_keeps_acknowledged_records() {
     let directory = tempfile::tempdir().unwrap();
@@ -473,7 +475,7 @@ fn truncation_into_gap_below_log_start_survives_crash() {
     }
 }
 
-/// Fails each operation at each of its steps, then checks that later appends are durable.
+/// Injects a fault at each storage operation of several partition calls, then checks that later appends are durable.
 #[test]
 fn appends_after_failed_operation_are_durable() {
     type Operation = fn(&Partition) -> Result<()>;

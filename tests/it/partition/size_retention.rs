@@ -35,10 +35,10 @@ fn size_retention_ignores_unsynced_bytes() {
     let clock = Arc::new(ManualClock::at(Timestamp(1_700_000_000_000)));
     let storage = MemoryStorage::new(1);
     let partition = open(&storage, &clock);
-    (0..12).for_each(|_| append(&partition, true));
+    (0..12).for_each(|_| append(&partition, /* wait */ true));
     // Roll first, so that the unsynced records fit in one segment and no later roll syncs them.
     partition.roll().unwrap();
-    (0..2).for_each(|_| append(&partition, false));
+    (0..2).for_each(|_| append(&partition, /* wait */ false));
     let removed = partition.maintain(clock.now()).unwrap().deleted_segments;
     assert!(!removed.is_empty(), "the log should have exceeded the retention size");
     for seed in 0..20 {

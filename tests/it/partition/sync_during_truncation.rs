@@ -24,8 +24,8 @@ fn append(partition: &Partition) {
     drop(partition.append(&mut batch).unwrap());
 }
 
-/// Opens a partition with a sync hook. While `REMAINING_TRUNCATIONS` is non-zero, the hook appends two records and
-/// truncates one from another thread.
+/// Opens a partition with a hook that runs before each sync. While `REMAINING_TRUNCATIONS` is non-zero, the hook has
+/// another thread append two records and truncate the second of them.
 fn open_with_racing_truncations(durability: Durability) -> (Partition, MemoryStorage) {
     let slot: Arc<Mutex<Option<Partition>>> = Arc::default();
     let memory = MemoryStorage::new(1);

@@ -78,7 +78,7 @@ fn truncation_into_committed_gap_requires_force() {
     assert_eq!(offsets(&partition).unwrap(), [0, 1, 2, 3, 19]);
 }
 
-/// Retained records must become visible even if no caller waits for them.
+/// The records below the truncation point must become visible even if no caller waits for them to be synced.
 #[test]
 fn truncation_syncs_retained_records() {
     let storage = MemoryStorage::new(1);
@@ -97,8 +97,8 @@ fn truncation_syncs_retained_records() {
     );
 }
 
-/// The retained records span several unsynced segments, and the partition switches from `Durability::Os` to the default
-/// durability, which syncs.
+/// The records below the truncation point span several unsynced segments. Before the last truncation, the partition
+/// switches from `Durability::Os` to the default durability, which syncs.
 #[test]
 fn retained_records_become_durable_across_segments() {
     for seed in 0..20 {

@@ -1,4 +1,4 @@
-//! The value that an application stores with a partition.
+//! Tests user metadata: a small value that an application can store with a standalone partition.
 
 use taffrail::partition::TruncateMode;
 use taffrail::storage::{Fault, MemoryStorage};
@@ -66,7 +66,8 @@ fn replacement_survives_a_crash_at_every_operation() {
                 break;
             }
 
-            // A value that is read after a failed write must not be lost later.
+            // After a failed write, either the old or the new value is visible. Whichever it is must survive a power
+            // loss.
             let (storage, partition, at) = start();
             storage.fail_at(at, Fault::Io);
             drop(partition.set_user_metadata(b"new"));

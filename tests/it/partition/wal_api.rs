@@ -3,6 +3,8 @@
 //!
 //! `storage.kill()` simulates a process crash, and `storage.crash(seed)` a power loss. Both return the storage as the
 //! next process finds it.
+//!
+//! `storage.snapshot()` returns a copy of the storage as a process crash would leave it. The original stays usable.
 
 use std::fs;
 use std::sync::Arc;
@@ -246,7 +248,8 @@ fn custom_predicate_deletes_segments() {
     assert_eq!(partition.log_start_offset(), removed.last().unwrap().end_offset);
 }
 
-/// Uses five segments of equal size with one record each.
+/// Uses five segments of equal size with one record each. Each case has the retention size, in units of half a segment,
+/// and the expected log start offset.
 #[test]
 fn retention_deletes_segments_above_the_size_limit() {
     for (half_segments, expected_start) in [(5, 2), (0, 5), (10, 0)] {
@@ -312,7 +315,8 @@ fn read_finds_segment_for_offset() {
     let path = directory.path().join("orders-2");
     let partition =
         Partition::open(&path, PartitionConfig::new().high_watermark_mode(HighWatermarkMode::Manual)).unwrap();
-    // Follower appends allow offset gaps, so two batches are enough to span each segment.
+    // Follower appends allow offset gaps, so each segment needs only two batches: one at its first offset and one at
+    // its last.
     for (base, next) in [(0, 1_000_000), (1_000_000, 2_000_000), (2_000_000, 3_000_000), (3_000_000, 3_000_010)] {
         let mut builder = batch(1, 10, 1);
         builder.base_offset(Offset(base));

@@ -197,7 +197,7 @@ fn keyless_records_are_sticky_and_evenly_spread(mode: Mode) {
     assert!(fixture.record_counts().iter().all(|count| (250..800).contains(count)), "{:?}", fixture.record_counts());
 }
 
-/// Some of the records are larger than a batch.
+/// Every tenth record is larger than `batch_size`, so this also covers oversized records.
 fn records_are_stored_once_and_in_order_with_any_acks(mode: Mode) {
     for (acks, idempotent) in
         [Acks::All, Acks::Leader, Acks::None].into_iter().flat_map(|acks| [(acks, true), (acks, false)])

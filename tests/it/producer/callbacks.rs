@@ -35,6 +35,7 @@ fn standalone_and_in_cluster(test: fn(Log)) {
     test(open(in_memory(&storage).cluster(id, cluster, InProcessNetwork::new().join(id))));
 }
 
+/// Returns a delivery callback that sends the record's offset, or the error, to `results`.
 fn report_to(results: &Sender<Result<Offset>>) -> impl FnOnce(Result<RecordMetadata>) + use<> {
     let results = results.clone();
     move |result| results.send(result.map(|metadata| metadata.offset)).unwrap()

@@ -35,7 +35,8 @@ impl Fixture {
         self.builder().linger(HOUR).open().unwrap()
     }
 
-    /// Asserts that a batch failed on a full disk. In a cluster, it is first retried until the delivery timeout.
+    /// Asserts that a batch failed on a full disk. In a cluster, the batch is retried until the delivery timeout, so
+    /// the I/O error is wrapped in `DeliveryTimedOut`.
     #[track_caller]
     pub(super) fn assert_disk_full(&self, error: &Error) {
         let cause = match error {

@@ -22,8 +22,10 @@ use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, ReadOpti
 
 use crate::support::seeds;
 
+/// The number of random steps per seed.
 const STEPS: u64 = 120;
-/// Producer 0 is plain, 1 and 2 are idempotent, and 3 and 4 are transactional.
+/// The number of producers. Producer 0 is plain (it has no producer id), 1 and 2 are idempotent, and 3 and 4 are
+/// transactional.
 const PRODUCERS: u64 = 5;
 
 /// A `SplitMix64` random number generator.
@@ -85,8 +87,8 @@ struct ProducerState {
     epoch: i16,
     coordinator_epoch: i32,
     /// The last five batches, each as (first sequence, last sequence, base offset, `must_detect`). `must_detect` is set
-    /// if the partition must recognize a retry of the batch as a duplicate. That applies to the last batch and to those
-    /// appended since the partition was loaded.
+    /// if the partition must recognize a retry of the batch as a duplicate. It is set for the producer's last batch,
+    /// and for the batches appended since the partition last rebuilt its producer state from disk.
     recent_batches: Vec<(i32, i32, u64, bool)>,
     in_transaction: bool,
 }
@@ -99,8 +101,8 @@ type Transaction = (u64, u64, Option<(u64, bool)>);
 #[derive(Debug, PartialEq, Eq)]
 enum Expected {
     New,
-    /// The batch is already in the log at `base`. Unless `must_detect` is set, a reload may have dropped it from the
-    /// producer state.
+    /// The batch is already in the log at `base`. If `must_detect` is not set, the partition may have forgotten the
+    /// batch when it rebuilt its producer state, and may reject it as out of order instead.
     Duplicate {
         base: u64,
         must_detect: bool,
@@ -411,7 +413,8 @@ impl Model {
         }
     }
 
-    /// Truncates the model to the prefix that the partition has after a reload.
+    /// Updates the model after the partition has rebuilt its producer state, as it does after an open or a truncation.
+    /// Drops the entries that the partition no longer has.
     fn on_reload(&mut self) {
         let end = self.partition.log_end_offset().0;
         assert!(self.log.iter().any(|entry| entry.end() == end) || end == 0, "log end offset {end} is inside a batch");
@@ -457,7 +460,7 @@ impl Model {
                 let storage = self.storage.crash(self.rng.below(1 << 40));
                 self.recover(storage, durable_offset);
             }
-            6 | 7 => self.append_with_fault(false),
+            6 | 7 => self.append_with_fault(/* loses_power */ false),
             8 => self.append_with_fault(self.durability == Durability::Sync),
             9 | 10 => {
                 self.clock.advance(Duration::from_millis(self.rng.below(3_000)));

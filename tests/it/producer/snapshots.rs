@@ -127,7 +127,8 @@ fn corrupt_snapshots_fall_back_to_log_replay() {
     }
 }
 
-/// The snapshot describes batches that were lost in a crash. New batches then reuse their offsets.
+/// The snapshot at offset 6 describes batches that were lost in a crash. New batches at those offsets must not be
+/// mistaken for duplicates.
 #[test]
 fn snapshot_beyond_log_end_is_ignored() {
     let storage = MemoryStorage::new(1);
@@ -193,6 +194,7 @@ fn producer_state_survives_segment_deletion() {
     assert_sequences_known(&open(&storage.kill()));
 }
 
+/// Like `assert_producer_state`, but does not check the offsets of the duplicates, and tests a gap for both producers.
 fn assert_sequences_known(partition: &Partition) {
     for producer_id in [7, 8] {
         assert!(send(partition, producer_id, 19).unwrap().1);

@@ -2,6 +2,8 @@
 //!
 //! `append(fixture, topic, partition, count)` writes one batch of `count` records. `poll_once` returns the topic,
 //! partition and record offsets of one poll.
+//!
+//! `fixture.drain(reader)` polls until no records are left, and returns the partition name and offset of each record.
 
 use taffrail::consumer::{OffsetResetPolicy, PartitionSelector};
 use taffrail::types::IsolationLevel;

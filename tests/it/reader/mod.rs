@@ -58,7 +58,7 @@ fn assert_owned_records_match(records: &ConsumerRecords) {
     }
 }
 
-/// Returns the offsets in `drained` that belong to one partition.
+/// Returns the offsets in `drained` that belong to `partition`, which is a name such as `t-0`.
 fn offsets(drained: &[ConsumedRecord], partition: &str) -> Vec<u64> {
     drained.iter().filter(|(name, _)| name == partition).map(|(_, offset)| *offset).collect()
 }

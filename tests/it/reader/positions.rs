@@ -2,6 +2,8 @@
 //!
 //! `append(fixture, topic, partition, count)` writes one batch of `count` records. `poll_once` returns the topic,
 //! partition and record offsets of one poll.
+//!
+//! `fixture.drain(reader)` polls until no records are left, and returns the partition name and offset of each record.
 
 use taffrail::consumer::{PartitionSelector, Position, StartOffset};
 use taffrail::types::{IsolationLevel, LeaderEpoch};
@@ -65,7 +67,8 @@ fn latest_reads_only_new_records(mode: Mode) {
     assert_eq!(offsets(&fixture.drain(&mut reader), "t-0"), [22]);
 }
 
-/// The timestamp search stops at an open transaction, whose records must not be skipped.
+/// With `ReadCommitted`, the timestamp search stops at an open transaction and finds no match. The reader must then
+/// start at that transaction. Starting at the log end offset would skip the transaction's records.
 fn unmatched_timestamp_does_not_skip_open_transaction(mode: Mode) {
     let fixture = fixture_with_20_records(mode);
     let mut producer = fixture.log.transactional_producer("p").open().unwrap();
@@ -102,7 +105,7 @@ fn earliest_is_resolved_by_first_fetch(mode: Mode) {
     create_topic(&fixture, "empty", 1);
     let mut reader = fixture.log.reader().topics(["empty"]).open().unwrap();
     assert_eq!(poll_once(&fixture, &mut reader).unwrap(), None);
-    // This keeps a remote reader from prefetching the records.
+    // Pause the reader, because a remote reader would otherwise prefetch the first record before it is deleted.
     reader.pause("empty").unwrap();
     fixture.drain(&mut reader);
     append(&fixture, "empty", 0, 1);

@@ -2,6 +2,8 @@
 //!
 //! `append(fixture, topic, partition, count)` writes one batch of `count` records. `poll_once` returns the topic,
 //! partition and record offsets of one poll.
+//!
+//! `fixture.drain(reader)` polls until no records are left, and returns the partition name and offset of each record.
 
 use taffrail::consumer::{PartitionSelector, StartOffset};
 use taffrail::{Error, Offset, Reader};
@@ -104,8 +106,8 @@ fn recreated_topic_is_read_from_beginning(mode: Mode) {
     }
 }
 
-/// The reader reports the deletion, then unassigns the partitions that the new topic lacks. The others remain readable
-/// and seekable.
+/// The reader reports the deletion, then unassigns the partitions that the new topic lacks. The remaining partitions
+/// can still be read, and seeking in them still works.
 fn recreated_smaller_topic_drops_surplus_partitions(mode: Mode) {
     let fixture = ClientFixture::new(mode);
     create_topic(&fixture, "t", 3);

@@ -54,6 +54,7 @@ fn assert_decodes(codec_id: u8, payload: &[u8], value: &[u8]) {
     assert_eq!(values, [Some(value)]);
 }
 
+/// Asserts that decompression fails with a reason that contains `expected_reason`.
 fn assert_rejected(codec_id: u8, payload: &[u8], expected_reason: &str) {
     match parse(codec_id, payload) {
         Err(Error::InvalidBatch { reason: Corruption::Compression { reason, .. }, .. }) => {

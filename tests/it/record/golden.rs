@@ -1,7 +1,8 @@
 //! Decodes and re-encodes golden batches that were generated or verified with Kafka's own classes.
 //!
 //! These test vectors are named A to M in `tests/data/batches.json`, which records whether Kafka's Java client produces
-//! identical bytes. Encoding K (log append time), L and M (compacted) needs internal APIs, so unit tests cover that.
+//! identical bytes. Vectors K (log append time), L and M (compacted) are only decoded here. Encoding them needs
+//! internal APIs, so unit tests cover that.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,7 @@ use taffrail::record::{
 use taffrail::types::{Compression, LeaderEpoch, ProducerEpoch, ProducerId, Sequence};
 use taffrail::{BatchBuilder, Offset, Record, Timestamp};
 
-/// The time that the timestamps in the golden batches count from.
+/// The base time of the golden batches, in milliseconds since the Unix epoch.
 const T0: i64 = 1_700_000_000_000;
 const MAX_DECOMPRESSED_BYTES: usize = 1 << 20;
 
@@ -280,7 +281,8 @@ fn vector_j_has_transactional_data() {
     assert!(reencodes_identically(&mut builder, &vector));
 }
 
-/// Pushes the vector's records into a preconfigured builder, and returns `true` if it produces the same bytes.
+/// Pushes the vector's records into a preconfigured builder. Returns `true` if the builder produces the vector's bytes
+/// and the Java client does too.
 fn reencodes_identically(builder: &mut BatchBuilder, vector: &TestVector) -> bool {
     for record in read_records(single_batch(&parse(&vector.bytes))) {
         let (key, value) = (record.key.unwrap(), record.value.unwrap());

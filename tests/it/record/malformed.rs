@@ -117,6 +117,7 @@ fn rejects_zeroed_header() {
 #[test]
 fn validates_each_header_field() {
     let valid = builder(Compression::None).encode().unwrap().to_vec();
+    // Parses the header after overwriting the field at byte `position`.
     let parse_patched = |position: usize, bytes: &[u8]| {
         let mut changed = valid.clone();
         changed[position..position + bytes.len()].copy_from_slice(bytes);

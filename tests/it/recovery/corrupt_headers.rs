@@ -1,8 +1,8 @@
 //! Tests that reads do not trust an unverified batch header.
 //!
 //! A flipped bit in `lastOffsetDelta` can make a batch appear to extend past the high watermark. Treating that as "no
-//! data yet" would make readers spin forever. Corruption must produce an error with the offset to resume from, while a
-//! high watermark inside a valid batch must make the reader wait.
+//! data yet" would make readers spin forever. A corrupt batch must instead produce an error with the offset to resume
+//! from. In contrast, if the high watermark really is inside a valid batch, the reader must wait.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};

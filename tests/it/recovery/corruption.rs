@@ -2,6 +2,8 @@
 //!
 //! An `Oracle` tracks which records were appended, acknowledged and read, and checks a recovered partition against
 //! them.
+//!
+//! `storage.snapshot()` returns a copy of the storage as a process crash would leave it. The original stays usable.
 
 use std::sync::Arc;
 
@@ -32,7 +34,8 @@ fn open(storage: &MemoryStorage) -> Result<Partition> {
         .open()
 }
 
-/// Writes 40 batches across several segments, then closes the partition or simulates a process crash.
+/// Writes 40 batches across several segments. Then closes the partition if `close` is set, or else simulates a process
+/// crash.
 fn setup(close: bool) -> (MemoryStorage, Oracle) {
     let storage = MemoryStorage::new(1);
     let mut oracle = Oracle::default();
@@ -99,7 +102,7 @@ fn read_skipping_corruption(partition: &Partition) -> (Vec<u64>, Vec<std::ops::R
 /// Flips bits in every byte of a batch in the middle of the segment.
 #[test]
 fn bit_flip_in_sealed_segment_affects_only_its_batch() {
-    let (storage, _) = setup(true);
+    let (storage, _) = setup(/* close */ true);
     let segments = layout(&storage);
     let (path, batches) = &segments[1];
     let index = batches.len() / 2;
@@ -126,10 +129,10 @@ fn bit_flip_in_sealed_segment_affects_only_its_batch() {
     }
 }
 
-/// Recovery after an unclean shutdown verifies the segment, but does not modify it.
+/// Recovery after an unclean shutdown verifies the corrupt sealed segment, but does not modify it.
 #[test]
 fn recovery_reports_corruption_in_sealed_segments() {
-    let (storage, _) = setup(false);
+    let (storage, _) = setup(/* close */ false);
     let segments = layout(&storage);
     let (path, batches) = &segments[1];
     let (position, header) = batches[batches.len() / 2];
@@ -152,7 +155,7 @@ fn recovery_reports_corruption_in_sealed_segments() {
 /// The truncated tail contains valid batches, so recovery saves it to a separate file.
 #[test]
 fn tail_from_an_invalid_unsynced_batch_is_truncated_and_saved() {
-    let (storage, oracle) = setup(false);
+    let (storage, oracle) = setup(/* close */ false);
     let segments = layout(&storage);
     let (path, batches) = segments.last().unwrap();
     let (position, header) = batches[batches.len() / 2];
@@ -176,10 +179,10 @@ fn tail_from_an_invalid_unsynced_batch_is_truncated_and_saved() {
     }
 }
 
-/// Tears the last batch at every byte.
+/// Cuts the last batch off at each of its bytes in turn. The file then either ends or continues with filler bytes.
 #[test]
 fn torn_tail_is_truncated() {
-    let (storage, oracle) = setup(false);
+    let (storage, oracle) = setup(/* close */ false);
     let segments = layout(&storage);
     let (path, batches) = segments.last().unwrap();
     let (position, header) = *batches.last().unwrap();
@@ -216,7 +219,7 @@ fn torn_tail_is_truncated() {
 
 #[test]
 fn corrupt_indexes_are_rebuilt() {
-    let (storage, _) = setup(true);
+    let (storage, _) = setup(/* close */ true);
     let expected = read_content(&open(&storage.snapshot()).unwrap());
     let segments = layout(&storage);
     let index_path = |index: usize, suffix: &str| segments[index].0.replace(".log", suffix);
@@ -262,7 +265,7 @@ fn corrupt_indexes_are_rebuilt() {
 
 #[test]
 fn missing_segment_is_reported() {
-    let (storage, _) = setup(true);
+    let (storage, _) = setup(/* close */ true);
     let segments = layout(&storage);
     let missing = storage.snapshot();
     let partition = {
@@ -303,10 +306,10 @@ fn corrupt_checkpoints_lose_no_records() {
     }
 }
 
-/// Batches that contradict the checkpoint are neither served nor silently truncated.
+/// Batches whose leader epoch contradicts `leader-epoch-checkpoint` are neither served nor silently truncated.
 #[test]
 fn mismatched_epoch_checkpoint_is_reported() {
-    let (storage, _) = setup(true);
+    let (storage, _) = setup(/* close */ true);
     storage.set_contents(format!("{DIRECTORY}/leader-epoch-checkpoint"), b"0\n1\n9 0\n").unwrap();
     let partition = open(&storage).unwrap();
     let error = partition.try_read(Offset(0), options()).unwrap_err();

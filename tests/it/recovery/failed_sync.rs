@@ -1,8 +1,8 @@
 //! Tests that a failed sync is recorded for the next process.
 //!
-//! After a failed sync, a later sync does not cover the earlier writes. With `Durability::Os`, recovery does not
-//! normally rewrite the data that it finds. Without the `sync-failed.taffrail` file, the next sync or clean shutdown
-//! would therefore wrongly report that data as synced.
+//! After a failed sync, a later sync does not cover the earlier writes, so that data must be written again. With
+//! `Durability::Os`, recovery does so only if it finds the file `sync-failed.taffrail`, which records the failure.
+//! Without that file, the next sync or clean shutdown would wrongly report the data as synced.
 //!
 //! `storage.kill()` simulates a process crash, and `storage.crash(seed)` a power loss. Both return the storage as the
 //! next process finds it.
@@ -96,8 +96,8 @@ fn failed_recovery_keeps_sync_failed_file() {
     assert!(storage.contents(SYNC_FAILED_FILE).is_some());
 }
 
-/// In a cluster, a leftover `sync-failed.taffrail` makes an intact replica report at its next start that it may have
-/// lost records.
+/// A failed open can leave `sync-failed.taffrail` behind, and the retry must remove it. Otherwise, in a cluster, an
+/// intact replica would report at its next start that it may have lost records.
 #[test]
 fn retried_open_of_new_or_cleanly_closed_partition_removes_sync_failed_file() {
     for is_new in [true, false] {

@@ -7,7 +7,8 @@ fn open(storage: &MemoryStorage) -> taffrail::Result<Log> {
     Log::builder("data").storage(storage.shared()).background_threads(false).seed(1).open()
 }
 
-/// Guards against a command that never completes because the metadata log failed while the node was becoming leader.
+/// Guards against a call such as `create_topic` that hangs because the metadata log failed while the node was becoming
+/// that log's leader.
 #[test]
 fn open_and_create_topic_complete_on_failing_disk() {
     let reference = MemoryStorage::new(1);

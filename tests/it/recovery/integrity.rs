@@ -4,6 +4,8 @@
 //! next process finds it.
 //!
 //! A `Damage` deletes a file, empties it, cuts it in half, or flips a bit at a byte position.
+//!
+//! `storage.snapshot()` returns a copy of the storage as a process crash would leave it. The original stays usable.
 
 use std::ops::Range;
 
@@ -45,8 +47,8 @@ fn reported_corrupt_offsets(partition: &Partition) -> Vec<u64> {
     partition.recovery().corrupt_ranges.iter().flat_map(|range| range.offsets.start.0..range.offsets.end.0).collect()
 }
 
-/// Asserts that each open reports the offsets in `lost` and takes `t-0` offline. Then acknowledges the loss, and
-/// asserts that all other records are readable.
+/// Opens the log twice, and asserts each time that the offsets in `lost` are reported and `t-0` is offline. Then calls
+/// `acknowledge_corruption`, and asserts that all other records are readable.
 #[track_caller]
 fn assert_offline_until_acknowledged(storage: &MemoryStorage, lost: Range<u64>) {
     for should_acknowledge in [false, true] {
@@ -196,6 +198,7 @@ fn crash_during_compaction_truncation_or_retention_causes_no_false_report() {
     }
 }
 
+/// An imported segment is one that taffrail did not write, such as a segment copied from a Kafka broker.
 #[test]
 fn imported_segment_with_overflowing_offsets_is_split_even_across_a_crash() {
     // A segment's index covers only 2^31 offsets, so these batches need three segments.

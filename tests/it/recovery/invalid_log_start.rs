@@ -1,7 +1,8 @@
 //! Tests recovery when the checkpointed log start offset is beyond the log end offset.
 //!
-//! In a checkpoint without a checksum, one corrupt digit could delete every record. Recovery quarantines the segments
-//! instead, by adding `.kept` to their names.
+//! Applying such an offset would delete every record. In a checkpoint without a checksum, one corrupt digit is enough
+//! to cause this. Recovery therefore quarantines the segments instead of deleting them, by adding `.kept` to their
+//! names.
 
 use taffrail::storage::MemoryStorage;
 use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, ReadOptions, Record};

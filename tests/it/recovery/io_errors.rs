@@ -51,6 +51,7 @@ impl Workload {
         panic!("a one-shot fault caused four failures");
     }
 
+    /// Counts a failed call, reopens the partition if it is poisoned, and checks it against the oracle.
     fn recover(&mut self, partition: &Partition, error: &Error) {
         self.failures += 1;
         match error.kind() {
@@ -114,8 +115,8 @@ impl Workload {
                     .truncate_to(target.min(partition.log_end_offset()), TruncateMode::UncommittedOnly)
                     .map(drop)
                     .or_else(|error| match error {
-                        // A reopen has made the last batch durable in the meantime, which moved the high watermark past
-                        // it.
+                        // This error is acceptable: a reopen has made the last batch durable in the meantime, which
+                        // moved the high watermark past that batch.
                         Error::BelowHighWatermark { .. } => Ok(()),
                         other => Err(other),
                     })

@@ -1,6 +1,14 @@
-//! The journal, which makes the appends to many partitions durable with one fsync.
+//! Tests the journal, which makes the appends to many partitions durable with one fsync.
+//!
+//! A journal *commit* copies each partition's unsynced bytes (its *tail*) into an *entry* in one of two journal files,
+//! and syncs only that file. After a crash, the *replay* writes the entries back into the segments. Entries are
+//! replayed only while their partition's *marker* file exists. That file is unrelated to transaction markers.
+//!
+//! In these tests, a *round* appends one record to each partition and then syncs all partitions.
 //!
 //! `TAFFRAIL_CRASH_SEEDS` sets the number of seeds per crash point.
+//!
+//! `storage.crash(seed)` simulates a power loss and returns the storage as the next process finds it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -21,8 +29,9 @@ use crate::support::env_count;
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
 
 const PARTITIONS: u32 = 4;
+/// The first of the journal's two files.
 const FIRST_FILE: &str = "data/journal-0.taffrail";
-/// Each of the two files holds about three rounds.
+/// The journal's size limit. Each of its two files then holds about three rounds.
 const JOURNAL_BYTES: u64 = 3_000;
 
 fn builder(storage: &MemoryStorage) -> LogBuilder {
@@ -78,7 +87,8 @@ impl Model {
         self.rounds += 1;
         let mut appended = Vec::new();
         for (index, allowed) in (0..).zip(&mut self.allowed) {
-            // The sizes vary, so that a stale entry does not line up with the batches that replaced it.
+            // The values grow with each round, so that a stale journal entry does not line up with the batches that
+            // replaced its data.
             let (partition, value) = (log.partition("t", index)?, format!("{index}:{0:>1$}", self.rounds, self.rounds));
             let offset = partition.log_end_offset();
             allowed.insert(offset, value.clone());
@@ -169,11 +179,12 @@ impl Model {
     }
 }
 
+/// Returns the number of journal files and marker files.
 fn journal_files(storage: &MemoryStorage) -> usize {
     storage.paths().iter().filter(|path| path.to_string_lossy().contains("/journal")).count()
 }
 
-/// Returns a log after `rounds` rounds.
+/// Opens a log, creates the topic `t` and runs `rounds` rounds.
 fn start(builder: LogBuilder, rounds: usize) -> (Log, Model) {
     let (log, mut model) = (builder.open().unwrap(), Model::default());
     log.create_topic("t", config()).unwrap();
@@ -206,7 +217,7 @@ fn synced_paths(storage: &MemoryStorage) -> Vec<String> {
     syncs.map(|operation| operation.path.display().to_string()).collect()
 }
 
-/// Uses the journal around each operation that removes or rewrites records.
+/// Runs each operation that removes or rewrites records, with rounds in between so that the journal is in use.
 fn run_workload(log: Log, model: &mut Model) -> Result<()> {
     model.rounds(&log, 7)?;
     model.truncate(&log, 1, Offset(5))?;
@@ -224,7 +235,8 @@ fn run_workload(log: Log, model: &mut Model) -> Result<()> {
     log.close()
 }
 
-/// Runs the workload once for each of its operations that changes a file. `inject` receives the operation's number.
+/// Runs the workload once for each of its storage operations that changes a file. Before each run, `inject` schedules a
+/// fault at that operation's number. After the run, `check` receives the storage, the model and the same number.
 fn at_every_operation(inject: impl Fn(&MemoryStorage, u64), check: impl Fn(&MemoryStorage, &Model, u64)) {
     let storage = MemoryStorage::new(1);
     let (log, mut model) = start(builder(&storage), 0);
@@ -258,7 +270,8 @@ fn io_error_at_every_operation_keeps_exactly_the_acknowledged_records() {
     at_every_operation(
         |storage, number| {
             storage.fail_at(number, Fault::Io);
-            // Keep the log from closing cleanly, which would hide what the error has left unsynced.
+            // Kill the process soon after the error. A clean close would sync everything, and so hide any data that the
+            // error left unsynced.
             storage.kill_at(number + 40);
         },
         |storage, model, number| model.check(&storage.crash(number), &format!("operation {number}")),
@@ -445,6 +458,7 @@ fn commit_does_not_acknowledge_records_that_replaced_truncated_ones() {
 #[test]
 fn records_lost_with_a_damaged_journal_are_reported() {
     let (storage, model) = only_in_journal();
+    // Each case has the damage and the number of partitions that must report a problem.
     for (damage, expected) in [(Damage::Flip(0), 0), (Damage::Flip(60), 1), (Damage::Halve, 4), (Damage::Delete, 4)] {
         let storage = storage.snapshot();
         damage.apply(&storage, FIRST_FILE);
@@ -461,6 +475,7 @@ fn records_lost_with_a_damaged_journal_are_reported() {
 fn journal_of_a_newer_version_is_kept_and_reported() {
     let (storage, _) = only_in_journal();
     let mut bytes = storage.contents(FIRST_FILE).unwrap().to_vec();
+    // Set the format version (bytes 8..10) to 2, with a matching checksum (bytes 4..8).
     bytes[4..10].copy_from_slice(&[&crc32fast::hash(&[0, 2]).to_be_bytes()[..], &[0, 2]].concat());
     storage.set_contents(FIRST_FILE, &bytes).unwrap();
     let result = builder(&storage).open();

@@ -1,5 +1,8 @@
 //! Corrupts each byte of the metadata log and its snapshot (`catalogue.taffrail`) in turn. The `Log` must either open
 //! with the same topics or report the location of the corruption. It must never lose a topic silently.
+//!
+//! A topic is *imported* if the log finds its partition directories but no metadata for it. The topic then keeps its
+//! records, but loses its configuration.
 
 use std::collections::BTreeMap;
 
@@ -29,8 +32,8 @@ fn describe_topics(log: &Log) -> Topics {
     log.list_topics().into_iter().map(describe).collect()
 }
 
-/// Creates a log with a few topics. Its last metadata record creates the topic `drafts`. More than 1,000
-/// `config_changes` make the log write a metadata snapshot.
+/// Creates a log with a few topics, and reconfigures one of them `config_changes` times. More than 1,000 changes make
+/// the log write a metadata snapshot. The last metadata record creates the topic `drafts`.
 fn populated_log(config_changes: u64) -> (MemoryStorage, Log) {
     let storage = MemoryStorage::new(1);
     let log = open(&storage).unwrap();
@@ -146,8 +149,8 @@ fn snapshot_corruption_loses_no_topic() {
     assert_locates_corruption(&error, &path, 0);
 }
 
-/// After a kill, corruption in the last record is indistinguishable from a torn, unacknowledged write. The record is
-/// dropped, and its topic is imported from its directories without its configuration. Earlier corruption must be
+/// After a process crash, corruption in the last metadata record is indistinguishable from a torn, unacknowledged
+/// write. The record is dropped, so the topic that it created is imported. Corruption in an earlier record must be
 /// harmless or reported.
 #[test]
 fn corruption_after_kill_loses_only_last_record() {
@@ -175,8 +178,8 @@ fn corruption_after_kill_loses_only_last_record() {
     assert!(torn > 0 && torn < 400, "{torn} byte positions were treated as a torn write");
 }
 
-/// If the open succeeded, new metadata entries would reuse indexes that the snapshot covers. Every later open would
-/// skip those entries.
+/// If the open succeeded, new metadata entries would reuse Raft log indexes that the snapshot covers. Every later open
+/// would skip those entries.
 #[test]
 fn snapshot_with_missing_or_truncated_log_is_rejected() {
     let (storage, log) = populated_log(1_010);

@@ -106,8 +106,8 @@ fn new_segment_directory_entry_is_synced_after_recovery() {
     }
 }
 
-/// A failed append can leave an empty segment after an offset gap. If maintenance advanced the synced offset to that
-/// segment, later syncs would skip the records appended below it.
+/// A failed append can leave an empty segment whose base offset is beyond the log end offset. If maintenance advanced
+/// the synced offset to that base offset, later syncs would skip the records appended below it.
 #[test]
 fn synced_offset_never_exceeds_log_end_offset() {
     for seed in 0..40 {

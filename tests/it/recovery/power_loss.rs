@@ -64,32 +64,32 @@ fn run_workload(storage: &MemoryStorage, durability: Durability, oracle: &mut Or
     let partition = open(storage, durability)?;
     let mut recovery_point = 0;
     for round in 0..3_u64 {
-        append(&partition, oracle, 1, 40, true)?;
-        append(&partition, oracle, 3, 60, false)?;
-        append(&partition, oracle, 2, 90, true)?;
-        append(&partition, oracle, 1, 200, false)?;
+        append(&partition, oracle, 1, 40, /* wait */ true)?;
+        append(&partition, oracle, 3, 60, /* wait */ false)?;
+        append(&partition, oracle, 2, 90, /* wait */ true)?;
+        append(&partition, oracle, 1, 200, /* wait */ false)?;
         if round == 1 {
             partition.roll()?;
-            append(&partition, oracle, 1, 30, false)?;
+            append(&partition, oracle, 1, 30, /* wait */ false)?;
         }
         // Truncate the unacknowledged records, which span up to two segments.
-        append(&partition, oracle, 1, 350, false)?;
+        append(&partition, oracle, 1, 350, /* wait */ false)?;
         let target = partition.high_watermark();
         if durability == Durability::Sync {
             oracle.record_truncation(partition.truncate_to(target, TruncateMode::UncommittedOnly)?);
         }
-        append(&partition, oracle, 2, 70, true)?;
+        append(&partition, oracle, 2, 70, /* wait */ true)?;
         if round == 2 {
-            // Force a truncation across several segments to below the checkpointed recovery point, so that unsynced
-            // appends land below it. Truncation removes whole batches of up to three records, so up to two records
-            // before the target may be removed too.
+            // Force a truncation that spans several segments and ends below the checkpointed recovery point. The
+            // unsynced appends that follow then get offsets below that old recovery point. Truncation removes whole
+            // batches of up to three records, so up to two records before the target may be removed too.
             let target = recovery_point - 2;
             oracle.forget_from(target - 2);
             oracle.record_truncation(partition.truncate_as_follower(taffrail::Offset(target), TruncateMode::Force)?);
             for bytes in [60, 150, 90, 60] {
-                append(&partition, oracle, 1, bytes, false)?;
+                append(&partition, oracle, 1, bytes, /* wait */ false)?;
             }
-            append(&partition, oracle, 1, 60, true)?;
+            append(&partition, oracle, 1, 60, /* wait */ true)?;
         }
         clock.advance(Duration::from_secs(2));
         oracle.max_log_start = partition.log_end_offset().0;
@@ -102,7 +102,7 @@ fn run_workload(storage: &MemoryStorage, durability: Durability, oracle: &mut Or
     }
     let log_start = partition.advance_log_start_offset(taffrail::Offset(partition.log_start_offset().0 + 1))?;
     oracle.min_log_start = log_start.0;
-    append(&partition, oracle, 1, 50, true)?;
+    append(&partition, oracle, 1, 50, /* wait */ true)?;
     partition.close()
 }
 
@@ -111,7 +111,8 @@ fn check(survivor: &MemoryStorage, durability: Durability, oracle: &Oracle, cont
     let partition = open(survivor, durability).unwrap_or_else(|error| panic!("{context}: reopen failed: {error}"));
     let recovered_log = oracle.check(&partition);
     let mut oracle = oracle.clone();
-    append(&partition, &mut oracle, 2, 40, true).unwrap_or_else(|error| panic!("{context}: append failed: {error}"));
+    append(&partition, &mut oracle, 2, 40, /* wait */ true)
+        .unwrap_or_else(|error| panic!("{context}: append failed: {error}"));
     oracle.check(&partition);
     recovered_log
 }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use taffrail::storage::{FileStorage, ReadMode};
 use taffrail::{BatchBuilder, ErrorKind, Offset, Partition, PartitionConfig, ReadOptions, Record};
 
+/// 8 TiB, far more than can be allocated.
 const SPARSE_FILE_BYTES: u64 = 1 << 43;
 
 fn open(path: &Path, read_mode: ReadMode) -> taffrail::Result<Partition> {

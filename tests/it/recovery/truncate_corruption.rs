@@ -1,6 +1,7 @@
 //! Tests that a partition can be truncated at a corrupt batch.
 //!
-//! A replica repairs itself this way before it refetches the data, so the corruption must not make the truncation fail.
+//! A replica repairs itself by truncating at the corrupt batch and fetching the data again, so the corruption must not
+//! make the truncation fail.
 
 use std::path::PathBuf;
 
@@ -58,6 +59,8 @@ fn truncation_at_corruption_keeps_preceding_batches() {
     drop(partition);
     // Corrupt the payload, length, last offset delta (twice), base offset and checksum.
     for (byte, bit) in [(80, 1), (11, 2), (26, 0), (26, 4), (7, 1), (17, 3)] {
+        // Each case has the index of the corrupt batch in its segment, and the truncation target relative to the
+        // segment's base offset.
         for (batch_index, relative_offset) in [(1, 2), (1, 3), (0, 0), (0, 1)] {
             for reopened in [false, true] {
                 let (storage, mut partition, path, _) = setup();
@@ -89,8 +92,9 @@ fn unforced_truncation_at_corruption_respects_high_watermark() {
     assert!(matches!(result, Err(Error::BelowHighWatermark { .. })), "{result:?}");
 }
 
-/// A power loss can zero the base offset of the last unsynced batch, which the checksum does not cover. Even if the log
-/// may have offset gaps, recovery must discard that batch and keep the synced batch before it.
+/// The checksum does not cover a batch's base offset, and a power loss can zero that field in the last unsynced batch.
+/// Recovery must discard that batch and keep the synced batch before it. This must hold even in a compacted log, where
+/// offset gaps are legitimate.
 #[test]
 fn torn_base_offset_does_not_invalidate_previous_batch() {
     for records in 1..4 {

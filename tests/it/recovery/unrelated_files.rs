@@ -102,8 +102,8 @@ fn own_leftover_files_are_removed() {
     }
 }
 
-/// An unrelated broken link must not fail the directory listing. A broken link to a segment must fail the open, or the
-/// segment would be treated as absent and the log could restart empty.
+/// An unrelated broken link must not fail the directory listing. A broken link to a segment must fail the open.
+/// Otherwise the segment would be treated as absent, and the log could restart empty.
 #[test]
 fn broken_symlink_fails_open_only_for_segments() {
     let temp_dir = tempfile::tempdir().unwrap();

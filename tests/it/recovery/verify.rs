@@ -2,6 +2,9 @@
 //! records.
 //!
 //! A `Damage` deletes a file, empties it, cuts it in half, or flips a bit at a byte position.
+//!
+//! `storage.snapshot()` returns a copy of the storage as a process crash would leave it. The original stays usable.
+//! `reboot(storage)` simulates a power loss in which no write is lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -29,7 +32,8 @@ const METADATA: &str = "data/__taffrail_metadata-0/00000000000000000000.log";
 const ORDERS: &str = "data/orders-0/00000000000000000000.log";
 const TOPICS: [&str; 2] = ["orders", "state"];
 const NOW: Timestamp = Timestamp(1_700_000_000_000);
-/// In a segment, the flips hit the base offset, the length, the leader epoch and later batches.
+/// The kinds of damage that are applied to each file. In a segment, the first three flips hit the first batch's base
+/// offset, length and leader epoch. The other two hit later batches.
 const DAMAGES: [Damage; 8] = [
     Damage::Delete,
     Damage::Empty,
@@ -209,6 +213,7 @@ fn check_damage(intact: &MemoryStorage, expected: &[BTreeMap<u64, String>], path
     }
 }
 
+/// Runs `check_damage` with each of the `DAMAGES` on every file that `is_selected` accepts.
 fn check_every_file(intact: &MemoryStorage, is_selected: fn(&Path) -> bool) {
     assert_eq!(problems(intact), []);
     let log = builder(&intact.snapshot()).open().unwrap();
@@ -298,6 +303,7 @@ fn metadata_snapshot_is_recovered() {
     }
     log.close().unwrap();
     assert_eq!(problems(&intact), []);
+    // Each case has the damage and the number of topics whose settings are lost.
     for (damage, lost) in [(Damage::Flip(50), 0), (Damage::Halve, 1), (Damage::Delete, 1)] {
         let storage = intact.snapshot();
         damage.apply(&storage, "data/__taffrail_metadata-0/catalogue.taffrail");
@@ -308,6 +314,7 @@ fn metadata_snapshot_is_recovered() {
     }
 }
 
+/// A repair first saves copies of the files that it will change (the originals) in a `.repair.*` directory.
 #[test]
 fn repair_without_space_for_the_originals_leaves_nothing_behind() {
     let storage = closed_log();
@@ -403,7 +410,7 @@ fn broker_directory_is_valid_with_preallocated_indexes() {
     assert_eq!(progress.last().map(|last| [last.bytes_done, last.bytes_total]), Some([report.partitions[0].bytes; 2]));
 
     let directory = tempfile::tempdir().unwrap();
-    let partition = copy_fixture(directory.path(), true);
+    let partition = copy_fixture(directory.path(), /* with_broker_files */ true);
     for extension in ["index", "timeindex"] {
         let path = partition.join("00000000000000000346").with_extension(extension);
         std::fs::File::options().write(true).open(path).unwrap().set_len(24_000).unwrap();
@@ -462,6 +469,7 @@ fn repair_of_a_cluster_node_never_discards_data() {
     let cluster = TestCluster::new(1);
     cluster.create_topic("orders", TopicConfig::new());
     cluster.log(1).producer().open().unwrap().send("orders", Record::new("value")).unwrap().wait().unwrap();
+    // Returns the kind of the first problem that the repair leaves unrepaired, if any.
     let damage_and_repair = |storage: &MemoryStorage, file: &str, damage: Damage| {
         let path = storage.paths().into_iter().find(|path| path.ends_with(&file["data/".len()..])).unwrap();
         let root = path.ancestors().nth(2).unwrap().to_str().unwrap();

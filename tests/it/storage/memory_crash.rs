@@ -42,7 +42,7 @@ fn dump(storage: &MemoryStorage) -> BTreeMap<String, Vec<u8>> {
     storage.paths().iter().map(|path| (path.display().to_string(), bytes(path))).collect()
 }
 
-/// Crashes a snapshot of `storage` with many seeds and collects the distinct results of `observe`.
+/// Simulates a power loss on a copy of `storage` with many seeds, and collects the distinct results of `observe`.
 fn crash_outcomes<T: Ord>(storage: &MemoryStorage, observe: impl Fn(&MemoryStorage) -> T) -> BTreeSet<T> {
     let storage = storage.snapshot();
     (0..400).map(|seed| observe(&storage.crash(seed))).collect()
@@ -429,7 +429,7 @@ fn crashes_are_deterministic() {
 
 proptest! {
     /// After a crash, each byte must be its synced value, a value written there since the last sync, or zero if the
-    /// file grew. The length must be within the range that the file has had since that sync.
+    /// file grew. The length must be between the shortest and the longest length that the file has had since that sync.
     #[test]
     fn crash_never_invents_bytes(
         steps in prop::collection::vec((0_u8..5, 0_u64..9_000, 1_usize..5_000), 1..24),

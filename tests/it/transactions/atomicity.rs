@@ -1,5 +1,9 @@
 //! End-to-end tests for transactions on a `Log`. Either all records of a transaction become visible or none do,
 //! regardless of failures.
+//!
+//! A *zombie* is a producer that keeps using its transaction after it was fenced or the transaction timed out.
+//! `fixture.crash_and_reopen(seed)` restarts a standalone log after a power loss, or a cluster's nodes after a process
+//! crash.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -170,7 +174,8 @@ fn failed_send_forces_abort(mode: Mode) {
 
 fn failed_append_fails_commit(mode: Mode) {
     let fixture = setup(mode, Durability::Os);
-    // In a cluster, the append is retried. It must fail before the transaction times out.
+    // In a cluster, the append is retried until the delivery timeout. Keep that timeout short, so that the append fails
+    // before the transaction times out.
     let builder = fixture.log.transactional_producer("billing").delivery_timeout(Duration::from_secs(10));
     let mut producer = builder.open().unwrap();
     let transaction = producer.begin().unwrap();
@@ -374,7 +379,8 @@ fn zombie_cannot_write_to_recreated_topic(mode: Mode) {
     }
 }
 
-/// Once the partition has expired the producer's state, it can no longer fence the producer by epoch.
+/// Once the partition has expired the producer's state, it can no longer fence the producer by epoch. The write must be
+/// rejected even so.
 fn zombie_cannot_write_after_producer_state_expires(mode: Mode) {
     for is_fenced in [false, true] {
         let fixture = setup(mode, Durability::Os);
@@ -406,8 +412,9 @@ fn truncated_transaction_cannot_commit() {
     assert!(committed_values(&fixture, "orders").is_empty());
 }
 
-/// With `Durability::Os`, a power loss can keep a transaction's records but lose its marker after the coordinator has
-/// completed it. Without repair, readers would block and the next commit would expose aborted records.
+/// With `Durability::Os`, a power loss can keep a transaction's records but lose its marker, even though the
+/// coordinator has completed the transaction. If the marker were not rewritten, readers would block and the next commit
+/// would expose aborted records.
 #[test]
 fn lost_marker_is_rewritten_after_power_loss() {
     for seed in 0..40 {
@@ -468,8 +475,8 @@ fn lost_marker_is_rewritten_once_the_coordinator_has_loaded() {
     }
 }
 
-/// A power loss removes an abort marker and the next transaction's records. That transaction's commit marker must not
-/// commit the aborted records.
+/// A power loss removes a transaction's abort marker and the records of the next transaction. The commit marker of that
+/// second transaction must not commit the records of the aborted one.
 #[test]
 fn marker_commits_only_its_own_transaction() {
     for seed in 0..40 {
@@ -520,8 +527,8 @@ fn commit_one(producer: &mut TransactionalProducer, value: &str) {
     transaction.commit().unwrap();
 }
 
-/// If a marker rejected for a stale coordinator epoch were dropped, the commit would succeed but its records would
-/// never become visible.
+/// The partition has seen a higher coordinator epoch, so this log's marker looks stale. If the marker were dropped, the
+/// commit would succeed but its records would never become visible.
 #[test]
 fn marker_is_written_despite_higher_coordinator_epoch() {
     let fixture = setup(Mode::Local, Durability::Os);
@@ -549,8 +556,9 @@ fn producer_ids_found_in_partitions_are_not_allocated() {
     assert_eq!(committed_values(&fixture, "orders"), set(&["a", "b"]));
 }
 
-/// A partition with an open transaction is copied from another log. The transaction stays open until `set_topic_config`
-/// shows that the topic now belongs to this log.
+/// A partition with an open transaction is copied from another log, so its topic is *imported*: this log has the
+/// directory but no metadata for it. The transaction stays open while the topic is imported. Once `set_topic_config`
+/// has made the topic this log's own, the next open ends the transaction.
 #[test]
 fn imported_open_transaction_is_kept_until_topic_is_configured() {
     let directory = tempfile::tempdir().unwrap();
@@ -587,7 +595,8 @@ fn imported_open_transaction_is_kept_until_topic_is_configured() {
     log.close().unwrap();
 }
 
-/// The producer must be able to start a new transaction instead of getting the same error forever.
+/// A disk error makes the coordinator reload its state after the transaction has timed out. The producer must still be
+/// able to start a new transaction, instead of getting the same error forever.
 #[test]
 fn timed_out_producer_continues_after_coordinator_reload() {
     let fixture = setup(Mode::Local, Durability::Sync);
@@ -609,8 +618,8 @@ fn timed_out_producer_continues_after_coordinator_reload() {
     assert_eq!(committed_values(&fixture, "orders"), set(&["next"]));
 }
 
-/// The latest record for each transactional id holds its producer id, epoch and any prepared transaction, which is all
-/// that the coordinator needs.
+/// Compaction keeps only the latest record for each transactional id. That record holds the producer id, the epoch and
+/// any prepared transaction, which is all that the coordinator needs.
 #[test]
 fn transaction_state_survives_compaction() {
     let state_topic = "__transaction_state";

@@ -22,7 +22,7 @@ local_and_remote!(
     seek_to_committed_falls_back_to_start_offset
 );
 
-/// Creates two partitions of five records. The consumer is at offset 1 and returns one record per poll.
+/// Creates two partitions of five records. The consumer is at offset 1 in both, and returns one record per poll.
 fn setup(mode: Mode) -> (ClientFixture, TransactionalProducer, Consumer) {
     let fixture = ClientFixture::with_topic(mode, "orders", 2);
     (0..2).for_each(|partition| fixture.send("orders", partition, 5));
@@ -90,7 +90,8 @@ fn aborted_or_dropped_offsets_are_resent(mode: Mode) {
     assert_eq!(committed_offsets(&consumer), [Some(2); 2]);
 }
 
-/// Covers both orders of a direct commit and a transactional commit.
+/// Runs `Consumer::commit` and a transactional commit in both orders. The consumer must treat only the later one as the
+/// committed offset.
 fn last_commit_wins(mode: Mode) {
     for direct_commit_last in [true, false] {
         let (_fixture, mut producer, mut consumer) = setup(mode);
@@ -106,7 +107,8 @@ fn last_commit_wins(mode: Mode) {
             transaction.commit().unwrap();
             4
         };
-        // Seek back to the offset of the commit that completed first.
+        // Seek back to the offset of the commit that completed first. That offset has been overwritten, so the consumer
+        // must send it again.
         seek_all(&mut consumer, earlier_offset);
         consumer.commit().unwrap();
         assert_eq!(committed_offsets(&consumer), [Some(earlier_offset); 2], "{direct_commit_last}");

@@ -49,7 +49,7 @@ fn run_transaction(
     transaction.send("invoices", Record::new("result"))?;
     transaction.send_offsets(consumer.transaction_offsets())?;
     if should_commit { transaction.commit() } else { transaction.abort() }?;
-    // In a cluster, the markers are still on their way.
+    // In a cluster, the markers are still on their way, so wait for them to be written.
     fixture.settle();
     Ok(())
 }
@@ -59,14 +59,14 @@ fn output_and_offsets_commit_atomically(mode: Mode) {
     let mut consumer = fixture.member("orders").open().unwrap();
     let mut producer = fixture.log.transactional_producer("t").open().unwrap();
     assert_eq!(fixture.join_and_drain(&mut consumer).len(), 5);
-    run_transaction(&fixture, &mut producer, &mut consumer, false).unwrap();
+    run_transaction(&fixture, &mut producer, &mut consumer, /* should_commit */ false).unwrap();
     assert_eq!((output_count(&fixture), committed_offset(&consumer, "orders", 0)), (0, None));
-    run_transaction(&fixture, &mut producer, &mut consumer, true).unwrap();
+    run_transaction(&fixture, &mut producer, &mut consumer, /* should_commit */ true).unwrap();
     assert_eq!((output_count(&fixture), committed_offset(&consumer, "orders", 0)), (1, Some(5)));
     // Both the output and the offsets survive a crash.
     fixture.send("orders", 0, 1);
     assert_eq!(fixture.drain(&mut consumer).len(), 1);
-    run_transaction(&fixture, &mut producer, &mut consumer, true).unwrap();
+    run_transaction(&fixture, &mut producer, &mut consumer, /* should_commit */ true).unwrap();
     let fixture = fixture.crash_and_reopen(1);
     fixture.expire_crashed_members();
     let mut next = fixture.member("orders").open().unwrap();
@@ -110,10 +110,10 @@ fn replaced_consumer_cannot_commit(mode: Mode) {
     let mut new = fixture.member("orders").open().unwrap();
     fixture.join_and_drain(&mut new);
     assert_eq!(fixture.poll_for(&mut [&mut new], 30)[0].len(), 5, "the old member should have been removed");
-    let result = run_transaction(&fixture, &mut producer, &mut old, true);
+    let result = run_transaction(&fixture, &mut producer, &mut old, /* should_commit */ true);
     assert!(matches!(result, Err(Error::UnknownMemberId { .. } | Error::FencedMemberEpoch { .. })), "{result:?}");
     assert_eq!((output_count(&fixture), committed_offset(&new, "orders", 0)), (0, None));
-    run_transaction(&fixture, &mut producer, &mut new, true).unwrap();
+    run_transaction(&fixture, &mut producer, &mut new, /* should_commit */ true).unwrap();
     assert_eq!((output_count(&fixture), committed_offset(&new, "orders", 0)), (1, Some(5)));
 }
 
@@ -149,7 +149,7 @@ fn fenced_or_timed_out_producer_commits_no_offsets(mode: Mode) {
     assert!(result.is_err(), "{result:?}");
     assert!(transaction.commit().is_err());
     assert_eq!(committed_offset(&consumer, "orders", 0), None);
-    run_transaction(&fixture, &mut successor, &mut consumer, true).unwrap();
+    run_transaction(&fixture, &mut successor, &mut consumer, /* should_commit */ true).unwrap();
     assert_eq!(committed_offset(&consumer, "orders", 0), Some(5));
     let transaction = successor.begin().unwrap();
     fixture.send("orders", 0, 1);
@@ -174,7 +174,7 @@ fn rejects_offsets_with_different_topic_id(mode: Mode) {
     let mut producer = fixture.log.transactional_producer("t").open().unwrap();
     assert_eq!(fixture.drain(&mut consumer).len(), 5);
     let mut other_producer = other_fixture.log.transactional_producer("t").open().unwrap();
-    let result = run_transaction(&other_fixture, &mut other_producer, &mut consumer, true);
+    let result = run_transaction(&other_fixture, &mut other_producer, &mut consumer, /* should_commit */ true);
     assert!(matches!(result, Err(Error::UnknownTopic { .. })), "{result:?}");
     let offsets = consumer.transaction_offsets();
     fixture.log.delete_topic("orders").unwrap();
@@ -192,7 +192,7 @@ fn transaction_offsets_support_manual_assignment(mode: Mode) {
     let mut consumer = fixture.log.consumer("h").assign([("orders", 0)]).open().unwrap();
     let mut producer = fixture.log.transactional_producer("t").open().unwrap();
     assert_eq!(fixture.drain(&mut consumer).len(), 5);
-    run_transaction(&fixture, &mut producer, &mut consumer, true).unwrap();
+    run_transaction(&fixture, &mut producer, &mut consumer, /* should_commit */ true).unwrap();
     assert_eq!(committed_offset(&consumer, "orders", 0), Some(5));
     fixture.log.reset_group_offsets("h", "orders", OffsetResetTarget::Offset(Offset(2))).unwrap();
     let mut consumer = fixture.log.consumer("h").assign([("orders", 0)]).open().unwrap();

@@ -58,7 +58,7 @@ impl RebalanceListener for PauseOnAssign {
     }
 }
 
-/// Adds a paused member, and calls `poll` on `first` until each owns one partition.
+/// Adds a paused member to the group, and calls `poll` on `first` until each of the two members owns one partition.
 fn add_second_member(fixture: &ClientFixture, first: &mut Consumer, mut poll: impl FnMut(&mut Consumer)) -> Consumer {
     let mut second = fixture.member("orders").max_bytes(1).rebalance_listener(PauseOnAssign).open().unwrap();
     for _ in 0..60 {
@@ -112,6 +112,9 @@ fn finish_and_verify(fixture: &ClientFixture, producer: &mut TransactionalProduc
     assert!(counts.len() == 10 && counts.values().all(|count| *count == 1), "{counts:?}");
 }
 
+/// Covers four ways to recover from the revocation. The transaction ends either because its offsets are rejected or
+/// because the application aborts it. The consumer then seeks to its committed offsets, continues from its position, or
+/// commits directly.
 fn revocation_fails_only_current_transaction(mode: Mode) {
     for recovery in ["seek after rejection", "continue after rejection", "seek after abort", "commit after abort"] {
         let (fixture, mut producer, mut first) = setup(mode);

@@ -104,10 +104,10 @@ fn transaction_v1_state_transitions() {
     use TransactionVersion::V1;
     let storage = MemoryStorage::new(1);
     let partition = open_at_offset_100(&storage);
-    assert_eq!(append_data(&partition, 0, 0, 1, true).unwrap(), (100, 102));
+    assert_eq!(append_data(&partition, 0, 0, 1, /* transactional */ true).unwrap(), (100, 102));
     partition.advance_high_watermark(Offset(102)).unwrap();
     assert_eq!(lso_and_high_watermark(&partition), (100, 102));
-    let plain = append_data(&partition, 0, 2, 2, false);
+    let plain = append_data(&partition, 0, 2, 2, /* transactional */ false);
     assert!(matches!(plain, Err(Error::InvalidTransactionState(_))), "{plain:?}");
     assert_eq!(append_marker(&partition, Aborted, 0, 3, V1).unwrap(), (102, 103));
     assert_eq!(txn_index_entries(&storage), [[7, 100, 102, 103]]);
@@ -123,14 +123,14 @@ fn transaction_v1_state_transitions() {
     );
     assert_eq!(append_marker(&partition, Aborted, 1, 4, V1).unwrap(), (104, 105));
     assert_eq!(txn_index_entries(&storage).len(), 1, "an empty transaction must not be indexed");
-    let fenced = append_data(&partition, 0, 2, 2, true);
+    let fenced = append_data(&partition, 0, 2, 2, /* transactional */ true);
     let (epoch, current) = (ProducerEpoch(0), ProducerEpoch(1));
     assert!(
         matches!(fenced, Err(Error::ProducerFenced { producer_id: PRODUCER_ID, epoch: e, current: c })
             if (e, c) == (epoch, current)),
         "{fenced:?}"
     );
-    let out_of_order = append_data(&partition, 1, 2, 2, true);
+    let out_of_order = append_data(&partition, 1, 2, 2, /* transactional */ true);
     assert!(
         matches!(
             out_of_order,
@@ -139,7 +139,7 @@ fn transaction_v1_state_transitions() {
         "{out_of_order:?}"
     );
     assert_eq!(partition.log_end_offset(), Offset(105), "rejected batches must not be appended");
-    assert_eq!(append_data(&partition, 1, 0, 0, true).unwrap(), (105, 106));
+    assert_eq!(append_data(&partition, 1, 0, 0, /* transactional */ true).unwrap(), (105, 106));
     partition.advance_high_watermark(Offset(106)).unwrap();
     assert_eq!(lso_and_high_watermark(&partition), (105, 106));
     assert!(offsets(&partition, IsolationLevel::ReadCommitted).is_empty());
@@ -153,7 +153,7 @@ fn transaction_v2_state_transitions() {
     use TransactionVersion::V2;
     let storage = MemoryStorage::new(1);
     let partition = open_at_offset_100(&storage);
-    assert_eq!(append_data(&partition, 0, 0, 1, true).unwrap(), (100, 102));
+    assert_eq!(append_data(&partition, 0, 0, 1, /* transactional */ true).unwrap(), (100, 102));
     let same_epoch = append_marker(&partition, Aborted, 0, 3, V2);
     assert!(
         matches!(
@@ -178,12 +178,12 @@ fn transaction_v2_state_transitions() {
         matches!(stale_producer, Err(Error::ProducerFenced { current: ProducerEpoch(1), .. })),
         "{stale_producer:?}"
     );
-    let fenced = append_data(&partition, 0, 2, 2, true);
+    let fenced = append_data(&partition, 0, 2, 2, /* transactional */ true);
     assert!(matches!(fenced, Err(Error::ProducerFenced { current: ProducerEpoch(1), .. })), "{fenced:?}");
-    let out_of_order = append_data(&partition, 1, 2, 2, true);
+    let out_of_order = append_data(&partition, 1, 2, 2, /* transactional */ true);
     assert!(matches!(out_of_order, Err(Error::OutOfOrderSequence { expected: Sequence(0), .. })), "{out_of_order:?}");
     assert_eq!(partition.log_end_offset(), Offset(103), "no batch should have been appended");
-    assert_eq!(append_data(&partition, 1, 0, 0, true).unwrap(), (103, 104));
+    assert_eq!(append_data(&partition, 1, 0, 0, /* transactional */ true).unwrap(), (103, 104));
     let late = append_marker(&partition, Aborted, 1, 3, V2);
     assert!(matches!(late, Err(Error::ProducerFenced { current: ProducerEpoch(1), .. })), "{late:?}");
     assert_eq!(append_marker(&partition, Committed, 2, 3, V2).unwrap(), (104, 105));
@@ -199,9 +199,9 @@ fn transaction_state_survives_restart() {
     use TransactionVersion::{V1, V2};
     let storage = MemoryStorage::new(1);
     let partition = open_at_offset_100(&storage);
-    append_data(&partition, 0, 0, 1, true).unwrap();
+    append_data(&partition, 0, 0, 1, /* transactional */ true).unwrap();
     append_marker(&partition, TransactionResult::Committed, 1, 3, V2).unwrap();
-    append_data(&partition, 1, 0, 2, true).unwrap();
+    append_data(&partition, 1, 0, 2, /* transactional */ true).unwrap();
     partition.sync().unwrap();
     let killed = storage.snapshot();
     partition.close().unwrap();
@@ -213,19 +213,20 @@ fn transaction_state_survives_restart() {
             (Offset(106), Offset(103)),
             "{context}"
         );
-        assert_eq!(append_data(&partition, 1, 0, 2, true).unwrap(), (103, 106), "{context}");
+        assert_eq!(append_data(&partition, 1, 0, 2, /* transactional */ true).unwrap(), (103, 106), "{context}");
         let stale_coordinator = append_marker(&partition, TransactionResult::Committed, 1, 2, V1);
         assert!(
             matches!(stale_coordinator, Err(Error::CoordinatorFenced { current: 3, .. })),
             "{context}: {stale_coordinator:?}"
         );
-        assert_eq!(append_data(&partition, 1, 3, 3, true).unwrap(), (106, 107), "{context}");
+        assert_eq!(append_data(&partition, 1, 3, 3, /* transactional */ true).unwrap(), (106, 107), "{context}");
         assert_eq!(append_marker(&partition, TransactionResult::Aborted, 2, 3, V2).unwrap(), (107, 108), "{context}");
         assert_eq!(txn_index_entries(&storage), [[7, 103, 107, 108]], "{context}");
     }
 }
 
-/// Kafka's transaction index format has no checksum, so corruption while the log is closed must be detected separately.
+/// Kafka's transaction index format has no checksum. To detect corruption that occurs while the log is closed, taffrail
+/// stores a checksum in a separate file, `aborted.taffrail`.
 #[test]
 fn corrupt_transaction_index_exposes_no_aborted_records() {
     use TransactionVersion::V2;
@@ -303,11 +304,11 @@ fn corrupt_transaction_index_exposes_no_aborted_records() {
 fn fetched_abort_marker_hides_records_without_index() {
     let storage = MemoryStorage::new(1);
     let partition = open_at_offset_100(&storage);
-    append_data(&partition, 0, 0, 0, true).unwrap();
+    append_data(&partition, 0, 0, 0, /* transactional */ true).unwrap();
     append_marker(&partition, TransactionResult::Committed, 1, 3, TransactionVersion::V2).unwrap();
-    append_data(&partition, 1, 0, 1, true).unwrap();
+    append_data(&partition, 1, 0, 1, /* transactional */ true).unwrap();
     append_marker(&partition, TransactionResult::Aborted, 2, 3, TransactionVersion::V2).unwrap();
-    append_data(&partition, 2, 0, 0, true).unwrap();
+    append_data(&partition, 2, 0, 0, /* transactional */ true).unwrap();
     append_marker(&partition, TransactionResult::Committed, 3, 3, TransactionVersion::V2).unwrap();
     partition.close().unwrap();
     // Also remove `aborted.taffrail`, which has the index's checksum and would cause the index to be rebuilt.
@@ -335,12 +336,12 @@ fn committed_record_offsets(partition: &Partition, from: u64) -> Vec<u64> {
 fn corrupt_abort_marker_exposes_no_aborted_records() {
     let storage = MemoryStorage::new(1);
     let partition = open_at_offset_100(&storage);
-    append_data(&partition, 0, 0, 0, true).unwrap();
+    append_data(&partition, 0, 0, 0, /* transactional */ true).unwrap();
     partition.roll().unwrap();
     append_marker(&partition, TransactionResult::Aborted, 1, 3, TransactionVersion::V2).unwrap();
     partition.append(&mut batch(1)).unwrap().wait().unwrap();
     partition.roll().unwrap();
-    append_data(&partition, 1, 0, 0, true).unwrap();
+    append_data(&partition, 1, 0, 0, /* transactional */ true).unwrap();
     append_marker(&partition, TransactionResult::Committed, 2, 3, TransactionVersion::V2).unwrap();
     partition.advance_high_watermark(partition.log_end_offset()).unwrap();
     assert_eq!(committed_record_offsets(&partition, 100), [102, 103]);
@@ -369,7 +370,7 @@ fn rebuilt_transaction_index_survives_power_loss() {
     for seed in 0..60 {
         let storage = MemoryStorage::new(seed);
         let partition = open(&storage);
-        append_data(&partition, 0, 0, 0, true).unwrap();
+        append_data(&partition, 0, 0, 0, /* transactional */ true).unwrap();
         append_marker(&partition, TransactionResult::Aborted, 1, 3, TransactionVersion::V2).unwrap();
         partition.sync().unwrap();
         let far_future = ClockReading { wall: Timestamp(1_000_000), monotonic: MonotonicTime(1 << 60) };
@@ -408,11 +409,11 @@ fn failed_abort_append_has_no_effect() {
         let partition = open(&storage);
         let mut epoch = 0;
         if index_exists {
-            append_data(&partition, 0, 0, 0, true).unwrap();
+            append_data(&partition, 0, 0, 0, /* transactional */ true).unwrap();
             append_marker(&partition, TransactionResult::Aborted, 1, 3, TransactionVersion::V2).unwrap();
             epoch = 1;
         }
-        append_data(&partition, epoch, 0, 0, true).unwrap();
+        append_data(&partition, epoch, 0, 0, /* transactional */ true).unwrap();
         let (end, indexed) = (partition.log_end_offset(), txn_index_entries(&storage).len());
         let index_fault = move |operation: &Operation| {
             let is_index = operation.path.extension().is_some_and(|extension| extension == "txnindex");
@@ -447,7 +448,7 @@ fn failed_abort_append_has_no_effect() {
         storage.clear_faults();
         append_marker(&partition, TransactionResult::Aborted, epoch + 1, 3, TransactionVersion::V2).unwrap();
         assert_eq!(txn_index_entries(&storage).len(), indexed + 1);
-        append_data(&partition, epoch + 1, 0, 0, true).unwrap();
+        append_data(&partition, epoch + 1, 0, 0, /* transactional */ true).unwrap();
         append_marker(&partition, TransactionResult::Committed, epoch + 2, 3, TransactionVersion::V2).unwrap();
         partition.advance_high_watermark(partition.log_end_offset()).unwrap();
         let visible = committed_record_offsets(&partition, 0);
@@ -459,11 +460,11 @@ fn failed_abort_append_has_no_effect() {
 }
 
 /// Closing the partition takes a producer state snapshot at an offset in the middle of the segment. A replay from that
-/// offset does not see the earlier aborts.
+/// offset does not see the earlier aborts, but the rebuilt index must still list them.
 #[test]
 fn rebuilt_transaction_index_keeps_aborts_before_snapshot() {
     let abort_transaction = |partition: &Partition, epoch| {
-        append_data(partition, epoch, 0, 1, true).unwrap();
+        append_data(partition, epoch, 0, 1, /* transactional */ true).unwrap();
         append_marker(partition, TransactionResult::Aborted, epoch + 1, 3, TransactionVersion::V2).unwrap();
     };
     let storage = MemoryStorage::new(1);
