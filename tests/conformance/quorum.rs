@@ -52,6 +52,7 @@ enum Defect {
 
 /// The epoch that [`Defect::ReusesEpoch`] always announces.
 const REUSED_EPOCH: LeaderEpoch = LeaderEpoch(1);
+/// An epoch that the inner quorum never has, so it rejects any proposal in this epoch.
 const UNKNOWN_EPOCH: LeaderEpoch = LeaderEpoch(i32::MAX);
 
 /// A `SingleNodeQuorum` with one injected defect.

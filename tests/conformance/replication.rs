@@ -46,6 +46,7 @@ fn suite_names_the_rule_that_a_bug_violates() {
     }
 }
 
+/// A violation of the `Replication` contract, which `Broken` injects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Bug {
     CommitsWithoutFollowers,

@@ -30,6 +30,7 @@ impl Transport for HookedTransport {
     }
 }
 
+/// Runs the suite on in-process transports whose `send` is replaced by the given function.
 fn check_hooked(send: SendFn) {
     transport_suite(&|nodes| {
         let network = InProcessNetwork::new();

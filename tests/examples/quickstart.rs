@@ -94,6 +94,8 @@ fn quickstart_reruns_on_existing_log() {
     }
     let [first, second, failed] = ["node-1", "node-2", "node-3"].map(|node| stored_records(&directory.join(node)));
     assert_eq!([first, second], [2 * 6099; 2]);
+    // Node 3 is stopped halfway through each run. It catches up on the first run when the second starts, and then
+    // receives at most half of the second run.
     assert!((6099..=6099 + 6099 / 2).contains(&failed), "the failed node has {failed} records");
 }
 

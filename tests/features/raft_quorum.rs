@@ -11,7 +11,7 @@ use taffrail::types::NodeId;
 
 use crate::support::seeds;
 
-/// Returns a quarter of the usual seeds, because each one simulates five nodes.
+/// Returns a quarter of the usual seeds, for the slower tests that simulate five nodes per seed.
 fn fewer_seeds() -> Range<u64> {
     let Range { start, end } = seeds();
     start..start + (end - start).div_ceil(4)
@@ -49,8 +49,8 @@ fn forged_messages_never_stop_a_node() {
     const FIELD_POSITIONS: [u8; 9] = [58, 66, 74, 82, 90, 98, 106, 107, 115];
     for seed in fewer_seeds() {
         let mut random = fastrand::Rng::with_seed(seed);
-        // The script is a seed, followed by one group of bytes per forgery: a message, an operation, and two pairs of a
-        // position and a value.
+        // The script is a seed, followed by six bytes per forged message. These select a real message to copy, an
+        // operation that alters the copy, and two pairs of a byte position and a value for that operation.
         let mut script = vec![random.u8(..)];
         for _ in 0..300 {
             script.extend([random.u8(..), random.u8(..)]);

@@ -60,6 +60,7 @@ impl Workload {
         result
     }
 
+    /// Copies one poll's records to `output` in a transaction, and calls `before_commit` while the transaction is open.
     fn copy<T>(&mut self, before_commit: impl FnOnce() -> T) -> T {
         let records = self.consumer.poll(self.poll_timeout).unwrap();
         let transaction = self.pipeline.begin().unwrap();
@@ -106,7 +107,8 @@ fn assert_complete_and_ordered(log: &Log, topic: &str, written: u32) {
     assert_eq!(values, vec![expected; PARTITIONS as usize], "{topic}");
 }
 
-/// Replaces node 0 with a converted standalone log, and returns its number of records per partition.
+/// Writes a standalone log on node 0's disk, converts it to a cluster node and starts that node. Returns the number of
+/// records per partition.
 fn start_from_standalone_log(cluster: &TestCluster) -> u32 {
     cluster.wipe(0);
     let builder = || {
@@ -196,6 +198,7 @@ fn reassignment_and_cordon_survive_controller_failover() {
     cluster.create_topic("t", TopicConfig::new().replication_factor(1));
     let log = cluster.log(0);
     log.producer().open().unwrap().send("t", Record::new("a")).unwrap().wait().unwrap();
+    // Node 2 cannot fetch from node 1, so the reassignment is still in progress when the controller fails.
     cluster.block(2, 1);
     log.cordon_node(NodeId(1)).unwrap();
     log.reassign(&ReassignmentPlan::new().assign(("t", 0), [NodeId(2)])).unwrap();

@@ -10,7 +10,7 @@ use taffrail::{Acks, Offset, TopicConfig, TopicPartition};
 
 #[test]
 fn topic_config_round_trips() {
-    // TOML's dotted keys are nested maps.
+    // Nested maps must be accepted, because TOML parses a dotted key such as `retention.ms` into them.
     let file = json!({
         "num.partitions": 4,
         "replication": { "factor": 3 },

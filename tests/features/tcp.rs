@@ -92,18 +92,21 @@ pub(crate) fn handshake(from: u32, priority: u8) -> Vec<u8> {
     [&b"TFRL\x01"[..], &[priority], &from.to_be_bytes(), &[0; 4], &[0xff; 4]].concat()
 }
 
+/// Opens a raw socket to `transport`, without sending a handshake.
 pub(crate) fn dial(transport: &TcpTransport) -> TcpStream {
     let socket = TcpStream::connect(transport.local_addr()).unwrap();
     socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     socket
 }
 
+/// Adds `RAW_PEER_ID` as a peer of `transport`, and returns the listener at that peer's address.
 fn add_raw_peer(transport: &TcpTransport) -> TcpListener {
     let listener = TcpListener::bind(ANY_PORT).unwrap();
     transport.set_peer(NodeId(RAW_PEER_ID), listener.local_addr().unwrap()).unwrap();
     listener
 }
 
+/// Connects to `transport` as `RAW_PEER_ID`, and completes the handshake.
 fn connect_raw(transport: &TcpTransport, priority: u8) -> TcpStream {
     let (mut socket, mut response) = (dial(transport), [0; 9]);
     socket.write_all(&handshake(RAW_PEER_ID, priority)).unwrap();
@@ -280,14 +283,15 @@ fn silent_connections_are_replaced_whether_idle_or_blocked() {
     let _silent = accept_raw(&listener);
     node.send(NodeId(RAW_PEER_ID), Frame::new(vec![vec![0; 1 << 20].into(); 64]).bulk());
     expect_outgoing_error(&node, RAW_PEER_ID, "the peer was silent for 300ms");
-    // Only a new attempt to connect frees the queue of a blocked connection.
+    // Queue another frame. The bulk connection is blocked in a write, so the queue becomes empty only if the transport
+    // gives up on that connection and tries to connect again.
     node.send(NodeId(RAW_PEER_ID), Frame::from(vec![1]).bulk());
     wait_for_peer(&node, RAW_PEER_ID, |peer| peer.queued_bytes == 0);
     expect_outgoing_error(&node, RAW_PEER_ID, "the handshake did not finish");
 }
 
-/// Checks that idle connections outlive the connection timeout. Only node 0 has a short timeout, and neither node
-/// reconnects.
+/// Checks that idle connections outlive the connection timeout. Only node 0 has a short timeout. Reconnecting is
+/// disabled, so that a new connection cannot hide a closed one.
 pub(crate) fn check_idle_connections(builder: fn(u32) -> TcpTransportBuilder) {
     let timeout = |id| if id == 0 { Duration::from_secs(1) } else { Duration::MAX };
     let [first, second] =

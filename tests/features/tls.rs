@@ -30,7 +30,8 @@ fn secure(id: u32) -> TcpTransportBuilder {
     builder(id).tls(config(&format!("node-{id}"))).allow_plaintext(true)
 }
 
-/// Checks that node 2 is rejected as a server and as a client, and that the other nodes are unaffected.
+/// Checks that node 2 is rejected as a server and as a client, and that the other nodes are unaffected. `reason` is
+/// part of the error that node 0 reports, and `reason_on_node_2` part of the error that node 2 reports.
 fn check_rejected(node_2: &TcpTransportBuilder, reason: &str, reason_on_node_2: &str) {
     let [first, second, third] = start(|id| if id == 2 { node_2.clone() } else { secure(id) });
     third.send(NodeId(0), vec![1].into());
@@ -106,7 +107,7 @@ fn certificate_of_another_node_is_rejected() {
 fn handshake_that_arrives_byte_by_byte_times_out() {
     let [node] = start(|id| secure(id).connection_timeout(SHORT_TIMEOUT));
     let mut socket = dial(&node);
-    // The header of a handshake record of 16 KiB.
+    // A TLS record header that announces 16 KiB of handshake data. The data then arrives one byte at a time.
     socket.write_all(&[22, 3, 1, 0x40, 0]).unwrap();
     wait_until(&node, |_| socket.write_all(&[0]).is_err());
     expect_rejection(&node, "the handshake did not finish within 300ms");

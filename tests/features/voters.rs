@@ -122,7 +122,8 @@ fn admin_calls_succeed_if_the_controller_fails_before_it_responds() {
     ];
     let cluster = Arc::new(three_voters(3).start());
     let weak = Arc::downgrade(&cluster);
-    // Cuts the controller off as soon as it has changed the partition count of `u`, and drops its response.
+    // Each of the calls changes the partition count of `u` (0 if the topic does not exist). Isolate the controller as
+    // soon as it has applied such a change, so that its response is lost.
     let partitions = AtomicUsize::new(0);
     cluster.on_step(move || {
         let cluster = weak.upgrade().unwrap();
@@ -162,13 +163,14 @@ fn admin_calls_time_out_without_a_quorum_while_clients_continue() {
     log.ensure_topic("u", TopicConfig::new()).unwrap();
 }
 
-/// Returns a cluster in which `t` was deleted, and an isolated node that still believes that it is the controller.
+/// Returns a cluster and the id of its former controller, which is isolated and still believes that it is the
+/// controller. The new controller has deleted `t`, which the former one does not know.
 fn with_deposed_controller() -> (TestCluster, u32) {
     let cluster = start(three_voters(3));
     cluster.run_for(SECOND);
     let old = cluster.controller();
     cluster.isolate(old);
-    // The fast clocks of the other voters let them elect a leader before the old one steps down.
+    // Speed up the clocks of the other nodes, so that they elect a leader before the old one steps down.
     cluster.run_until("another controller is elected", || {
         (0..=3).filter(|id| *id != old).for_each(|id| cluster.clock_skew(id).advance(SECOND / 10));
         quorum(&cluster).leader.is_some_and(|id| id.0 != old)
@@ -229,6 +231,7 @@ fn losing_a_rack_loses_nothing() {
     write_all("a");
     let controller = cluster.controller();
     cluster.wipe(controller);
+    // This node is in the same rack as the controller.
     cluster.wipe(controller + 3);
     write_all("b");
     for index in 0..12 {
@@ -351,7 +354,8 @@ fn voter_that_lost_its_metadata_replaces_its_old_identity() {
     ];
     let cluster = start(three_voters(3));
     write(&cluster.log(0).producer().open().unwrap(), "a");
-    // While this round's node is down, the majority includes the node whose identity the previous round replaced.
+    // Each round damages a different node than the round before. While that node is down, the quorum depends on the
+    // previous round's node, which shows that its new identity can vote.
     for (lose, id) in losses.into_iter().zip(controller_and_followers(&cluster).into_iter().cycle()) {
         cluster.kill(id);
         lose(&cluster, id);
@@ -472,7 +476,7 @@ fn one_voter_grows_to_three_and_shrinks_again() {
 #[test]
 fn new_voter_catches_up_from_a_snapshot_in_several_chunks() {
     let cluster = TestCluster::builder(2).customize(|id, builder| builder.client_only(id != 2)).start();
-    // Keep the data node registered but down, so that no directories are created.
+    // Keep the data node registered but down, so that it does not create 20,000 partition directories.
     cluster.stop(2);
     cluster.create_topic("large", TopicConfig::new().partitions(20_000));
     cluster.create_topic("t", TopicConfig::new());

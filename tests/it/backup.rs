@@ -1,5 +1,5 @@
-//! Tests creating, repeating, verifying and restoring backups. `TAFFRAIL_BACKUPS=100` sets the number of backups under
-//! load, here and in `tests/process`.
+//! Tests creating, repeating, verifying and restoring backups. The environment variable `TAFFRAIL_BACKUPS` sets how
+//! many backups the tests under load make, here and in `tests/process`.
 
 use std::os::unix::fs::MetadataExt;
 use std::sync::{Arc, Mutex};
@@ -52,8 +52,8 @@ fn backups_under_transactional_load_restore_to_a_consistent_state() {
     let storage = MemoryStorage::new(1);
     let log = builder(&storage, "data").open().unwrap();
     let pipeline = Arc::new(Mutex::new(Pipeline::new(&log)));
-    // The load is an exactly-once pipeline. A storage hook runs a step of it, or a compaction, before a random
-    // selection of the segment reads that the backup makes.
+    // The load is an exactly-once pipeline. Whenever the backup is about to read a segment, a storage hook randomly
+    // compacts the log, runs one step of the pipeline, or does nothing.
     let (hooked, load, mut random) = (HookedStorage::new(storage.shared()), Arc::clone(&pipeline), 1_u64);
     hooked.set_non_reentrant_hook(HookPoint::BeforeRead, move |path| {
         // A linear congruential generator.
@@ -179,6 +179,7 @@ fn verifier_accepts_only_complete_backups_and_never_modifies_them() {
     assert!(matches!(verifier(&storage).repair(RepairMode::Write), Err(Error::PolicyViolation(_))));
     assert!(snapshot_storage(&storage) == before, "a file was modified");
 
+    // Simulate a *pending* backup: one that is complete, but was interrupted before all its files were in place.
     let pending = storage.snapshot();
     pending.shared().rename("backup/backup.taffrail".as_ref(), "backup/backup-pending.taffrail".as_ref()).unwrap();
     let error = verifier(&pending).verify().unwrap_err();
@@ -195,6 +196,7 @@ fn backup_never_overwrites_other_data() {
     log.backup("backup").unwrap();
     assert!(matches!(other.backup("backup"), Err(Error::InconsistentClusterId { .. })));
     builder(&storage, "backup").open().unwrap().close().unwrap();
+    // `backup` has just been opened for writing, so it is now a log like `other`.
     for target in ["other", "backup"] {
         assert!(matches!(log.backup(target), Err(Error::InvalidLogDir { reason: LogDirProblem::NotABackup, .. })));
     }

@@ -78,7 +78,8 @@ fn high_watermark_is_not_reported_as_the_log_end() {
     );
 }
 
-/// Opens each kind of handle, and returns a function that asserts why they are closed.
+/// Opens each kind of handle. Returns a function that asserts that every handle fails with the given reason for being
+/// closed.
 fn open_handles(fixture: &ClientFixture) -> impl FnOnce(&str) + use<> {
     let producer = fixture.log.producer().open().unwrap();
     let partition = (!fixture.is_remote()).then(|| fixture.partition("a", 0));

@@ -177,6 +177,7 @@ fn topics_groups_and_lag_match_the_writer_and_nothing_is_written() {
         append_numbers(&writer.log, "t", 30..35);
         consumer.commit_offsets([(("t", 0), Offset(round * 10))]).unwrap();
         writer.clock.advance(Duration::from_secs(1));
+        // Panic if the read-only log writes anything.
         writer.storage.fail_when(|operation| operation.kind.is_mutating().then(|| panic!("{operation:?}")));
         assert_eq!(read(&mut open(&writer).partition("t", 0).unwrap())[..30], numbers(0..30));
         let (groups, group, lag) =
@@ -223,7 +224,7 @@ fn cluster_node_shows_only_committed_records() {
     let mut reader = open(leader).partition("t", 0).unwrap();
     assert_eq!((read(&mut reader), reader.status().unwrap().log_end_offset), (numbers(0..5), Offset(6)));
     // Only node 0, the voter, stores the topic configs, and it has no replicas. The leader's directory has no metadata,
-    // so the topic is known only from its partition directory and counts as `imported`.
+    // so the topic is known only from its partition directory. That is what `imported` means here.
     assert!(open(leader).topic("t").unwrap().imported);
     assert_eq!(open(0).topic("t").unwrap().config.replication_factor, Some(3));
     assert!(matches!(open(0).partition("t", 0), Err(Error::PolicyViolation(_))));

@@ -50,7 +50,7 @@ fn sealed_index_of_several_blocks_finds_the_closest_entry() {
     }
     let batch_bytes = segment.size() / 3000;
     segment.seal().unwrap();
-    // Every second batch has an entry, and 512 entries fill a block.
+    // Every second batch has an index entry. The index is written in blocks of 512 entries, so this one has three.
     let index = segment.offset_index();
     for offset in 0..3000 {
         assert_eq!(index.lookup(Offset(offset)).position, offset / 2 * 2 * batch_bytes, "{offset}");

@@ -25,7 +25,8 @@ const KAFKA_TOPIC_DEFAULTS: &str = "
     retention.ms=604800000 segment.bytes=1073741824 segment.index.bytes=10485760 segment.jitter.ms=0
     segment.ms=604800000 unclean.leader.election.enable=false";
 
-/// The properties that Kafka 4.4.0's `ProducerConfig` and `ConsumerConfig` share, with one each for TLS and SASL.
+/// The properties that Kafka 4.4.0's `ProducerConfig` and `ConsumerConfig` share. Of the many `ssl.*` and `sasl.*`
+/// properties, only one of each is listed.
 const KAFKA_CLIENT_KEYS: &str = "
     bootstrap.resolve.timeout.ms bootstrap.servers client.dns.lookup client.id client.rack config.providers
     connections.max.idle.ms enable.metrics.push interceptor.classes metadata.cluster.check.enable metadata.max.age.ms
@@ -50,6 +51,7 @@ const KAFKA_CONSUMER_KEYS: &str = "
 
 const SECOND: Duration = Duration::from_secs(1);
 
+/// Splits whitespace-separated `key=value` pairs.
 fn pairs(text: &str) -> impl Iterator<Item = (&str, &str)> {
     text.split_whitespace().map(|pair| pair.split_once('=').unwrap())
 }

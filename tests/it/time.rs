@@ -118,15 +118,16 @@ fn only_a_lasting_jump_expires_records_offsets_and_transactional_ids() {
     for (duration, expires) in [(2 * SECOND, false), (2 * HOUR, true)] {
         let fixture = Fixture::new(TopicConfig::new());
         let producer_id = || fixture.log.transactional_producer("tx").open().unwrap().producer_id();
-        // No offsets expire until their coordinator has run for the retention period of a week, so start it and let
-        // that time pass.
+        // Committed offsets cannot expire until the group coordinator has run for a whole retention period (a week).
+        // The first commit starts the coordinator, and then more than a week passes.
         commit(&fixture.log);
         fixture.advance(8 * DAY);
         fixture.append(fixture.clock.wall()).unwrap();
         commit(&fixture.log);
         let first_id = producer_id();
         jump(&fixture.clock, 365);
-        // All periodic checks are due when the log first sees the jump.
+        // The log first sees the jump at the end of this advance, which also makes all periodic checks due. From the
+        // log's point of view, the jump therefore lasts only for `duration`.
         fixture.advance(2 * HOUR);
         fixture.advance(duration);
         jump(&fixture.clock, -365);
@@ -166,7 +167,8 @@ fn repeated_forward_jumps_do_not_postpone_retention_forever() {
 fn only_a_lasting_jump_expires_tombstones_and_producers() {
     let clock = Arc::new(ManualClock::at(START));
     let partition = compacted::builder(&MemoryStorage::new(1), &clock, compacted::config()).open().unwrap();
-    // Returns whether the tombstone still exists, and the number of producers that have expired.
+    // Advances the clock by `duration`, and then runs compaction and maintenance. Returns whether the tombstone still
+    // exists, and the number of producers that have expired.
     let clean_after = |duration| {
         compacted::put(&partition, &[(Some("other"), Some("v"), START.0)]);
         partition.roll().unwrap();
@@ -177,7 +179,13 @@ fn only_a_lasting_jump_expires_tombstones_and_producers() {
         (has_tombstone, partition.maintain(clock.now()).unwrap().producers_expired)
     };
     jump(&clock, -365);
-    compacted::put_from_producer(&partition, 7, 0, false, &[(Some("k"), None, clock.wall().0)]);
+    compacted::put_from_producer(
+        &partition,
+        7,
+        0,
+        /* transactional */ false,
+        &[(Some("k"), None, clock.wall().0)],
+    );
     for _ in ["a year behind", "correct", "a year ahead"] {
         assert_eq!(clean_after(20 * MINUTE), (true, 0));
         jump(&clock, 365);

@@ -48,7 +48,8 @@ fn tailing_and_backups_work_beside_a_writer_process() {
         });
         assert_eq!(seen, numbers(0..seen.len()));
         last.seek(Offset::ZERO);
-        // A compaction during the read can replace the remaining values with one that was written later.
+        // Retry, because one read may end without a current value: a concurrent compaction can remove the unread values
+        // in favor of one that was written after the read began.
         wait_until("a current value has been read", || {
             let values = read_values(&mut last, 64 << 10).unwrap();
             values.last().is_some_and(|latest| latest.parse::<usize>().unwrap() + 2 >= seen.len())

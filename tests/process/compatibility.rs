@@ -21,6 +21,7 @@ fn with_fixture(check: impl Fn(&Log)) {
     with_fixture_opened_by(|builder| builder().open().unwrap(), check);
 }
 
+/// Like `with_fixture`, but `open` opens the log. It receives a function that returns a builder for the copy.
 fn with_fixture_opened_by(open: impl Fn(&dyn Fn() -> LogBuilder) -> Log, check: impl Fn(&Log)) {
     for clean_shutdown in [true, false] {
         let directory = tempfile::tempdir().unwrap();

@@ -9,7 +9,7 @@ use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, ReadOpti
 
 use crate::support::child::{self, isolated};
 
-/// The result of [`try_lock`] if another holder has the lock. The results are also the exit codes of the child process.
+/// The result of [`try_lock`] if the lock is already held. A child process reports this or `ACQUIRED` as its exit code.
 const BLOCKED: i32 = 10;
 const ACQUIRED: i32 = 11;
 

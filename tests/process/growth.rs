@@ -19,7 +19,8 @@ fn peak_bytes<T>(work: impl FnOnce() -> T) -> usize {
     heap::thread_peak_bytes()
 }
 
-/// Asserts that `measure` allocates about as much for a history of 1,000 as for one of 10.
+/// Asserts that an operation allocates about as much after a history of 1,000 items as after one of 10. `measure`
+/// builds a history of the given length, and returns the operation's peak heap usage in bytes.
 fn assert_independent_of_history(measure: impl Fn(u16) -> usize) {
     let (short, long) = (measure(10), measure(1000));
     assert!(long <= short + 1024, "{short} bytes grew to {long}");
@@ -60,7 +61,8 @@ fn fetch_does_not_copy_the_transaction_index() {
                 partition.append_marker(&marker, TransactionVersion::V1).unwrap().wait().unwrap();
             }
             let fetch = || partition.read(last, ReadOptions::new().max_bytes(1)).unwrap();
-            // A read can allocate as much as the distance from the last index entry, which is at most 4 KiB.
+            // Regardless of the history, a read may buffer the bytes between the preceding index entry and its batch,
+            // which are at most 4 KiB. Treat all results up to 8 KiB as equal, so that this does not count as growth.
             peak_bytes(|| assert_eq!(fetch().iter().count(), 0)).max(8192)
         });
     });
@@ -76,7 +78,7 @@ fn follower_append_does_not_copy_the_leader_epochs() {
                 drop(partition.append_as_follower(&batch, LeaderEpoch(epoch.into())).unwrap());
             };
             (1..=epochs).for_each(append);
-            // The storage's own buffers grow during some appends.
+            // Take the minimum of several appends, because some of them also grow the buffers of `MemoryStorage`.
             (0..5).map(|_| peak_bytes(|| append(epochs))).min().unwrap()
         });
     });

@@ -59,7 +59,7 @@ unsafe impl GlobalAlloc for CountingAllocator {
         unsafe { System.alloc(layout) }
     }
 
-    // The default implementation writes the zeros, which would make unused pages resident.
+    // Overridden because the default implementation writes the zeros, which would make unused pages resident.
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         count(layout.size().cast_signed());
         // SAFETY: The caller upholds the same contract.

@@ -21,8 +21,9 @@ use crate::heap;
 use crate::support::child::isolated;
 use crate::support::env_count;
 
+/// The limit on heap usage per idle partition.
 const MAX_IDLE_BYTES: usize = 16 << 10;
-/// Limits the use of file descriptors.
+/// The number of partitions that are open at once. It is limited so that the test does not run out of file descriptors.
 const MAX_OPEN_PARTITIONS: usize = 100;
 
 /// Returns the process's resident memory excluding file-backed pages, if the platform reports it.
@@ -76,8 +77,8 @@ fn create_partition(path: &Path, bytes: u64) -> usize {
     idle
 }
 
-/// Copies a closed partition under a new name, which avoids the syncs of creating one. The checkpoint files name their
-/// partition as `topic index`, so the copies get the new name.
+/// Copies a closed partition under a new name, which avoids the syncs of creating a partition. The checkpoint files
+/// contain the partition's name in the form `topic index`, so the name is replaced in those files too.
 fn copy_partition(from: &Path, to: &Path) {
     let name = |path: &Path| path.file_name().unwrap().to_string_lossy().replace('-', " ");
     fs::create_dir(to).unwrap();

@@ -1,5 +1,6 @@
-//! Kills a process that produces to many partitions, and then removes the bytes that it never synced in their segments,
-//! as a power loss could. The journal must restore every acknowledged record.
+//! Kills a process that produces to many partitions, and then truncates each segment to its last synced length, as a
+//! power loss could. The log's write-ahead journal, which is synced instead of the segments, must restore every
+//! acknowledged record.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
@@ -14,7 +15,8 @@ use crate::support::hooked_storage::{HookPoint, HookedStorage};
 use crate::support::pipeline::values_below;
 
 const PARTITIONS: u32 = 16;
-/// Enough to reuse both files of the journal.
+/// The number of rounds before the kill. Each round writes one record to every partition. The journal alternates
+/// between two files, and this many rounds make it reuse both.
 const ROUNDS: usize = 150;
 
 fn value(round: usize) -> String {
@@ -32,7 +34,8 @@ fn run_child(directory: &str) {
             Ok(())
         }
     });
-    // Without background threads, nothing is appended between the hook and its sync.
+    // Without background threads, nothing is appended between the hook and the sync, so the printed length is exactly
+    // the synced length.
     let log = Log::builder(directory).storage(storage.shared()).background_threads(false).open().unwrap();
     log.create_topic("t", TopicConfig::new().partitions(PARTITIONS)).unwrap();
     let producer = log.producer().open().unwrap();

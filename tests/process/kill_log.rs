@@ -18,6 +18,7 @@ use crate::support::{child, env_count};
 
 const TOPICS: [(&str, u32); 3] = [("orders", 4), ("payments", 1), ("visits", 3)];
 const THREADS: u64 = 4;
+/// The number of keys per thread.
 const KEYS: u64 = 5;
 /// The maximum number of unacknowledged records per thread.
 const MAX_IN_FLIGHT: usize = 20;
@@ -69,7 +70,8 @@ fn run_child(directory: &str, round: u64) -> Result<()> {
             let log = &log;
             scope.spawn(move || produce(log, round, thread).unwrap());
         }
-        // Create and delete topics concurrently. The previous kill may have left one behind.
+        // Create and delete topics concurrently. Use `ensure_topic`, because the previous kill may have left a topic
+        // behind.
         for index in 0.. {
             let name = format!("short-lived-{}", index % 3);
             log.ensure_topic(&name, TopicConfig::new()).unwrap();

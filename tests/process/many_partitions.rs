@@ -17,6 +17,7 @@ use crate::support::child::isolated;
 use crate::support::env_count;
 
 const MAX_OPEN_FILES: usize = 1024;
+/// The limit on heap usage per idle partition.
 const MAX_IDLE_BYTES: usize = 16 << 10;
 /// One in this many partitions receives a record.
 const WRITE_STRIDE: usize = 97;
@@ -129,7 +130,7 @@ fn open(storage: &MemoryStorage) -> Log {
     Log::builder("data").storage(storage.shared()).background_threads(false).open().unwrap()
 }
 
-/// Each operation costs at least one system call, multiplied by the partition count.
+/// Each storage operation costs at least one system call per partition, which adds up in a log with many partitions.
 #[test]
 fn idle_partition_needs_few_storage_operations() {
     const PARTITIONS: u32 = 10;

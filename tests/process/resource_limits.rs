@@ -100,7 +100,8 @@ fn mappings_that_readers_keep_alive_are_bounded() {
         fs::write(&path, "v").unwrap();
         let reads: Vec<_> = (0..33_000).map(|_| storage.open(&path, 1 << 30).unwrap().read(0..1).unwrap()).collect();
         assert!(reads.iter().all(|bytes| bytes == "v"));
-        // The limit is about half of Linux's default `vm.max_map_count`. The remaining reads are copied.
+        // `FileStorage` keeps at most 32,768 mappings, about half of Linux's default `vm.max_map_count`. The remaining
+        // reads copy their bytes instead.
         assert_eq!(mapping_sizes(directory.path()).len(), 32_768);
     });
 }

@@ -45,7 +45,7 @@ fn change_directory(to: &Path) {
 
 fn check_storage_operations(original_dir: &Path, other_dir: &Path) {
     change_directory(original_dir);
-    // A limit of one open file forces the others to be reopened by path.
+    // With a limit of one open file, using a file closes the previous one, which must later be reopened by its path.
     let storage = FileStorage::new().read_mode(ReadMode::Buffered).max_open_files(1);
     change_directory(other_dir);
     let data = Path::new("data");

@@ -76,7 +76,8 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns the offsets and the bytes that the retention of `config` would delete now, if no group holds them.
+/// Returns the offsets and the bytes that the retention of `config` would delete now. The estimate ignores
+/// `Retention::hold_for_groups`, which can keep records that a group has not read.
 fn estimate_retention(log: &ReadOnlyLog, topic: &str, config: &TopicConfig) -> Result<(Deletions, u64)> {
     let (mut deletions, mut freed_bytes) = (Deletions::new(), 0);
     if !config.partition.cleanup_policy.deletes() {
@@ -88,7 +89,8 @@ fn estimate_retention(log: &ReadOnlyLog, topic: &str, config: &TopicConfig) -> R
         let status = partition.status()?;
         let first_unexpired = retention.age.map_or(Offset::ZERO, |age| {
             let cutoff = SystemClock.wall().0.saturating_sub(age.as_millis().try_into().unwrap_or(i64::MAX));
-            // If corruption stops the search, assume the worst.
+            // If the search finds nothing, all committed records have expired. Assume the same if corruption stops the
+            // search, so that the estimate errs toward more deletion.
             partition.offset_for_timestamp(Timestamp(cutoff)).ok().flatten().unwrap_or(status.high_watermark)
         });
         let (mut remaining_bytes, mut end) = (status.size_bytes, status.log_start_offset);

@@ -18,6 +18,7 @@ use crate::output::{Output, escape};
 use crate::selection::{POSITION_HELP, Position, Selector};
 use crate::{Result, directory, record_json};
 
+/// The time that `--follow` sleeps when no partition has new records.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The interval at which `--follow` looks for new partitions.
 const METADATA_INTERVAL: Duration = Duration::from_secs(1);
@@ -100,7 +101,8 @@ fn add_readers(log: &ReadOnlyLog, sources: &[Source], from: Position, readers: &
         for mut reader in source.selector.open(log)? {
             let Entry::Vacant(entry) = readers.entry(reader.name().clone()) else { continue };
             match source.offset.map_or(from, Position::Offset) {
-                // Without a seek, the first read starts at the log start offset, even if retention advances it.
+                // Do not seek. The first read then starts at the current log start offset, whereas an offset resolved
+                // now could be deleted by retention before that read.
                 Position::Earliest => {}
                 position => {
                     let offset = position.resolve(&mut reader)?;

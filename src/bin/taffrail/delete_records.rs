@@ -67,7 +67,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         ]);
         taffrail::Result::Ok(())
     });
-    // After an error, the rows show the partitions that were already changed.
+    // Print the rows before returning any error, so that the operator sees which partitions were already changed.
     out.rows(&rows)?;
     result?;
     match paused {

@@ -35,7 +35,7 @@ pub(crate) fn warn_about_unread_records(log: &ReadOnlyLog, deletions: &Deletions
         }
         taffrail::Result::Ok(())
     };
-    // Unreadable offsets must not prevent freeing space.
+    // Only warn if the committed offsets cannot be read, so that the operator can still free space.
     if let Err(error) = warn() {
         note(format_args!("warning: cannot check for unread records: {}", describe_error(&error)));
     }

@@ -15,6 +15,7 @@ use crate::Result;
 use crate::output::{format_time, note};
 
 const METADATA_DIR: &str = "__taffrail_metadata-0";
+/// The disk reserve: a file that sets space aside for the log to use when the disk is full.
 const RESERVE_FILE: &str = "reserve.taffrail";
 const DEFAULT_RESERVE_BYTES: u64 = 4 << 20;
 /// The group session timeout of a [`PausedLog`]. It is shorter than the retention check interval, so that advancing the
@@ -59,7 +60,7 @@ pub(crate) fn preview(directory: &Path) -> Result<ReadOnlyLog> {
     Err(format!("cannot open {} for writing: {reason}", directory.display()).into())
 }
 
-/// Returns `true` if `directory` does not exist, or has no entries other than those of a new file system.
+/// Returns `true` if `directory` does not exist, is empty, or contains only the `lost+found` of a new file system.
 pub(crate) fn is_unused(directory: &Path) -> bool {
     match fs::read_dir(directory) {
         Ok(mut entries) => entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == "lost+found")),
@@ -96,7 +97,8 @@ pub(crate) struct PausedLog {
 }
 
 impl PausedLog {
-    /// Locks the log, and recovers it if it was not closed cleanly. The caller must have checked the directory.
+    /// Locks the log, and recovers it if it was not closed cleanly. This creates a log if there is none, so the caller
+    /// must first check the directory, usually with `preview`.
     pub(crate) fn open(directory: &Path) -> Result<Self> {
         let clock = Arc::new(ManualClock::at(SystemClock.wall()));
         let groups = GroupConfig::new().session_timeout(SESSION_TIMEOUT).heartbeat_interval(SESSION_TIMEOUT / 2);

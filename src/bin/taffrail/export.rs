@@ -1,8 +1,10 @@
 //! `taffrail export`: copies the records of a log to a Kafka broker's directory.
 //!
 //! 1. Check the partitions and the target, so that nothing is written to the target if the export cannot succeed.
-//! 2. Export each partition to a staging directory in the log, because `Partition::export` creates hard links.
-//! 3. Copy Kafka's files from there to a staging directory in the target. The broker shares no inodes with the log.
+//! 2. Export each partition to a staging directory inside the log's directory. `Partition::export` creates hard links,
+//!    which cannot cross file systems.
+//! 3. Copy Kafka's files from there to a staging directory in the target, so that the broker shares no inodes with the
+//!    log.
 //! 4. Move the copies into place.
 
 use std::fs::{self, File};
@@ -113,7 +115,8 @@ fn check_partition(partition: &Partition, source: &Path, target: &Path) -> Resul
     if let Some(path) = list(&target.join(&name))?.iter().find(has_records) {
         return Err(format!("{} already contains records", path.display()).into());
     }
-    // A broker truncates a partition at its first corrupt batch.
+    // Refuse to export a corrupt partition, because a broker would truncate it at its first corrupt batch. Problems in
+    // derived files, such as indexes, lose no records.
     let problems = verify::verifier(&source.join(&name)).verify()?.problems;
     if let Some(problem) = problems.iter().find(|problem| problem.kind != ProblemKind::DerivedFile) {
         return Err(format!("{problem}; run `taffrail repair` first").into());
@@ -127,7 +130,7 @@ fn check_partition(partition: &Partition, source: &Path, target: &Path) -> Resul
     Ok(())
 }
 
-/// Returns the number of bytes copied, and notes for the operator.
+/// Copies `partitions` into `target`. Returns the number of bytes copied, and notes for the operator.
 fn export(partitions: &[Partition], source: &Path, target: &Path) -> Result<(u64, Vec<String>)> {
     let interrupt = Interrupt::register()?;
     let bar = progress_bar("copying");
@@ -143,7 +146,8 @@ fn export(partitions: &[Partition], source: &Path, target: &Path) -> Result<(u64
         }
     }
     let mut notes = Vec::new();
-    // This file would make the broker trust its checkpoints, which still describe the partitions as empty.
+    // Remove the clean-shutdown file. It would make the broker trust its checkpoints, which still describe the
+    // partitions as empty.
     let marker = target.join(CLEAN_SHUTDOWN_FILE);
     if marker.exists() {
         fs::remove_file(&marker).map_err(failed("remove", &marker))?;
@@ -158,7 +162,8 @@ fn export(partitions: &[Partition], source: &Path, target: &Path) -> Result<(u64
     Ok((copied_bytes, notes))
 }
 
-/// Returns `true` for the files that make up a partition's contents on a broker. This excludes its topic id.
+/// Returns `true` for the files that make up a partition's contents on a broker. `partition.metadata` is excluded,
+/// because the broker must keep its own topic id.
 fn is_exported(path: &Path) -> bool {
     let extension = path.extension().and_then(|extension| extension.to_str());
     matches!(extension, Some("log" | "index" | "timeindex" | "txnindex" | "snapshot"))
@@ -194,8 +199,8 @@ fn install(staged: &Path, target: &Path) -> Result<()> {
     sync_directory(target)
 }
 
-/// Returns a note if the first exported segment starts below the log start offset. That offset is not exported, so the
-/// broker would serve the deleted records.
+/// Returns a note if the first exported segment starts below the log start offset. The export does not include the log
+/// start offset, so the broker would serve the deleted records.
 fn describe_deleted_records(partition: &Partition, target: &Path) -> Option<String> {
     let (name, start) = (partition.name().to_string(), partition.log_start_offset());
     let base_offset = |path: &PathBuf| path.file_name()?.to_str()?.strip_suffix(".log")?.parse::<u64>().ok();
@@ -238,6 +243,7 @@ fn sync_directory(path: &Path) -> Result<()> {
     Ok(File::open(path).and_then(|directory| directory.sync_all()).map_err(failed("sync", path))?)
 }
 
+/// Returns a function for `map_err` that adds the action and the path to an I/O error.
 fn failed(action: &str, path: &Path) -> impl FnOnce(io::Error) -> String {
     move |error| format!("cannot {action} {}: {error}", path.display())
 }

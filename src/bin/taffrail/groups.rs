@@ -40,6 +40,7 @@ pub(crate) struct Arguments {
     write: bool,
 }
 
+/// The value of `--reset`: a position, or a number of offsets relative to the committed offset.
 #[derive(Clone, Copy, Debug)]
 enum Target {
     Position(Position),
@@ -95,11 +96,12 @@ fn show(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     Ok(exit_code(problems.is_empty()))
 }
 
-/// Queries the lag once per second for `remaining`, because `ReadOnlyLog::lag` derives rates from earlier queries.
+/// Queries the lag once per second until the time `remaining` has passed. The results are discarded: the queries only
+/// give `ReadOnlyLog::lag` the history from which it derives rates.
 fn measure_rates(log: &ReadOnlyLog, groups: &[String], mut remaining: Duration) {
     while !remaining.is_zero() {
         for group in groups {
-            // The final query reports any error.
+            // Ignore errors here, because the caller queries the lag again and reports them.
             drop(log.lag(group));
         }
         let interval = remaining.min(Duration::from_secs(1));

@@ -17,8 +17,10 @@ use crate::record_json::{self, InputRecord};
 use crate::selection::Selector;
 use crate::{Result, directory, settings};
 
-/// The limit for one input line. It fits the hex form of the largest record that a producer accepts by default.
+/// The limit for one input line. It is large enough for the largest record that a producer accepts by default, even in
+/// hex.
 const MAX_LINE_BYTES: u64 = 128 << 20;
+/// The number of lines that the stdin thread may read ahead.
 const MAX_QUEUED_LINES: usize = 64;
 
 /// Write each line of stdin as a record
@@ -50,6 +52,7 @@ pub(crate) struct Arguments {
 }
 
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
+    // Check that the topic or partition exists before opening the log for writing.
     arguments.selector.open(&directory::preview(&arguments.dir)?)?;
     let interrupt = Interrupt::register()?;
     let log = directory::builder(&arguments.dir)?.open()?;
@@ -158,7 +161,8 @@ struct Outcome {
 }
 
 impl Outcome {
-    /// Waits for the oldest deliveries and counts them, as long as `should_wait` returns `true`.
+    /// Waits for each pending delivery, oldest first, and records its result. Stops at the first delivery for which
+    /// `should_wait` returns `false`.
     fn collect(&mut self, should_wait: impl Fn(&Delivery) -> bool) {
         while let Some((line_number, delivery)) = self.pending.pop_front_if(|(_, delivery)| should_wait(delivery)) {
             match delivery.wait() {

@@ -38,7 +38,8 @@ fn format_bytes(bytes: Option<&[u8]>) -> Value {
     str::from_utf8(bytes).map_or_else(|_| json!({"hex": hex::encode(bytes)}), Value::from)
 }
 
-/// Parses a record, and ignores its topic and offset. The value is required, so that a mistake cannot write a tombstone.
+/// Parses a record, and ignores its topic and offset. The `value` field is required even if it is null, so that
+/// omitting it by mistake cannot write a tombstone.
 pub(crate) fn parse(line: &[u8]) -> Result<InputRecord> {
     let fields: serde_json::Map<_, _> = serde_json::from_slice(line).map_err(|_| "expected a JSON object")?;
     let mut record = InputRecord::default();

@@ -35,10 +35,12 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     match &arguments.from {
         Some(source) => directory::check_owner(source).and_then(|()| copy(source, dir))?,
         None => match Log::open_read_only(dir) {
+            // The backup is complete, but some files are not in place yet. Opening it for writing moves them.
             Err(Error::InvalidLogDir { reason: LogDirProblem::PendingBackup, .. }) => {}
             log => check_is_backup(&log?, dir)?,
         },
     }
+    // Opening a backup for writing turns it into a log.
     let paused = PausedLog::open(dir)?;
     let topics = paused.log.list_topics();
     let corrupt: Vec<_> = paused.log.recovery_problems().iter().map(|(name, _)| name.to_string()).collect();

@@ -54,6 +54,7 @@ pub(crate) fn parse_pair(text: &str) -> Result<(String, String)> {
     Ok((name.to_owned(), value.to_owned()))
 }
 
+/// Converts an age such as `7d` to a value for `retention.ms`.
 fn parse_age(text: &str) -> Result<String> {
     Ok(if text == "unlimited" || text == UNLIMITED {
         UNLIMITED.to_owned()
@@ -62,11 +63,12 @@ fn parse_age(text: &str) -> Result<String> {
     })
 }
 
+/// Converts a size such as `500MiB` to a value for `retention.bytes`.
 fn parse_size(text: &str) -> Result<String> {
     if text == "unlimited" {
         return Ok(UNLIMITED.to_owned());
     }
-    // The parser would turn a negative size into zero, which deletes every record.
+    // Require a leading digit. `ByteSize` would parse a negative size as zero, which deletes every record.
     let size = text.parse::<ByteSize>().ok().filter(|_| text.starts_with(|first: char| first.is_ascii_digit()));
     Ok(size.ok_or("expected a size such as 500MiB, or unlimited")?.0.to_string())
 }

@@ -100,6 +100,7 @@ fn describe(log: &ReadOnlyLog, topic: &StoredTopic, out: Output) -> Result<ExitC
         return Ok(exit_code(is_complete));
     }
     out.text(format_args!("topic {}, id {}, {}", topic.name, topic.id, plural(topic.config.partitions, "partition")))?;
+    // `imported` means that the topic is known only from its partition directories.
     if topic.imported {
         out.text("this directory has no settings for the topic")?;
     } else {

@@ -118,10 +118,11 @@ fn extreme_workloads_do_not_overflow() {
 
 #[test]
 fn node_and_partition_counts_round_up() {
-    // One consumer cannot do the work of 34.
+    // At the default 30,000 events per second per consumer, the workload needs 34 consumers, and so 34 partitions. The
+    // single consumer never catches up.
     let expected = json!({"nodes": 21, "partitions": 34, "catch_up_seconds": null});
     assert_plan("--events-per-second 1000001 --consumers 1", &expected);
-    // The consumers have no spare throughput.
+    // The default 200 consumers read exactly 6,000,000 events per second, so they catch up only below that rate.
     assert_plan("--events-per-second 6000000", &json!({"partitions": 200, "catch_up_seconds": null}));
     assert_plan("--events-per-second 5999999 --outage-hours 1", &json!({"catch_up_seconds": 5_999_999_u64 * 3600}));
 }

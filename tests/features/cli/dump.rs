@@ -1,4 +1,4 @@
-//! `dump` matches Kafka's own reading of a broker directory, reports corruption and modifies nothing.
+//! Tests that `dump` reads a broker's directory as Kafka does, reports corruption and modifies nothing.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,6 +13,7 @@ use crate::support::sha256;
 
 const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/kafka-partition-a");
 
+/// Returns the contents of the fixture as Kafka reads them.
 fn expected() -> Value {
     let text = fs::read_to_string(Path::new(FIXTURE).join("expected.json")).unwrap();
     serde_json::from_str(&text).unwrap()
@@ -48,7 +49,7 @@ fn snapshot_files(directory: &Path) -> Vec<(PathBuf, Vec<u8>, std::time::SystemT
     files(directory).into_iter().map(state).collect()
 }
 
-/// Returns the batches and the problems.
+/// Runs `dump --json`, and returns the batches and the problems that it prints.
 pub(super) fn dump_json(directory: &Path) -> (Vec<Value>, Vec<String>) {
     let run = Run::of(command().args(["dump", "--json"]).arg(directory), b"");
     let problems: Vec<_> = run.stderr.lines().map(|line| line.strip_prefix("problem: ").unwrap().to_owned()).collect();
@@ -159,6 +160,7 @@ fn dump_with_bit_flip(file: &str, position: usize) -> (Vec<String>, usize) {
 
 #[test]
 fn corrupt_batch_is_reported_and_scan_continues() {
+    // This segment has a batch of 2068 bytes at position 9398. The whole fixture has 115 batches.
     let log = "00000000000000000167.log";
     let (problems, batches) = dump_with_bit_flip(log, 9398 + 100);
     assert_eq!(batches, 114, "{problems:?}");
@@ -212,7 +214,7 @@ fn corrupt_partition_metadata_and_history_files_are_reported() {
             let mut bytes = original.clone();
             bytes[position] ^= mask;
             fs::write(&path, bytes).unwrap();
-            // A flip can yield another valid version, or another valid topic id. `dump` can detect neither.
+            // Not every flip is reported: one that yields another valid version or topic id is undetectable.
             reported += problems().iter().filter(|problem| problem.starts_with("partition.metadata: ")).count();
         }
     }

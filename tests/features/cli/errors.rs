@@ -19,6 +19,7 @@ const WRITING: [&str; 7] = [
     "groups DIR billing --reset earliest --topic orders --write",
     "export DIR broker",
 ];
+/// The commands that only read `DIR`, including dry runs.
 const READING: [&str; 11] = [
     "topics DIR",
     "topics DIR orders",
@@ -77,7 +78,7 @@ fn wrong_path_is_reported_and_not_modified() {
 #[test]
 fn unknown_names_are_reported_before_the_log_is_opened() {
     let workspace = Workspace::with_orders(2);
-    // Opening the log would create this file again.
+    // Opening the log for writing would create this file again, so the final comparison detects any such open.
     fs::remove_file(workspace.path("data/reserve.taffrail")).unwrap();
     let before = workspace.snapshot();
     for line in WRITING.iter().chain(&READING).chain(&["export DIR broker --topic orders"]) {
@@ -121,7 +122,7 @@ fn backups_cluster_nodes_and_brokers_are_not_opened_for_writing() {
     Log::convert_to_cluster(workspace.path("data"), NodeId(1), &ClusterConfig::new("shop", [NodeId(1)])).unwrap();
     workspace.extract_broker();
     fs::create_dir(workspace.path("zookeeper")).unwrap();
-    copy_fixture(&workspace.path("zookeeper"), true);
+    copy_fixture(&workspace.path("zookeeper"), /* with_broker_files */ true);
     fs::write(workspace.path("zookeeper/meta.properties"), "version=0\nbroker.id=1\n").unwrap();
     let before = workspace.snapshot();
     for (path, expected) in [
@@ -180,10 +181,10 @@ fn closed_pipe_is_not_an_error_and_hides_no_problem() {
         "capacity",
         "capacity --help",
     ] {
-        assert_eq!(run(line, false), (Some(0), String::new()), "{line}");
+        assert_eq!(run(line, /* closes_stderr */ false), (Some(0), String::new()), "{line}");
     }
     assert!(workspace.open().partition("orders", 0).unwrap().recovery().clean_shutdown);
-    assert_eq!(run("topics missing", true).0, Some(1));
+    assert_eq!(run("topics missing", /* closes_stderr */ true).0, Some(1));
     workspace.flip_bit("data/orders-0/00000000000000000000.log", 70);
-    assert_eq!(run("verify data", false), (Some(1), String::new()));
+    assert_eq!(run("verify data", /* closes_stderr */ false), (Some(1), String::new()));
 }

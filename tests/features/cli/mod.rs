@@ -81,7 +81,7 @@ impl Workspace {
         let producer = log.producer().open().unwrap();
         for index in 0..count {
             drop(producer.send("orders", Record::new(&format!("value {index}"))).unwrap());
-            // A short log has one record per batch.
+            // With fewer than 100 records, each gets its own batch. Otherwise, flush only before the segment rolls.
             if count < 100 || index + 1 == count / 2 {
                 producer.flush().unwrap();
             }
@@ -144,7 +144,7 @@ impl Workspace {
     }
 }
 
-/// A command that runs until it is dropped.
+/// A child process that is killed when this value is dropped.
 struct Running(Child);
 
 impl Running {

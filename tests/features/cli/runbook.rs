@@ -21,6 +21,7 @@ impl Workspace {
         assert!(Command::new("tar").args(["-xzf", archive, "-C"]).arg(self.path("")).status().unwrap().success());
     }
 
+    /// Returns the offsets of the records that `consume` prints for the topic `orders`.
     fn offsets(&self, directory: &str) -> Vec<u64> {
         let records = self.run(&format!("consume {directory} orders --json")).success().json_lines();
         records.iter().map(|record| record["offset"].as_u64().unwrap()).collect()

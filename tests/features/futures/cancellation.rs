@@ -178,10 +178,11 @@ fn dropped_transaction_futures_keep_transactions_atomic(fixture: &Fixture) {
             let ended =
                 if commits { run_until(point, transaction.commit()) } else { run_until(point, transaction.abort()) };
 
-            // The next transaction includes nothing from this one.
+            // A later transaction must not include any record or offset from the one whose futures were dropped.
             let next = block_on(producer.begin()).unwrap();
             block_on(next.send(&outputs[0], Record::new("next"))).unwrap();
             block_on(next.commit()).unwrap();
+            // A commit that has been polled once completes even if its future is dropped.
             let is_committed = commits && point.polls > 0;
             assert_eq!(fixture.values(&outputs[0]), ["a", "next"][usize::from(!is_committed)..], "{point:?}");
             assert_eq!(fixture.values(&outputs[1]).len(), usize::from(is_committed), "{point:?}");

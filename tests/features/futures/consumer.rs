@@ -62,7 +62,8 @@ fn seek_discards_the_error_of_an_abandoned_poll(fixture: &Fixture) {
     for _ in 0..20 {
         let (beyond, within) = (topic.clone(), topic.clone());
         block_on(reader.call(move |reader| reader.seek(&beyond, 0, Offset(99)))).unwrap();
-        // The poll usually fails only after its future is dropped.
+        // Start a poll at the out-of-range offset, and drop its future. The poll continues in the background, so its
+        // error usually arrives after the drop. The next seek must discard that error.
         assert!(!matches!(poll_once(reader.recv()), Some(Ok(_))));
         block_on(reader.call(move |reader| reader.seek(&within, 0, Offset(2)))).unwrap();
         assert_eq!(block_on(reader.recv()).unwrap().offset(), Offset(2));

@@ -16,8 +16,10 @@ thread_local! {
 /// The point at which a future is dropped.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct DropPoint {
+    /// The number of times that the future is polled before it is dropped.
     pub(super) polls: usize,
-    /// Whether to wait until the last poll's waker is called, which means that the work it started has finished.
+    /// Whether the drop waits until the last poll's waker is called. The background work that this poll started has
+    /// then finished.
     pub(super) after_wakeup: bool,
 }
 
@@ -66,9 +68,11 @@ pub(super) fn poll_once<T>(future: impl Future<Output = T> + Send) -> Option<T> 
     run_until(DropPoint { polls: 1, after_wakeup: false }, future)
 }
 
-/// Calls `attempt` with every drop point, until it returns `true` to report that its future completed.
+/// Calls `attempt` with later and later drop points. `attempt` returns `true` if its future completed before the drop
+/// point, so that no later point needs testing.
 pub(super) fn for_each_drop_point(mut attempt: impl FnMut(DropPoint) -> bool) {
-    // A future needs fewer polls if the client's thread happens to be fast, so do not stop at an early completion.
+    // If the client's background thread happens to be fast, a future completes in fewer polls than usual. Try at least
+    // this many polls anyway, so that such a run does not skip the later drop points.
     const MIN_POLLS: usize = 4;
     for polls in 0.. {
         let has_completed = [false, true].map(|after_wakeup| attempt(DropPoint { polls, after_wakeup }));

@@ -1,4 +1,5 @@
-//! Logs with background threads. Their storage detects access from an executor's thread, and can stall syncs.
+//! The logs for the async tests. They run background threads, and their storage can stall syncs and detects access from
+//! an executor's thread.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
@@ -21,12 +22,14 @@ const END: &str = "end";
 pub(super) struct Fixture {
     /// The log on which the tests open their clients.
     pub(super) log: Log,
+    /// The leader's node, if that is not `log`.
     _other_node: Option<Log>,
     observer: Arc<Observer>,
     next_name: AtomicU32,
     _directory: Option<TempDir>,
 }
 
+/// Watches the storage operations of a fixture's logs.
 #[derive(Default)]
 struct Observer {
     /// The operations that ran on an executor's thread.
@@ -37,12 +40,14 @@ struct Observer {
 }
 
 impl Observer {
+    /// Records `operation` as a violation if the current thread is an executor's.
     fn check(&self, operation: &dyn std::fmt::Debug) {
         if IS_EXECUTOR.get() {
             self.violations.lock().unwrap().push(format!("{operation:?}"));
         }
     }
 
+    /// Returns a log builder whose storage reports file creations, reads and syncs to this observer.
     fn builder(self: &Arc<Self>, directory: &Path, storage: Arc<dyn Storage>) -> LogBuilder {
         let storage = HookedStorage::new(storage);
         for point in [HookPoint::BeforeCreate, HookPoint::BeforeRead, HookPoint::BeforeSync] {

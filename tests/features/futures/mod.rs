@@ -1,4 +1,5 @@
-//! The futures of the `async` feature, on a standalone log and in a cluster, under two executors.
+//! Tests the futures of the `async` feature, on a standalone log and in a cluster. They run on the minimal executor in
+//! `executor.rs`, and on Tokio.
 //!
 //! Every test also checks that no future accesses the storage on a thread of its executor.
 

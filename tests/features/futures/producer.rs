@@ -115,8 +115,8 @@ fn lingering_batches_are_flushed_to_free_memory(fixture: &Fixture) {
     assert_eq!(fixture.values(&topic), ["a"; 3]);
 }
 
-/// The stalled syncs hold the send lock, the writer lock and the coordinators' locks. A future or a destructor that
-/// needed one of them would never return.
+/// While their syncs are stalled, background threads hold the producer's send lock, the partition's writer lock and the
+/// coordinators' locks. A future or a destructor that needed one of these locks would hang the test.
 fn futures_do_not_block_while_the_disk_is_stalled(fixture: &Fixture) {
     let (log, topic, input) = (&fixture.log, fixture.create_topic(1), fixture.topic_with_records(2));
     let producer = block_on(log.producer().batch_size(100).open_async()).unwrap();
@@ -163,7 +163,8 @@ fn check_send_timeout(fixture: &Fixture) {
         let (stall, syncs_before) = (fixture.stall_syncs(), fixture.started_syncs());
         assert!(poll_once(producer.try_send(&topic, Record::new("a")).unwrap()).is_none());
         wait_until("a sync stalls", || fixture.started_syncs() > syncs_before);
-        // Appends block on the stalled sync at the latest when the segment rolls. Memory then runs out.
+        // An append may succeed during the stall, but one that rolls the segment has to wait for the stalled sync. From
+        // then on no batch is freed, so the producer runs out of memory.
         let mut results = (0..1000).map(|_| block_on(producer.send(&topic, Record::new(&[b'a'; 30]))));
         assert!(matches!(results.find_map(Result::err), Some(Error::BufferExhausted { .. })));
         drop(stall);
@@ -171,7 +172,8 @@ fn check_send_timeout(fixture: &Fixture) {
     }
 }
 
-/// The producer's thread is still appending the full batches when the transaction is dropped.
+/// With a batch size of 1, every batch is full at once. The producer's thread may therefore still be appending it when
+/// the transaction is dropped, which aborts the transaction.
 fn aborted_batches_never_join_the_next_transaction(fixture: &Fixture) {
     const ROUNDS: usize = 40;
     let topic = fixture.create_topic(1);

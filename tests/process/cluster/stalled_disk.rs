@@ -35,6 +35,7 @@ fn with_stalled_voter(max_replica_lag: Duration, test: impl FnOnce(&InProcessNet
     storage.set_hook(HookPoint::BeforeCreate, move |path| {
         if path.ends_with("t-0/00000000000000000001.log") {
             report_stall.send(()).unwrap();
+            // Block until `resume` is dropped.
             resumed.recv().unwrap_err();
         }
         Ok(())

@@ -111,7 +111,8 @@ fn copy(log: &Log, name: &str, commits: &AtomicU32) {
     });
 }
 
-/// Starts clients that run until their first error. Closing the node must end whichever call they are blocked in.
+/// Starts clients that run until their first error, which the test causes by closing their node. The close must end
+/// whichever call they are blocked in.
 fn start_interrupted_clients(log: &Log) -> [JoinHandle<()>; 3] {
     let clients: [fn(&Log) -> Result<()>; 3] = [
         |log| {

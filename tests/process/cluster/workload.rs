@@ -14,7 +14,7 @@ use crate::support::{WATCHDOG, wait_until};
 /// The only voter of the metadata quorum, and therefore the controller.
 pub(super) const VOTER: NodeId = NodeId(1);
 pub(super) const PARTITIONS: u32 = 3;
-/// The number of records that a writer sends to each partition before it waits.
+/// The number of records that a writer sends to each partition before it waits for their acknowledgements.
 const BURST: u32 = 20;
 /// The value of the last record of each partition.
 pub(super) const END: &str = "end";
@@ -55,7 +55,7 @@ pub(super) struct Writers {
 }
 
 impl Writers {
-    /// Starts a producer on each node, and two threads that share it.
+    /// Starts a producer on each node, and two threads for each producer.
     pub(super) fn start(nodes: &[&Log], topic: &'static str) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         // Small batches keep several requests in flight.

@@ -10,7 +10,7 @@ pub(super) fn format_duration(seconds: u128) -> String {
     }
 }
 
-/// Formats a positive size that may have been rounded down to zero.
+/// Formats a size whose exact value is positive. If integer division rounded it down to zero, returns "less than 1 B".
 pub(super) fn format_nonzero_bytes(number: u128) -> String {
     if number > 0 { format_bytes(number) } else { "less than 1 B".to_owned() }
 }
@@ -35,12 +35,13 @@ pub(super) fn format_bytes(number: u128) -> String {
     format!("{digits} {name}")
 }
 
-/// Formats a size with one decimal place.
+/// Formats a size with one decimal place, for the plan's "per day" line.
 pub(super) fn format_daily_bytes(number: u128) -> String {
     let Some((unit, name)) = largest_unit(number) else { return format!("{number} B") };
     format!("{} {name}", format_tenths((number * 10 + unit / 2) / unit))
 }
 
+/// Returns the size in bytes and the name of the largest unit that does not exceed `number`, or `None` below 1 KB.
 fn largest_unit(number: u128) -> Option<(u128, &'static str)> {
     const UNITS: [(u128, &str); 5] = [
         (1_000_000_000_000_000, "PB"),
@@ -73,6 +74,7 @@ fn format_tenths(number: u128) -> String {
     }
 }
 
+/// Formats `number / 100`, omitting trailing zeros in the fraction.
 fn format_hundredths(number: u128) -> String {
     if number.is_multiple_of(10) { format_tenths(number / 10) } else { format!("{}.{:02}", number / 100, number % 100) }
 }

@@ -84,8 +84,8 @@ impl Workload {
         }
     }
 
-    /// Returns enough partitions that every consumer has one and none exceeds a consumer's throughput. The result may
-    /// exceed [`MAX_PARTITIONS`].
+    /// Returns the smallest partition count that gives every consumer a partition, and keeps each partition's traffic
+    /// within one consumer's throughput. The result may exceed [`MAX_PARTITIONS`].
     fn partition_count(&self) -> u128 {
         let (events, size) = (u128::from(self.events_per_second), u128::from(self.event_bytes));
         let by_events = self.consumer_events_per_second.map_or(1, |per_consumer| events.div_ceil(per_consumer.into()));
@@ -95,8 +95,8 @@ impl Workload {
         by_events.max(by_bytes).max(self.consumers.into())
     }
 
-    /// Returns the group's throughput in bytes per second. A rate in events per second could round to zero for large
-    /// events.
+    /// Returns the group's throughput in bytes per second. The unit is bytes because, for large events, a rate in
+    /// events per second could round down to zero.
     fn consume_rate(&self) -> u128 {
         let size = u128::from(self.event_bytes);
         let by_events = self.consumer_events_per_second.map(|per_consumer| u128::from(per_consumer) * size);
@@ -108,9 +108,10 @@ impl Workload {
 }
 
 const MEGA: u128 = 1_000_000;
+/// An hour in seconds.
 const HOUR: u128 = 3600;
 const DAY: u128 = 24 * HOUR;
-/// A round 1 GB. The default segment size of 1 GiB takes 7% longer to fill.
+/// The segment size that the plan assumes: a round 1 GB. A segment of the default size, 1 GiB, takes 7% longer to fill.
 const SEGMENT_BYTES: u128 = 1_000_000_000;
 /// Maximum number of partitions in a topic.
 const MAX_PARTITIONS: u128 = 100_000;
@@ -123,6 +124,7 @@ pub(super) struct Plan {
     pub(super) replicated_bytes_per_day: u128,
     /// Retained data before replication.
     pub(super) retained_bytes: u128,
+    /// Retained data, including all replicas.
     pub(super) disk_bytes: u128,
     pub(super) nodes: u128,
     pub(super) disk_bytes_per_node: u128,

@@ -254,6 +254,8 @@ fn parse_snapshot(bytes: &[u8]) -> std::result::Result<Vec<ProducerEntry>, Strin
     Ok(entries.iter().map(parse_producer_entry).collect())
 }
 
+/// Parses a producer's entry in a snapshot. Skips bytes 22 to 37, which hold the offset delta, the timestamp and the
+/// coordinator epoch.
 fn parse_producer_entry(entry: &[u8; 46]) -> ProducerEntry {
     fn field<const N: usize>(entry: &[u8; 46], position: usize) -> [u8; N] {
         std::array::from_fn(|byte| entry[position + byte])

@@ -16,6 +16,7 @@ use super::io_error;
 
 /// Matches the library's default limit on the decompressed size of a batch.
 const MAX_DECOMPRESSED_BYTES: usize = 64 << 20;
+/// The size of each read when searching for the next valid batch or the last non-zero byte.
 const CHUNK_BYTES: u64 = 1 << 20;
 
 /// A contiguous byte range of a `.log` file.

@@ -129,7 +129,7 @@ fn unless_deleted<T>(result: taffrail::Result<T>, path: &Path) -> taffrail::Resu
 fn read_indexes(segment: &SegmentFile) -> Event<'static> {
     let read = |extension, entry_bytes: usize| {
         let mut bytes = std::fs::read(segment.path.with_extension(extension)).unwrap_or_default();
-        // A broker preallocates its indexes with zeros.
+        // Remove the trailing zeros with which a broker preallocates its indexes, but keep the last entry whole.
         bytes.truncate(
             bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| (last + 1).next_multiple_of(entry_bytes)),
         );

@@ -46,6 +46,7 @@ impl Output {
     }
 }
 
+/// Prints a line to stdout, and ignores a closed pipe.
 pub(crate) fn print_line(line: impl Display) -> io::Result<()> {
     match writeln!(io::stdout(), "{line}") {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),

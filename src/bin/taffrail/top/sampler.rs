@@ -25,7 +25,7 @@ pub(super) struct Sample {
 /// One topic or group in a sample.
 pub(super) struct Entry {
     pub(super) name: String,
-    /// The value for the graph, if it is known.
+    /// The value for the graph, if it is known: records per second for a topic, or lag in records for a group.
     pub(super) value: Option<f64>,
     pub(super) row: Row,
 }
@@ -45,7 +45,8 @@ impl Sampler {
         Self { log, topics: BTreeMap::new() }
     }
 
-    /// Takes a sample. An error affects only its topic or group, because the writer can delete either at any time.
+    /// Takes a sample. A topic or group that cannot be read is left out and reported in `errors`. That does not fail
+    /// the whole sample, because the application can delete a topic or group at any time.
     pub(super) fn sample(&mut self) -> Sample {
         let mut errors = Vec::new();
         let mut record = |error: taffrail::Error| errors.push(describe_error(&error));

@@ -13,9 +13,9 @@ use ratatui::widgets::{Axis, Block, Chart, Dataset, GraphType, Row, Table};
 use super::sampler::{Entry, Sample};
 use crate::output::{Cell, format_duration, format_time};
 
-/// The number of intervals that a graph spans.
+/// The number of sampling intervals that a graph spans.
 const INTERVALS: u32 = 60;
-/// The colors of the lines. A graph has one line per color, for the first rows of its table.
+/// The colors of the lines in a graph. Only the first rows of a table are plotted, one per color.
 const COLORS: [Color; 6] = [Color::Cyan, Color::Yellow, Color::Green, Color::Magenta, Color::Blue, Color::Red];
 
 pub(super) struct Screen {
@@ -58,6 +58,7 @@ struct Panel {
     series: BTreeMap<String, Series>,
 }
 
+/// The recent values of one topic or group.
 #[derive(Default)]
 struct Series {
     /// The values, newest first.

@@ -1,6 +1,7 @@
 //! Checks the encoding of target assignments in `__consumer_offsets`.
 //!
-//! `kafka-protocol` has no coordinator records, but the assignment in its heartbeat response has the same fields.
+//! The reference implementation is the `kafka-protocol` crate. It has no types for coordinator records, but the
+//! assignment in its heartbeat response has the same fields as a target assignment.
 
 use std::collections::{BTreeMap, BTreeSet};
 

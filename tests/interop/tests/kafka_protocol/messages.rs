@@ -10,6 +10,7 @@ use kafka_protocol::messages as kafka;
 use kafka_protocol::protocol::{Decodable, Encodable, Request};
 use taffrail::testkit::messages::{Sample, decode, samples};
 
+/// Builds a map from the API key of each listed request to the function that checks its requests and responses.
 macro_rules! checks {
     ($($request:ident)*) => {
         BTreeMap::from([$((kafka::$request::KEY, check_api::<kafka::$request> as fn(&Sample))),*])
@@ -64,6 +65,8 @@ fn check<M: Decodable + Encodable + Debug>(sample: &Sample) {
     assert_eq!(omit(&decode(name, output.into()).unwrap()), omit(&sample.debug));
 }
 
+/// Asserts that each field of `sample` has the same value in `debug`, the `Debug` output of the message as
+/// `kafka-protocol` decoded it.
 fn compare_values(sample: &Sample, debug: &str) {
     assert!(debug.starts_with(sample.name), "{} has the wrong API key", sample.name);
     let values = parse_debug(debug);
@@ -87,7 +90,7 @@ fn compare_values(sample: &Sample, debug: &str) {
 /// Returns the path and value of each field in pretty-printed `Debug` output, in the notation of [`Sample::values`].
 fn parse_debug(debug: &str) -> Vec<(String, String)> {
     let mut values = Vec::new();
-    // The path of each open bracket, with the next index if it is an array.
+    // One entry per unclosed bracket: the path of its field and, for an array, the index of the next element.
     let mut open: Vec<(String, Option<usize>)> = vec![(String::new(), None)];
     for line in debug.lines().map(|line| line.trim().trim_end_matches(',')) {
         if matches!(line, "}" | "]" | ")") {
@@ -99,6 +102,7 @@ fn parse_debug(debug: &str) -> Vec<(String, String)> {
             *index += 1;
             (format!("{parent}.{}", *index - 1), line)
         } else if let Some((name, value)) = line.split_once(": ") {
+            // Convert Kafka's field names to taffrail's.
             let name = name.trim_end_matches("_ms").trim_end_matches("_code").replace("partition_error", "error");
             (format!("{parent}.{name}"), value)
         } else {

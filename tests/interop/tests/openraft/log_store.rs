@@ -19,6 +19,7 @@ use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, Record};
 
 use crate::Types;
 
+/// A batch takes no more entries once its values reach this size.
 const TARGET_BATCH_BYTES: usize = 64 << 10;
 
 type AnyResult<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
@@ -72,7 +73,7 @@ impl LogStore {
             Bound::Excluded(index) => index + 1,
             Bound::Unbounded => 0,
         };
-        // openraft expects purged entries to be left out, and not to cause an error.
+        // For a range that includes purged entries, openraft expects the remaining entries instead of an error.
         let start = Bound::Included(Offset(start).max(self.partition.log_start_offset()));
         let end = indexes.end_bound().map(|index| Offset(*index));
         self.partition.range((start, end)).map(|record| decode(&record?)).collect()
@@ -83,7 +84,8 @@ impl LogStore {
         let start = self.partition.log_start_offset();
         let mut entries = entries.into_iter().skip_while(|entry| Offset(entry.log_id.index) < start).peekable();
         let Some(first) = entries.peek().map(|entry| Offset(entry.log_id.index)) else { return Ok(()) };
-        // openraft forbids gaps, but its test suite leaves some. Only an empty log may start at a later index.
+        // openraft forbids gaps between entries, but its test suite leaves some. As a compromise, allow a gap only
+        // before the first entry of an empty log.
         if first > self.partition.log_end_offset() && self.partition.last()?.is_none() {
             self.partition.reset_to(first)?;
         }
