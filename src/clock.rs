@@ -63,7 +63,9 @@ pub(crate) struct WallBounds {
 pub(crate) struct JumpDetector {
     /// The skew without the unconfirmed jump, or `None` before the first reading.
     trusted_skew: Option<i64>,
-    /// The start of the unconfirmed jump, and its smallest size since then in milliseconds (negative if backwards).
+    /// When the unconfirmed jump began, and its size in milliseconds (negative if backwards). If the wall clock moves
+    /// again during the wait, this keeps the size closest to zero, because only that much has lasted for the whole
+    /// wait.
     jump: Option<(MonotonicTime, i64)>,
 }
 

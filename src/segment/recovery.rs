@@ -4,7 +4,8 @@
 //! truncate. It checks the CRC, the header fields, and the order and range of offsets, then runs the caller's
 //! [`RecoveryChecks`]. It does not decompress records.
 //!
-//! All three indexes are rebuilt and written. An offset or time index that cannot be written stays in memory.
+//! The offset and time indexes are rebuilt and written here. One that cannot be written stays in memory. The
+//! transaction index entries are returned for `Segment::recover` to write.
 //!
 //! ```text
 //!  Active   | valid ............ | first invalid batch ... |         stops; the tail is only scanned for zeros
@@ -63,7 +64,8 @@ impl RecoveryChecks for () {
 /// Determines how recovery handles a corrupt batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RecoveryMode {
-    /// Stops at the first corrupt batch. Used for the active segment, whose tail may be torn.
+    /// Stops at the first corrupt batch, unless it lies below `RecoveryOptions::holes_possible_from` and a valid batch
+    /// follows it. Used for the active segment, whose tail may be torn.
     Active,
     /// Reports each corrupt range and continues after it. Used for segments that must not be truncated.
     Sealed,
@@ -145,7 +147,8 @@ pub(crate) struct SegmentCorruption {
 /// The result of [`Segment::recover`](super::Segment::recover).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SegmentRecovery {
-    /// The size in bytes of the valid prefix, or of the whole file in [`RecoveryMode::Sealed`].
+    /// The position at which `invalid_tail` starts, or the file size if there is none. The bytes before it may include
+    /// `corrupt_ranges`.
     pub(crate) valid_bytes: u64,
     /// The offset after the last valid batch, if any.
     pub(crate) next_offset: Option<Offset>,
@@ -317,7 +320,8 @@ impl RecoveryScan<'_> {
         let Ok(header) = BatchHeader::parse(bytes) else { return Ok(true) };
         let end = position + header.size();
         let written = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
-        // The checksummed bytes for each position at which the batch could end, given where the trailing zeros start.
+        // The batch may really end up to `MAX_TRAILING_ZEROS` bytes after the last nonzero byte. For each such end,
+        // take the bytes that the CRC would cover.
         let mut candidates = (written..=written + MAX_TRAILING_ZEROS).filter_map(|end| bytes.get(CRC_DATA_START..end));
         // The batch is complete if it ends exactly at the end of the file, or if its checksum matches the bytes up to
         // one of the candidate ends. The second case detects a corrupt length field, which the checksum does not cover.

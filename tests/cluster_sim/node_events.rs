@@ -1,4 +1,4 @@
-//! Prints the nodes' `tracing` events between the lines of the trace.
+//! Prints the nodes' `tracing` events, interleaved with the simulator's own `SIM_TRACE` output.
 
 use std::fmt;
 

@@ -13,12 +13,13 @@ use crate::clock::MonotonicTime;
 use crate::protocol::is_bulk;
 
 /// The maximum number of outstanding calls to one peer, per API key. Separate limits keep clients from starving
-/// heartbeats or replication. They also prevent a deadlock, in which a handler cannot make its own call because the
-/// calls that wait for such handlers have used up the limit.
+/// heartbeats or replication. They also prevent a deadlock: some request handlers make calls themselves. With one
+/// shared limit, the calls waiting for those handlers could take every slot, leaving none for the handlers' own calls.
 pub(super) const MAX_CALLS_PER_API: usize = 256;
 
 /// The outstanding calls to one peer.
 pub(super) struct Outbound {
+    /// This node's incarnation: a random id that changes each time it starts.
     incarnation: u64,
     session: u64,
     next_id: u64,

@@ -392,7 +392,8 @@ fn recovers_from_io_errors_without_reopening() {
             }
             let models = run_with_faults(&log, &storage, &model, &mut generator, &mut random);
             storage.clear_faults();
-            // An admin call reloads the controller, and the next maintenance run creates any missing partitions.
+            // After a failed metadata write, the controller reloads its log on the next admin call, so create and
+            // delete a throwaway topic. The `tick` below then creates any missing partitions.
             let probe = log.ensure_topic("probe", config(1, 1));
             probe.unwrap_or_else(|error| panic!("{}: {error}", context()));
             log.delete_topic("probe").unwrap_or_else(|error| panic!("{}: {error}", context()));
