@@ -149,6 +149,8 @@ impl World {
     fn take_over_instance_id(&mut self, group_index: usize) {
         let member_index = self.groups[group_index].members.len() - 1;
         for _ in 0..3 {
+            // Each tick can deliver the heartbeat response that tells the previous holder about its fencing.
+            self.maybe_commit_as_zombie(group_index);
             self.advance_clock(Duration::from_millis(10));
             self.log().tick();
             if self.has_crashed() {

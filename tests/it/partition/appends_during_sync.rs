@@ -10,7 +10,7 @@ use crate::support::hooked_storage::{HookPoint, HookedStorage};
 fn append(partition: &Partition) {
     let mut batch = BatchBuilder::new();
     batch.push(&Record::new("value")).unwrap();
-    partition.append(&mut batch).unwrap().wait().unwrap();
+    drop(partition.append(&mut batch).unwrap());
 }
 
 #[test]
@@ -22,11 +22,13 @@ fn records_appended_during_a_deletion_are_kept() {
         let storage = HookedStorage::new(memory.shared());
         let partition = Partition::builder("t-0").storage(storage.shared()).open().unwrap();
         (0..3).for_each(|_| append(&partition));
+        partition.sync().unwrap();
 
         let (sender, appended) = mpsc::channel();
         let mut pending = Some(partition.clone());
         storage.set_non_reentrant_hook(HookPoint::BeforeSync, move |path| {
             if let Some(partition) = pending.take_if(|_| path.to_string_lossy().contains(file)) {
+                // Waiting for the record here would deadlock, because a sync waits for any sync that it overlaps.
                 append(&partition);
                 sender.send(()).unwrap();
             }
@@ -34,6 +36,7 @@ fn records_appended_during_a_deletion_are_kept() {
         assert_eq!(partition.delete_records(None).unwrap(), Offset(3));
         appended.try_recv().unwrap();
         storage.clear_hooks();
+        partition.sync().unwrap();
 
         let recovered = Partition::builder("t-0").storage(memory.snapshot().crash(1).shared()).open().unwrap();
         for partition in [partition, recovered] {
