@@ -6,11 +6,12 @@ use taffrail::storage::MemoryStorage;
 use taffrail::{BatchBuilder, Offset, Partition, ReadOptions, Record};
 
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
+use crate::support::wait_until;
 
 fn append(partition: &Partition) {
     let mut batch = BatchBuilder::new();
     batch.push(&Record::new("value")).unwrap();
-    drop(partition.append(&mut batch).unwrap());
+    partition.append(&mut batch).unwrap().wait().unwrap();
 }
 
 #[test]
@@ -22,21 +23,24 @@ fn records_appended_during_a_deletion_are_kept() {
         let storage = HookedStorage::new(memory.shared());
         let partition = Partition::builder("t-0").storage(storage.shared()).open().unwrap();
         (0..3).for_each(|_| append(&partition));
-        partition.sync().unwrap();
 
         let (sender, appended) = mpsc::channel();
-        let mut pending = Some(partition.clone());
+        let (mut pending, observed) = (Some(partition.clone()), memory.clone());
         storage.set_non_reentrant_hook(HookPoint::BeforeSync, move |path| {
             if let Some(partition) = pending.take_if(|_| path.to_string_lossy().contains(file)) {
-                // Waiting for the record here would deadlock, because a sync waits for any sync that it overlaps.
-                append(&partition);
-                sender.send(()).unwrap();
+                let operations = observed.operation_count();
+                let appender = std::thread::spawn(move || append(&partition));
+                // The append cannot finish during a sync of its own segment, because its sync waits for that one.
+                let is_segment = file.ends_with(".log");
+                wait_until("the append", || {
+                    appender.is_finished() || is_segment && observed.operation_count() > operations
+                });
+                sender.send(appender).unwrap();
             }
         });
         assert_eq!(partition.delete_records(None).unwrap(), Offset(3));
-        appended.try_recv().unwrap();
+        appended.try_recv().unwrap().join().unwrap();
         storage.clear_hooks();
-        partition.sync().unwrap();
 
         let recovered = Partition::builder("t-0").storage(memory.snapshot().crash(1).shared()).open().unwrap();
         for partition in [partition, recovered] {
