@@ -151,7 +151,7 @@ fn dropped_close_commits_no_unread_offset(fixture: &Fixture) {
         for_each_drop_point(|point| {
             let Session { consumer, group, read } = Session::new(fixture, &topic, start);
             let closed = run_until(point, consumer.close()).map(Result::unwrap);
-            wait_until("the member leaves", || fixture.log.describe_group(&group).unwrap().members.is_empty());
+            wait_until("the member leaves", || !fixture.has_members(&group));
             let (committed, read) = (fixture.committed(&group, &topic), read.len() as u64);
             assert!(committed == read || (closed.is_none() && committed < read), "{start:?}, {point:?}");
             closed.is_some()

@@ -76,7 +76,7 @@ fn dropping_an_idle_consumer_leaves_the_group(fixture: &Fixture) {
     block_on(consumer.poll()).unwrap();
     assert!(poll_once(consumer.poll()).is_none());
     on_executor(|| drop(consumer));
-    wait_until("the member leaves", || fixture.log.describe_group("g").unwrap().members.is_empty());
+    wait_until("the member leaves", || !fixture.has_members("g"));
 }
 
 fn slow_receiver_commits_before_its_fetch_is_used_up(fixture: &Fixture) {

@@ -9,7 +9,7 @@ use taffrail::config::{ClusterConfig, Durability};
 use taffrail::storage::{FileStorage, MemoryStorage, Storage};
 use taffrail::transport::InProcessNetwork;
 use taffrail::types::NodeId;
-use taffrail::{Log, LogBuilder, Record, TopicConfig};
+use taffrail::{Error, Log, LogBuilder, Record, TopicConfig};
 use tempfile::TempDir;
 
 use super::executor::IS_EXECUTOR;
@@ -158,6 +158,14 @@ impl Fixture {
     pub(super) fn committed(&self, group: &str, topic: &str) -> u64 {
         let consumer = self.log.consumer(group).assign([(topic, 0)]).open().unwrap();
         consumer.committed([(topic, 0)]).unwrap().values().map(|committed| committed.offset.0).sum()
+    }
+
+    pub(super) fn has_members(&self, group: &str) -> bool {
+        match self.log.describe_group(group) {
+            // A group without members or offsets can be deleted at any time.
+            Err(Error::UnknownGroup { .. }) => false,
+            description => !description.unwrap().members.is_empty(),
+        }
     }
 
     /// Blocks all syncs until the guard is dropped.
