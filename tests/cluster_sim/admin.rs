@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use taffrail::{Error, Log, Result};
+use taffrail::{Error, Result};
 
-use crate::model::Process;
+use crate::model::{Damage, Process};
 use crate::plan::{CLEANED, EVENTS, millis};
 use crate::rng::Rng;
 use crate::world::{Actor, World};
@@ -37,7 +37,7 @@ impl Actor for Admin {
                 call("changes a configuration", log.set_topic_config(EVENTS, config))
             }
             4 => call("measures lag", log.lag("setup").map(drop)),
-            5 => call("cleans a partition", clean(world, rng, log)),
+            5 => call("cleans a partition", clean(world, rng, &process)),
             _ => self.create_or_delete(world, &process),
         };
         millis(rng.between(1, 1_000))
@@ -74,9 +74,15 @@ impl Admin {
 }
 
 /// Compacts the [`CLEANED`] topic or deletes some of its oldest records, depending on its cleanup policy.
-fn clean(world: &World, rng: &mut Rng, log: &Log) -> Result<()> {
+fn clean(world: &World, rng: &mut Rng, process: &Process) -> Result<()> {
+    let log = &process.log;
     if world.plan.is_compacted(CLEANED) {
-        return log.compact(CLEANED, 0).map(drop);
+        let is_corrupt = world.model.lock().damaged.get(&process.node) == Some(&Damage::Corruption);
+        return match log.compact(CLEANED, 0) {
+            // Compaction stops at injected corruption that the node has yet to repair.
+            Err(Error::Corrupt { .. }) if is_corrupt => Ok(()),
+            result => result.map(drop),
+        };
     }
     let partition = log.partition(CLEANED, 0)?;
     let offset = rng.between(partition.log_start_offset().0, partition.high_watermark().0);
