@@ -29,13 +29,13 @@ fn records_appended_during_a_deletion_are_kept() {
         storage.set_non_reentrant_hook(HookPoint::BeforeSync, move |path| {
             if let Some(partition) = pending.take_if(|_| path.to_string_lossy().contains(file)) {
                 let operations = observed.operation_count();
-                let appender = std::thread::spawn(move || append(&partition));
+                let handle = std::thread::spawn(move || append(&partition));
                 // The append cannot finish during a sync of its own segment, because its sync waits for that one.
                 let is_segment = file.ends_with(".log");
                 wait_until("the append", || {
-                    appender.is_finished() || is_segment && observed.operation_count() > operations
+                    handle.is_finished() || is_segment && observed.operation_count() > operations
                 });
-                sender.send(appender).unwrap();
+                sender.send(handle).unwrap();
             }
         });
         assert_eq!(partition.delete_records(None).unwrap(), Offset(3));
