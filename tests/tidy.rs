@@ -18,6 +18,7 @@ const LAYERS: &[&[&str]] = &[
     &["node"],
     &["producer", "consumer", "lag", "verify"],
     &["log"],
+    &["wire"],
     &["admin", "testkit", "guide"],
 ];
 
@@ -49,7 +50,8 @@ const RESTRICTED: &[(&str, &[&str])] = &[
 /// The command-line tool. It is a separate crate, so the layers do not apply to it.
 const CLI: &str = "bin/taffrail/";
 /// The restricted names that the command-line tool may use.
-const ALLOWED_IN_CLI: &[&str] = &["std::fs", "thread::spawn", "thread::Builder", "SystemTime", "Instant"];
+const ALLOWED_IN_CLI: &[&str] =
+    &["std::fs", "std::net", "rustls", "thread::spawn", "thread::Builder", "SystemTime", "Instant"];
 
 const MAX_ROOT_EXPORTS: usize = 25;
 

@@ -30,8 +30,9 @@
 //!                 16 incarnation id
 //!                 16 directory id
 //!                 1  1 if a string with the rack follows, otherwise 0
-//!                 1  client only (0 or 1)
+//!                 1  flags: 1 client only, 2 has a client address
 //!                 8  session timeout in nanoseconds
+//!                 .. string host, 2 port, if it has a client address
 //!
 //!  partition   4  leader epoch
 //!              4  partition epoch
@@ -84,6 +85,9 @@ const PARTITIONS_CHANGED: u8 = 19;
 const NODE_CORDONED: u8 = 50;
 const NODE_UNREGISTERED: u8 = 51;
 const LOSS_REPORT_CHANGED: u8 = 60;
+
+const CLIENT_ONLY: u8 = 1;
+const HAS_CLIENT_ADDRESS: u8 = 2;
 
 const OUT_OF_SYNC: u8 = 0;
 const IN_SYNC: u8 = 1;
@@ -321,19 +325,32 @@ pub(super) fn put_registration(registration: &Registration, into: &mut Vec<u8>) 
     if let Some(rack) = &registration.rack {
         put_string(rack, into);
     }
-    into.push(u8::from(registration.client_only));
+    let flag = |is_set, bit| if is_set { bit } else { 0 };
+    into.push(
+        flag(registration.client_only, CLIENT_ONLY) | flag(registration.client_address.is_some(), HAS_CLIENT_ADDRESS),
+    );
     into.extend_from_slice(&u64::try_from(registration.session_timeout.as_nanos()).unwrap_or(u64::MAX).to_be_bytes());
+    if let Some((host, port)) = &registration.client_address {
+        put_string(host, into);
+        into.extend_from_slice(&port.to_be_bytes());
+    }
 }
 
 pub(super) fn read_registration(reader: &mut FieldReader<'_>) -> DecodeResult<Registration> {
-    Ok(Registration {
-        id: NodeId(reader.u32("the node id")?),
-        incarnation_id: reader.array("the incarnation id")?,
-        directory_id: reader.array("the directory id")?,
-        rack: reader.flag("the rack flag")?.then(|| reader.string("the rack").map(str::to_owned)).transpose()?,
-        client_only: reader.flag("the client-only flag")?,
-        session_timeout: Duration::from_nanos(reader.u64("the session timeout")?),
-    })
+    let id = NodeId(reader.u32("the node id")?);
+    let (incarnation_id, directory_id) = (reader.array("the incarnation id")?, reader.array("the directory id")?);
+    let rack = reader.flag("the rack flag")?.then(|| reader.string("the rack").map(str::to_owned)).transpose()?;
+    let flags = reader.u8("the registration flags")?;
+    if flags & !(CLIENT_ONLY | HAS_CLIENT_ADDRESS) != 0 {
+        return Err(format!("unknown registration flags {flags}"));
+    }
+    let session_timeout = Duration::from_nanos(reader.u64("the session timeout")?);
+    let client_address = match flags & HAS_CLIENT_ADDRESS {
+        0 => None,
+        _ => Some((reader.string("the host")?.to_owned(), reader.u16("the port")?)),
+    };
+    let client_only = flags & CLIENT_ONLY != 0;
+    Ok(Registration { id, incarnation_id, directory_id, rack, client_only, session_timeout, client_address })
 }
 
 pub(super) fn read_node_status(reader: &mut FieldReader<'_>) -> DecodeResult<NodeStatus> {

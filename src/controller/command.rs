@@ -1,6 +1,6 @@
 //! Requests to the controller, and their results.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 use std::time::Duration;
 
@@ -84,6 +84,8 @@ pub(crate) enum Command {
     AcknowledgeLoss { partition: (TopicId, u32), epoch: LeaderEpoch },
     /// Moves the leadership of every partition to its first replica, if that replica is in sync.
     ElectPreferredLeaders,
+    /// Like `ElectPreferredLeaders`, for the given partition indexes of each topic.
+    ElectPreferredLeadersOf { partitions: BTreeMap<String, BTreeSet<u32>> },
 }
 
 /// The result of a successful [`Command`].
@@ -129,6 +131,8 @@ pub(crate) struct Registration {
     pub(crate) client_only: bool,
     /// How long the node may go without a heartbeat before it is fenced.
     pub(crate) session_timeout: Duration,
+    /// The host and port at which Kafka clients reach the node.
+    pub(crate) client_address: Option<(String, u16)>,
 }
 
 /// The replica that was chosen to lead an offline partition.

@@ -84,7 +84,12 @@ pub(super) fn decide(image: &mut MetadataImage, now: MonotonicTime, command: Com
         Command::AcknowledgeLoss { partition, epoch } => {
             Ok((Vec::from_iter(unclean::acknowledge_loss(image, partition, epoch)), Reply::Done))
         }
-        Command::ElectPreferredLeaders => Ok(leadership::elect_preferred_leaders(image)),
+        Command::ElectPreferredLeaders => Ok(leadership::elect_preferred_leaders(image, |_, _| true)),
+        Command::ElectPreferredLeadersOf { partitions } => {
+            let is_selected =
+                |topic: &str, index| partitions.get(topic).is_some_and(|indexes| indexes.contains(&index));
+            Ok(leadership::elect_preferred_leaders(image, is_selected))
+        }
     }
 }
 

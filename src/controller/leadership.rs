@@ -129,8 +129,16 @@ pub(super) fn report_replicas(
     Ok((events, Reply::ReplicasReported { metadata_version }))
 }
 
-pub(super) fn elect_preferred_leaders(image: &MetadataImage) -> (Vec<Event>, Reply) {
-    let events = change_partitions(image, &image.active_nodes(), &|_, change| change.elect_preferred());
+pub(super) fn elect_preferred_leaders(
+    image: &MetadataImage,
+    is_selected: impl Fn(&str, u32) -> bool,
+) -> (Vec<Event>, Reply) {
+    let mut events = change_partitions(image, &image.active_nodes(), &|_, change| change.elect_preferred());
+    events.retain_mut(|event| {
+        let Event::PartitionsChanged { id, partitions } = event else { return true };
+        partitions.retain(|(index, _)| image.topic_name(*id).is_some_and(|name| is_selected(name, *index)));
+        !partitions.is_empty()
+    });
     let counts = events.iter().map(|event| match event {
         Event::PartitionsChanged { partitions, .. } => partitions.len(),
         _ => 0,

@@ -22,6 +22,7 @@ use crate::types::NodeId;
 /// The maximum number of registered nodes.
 const MAX_NODES: usize = 10_000;
 const MAX_RACK_BYTES: usize = 255;
+const MAX_HOST_BYTES: usize = 255;
 /// The longest session timeout that the metadata log can encode.
 const MAX_SESSION_TIMEOUT: Duration = Duration::from_nanos(u64::MAX);
 
@@ -80,6 +81,9 @@ fn check_registration(image: &MetadataImage, registration: &Registration) -> Res
         }
         () if registration.rack.as_ref().is_some_and(|rack| rack.len() > MAX_RACK_BYTES) => {
             ("rack", format!("must be at most {MAX_RACK_BYTES} bytes long"))
+        }
+        () if registration.client_address.as_ref().is_some_and(|(host, _)| host.len() > MAX_HOST_BYTES) => {
+            ("advertised_address", format!("the host must be at most {MAX_HOST_BYTES} bytes long"))
         }
         () if registration.session_timeout.is_zero() => ("session_timeout", "must not be zero".to_owned()),
         () if registration.client_only && partitions.any(|partition| partition.state.replicas.contains(&id)) => {

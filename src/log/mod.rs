@@ -84,6 +84,8 @@ struct LogInner {
     /// disk cannot use up the reserve.
     storage: Arc<dyn Storage>,
     monitors: Arc<MonitorRegistry>,
+    #[cfg(feature = "wire")]
+    client_address: Option<(String, u16)>,
 }
 
 impl Drop for LogInner {
@@ -129,6 +131,7 @@ pub struct LogBuilder {
     cluster: Option<(NodeId, ClusterConfig)>,
     transport: Option<Arc<dyn Transport>>,
     rack: Option<String>,
+    client_address: Option<(String, u16)>,
     client_only: bool,
     replication: ReplicationFactory,
     quorum: QuorumProtocol,
@@ -263,6 +266,16 @@ impl LogBuilder {
         self
     }
 
+    /// Sets the host and port at which Kafka clients reach this node's [`Server`](crate::wire::Server) (Kafka:
+    /// `advertised.listeners`). In a cluster, the other nodes learn the address when this node registers. By default a
+    /// node has no address, and Kafka clients cannot use the partitions that it leads.
+    #[cfg(feature = "wire")]
+    #[doc(alias = "advertised.listeners")]
+    pub fn advertised_address(mut self, host: impl Into<String>, port: u16) -> Self {
+        self.client_address = Some((host.into(), port));
+        self
+    }
+
     /// Sets whether a node in a cluster holds no replicas. Such a node can still run clients and be a voter. Defaults
     /// to `false`.
     pub const fn client_only(mut self, enabled: bool) -> Self {
@@ -385,10 +398,19 @@ impl LogBuilder {
     ///   corrupt.
     /// - [`Error::Io`] if a file operation fails.
     pub fn open(self) -> Result<Log> {
+        #[cfg(feature = "wire")]
+        let client_address = self.client_address.clone();
         let options = self.into_options();
         let storage = Arc::clone(&options.storage);
         let node = Node::open(options)?;
-        Ok(Log { inner: Arc::new(LogInner { node, storage, monitors: Arc::default() }) })
+        let inner = LogInner {
+            node,
+            storage,
+            monitors: Arc::default(),
+            #[cfg(feature = "wire")]
+            client_address,
+        };
+        Ok(Log { inner: Arc::new(inner) })
     }
 
     /// Opens the log like [`Log::open_read_only`]. Only the storage and the clock of this builder apply.
@@ -421,6 +443,7 @@ impl LogBuilder {
                 config,
                 rack,
                 client_only,
+                client_address: self.client_address,
                 replication,
                 quorum: self.quorum,
             }),
@@ -518,6 +541,7 @@ impl Log {
             cluster: None,
             transport: None,
             rack: None,
+            client_address: None,
             client_only: false,
             replication: ReplicationFactory::default(),
             quorum: QuorumProtocol::default(),
@@ -526,6 +550,11 @@ impl Log {
 
     pub(crate) fn node(&self) -> &Arc<Node> {
         &self.inner.node
+    }
+
+    #[cfg(feature = "wire")]
+    pub(crate) fn client_address(&self) -> Option<&(String, u16)> {
+        self.inner.client_address.as_ref()
     }
 
     /// Returns a builder for a producer. One producer can be shared between threads and can write to all topics.

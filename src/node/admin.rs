@@ -26,6 +26,20 @@ impl Admin<'_> {
         guard.execute_for_topic(topic, command)
     }
 
+    /// Like [`Self::execute`], but does not block the thread while it waits for another node.
+    #[cfg(feature = "wire")]
+    pub(crate) async fn execute_async(
+        &self,
+        topic: &str,
+        command: Command,
+        deadline: crate::clock::MonotonicTime,
+    ) -> Result<Reply> {
+        match self.controller.cluster() {
+            Some(member) => member.execute(command, deadline).await,
+            None => self.execute(topic, command),
+        }
+    }
+
     /// Prepares for a command that creates partitions.
     ///
     /// The directories and committed offsets of a deleted topic with the same name must be gone before the new topic is

@@ -24,8 +24,8 @@ pub(crate) struct Environment {
     closed: OnceLock<CloseReason>,
     /// The fatal error that stopped the node, if any.
     failure: OnceLock<Error>,
-    /// Fires when `failure` is set.
-    failed: Notify,
+    /// Fires when `closed` or `failure` is set.
+    stopped: Notify,
 }
 
 impl Environment {
@@ -48,7 +48,7 @@ impl Environment {
             random: Mutex::new(Random::seeded(seed)),
             closed: OnceLock::new(),
             failure: OnceLock::new(),
-            failed: Notify::default(),
+            stopped: Notify::default(),
         }
     }
 
@@ -111,7 +111,7 @@ impl Environment {
     /// Makes [`Self::check_open`] return `error` until the node is closed.
     pub(super) fn fail(&self, error: Error) {
         self.failure.get_or_init(|| error);
-        self.failed.notify();
+        self.stopped.notify();
     }
 
     pub(super) fn failure(&self) -> Option<&Error> {
@@ -120,7 +120,7 @@ impl Environment {
 
     /// Waits until [`Self::fail`] has been called.
     pub(crate) async fn failed(&self) {
-        self.failed.until(|| self.failure()).await;
+        self.stopped.until(|| self.failure()).await;
     }
 
     /// Returns the error for a closed client. If the log is closed too, the log's reason replaces `reason`.
@@ -134,7 +134,15 @@ impl Environment {
 
     /// Makes [`Self::check_open`] fail. Returns `false` if the node was already closed.
     pub(super) fn mark_closed(&self, reason: CloseReason) -> bool {
-        self.closed.set(reason).is_ok()
+        let was_open = self.closed.set(reason).is_ok();
+        self.stopped.notify();
+        was_open
+    }
+
+    /// Fires when [`Self::check_open`] starts to fail.
+    #[cfg(feature = "wire")]
+    pub(crate) const fn stopped(&self) -> &Notify {
+        &self.stopped
     }
 }
 

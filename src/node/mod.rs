@@ -175,6 +175,8 @@ pub(crate) use startup::{NodeOptions, format_voter};
 pub(crate) use stored_log::StoredLog;
 pub use stored_log::StoredTopic;
 pub(crate) use txn_coordinator::TransactionClient;
+#[cfg(feature = "wire")]
+pub(crate) use txn_coordinator::TxnRequest;
 
 /// The components shared by a log and all its clients.
 pub(crate) struct Node {
@@ -183,6 +185,8 @@ pub(crate) struct Node {
     router: Arc<Router>,
     metadata: Arc<MetadataCache>,
     log_manager: Arc<LogManager>,
+    #[cfg(feature = "wire")]
+    reads: Arc<ReadService>,
     partitions: Arc<PartitionClient>,
     controller: Arc<ControllerClient>,
     producer_ids: Arc<ProducerIdManager>,
@@ -337,6 +341,8 @@ impl Node {
             router,
             metadata,
             log_manager,
+            #[cfg(feature = "wire")]
+            reads,
             partitions,
             controller,
             producer_ids,
@@ -507,6 +513,28 @@ impl Node {
 
     pub(crate) const fn txn_client(&self) -> &Arc<TransactionClient> {
         &self.transactions
+    }
+
+    #[cfg(feature = "wire")]
+    pub(crate) const fn appender(&self) -> &LeaderAppender {
+        &self.appender
+    }
+
+    /// Returns the offsets topic, which is created if necessary, and the index of the partition that stores `group`.
+    #[cfg(feature = "wire")]
+    pub(crate) async fn group_partition(
+        &self,
+        group: &str,
+        deadline: crate::clock::MonotonicTime,
+    ) -> Result<(Arc<Topic>, u32)> {
+        let topic = self.groups.local_coordinator().runtime().state_topic(deadline).await?;
+        let index = runtime::shard_index(group, topic.routes.len());
+        Ok((topic, index))
+    }
+
+    #[cfg(feature = "wire")]
+    pub(crate) const fn reads(&self) -> &Arc<ReadService> {
+        &self.reads
     }
 
     pub(crate) fn retention(&self) -> &RetentionManager {

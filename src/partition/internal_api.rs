@@ -107,6 +107,11 @@ impl Partition {
         self.inner.producers.lock().open_transaction_epoch(id)
     }
 
+    /// Returns the first offset of the producer's open transaction, if any.
+    pub(crate) fn open_transaction_offset(&self, id: ProducerId) -> Option<Offset> {
+        self.inner.producers.lock().iter().find(|(other, _)| *other == id)?.1.txn_first_offset
+    }
+
     /// Returns a handle that does not keep the partition open.
     pub(crate) fn downgrade(&self) -> WeakPartition {
         WeakPartition(std::sync::Arc::downgrade(&self.inner))

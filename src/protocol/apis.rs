@@ -1,5 +1,7 @@
 //! The API key, the response type and the supported versions of every request. `flexible` gives the first version that
 //! uses compact lengths and tagged fields (KIP-482). Keys from 10000 up do not exist in Kafka.
+//!
+//! Nodes send each other the last version of a request. The earlier versions are for Kafka clients.
 
 #[cfg(feature = "testkit")]
 use super::message::MessageType;
@@ -21,8 +23,8 @@ pub(crate) const fn is_bulk(api_key: i16) -> bool {
 }
 
 macro_rules! apis {
-    ($($key:literal: $request:ident => $response:ident, $versions:expr $(, flexible $flexible:literal)?;)*) => {
-        $(request!($key: messages::$request => messages::$response, $versions $(, flexible $flexible)?);)*
+    ($($(#[$condition:meta])? $key:literal: $request:ident => $response:ident, $versions:expr $(, flexible $flexible:literal)?;)*) => {
+        $($(#[$condition])? request!($key: messages::$request => messages::$response, $versions $(, flexible $flexible)?);)*
 
         // Rejects a duplicate key at compile time.
         #[deny(unreachable_patterns)]
@@ -34,17 +36,17 @@ macro_rules! apis {
         /// Every request, followed by its response.
         #[cfg(feature = "testkit")]
         pub(crate) static MESSAGE_TYPES: &[MessageType] = &[$(
-            MessageType::of::<messages::$request>($key, stringify!($request)),
-            MessageType::of::<messages::$response>($key, stringify!($response)),
+            $(#[$condition])? MessageType::of::<messages::$request>($key, stringify!($request)),
+            $(#[$condition])? MessageType::of::<messages::$response>($key, stringify!($response)),
         )*];
     };
 }
 
 apis! {
     // Records
-    0: ProduceRequest => ProduceResponse, 13..=13, flexible 9;
-    1: FetchRequest => FetchResponse, 18..=18, flexible 12;
-    2: ListOffsetsRequest => ListOffsetsResponse, 10..=10, flexible 6;
+    0: ProduceRequest => ProduceResponse, 0..=13, flexible 9;
+    1: FetchRequest => FetchResponse, 4..=18, flexible 12;
+    2: ListOffsetsRequest => ListOffsetsResponse, 1..=10, flexible 6;
     10000: PartitionStatsRequest => PartitionStatsResponse, 0..=0, flexible 0;
 
     // Replication
@@ -62,11 +64,24 @@ apis! {
     69: ConsumerGroupDescribeRequest => ConsumerGroupDescribeResponse, 1..=1, flexible 0;
 
     // Transactions
-    22: InitProducerIdRequest => InitProducerIdResponse, 5..=5, flexible 2;
-    24: AddPartitionsToTxnRequest => AddPartitionsToTxnResponse, 5..=5, flexible 3;
-    26: EndTxnRequest => EndTxnResponse, 5..=5, flexible 3;
+    22: InitProducerIdRequest => InitProducerIdResponse, 0..=5, flexible 2;
+    24: AddPartitionsToTxnRequest => AddPartitionsToTxnResponse, 0..=5, flexible 3;
+    26: EndTxnRequest => EndTxnResponse, 0..=5, flexible 3;
     27: WriteTxnMarkersRequest => WriteTxnMarkersResponse, 1..=1, flexible 1;
     28: TxnOffsetCommitRequest => TxnOffsetCommitResponse, 5..=5, flexible 3;
+
+    // Only for Kafka clients
+    #[cfg(feature = "wire")] 3: MetadataRequest => MetadataResponse, 0..=13, flexible 9;
+    #[cfg(feature = "wire")] 10: FindCoordinatorRequest => FindCoordinatorResponse, 0..=6, flexible 3;
+    #[cfg(feature = "wire")] 17: SaslHandshakeRequest => SaslHandshakeResponse, 0..=1;
+    #[cfg(feature = "wire")] 18: ApiVersionsRequest => ApiVersionsResponse, 0..=4, flexible 3;
+    #[cfg(feature = "wire")] 21: DeleteRecordsRequest => DeleteRecordsResponse, 0..=2, flexible 2;
+    #[cfg(feature = "wire")] 23: OffsetForLeaderEpochRequest => OffsetForLeaderEpochResponse, 2..=4, flexible 4;
+    #[cfg(feature = "wire")] 25: AddOffsetsToTxnRequest => AddOffsetsToTxnResponse, 0..=4, flexible 3;
+    #[cfg(feature = "wire")] 32: DescribeConfigsRequest => DescribeConfigsResponse, 1..=4, flexible 4;
+    #[cfg(feature = "wire")] 36: SaslAuthenticateRequest => SaslAuthenticateResponse, 0..=2, flexible 2;
+    #[cfg(feature = "wire")] 44: IncrementalAlterConfigsRequest => IncrementalAlterConfigsResponse, 0..=1, flexible 1;
+    #[cfg(feature = "wire")] 60: DescribeClusterRequest => DescribeClusterResponse, 0..=2, flexible 0;
 
     // Unclean elections
     10310: ReplicaLogInfoRequest => ReplicaLogInfoResponse, 0..=0, flexible 0;
@@ -76,11 +91,11 @@ apis! {
     10314: ResolveTransactionRequest => ResolveTransactionResponse, 0..=0, flexible 0;
 
     // Topic administration
-    19: CreateTopicsRequest => CreateTopicsResponse, 7..=7, flexible 5;
-    20: DeleteTopicsRequest => DeleteTopicsResponse, 6..=6, flexible 4;
-    33: AlterConfigsRequest => AlterConfigsResponse, 2..=2, flexible 2;
-    37: CreatePartitionsRequest => CreatePartitionsResponse, 3..=3, flexible 2;
-    43: ElectLeadersRequest => ElectLeadersResponse, 2..=2, flexible 2;
+    19: CreateTopicsRequest => CreateTopicsResponse, 2..=7, flexible 5;
+    20: DeleteTopicsRequest => DeleteTopicsResponse, 1..=6, flexible 4;
+    33: AlterConfigsRequest => AlterConfigsResponse, 0..=2, flexible 2;
+    37: CreatePartitionsRequest => CreatePartitionsResponse, 0..=3, flexible 2;
+    43: ElectLeadersRequest => ElectLeadersResponse, 0..=2, flexible 2;
 
     // Reassignment
     45: AlterPartitionReassignmentsRequest => AlterPartitionReassignmentsResponse, 0..=0, flexible 0;

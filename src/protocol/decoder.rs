@@ -61,6 +61,12 @@ impl<'a> Decoder<'a> {
         Self { version, is_flexible, input: Cursor { chunks, position: 0, remaining }, budget, error_details }
     }
 
+    /// Limits the total allocation to `max_bytes`, however large the input is.
+    #[cfg(feature = "wire")]
+    pub(super) fn limit_budget(&mut self, max_bytes: usize) {
+        self.budget = self.budget.min(max_bytes);
+    }
+
     pub(super) fn version(&self) -> i16 {
         self.version
     }

@@ -127,7 +127,7 @@ macro_rules! error_codes {
 
         /// Returns Kafka's error code, which is never 0.
         #[allow(clippy::match_same_arms, reason = "the special cases share codes with the table")]
-        fn error_code(error: &Error) -> i16 {
+        pub(crate) fn error_code(error: &Error) -> i16 {
             match error {
                 $($(Error::$variant { .. })|+ => $name,)*
                 // These errors are sent without details, and arrive as `NodeUnavailable`. If they arrived unchanged,

@@ -9,7 +9,7 @@ use super::decoder::{DecodeError, Decoder};
 use super::encoder::{Encoder, LengthType};
 #[cfg(feature = "testkit")]
 use super::sampler::Sampler;
-use crate::types::{Acks, IsolationLevel, LeaderEpoch, NodeId, Offset, ProducerEpoch, ProducerId, Timestamp, TopicId};
+use crate::types::{IsolationLevel, LeaderEpoch, NodeId, Offset, ProducerEpoch, ProducerId, Timestamp, TopicId};
 
 /// A value in a message.
 pub(crate) trait Field: Debug {
@@ -136,10 +136,7 @@ scalars! {
     ProducerEpoch as i16 = Self(0), 0xff, |v| v.0, (v >= 0).then_some(Self(v));
     Duration as i32 = Self::ZERO, 0xff,
         |v| v.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(i32::MAX),
-        v.try_into().ok().map(Self::from_millis);
-    Acks as i16 = Self::All, 0x80,
-        |v| match v { Self::All => -1, Self::None => 0, Self::Leader => 1 },
-        match v { -1 => Some(Self::All), 0 => Some(Self::None), 1 => Some(Self::Leader), _ => None };
+        Some(Self::from_millis(v.try_into().unwrap_or(0)));
     IsolationLevel as i8 = Self::ReadUncommitted, 0xff,
         |v| match v { Self::ReadUncommitted => 0, Self::ReadCommitted => 1 },
         match v { 0 => Some(Self::ReadUncommitted), 1 => Some(Self::ReadCommitted), _ => None };

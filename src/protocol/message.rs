@@ -71,7 +71,24 @@ impl Format {
         decoder.expect_end()
     }
 
-    fn is_flexible(&self, version: i16) -> bool {
+    /// Decodes a Kafka client's request, in a supported `version`, into `message`. Like Kafka, this ignores trailing
+    /// bytes, which librdkafka sends in some requests.
+    #[cfg(feature = "wire")]
+    pub(crate) fn decode_from_client(
+        &self,
+        message: &mut dyn Field,
+        version: i16,
+        body: Bytes,
+    ) -> Result<(), DecodeError> {
+        /// Records are shared instead of allocated, so even the largest valid requests need far less than this.
+        const MAX_ALLOCATED_BYTES: usize = 8 << 20;
+        let (body, error_details) = ([body], DetailReader { rest: &[], from: NodeId(0), depth: 0 });
+        let mut decoder = Decoder::new(version, self.is_flexible(version), &body, error_details);
+        decoder.limit_budget(MAX_ALLOCATED_BYTES);
+        message.read(&mut decoder)
+    }
+
+    pub(crate) fn is_flexible(&self, version: i16) -> bool {
         self.flexible_since.is_some_and(|first| version >= first)
     }
 }
@@ -104,13 +121,12 @@ pub(crate) struct MessageType {
     pub(crate) api_key: i16,
     pub(crate) name: &'static str,
     pub(crate) format: Format,
-    pub(crate) version: i16,
     pub(crate) new: fn() -> Box<dyn Field>,
 }
 
 #[cfg(feature = "testkit")]
 impl MessageType {
     pub(super) const fn of<M: Message>(api_key: i16, name: &'static str) -> Self {
-        Self { api_key, name, format: M::FORMAT, version: M::VERSION, new: || Box::new(M::default()) }
+        Self { api_key, name, format: M::FORMAT, new: || Box::new(M::default()) }
     }
 }

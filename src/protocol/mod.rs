@@ -12,8 +12,8 @@
 //! | `Offset`, `ProducerId`, `usize` | `int64`, not negative |
 //! | `ProducerEpoch` | `int16`, not negative |
 //! | `u64`, `Timestamp` | `int64`, any bits |
-//! | `Duration` | `int32` milliseconds, rounded up |
-//! | `Acks`, `IsolationLevel` | `int16`, `int8` |
+//! | `Duration` | `int32` milliseconds, rounded up; zero if negative |
+//! | `IsolationLevel` | `int8` |
 //! | `TopicId`, `[u8; 16]` | `uuid` |
 //! | `Bytes` | `bytes` or `records`, shared instead of copied |
 //! | `Option<T>` | −1, null, the zero `uuid`, or an absent tagged field |
@@ -40,6 +40,8 @@ pub(crate) use apis::MESSAGE_TYPES;
 pub(crate) use apis::is_bulk;
 pub(crate) use decoder::{DecodeError, Decoder};
 pub(crate) use encoder::{Encoded, Encoder};
+#[cfg(feature = "wire")]
+pub(crate) use errors::error_code;
 pub(crate) use errors::{decode_error, encode_error};
 pub(crate) use field::{Field, Nullable};
 pub(crate) use message::{Format, Message, Request, request};

@@ -7,13 +7,16 @@ use crate::random::Random;
 
 pub(crate) struct Sampler {
     random: Random,
+    /// Fields that this version lacks keep their defaults.
+    pub(super) version: i16,
+    pub(super) is_flexible: bool,
     path: Vec<String>,
     values: Vec<(String, String)>,
 }
 
 impl Sampler {
-    pub(crate) fn new(seed: u64) -> Self {
-        Self { random: Random::seeded(seed), path: Vec::new(), values: Vec::new() }
+    pub(crate) fn new(seed: u64, version: i16, is_flexible: bool) -> Self {
+        Self { random: Random::seeded(seed), version, is_flexible, path: Vec::new(), values: Vec::new() }
     }
 
     /// Returns each recorded value with its path, such as `topics.0.name`.

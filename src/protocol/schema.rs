@@ -165,6 +165,9 @@ impl Schema {
     #[cfg(feature = "testkit")]
     pub(crate) fn randomize(&self, values: &mut [&mut dyn Field], sampler: &mut Sampler) {
         for (field, value) in self.0.iter().zip(values) {
+            if !field.versions.contains(&sampler.version) || (field.tag.is_some() && !sampler.is_flexible) {
+                continue;
+            }
             if field.tag < Some(FIRST_EXTENSION.into()) {
                 sampler.nested(&field.name, &mut |sampler| value.randomize(sampler));
             } else {

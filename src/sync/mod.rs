@@ -17,6 +17,8 @@ mod notify;
 pub(crate) use arc_cell::ArcCell;
 pub(crate) use event::{Event, Signal};
 pub(crate) use group_commit::GroupCommit;
+#[cfg(feature = "wire")]
+pub(crate) use notify::NotifyGuard;
 pub(crate) use notify::{Notify, signal_waker};
 
 #[cfg(not(loom))]

@@ -22,18 +22,21 @@ pub struct Sample {
     pub debug: String,
 }
 
-/// Returns a sample of every message that is part of Kafka's protocol.
+/// Returns a sample of every version of every message that is part of Kafka's protocol.
 #[must_use]
 pub fn samples(seed: u64) -> Vec<Sample> {
     let types = MESSAGE_TYPES.iter().filter(|message_type| message_type.api_key < FIRST_EXTENSION.cast_signed());
-    let samples = types.map(|message_type| {
-        let (mut message, mut sampler) = ((message_type.new)(), Sampler::new(seed));
+    let versions =
+        types.flat_map(|message_type| message_type.format.versions.clone().map(move |version| (message_type, version)));
+    let samples = versions.map(|(message_type, version)| {
+        let mut sampler = Sampler::new(seed, version, message_type.format.is_flexible(version));
+        let mut message = (message_type.new)();
         message.randomize(&mut sampler);
         Sample {
             name: message_type.name,
             api_key: message_type.api_key,
-            version: message_type.version,
-            bytes: message_type.format.encode(&*message, message_type.version).body.concat().into(),
+            version,
+            bytes: message_type.format.encode(&*message, version).body.concat().into(),
             values: sampler.into_values(),
             debug: format!("{message:?}"),
         }
@@ -42,12 +45,9 @@ pub fn samples(seed: u64) -> Vec<Sample> {
 }
 
 /// Decodes a message of the named type, and returns its `Debug` output.
-pub fn decode(name: &str, bytes: Bytes) -> Result<String, String> {
+pub fn decode(name: &str, version: i16, bytes: Bytes) -> Result<String, String> {
     let message_type = MESSAGE_TYPES.iter().find(|message_type| message_type.name == name).ok_or("unknown message")?;
     let mut message = (message_type.new)();
-    message_type
-        .format
-        .decode(&mut *message, message_type.version, NodeId(0), &[bytes], &[])
-        .map_err(|error| error.to_string())?;
+    message_type.format.decode(&mut *message, version, NodeId(0), &[bytes], &[]).map_err(|error| error.to_string())?;
     Ok(format!("{message:?}"))
 }

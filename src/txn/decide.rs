@@ -30,6 +30,8 @@ pub(super) fn decide(shard: &mut TransactionCoordinatorShard, now: ClockReading,
         Command::EndTxn { id, producer, outcome, new_producer_id } => {
             end_txn(shard, now, id, producer, outcome, new_producer_id)
         }
+        Command::EndTxnInEpoch { id, producer, outcome } => end_txn_in_epoch(shard, now, id, producer, outcome),
+        Command::VerifyPartitions { id, producer, partitions } => verify_partitions(shard, &id, producer, &partitions),
         Command::Complete { id, producer } => Ok((complete(shard, now, id, producer), Reply::Done)),
         Command::AbortTimedOut { id, producer } => Ok((abort_timed_out(shard, now, id, producer), Reply::Done)),
         Command::Expire { ids } => Ok((expire(shard, now, ids), Reply::Done)),
@@ -102,7 +104,7 @@ fn caused_last_bump(transaction: &TransactionEntry, producer: ProducerIdentity) 
 /// had acquired the transactional id since, the state would be `Empty` or describe the other producer's transaction.
 fn owns_last_ended_txn(metadata: &TransactionMetadata, producer: ProducerIdentity) -> bool {
     let is_ended = matches!(metadata.state, TransactionState::Prepared(_) | TransactionState::Complete(_));
-    is_ended && metadata.is_successor_of(producer)
+    is_ended && metadata.bumps_epoch() && metadata.is_successor_of(producer)
 }
 
 /// Returns the metadata for the id's next producer instance, or `None` if a new producer id is needed but was not
@@ -187,6 +189,44 @@ fn end_txn(
     Ok((vec![update_event(id, next, Some(BumpReason::OwnerRequest(producer.epoch)))], Reply::Identity(next_identity)))
 }
 
+fn end_txn_in_epoch(
+    shard: &TransactionCoordinatorShard,
+    now: ClockReading,
+    id: String,
+    producer: ProducerIdentity,
+    outcome: TransactionResult,
+) -> CommandResult {
+    let transaction = find_transaction(shard, &id)?;
+    check_owner(&id, transaction, producer)?;
+    let metadata = &transaction.metadata;
+    match metadata.state {
+        TransactionState::Ongoing => {
+            let state = TransactionState::Prepared(outcome);
+            let next = TransactionMetadata { state, version: 0, ..prepare_update(metadata, now) };
+            Ok((vec![update_event(id, next, None)], Reply::Done))
+        }
+        TransactionState::Prepared(decided) if decided == outcome => Err(Error::ConcurrentTransactions),
+        TransactionState::Complete(decided) if decided == outcome => Ok((Vec::new(), Reply::Done)),
+        _ => Err(Error::InvalidTransactionState("there is no ongoing transaction to end")),
+    }
+}
+
+fn verify_partitions(
+    shard: &TransactionCoordinatorShard,
+    id: &str,
+    producer: ProducerIdentity,
+    partitions: &[TopicPartition],
+) -> CommandResult {
+    let transaction = find_transaction(shard, id)?;
+    check_owner(id, transaction, producer)?;
+    let metadata = &transaction.metadata;
+    if metadata.state == TransactionState::Ongoing && partitions.iter().all(|name| metadata.contains(name)) {
+        Ok((Vec::new(), Reply::Done))
+    } else {
+        Err(Error::InvalidTransactionState("the partition was not added to an ongoing transaction"))
+    }
+}
+
 /// Returns `true` if the transaction that `producer` asks to end has already been prepared, as after a lost reply or a
 /// timeout. A transaction that was aborted because another producer acquired the id does not count.
 fn is_end_retry(transaction: &TransactionEntry, producer: ProducerIdentity) -> bool {
@@ -244,6 +284,7 @@ fn complete(
     let mut next = TransactionMetadata {
         state: TransactionState::Complete(outcome),
         partitions: PartitionsByTopic::new(),
+        version: metadata.version,
         ..prepare_update(metadata, now)
     };
     if let Some(next_id) = metadata.next_producer_id {
@@ -333,7 +374,7 @@ fn write_markers_action(id: &str, metadata: &TransactionMetadata) -> Option<Acti
         producer: identity(metadata),
         outcome,
         partitions: metadata.topic_partitions().collect(),
-        is_epoch_bumped: metadata.version >= TRANSACTION_VERSION,
+        is_epoch_bumped: metadata.bumps_epoch(),
     })
 }
 

@@ -16,7 +16,8 @@
 //! **Epochs.** The epoch is bumped for each new producer instance and for each transaction (KIP-890, transaction
 //! version 2). Markers carry an epoch one above that of the transaction's records, and the producer continues with that
 //! epoch. Late records, requests and markers from an earlier transaction are therefore fenced. When the epochs of a
-//! producer id are exhausted, [`Reply::NeedsProducerId`] asks the caller to supply a new id.
+//! producer id are exhausted, [`Reply::NeedsProducerId`] asks the caller to supply a new id. Kafka clients
+//! that predate KIP-890 keep their epoch between transactions, and end them with [`Command::EndTxnInEpoch`].
 //!
 //! **Completion.** The result of a prepared transaction is final, so the caller gets its reply before the markers are
 //! written. Marker writes are idempotent. They are repeated, even after a crash, until [`Command::Complete`] confirms
@@ -92,6 +93,10 @@ pub(crate) enum Command {
         /// An unused producer id, supplied after [`Reply::NeedsProducerId`].
         new_producer_id: Option<ProducerId>,
     },
+    /// Like `EndTxn`, but the producer keeps its epoch, as in the protocol before KIP-890.
+    EndTxnInEpoch { id: String, producer: ProducerIdentity, outcome: TransactionResult },
+    /// Checks that the transaction is ongoing and includes the partitions.
+    VerifyPartitions { id: String, producer: ProducerIdentity, partitions: Vec<TopicPartition> },
     /// Reports that the transaction's markers are durable in all its partitions.
     Complete { id: String, producer: ProducerIdentity },
     /// Aborts the transaction if it has exceeded its timeout.

@@ -159,6 +159,11 @@ impl TransactionCoordinatorShard {
 }
 
 impl TransactionMetadata {
+    /// Returns `true` if the markers of the transaction have a higher epoch than its records (KIP-890).
+    pub(super) const fn bumps_epoch(&self) -> bool {
+        self.version >= TRANSACTION_VERSION
+    }
+
     pub(super) fn timeout(&self) -> Duration {
         Duration::from_millis(u64::from(self.timeout_ms))
     }
@@ -213,7 +218,9 @@ impl TransactionMetadata {
             {
                 None
             }
-            TransactionState::Complete(outcome) if self.is_successor_of(producer) => Some(outcome),
+            TransactionState::Complete(outcome) if self.bumps_epoch() && self.is_successor_of(producer) => {
+                Some(outcome)
+            }
             _ => Some(TransactionResult::Aborted),
         }
     }

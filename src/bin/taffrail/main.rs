@@ -28,6 +28,7 @@ mod record_json;
 mod repair;
 mod restore;
 mod selection;
+mod serve;
 mod settings;
 mod top;
 mod topics;
@@ -63,6 +64,7 @@ enum Command {
     Topics(topics::Arguments),
     Groups(groups::Arguments),
     Top(top::Arguments),
+    Serve(Box<serve::Arguments>),
     Consume(consume::Arguments),
     Produce(produce::Arguments),
     CreateTopic(create_topic::Arguments),
@@ -86,6 +88,7 @@ fn main() -> ExitCode {
         Command::Topics(arguments) => topics::run(arguments, out),
         Command::Groups(arguments) => groups::run(arguments, out),
         Command::Top(arguments) => top::run(arguments, out),
+        Command::Serve(arguments) => serve::run(arguments, out),
         Command::Consume(arguments) => consume::run(arguments, out),
         Command::Produce(arguments) => produce::run(arguments, out),
         Command::CreateTopic(arguments) => create_topic::run(arguments, out),

@@ -276,6 +276,12 @@ impl TopicConfig {
         differing.filter_map(|setting| Some((setting.name, (setting.format)(self)?))).collect()
     }
 
+    /// Returns every stored setting, with `None` for those that are unset.
+    #[cfg(feature = "wire")]
+    pub(crate) fn all_settings(&self) -> impl Iterator<Item = (&'static str, Option<String>)> {
+        SETTINGS.iter().map(|setting| (setting.name, (setting.format)(self)))
+    }
+
     /// Sets a value by key, in the format used by Kafka's tools and [`TopicConfig::settings`].
     ///
     /// Every topic property of Kafka 4.4 is accepted at its default value. The keys `num.partitions` and

@@ -135,7 +135,11 @@ fn clean_elections_never_lose_committed_records() {
 #[test]
 fn corrupt_cluster_metadata_never_panics() {
     let mut cluster = Cluster::with_topic(TopicConfig::new());
-    cluster.join(Registration { rack: Some("a".to_owned()), ..registration(4) });
+    cluster.join(Registration {
+        rack: Some("a".to_owned()),
+        client_address: Some(("host".to_owned(), 9092)),
+        ..registration(4)
+    });
     cluster.reassign(Some([4, 2, 3].map(NodeId).to_vec())).unwrap();
     cluster.report(2, ReplicaCondition::Offline);
     cluster.shut_down(1);

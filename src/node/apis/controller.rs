@@ -90,7 +90,9 @@ impl Handler {
         if request.log_id.is_some() && request.log_id != self.service.image().log_id() {
             return Err(Error::NodeUnavailable { node: id });
         }
-        let registration = Registration { id, incarnation_id, directory_id, rack, client_only, session_timeout };
+        let client_address = request.listeners.into_iter().next().map(|listener| (listener.host, listener.port));
+        let registration =
+            Registration { id, incarnation_id, directory_id, rack, client_only, session_timeout, client_address };
         let reply = self.service.execute(Command::RegisterNode { registration, may_have_lost_data }).await?;
         let Reply::Registered { node_epoch } = reply else { return Err(UNEXPECTED_REPLY) };
         Ok(BrokerRegistrationResponse { broker_epoch: Some(node_epoch), ..Default::default() })
@@ -294,8 +296,11 @@ impl Handler {
     async fn elect_leaders(self, request: ElectLeadersRequest) -> Result<ElectLeadersResponse> {
         // Kafka's election type 0 is a preferred leader election.
         reject_if(request.election_type != 0, "an unclean election")?;
-        reject_if(request.topic_partitions.is_some(), "an election for selected partitions")?;
-        let reply = self.service.execute(Command::ElectPreferredLeaders).await?;
+        let command = request.topic_partitions.map_or(Command::ElectPreferredLeaders, |topics| {
+            let partitions = topics.into_iter().map(|topic| (topic.topic, topic.partitions.into_iter().collect()));
+            Command::ElectPreferredLeadersOf { partitions: partitions.collect() }
+        });
+        let reply = self.service.execute(command).await?;
         let Reply::LeadersElected { count } = reply else { return Err(UNEXPECTED_REPLY) };
         Ok(ElectLeadersResponse { elected_count: count, ..Default::default() })
     }
@@ -415,6 +420,7 @@ mod tests {
                 node_id,
                 config: config.clone(),
                 rack: None,
+                client_address: None,
                 client_only: false,
                 replication: ReplicationFactory::default(),
                 quorum: QuorumProtocol::default(),

@@ -49,7 +49,7 @@ async fn fetch(reads: Arc<ReadService>, client: NodeId, request: FetchRequest) -
     let responses = request.topics.iter().map(|topic| {
         let results = topic.partitions.iter().zip(&mut results);
         let partitions = results.map(|(partition, result)| partition_data(partition.partition, result)).collect();
-        FetchableTopicResponse { topic_id: topic.topic_id, partitions }
+        FetchableTopicResponse { topic_id: topic.topic_id, partitions, ..Default::default() }
     });
     Ok(FetchResponse { responses: responses.collect(), ..FetchResponse::default() })
 }
@@ -152,7 +152,11 @@ mod tests {
     }
 
     fn fetch_request(partitions: usize) -> FetchRequest {
-        let topic = FetchTopic { topic_id: UNKNOWN, partitions: vec![FetchPartition::default(); partitions] };
+        let topic = FetchTopic {
+            topic_id: UNKNOWN,
+            partitions: vec![FetchPartition::default(); partitions],
+            ..Default::default()
+        };
         FetchRequest { topics: vec![topic], ..FetchRequest::default() }
     }
 
@@ -200,7 +204,10 @@ mod tests {
         let (node, LeaderEpoch(current)) = (log.node(), log.partition_states("t").unwrap()[0].leader_epoch);
         let partition = |epoch| FetchPartition { current_leader_epoch: Some(LeaderEpoch(epoch)), ..Default::default() };
         let partitions = [current - 1, current, current + 1].map(partition).into();
-        let request = FetchRequest { topics: vec![FetchTopic { topic_id, partitions }], ..FetchRequest::default() };
+        let request = FetchRequest {
+            topics: vec![FetchTopic { topic_id, partitions, ..Default::default() }],
+            ..FetchRequest::default()
+        };
         let response = node.scheduler().block_on(node.router().call(id, &request, MonotonicTime(u64::MAX))).unwrap();
         let errors: Vec<_> = response.unwrap().responses[0].partitions.iter().map(|data| data.error.clone()).collect();
         assert!(

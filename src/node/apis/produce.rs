@@ -17,7 +17,7 @@ use crate::node::produce::{Acknowledgement, AppendOptions, Attempt, LeaderAppend
 use crate::node::router::Router;
 use crate::protocol::{
     PartitionProduceData, PartitionProduceResponse, ProduceRequest, ProduceResponse, TopicProduceData,
-    TopicProduceResponse,
+    TopicProduceResponse, decode_acks,
 };
 use crate::types::{NodeId, TopicId};
 
@@ -40,6 +40,7 @@ impl ProduceHandler {
 
     async fn handle(self: Arc<Self>, request: ProduceRequest, deadline: MonotonicTime) -> Result<ProduceResponse> {
         let ProduceRequest { transactional_id, acks, timeout, topic_data } = request;
+        let acks = decode_acks(acks).ok_or_else(|| Error::invalid_request("acks must be -1, 0 or 1"))?;
         let count: usize = topic_data.iter().map(|topic| topic.partition_data.len()).sum();
         if !(1..=MAX_REQUEST_BATCHES).contains(&count) {
             let reason = format!("a produce request must have 1 to {MAX_REQUEST_BATCHES} batches, got {count}");
@@ -48,7 +49,7 @@ impl ProduceHandler {
         let deadline = deadline.min(self.executor.now().after(timeout));
         let transactional_id = transactional_id.map(Arc::from);
         let mut topics = Vec::new();
-        for TopicProduceData { topic_id, partition_data } in topic_data {
+        for TopicProduceData { topic_id, partition_data, .. } in topic_data {
             let batches = partition_data.into_iter().map(|data| {
                 let (index, leader_epoch) = (data.index, data.current_leader_epoch);
                 let options = AppendOptions {
@@ -72,6 +73,7 @@ impl ProduceHandler {
         let responses = topics.into_iter().map(|(topic_id, batches)| TopicProduceResponse {
             topic_id,
             partition_responses: batches.into_iter().map(|batch| batch.into_response(self.node)).collect(),
+            ..TopicProduceResponse::default()
         });
         Ok(ProduceResponse { responses: responses.collect(), ..ProduceResponse::default() })
     }
@@ -130,7 +132,7 @@ mod tests {
     use crate::record::builder::{BatchBuilder, Record};
     use crate::storage::MemoryStorage;
     use crate::transport::InProcessNetwork;
-    use crate::types::{Acks, LeaderEpoch, Offset, ProducerEpoch, ProducerId, Sequence};
+    use crate::types::{LeaderEpoch, Offset, ProducerEpoch, ProducerId, Sequence};
 
     const NODE: NodeId = NodeId(1);
     const TIMEOUT: Duration = Duration::from_secs(60);
@@ -161,9 +163,10 @@ mod tests {
         topic_id: TopicId,
         partition_data: Vec<PartitionProduceData>,
     ) -> Result<Vec<Result<Offset>>> {
-        let (node, topic_data) = (log.node(), vec![TopicProduceData { topic_id, partition_data }]);
+        let (node, topic_data) =
+            (log.node(), vec![TopicProduceData { topic_id, partition_data, ..Default::default() }]);
         let request =
-            ProduceRequest { transactional_id: id.map(str::to_owned), acks: Acks::All, timeout: TIMEOUT, topic_data };
+            ProduceRequest { transactional_id: id.map(str::to_owned), acks: -1, timeout: TIMEOUT, topic_data };
         let call = node.router().call(NODE, &request, node.clock().monotonic().after(TIMEOUT));
         let results = node.scheduler().block_on(call)??.responses.remove(0).partition_responses;
         Ok(results.into_iter().map(|result| result.base_offset.ok_or_else(|| result.error.unwrap())).collect())

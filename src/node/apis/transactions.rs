@@ -56,15 +56,16 @@ async fn add_partitions(
     let [transaction] = &message.transactions[..] else {
         return Err(Error::invalid_request("expected exactly one transaction"));
     };
-    if transaction.verify_only {
-        return Err(Error::invalid_request("transaction version 2 verifies partitions by adding them"));
-    }
     let mut partitions = Vec::new();
     for topic in &transaction.topics {
         push_partitions(&mut partitions, &topic.name, topic.topic_id, &topic.partitions)?;
     }
     let producer = ProducerIdentity { id: transaction.producer_id, epoch: transaction.producer_epoch };
-    let request = TxnRequest::AddPartitions { producer, partitions: &partitions };
+    let request = if transaction.verify_only {
+        TxnRequest::VerifyPartitions { producer, partitions: &partitions }
+    } else {
+        TxnRequest::AddPartitions { producer, partitions: &partitions }
+    };
     coordinator.handle(&transaction.transactional_id, request, None, context.deadline).await?;
     Ok(AddPartitionsToTxnResponse::default())
 }
@@ -92,7 +93,7 @@ async fn write_markers(
     let entry = TxnMarkerEntry {
         producer: ProducerIdentity { id: marker.producer_id, epoch: marker.producer_epoch },
         result: to_result(marker.transaction_result),
-        version: TransactionVersion::V2,
+        version: if marker.keeps_epoch { TransactionVersion::V1 } else { TransactionVersion::V2 },
         coordinator_epoch: marker.coordinator_epoch,
     };
     let results = coordinator.markers().write(entry, partitions).await.into_iter();

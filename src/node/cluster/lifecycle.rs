@@ -11,7 +11,7 @@ use crate::controller::Registration;
 use crate::error::{Error, Result};
 use crate::node::environment::Environment;
 use crate::node::executor::{Executor, Task};
-use crate::protocol::{BrokerHeartbeatRequest, BrokerRegistrationRequest, FindControllerRequest};
+use crate::protocol::{BrokerHeartbeatRequest, BrokerRegistrationRequest, FindControllerRequest, Listener};
 use crate::sync::Mutex;
 use crate::trace;
 
@@ -69,12 +69,14 @@ impl Lifecycle {
 
     async fn register(&self, metadata_log_id: Option<[u8; 16]>, may_have_lost_data: bool) -> Result<u64> {
         let (config, executor) = (self.connection.config(), self.connection.executor());
-        let Registration { id, incarnation_id, directory_id, rack, client_only, session_timeout } =
+        let Registration { id, incarnation_id, directory_id, rack, client_only, session_timeout, client_address } =
             self.registration.clone();
+        let listener = client_address.map(|(host, port)| Listener { host, port, ..Listener::default() });
         let request = BrokerRegistrationRequest {
             broker_id: id,
             cluster_id: config.id.clone(),
             incarnation_id,
+            listeners: Vec::from_iter(listener),
             rack,
             log_dirs: vec![directory_id],
             session_timeout,

@@ -79,6 +79,7 @@ pub(crate) struct MemberOptions {
     pub(crate) config: ClusterConfig,
     pub(crate) rack: Option<String>,
     pub(crate) client_only: bool,
+    pub(crate) client_address: Option<(String, u16)>,
     pub(crate) replication: ReplicationFactory,
     pub(crate) quorum: QuorumProtocol,
 }
@@ -124,7 +125,7 @@ impl ClusterMember {
     pub(super) fn start(context: &MemberContext<'_>, loaded: LoadedMember) -> Arc<Self> {
         let LoadedMember { options, directory, voter_storage, voter } = loaded;
         let MemberContext { env, scheduler, router, metadata, log_manager, replicas } = *context;
-        let MemberOptions { node_id: id, config, rack, client_only, .. } = options;
+        let MemberOptions { node_id: id, config, rack, client_only, client_address, .. } = options;
         let (executor, state, incarnation_id) = (scheduler.executor(), directory.state.clone(), env.new_topic_id().0);
         let registration = Registration {
             id,
@@ -133,6 +134,7 @@ impl ClusterMember {
             rack,
             client_only,
             session_timeout: config.session_timeout,
+            client_address,
         };
 
         let feed = Arc::clone(&voter_storage.feed);
@@ -337,6 +339,16 @@ impl ClusterMember {
     /// partition already had a leader or got one in a clean election.
     pub(crate) fn elect_unclean_leader(&self, partition: (TopicId, u32)) -> Result<bool> {
         self.block_on(|deadline| self.unclean.elect(partition, deadline))
+    }
+
+    /// Like [`Self::elect_unclean_leader`], but does not block the thread.
+    #[cfg(feature = "wire")]
+    pub(crate) async fn elect_unclean_leader_async(
+        &self,
+        partition: (TopicId, u32),
+        deadline: MonotonicTime,
+    ) -> Result<bool> {
+        self.unclean.elect(partition, deadline).await
     }
 
     /// Clears the report of the records that a partition may have lost, if `epoch` is the leader epoch of the

@@ -15,8 +15,8 @@ use crate::error::{Error, Result};
 use crate::protocol::{
     AlterConfigsRequest, AlterConfigsResource, AlterPartitionReassignmentsRequest, ConfigEntry, CordonNodeRequest,
     CreatableTopic, CreatePartitionsRequest, CreatePartitionsTopic, CreateTopicsRequest, DeleteTopicState,
-    DeleteTopicsRequest, ElectLeadersRequest, ReassignablePartition, ReassignableTopic, UnregisterBrokerRequest,
-    group_by_topic,
+    DeleteTopicsRequest, ElectLeadersRequest, ElectLeadersTopic, ReassignablePartition, ReassignableTopic,
+    UnregisterBrokerRequest, group_by_topic,
 };
 use crate::state_machine::StateMachine;
 use crate::types::{NodeId, TopicId, TopicPartition};
@@ -65,12 +65,21 @@ impl TopicAdmin<'_> {
                 let request = UnregisterBrokerRequest { broker_id: node };
                 check_error_field(self.connection.call(&request, self.deadline).await?.error).map(|()| Reply::Done)
             }
-            Command::ElectPreferredLeaders => {
-                let response = self.connection.call(&ElectLeadersRequest::default(), self.deadline).await?;
-                check_error_field(response.error).map(|()| Reply::LeadersElected { count: response.elected_count })
+            Command::ElectPreferredLeaders => self.elect_preferred_leaders(None).await,
+            Command::ElectPreferredLeadersOf { partitions } => {
+                let topics = partitions
+                    .into_iter()
+                    .map(|(topic, indexes)| ElectLeadersTopic { topic, partitions: Vec::from_iter(indexes) });
+                self.elect_preferred_leaders(Some(topics.collect())).await
             }
             _ => Err(Error::Internal("not an administrative command")),
         }
+    }
+
+    async fn elect_preferred_leaders(&self, topic_partitions: Option<Vec<ElectLeadersTopic>>) -> Result<Reply> {
+        let request = ElectLeadersRequest { topic_partitions, ..Default::default() };
+        let response = self.connection.call(&request, self.deadline).await?;
+        check_error_field(response.error).map(|()| Reply::LeadersElected { count: response.elected_count })
     }
 
     async fn create(&self, name: String, id: TopicId, config: &TopicConfig, is_internal: bool) -> Result<Reply> {

@@ -28,7 +28,9 @@ pub(super) fn fetch_request(queries: &[PartitionQuery<FetchSpec>], limits: Fetch
         min_bytes: 1,
         max_bytes: saturate(limits.max_bytes),
         isolation_level: limits.isolation,
-        topics: topics.map(|(topic_id, partitions)| FetchTopic { topic_id, partitions }).collect(),
+        topics: topics
+            .map(|(topic_id, partitions)| FetchTopic { topic_id, partitions, ..Default::default() })
+            .collect(),
         ..FetchRequest::default()
     }
 }

@@ -1,4 +1,4 @@
-//! Appends producers' batches to the partitions that this node leads in a cluster.
+//! Appends producers' batches to the partitions that this node leads in a cluster, and those of Kafka clients.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -12,6 +12,7 @@ use crate::node::replica::Replica;
 use crate::node::txn_coordinator::TransactionClient;
 use crate::partition::{AppendInfo, AppendOrigin, Partition};
 use crate::record::builder::BatchBuilder;
+use crate::record::control::TransactionVersion;
 use crate::record::header::BatchHeader;
 use crate::state_machine::ProducerIdentity;
 use crate::types::{Acks, LeaderEpoch, Offset, Sequence, Timestamp, TopicId};
@@ -80,13 +81,7 @@ impl LeaderAppender {
         is_pipelined: bool,
         options: AppendOptions,
     ) -> Result<Attempt> {
-        replica.check_leader(options.leader_epoch)?;
-        check_replicas(replica, options.acks)?;
-        let partition = replica.partition();
-        let header = BatchHeader::parse(&batch).map_err(|reason| Error::InvalidBatch { position: 0, reason })?;
-        if header.is_transactional() != options.transactional_id.is_some() {
-            return Err(Error::InvalidRecord("a batch must be transactional if and only if its request is"));
-        }
+        let (partition, header) = (replica.partition(), check_encoded(replica, &batch, &options)?);
         // Reject a pipelined batch from an unknown producer. The partition accepts any sequence once the producer's
         // state has expired, so this batch could otherwise be appended before its predecessor.
         if is_pipelined
@@ -110,36 +105,105 @@ impl LeaderAppender {
         &self,
         replica: &Arc<Replica>,
         batch: Bytes,
-        TransactionStart { producer, sequence }: TransactionStart,
+        start: TransactionStart,
         options: AppendOptions,
     ) -> Attempt {
-        let (replica, transactions) = (Arc::clone(replica), Arc::clone(&self.transactions));
+        let (appender, batch) = (self.clone(), UnverifiedBatch { replica: Arc::clone(replica), batch, start, options });
         Box::pin(self.executor.spawn(async move {
-            let (partition, id) = (replica.partition(), options.transactional_id.unwrap_or_default());
-            let guard = VerificationGuard::set(partition, producer);
-            let partitions = [(options.topic_id, partition.name().clone())];
-            transactions.add_partitions_async(&id, producer, &partitions, options.deadline).await?;
-            replica.check_leader(options.leader_epoch)?;
-            check_replicas(&replica, options.acks)?;
-            if sequence != Sequence(0) {
-                // A transaction's first batch in a partition has sequence 0, so the earlier batches were lost.
-                return Err(Error::OutOfOrderSequence {
-                    producer_id: producer.id,
-                    expected: Sequence(0),
-                    found: sequence,
-                });
-            }
-            let appended = match partition.append_encoded(&batch, AppendOrigin::VerifiedClient, options.leader_epoch) {
-                // The verification guard was cleared, either by a transaction marker or when an abandoned attempt
-                // dropped its own guard for the same producer. Return a retriable error, so that the next attempt asks
-                // the coordinator whether the transaction has ended.
-                Err(Error::TransactionAborted) => Err(Error::ConcurrentTransactions),
-                other => other,
-            }?;
-            drop(guard);
-            acknowledge(&replica, &appended, options.acks).await
+            let attempt = appender.verify_and_append(vec![batch], TransactionVersion::V2).await.pop();
+            attempt.ok_or(Error::Internal("a verified batch has no result"))??.await
         }))
     }
+
+    /// Appends the batches of a Kafka client's request, which must all have the same transactional id. Returns a result
+    /// for each, in order, once all are appended. The batches that start a transaction in their partition share one
+    /// call to the coordinator.
+    #[cfg(feature = "wire")]
+    pub(crate) async fn append_request(
+        &self,
+        batches: Vec<(Arc<Replica>, Bytes, AppendOptions)>,
+        version: TransactionVersion,
+    ) -> Vec<Result<Attempt>> {
+        let mut unverified: Vec<UnverifiedBatch> = Vec::new();
+        let mut append = |(replica, batch, options): (Arc<Replica>, Bytes, AppendOptions)| {
+            let (partition, header) = (replica.partition(), check_encoded(&replica, &batch, &options)?);
+            let Some(start) = TransactionStart::of(partition, &header) else {
+                let appended = partition.append_encoded(&batch, AppendOrigin::VerifiedClient, options.leader_epoch)?;
+                return Ok(Some(acknowledge(&replica, &appended, options.acks)));
+            };
+            if unverified.first().is_some_and(|first| first.start.producer != start.producer) {
+                return Err(Error::InvalidRecord("the batches of a request must have the same producer"));
+            }
+            unverified.push(UnverifiedBatch { replica, batch, start, options });
+            Ok(None)
+        };
+        let results: Vec<_> = batches.into_iter().map(|batch| append(batch).transpose()).collect();
+        let mut verified = self.verify_and_append(unverified, version).await.into_iter();
+        results.into_iter().filter_map(|result| result.or_else(|| verified.next())).collect()
+    }
+
+    /// Confirms with the coordinator that the batches of one producer are part of its transaction, and appends them.
+    async fn verify_and_append(
+        &self,
+        batches: Vec<UnverifiedBatch>,
+        version: TransactionVersion,
+    ) -> Vec<Result<Attempt>> {
+        let Some(UnverifiedBatch { start, options, .. }) = batches.first() else { return Vec::new() };
+        let (producer, id) = (start.producer, options.transactional_id.as_deref().unwrap_or_default());
+        let _guards: Vec<_> =
+            batches.iter().map(|batch| VerificationGuard::set(batch.replica.partition(), producer)).collect();
+        let partitions: Vec<_> =
+            batches.iter().map(|batch| (batch.options.topic_id, batch.replica.partition().name().clone())).collect();
+        let verified = if version == TransactionVersion::V1 {
+            self.transactions.verify_partitions(id, producer, &partitions, options.deadline).await
+        } else {
+            self.transactions.add_partitions_async(id, producer, &partitions, options.deadline).await
+        };
+        batches.iter().map(|batch| verified.clone().and_then(|()| batch.append(version))).collect()
+    }
+}
+
+/// A batch that waits for the coordinator, because it starts a transaction in its partition.
+struct UnverifiedBatch {
+    replica: Arc<Replica>,
+    batch: Bytes,
+    start: TransactionStart,
+    options: AppendOptions,
+}
+
+impl UnverifiedBatch {
+    /// Appends the batch after the coordinator has confirmed its transaction.
+    fn append(&self, version: TransactionVersion) -> Result<Attempt> {
+        let Self { replica, batch, start: TransactionStart { producer, sequence }, options } = self;
+        replica.check_leader(options.leader_epoch)?;
+        check_replicas(replica, options.acks)?;
+        if version != TransactionVersion::V1 && *sequence != Sequence(0) {
+            // Each transaction has a new epoch, whose first batch has sequence 0, so the earlier batches were lost.
+            return Err(Error::OutOfOrderSequence {
+                producer_id: producer.id,
+                expected: Sequence(0),
+                found: *sequence,
+            });
+        }
+        match replica.partition().append_encoded(batch, AppendOrigin::VerifiedClient, options.leader_epoch) {
+            // The verification guard was cleared, either by a transaction marker or when an abandoned attempt dropped
+            // its own guard for the same producer. Return a retriable error, so that the next attempt asks the
+            // coordinator whether the transaction has ended.
+            Err(Error::TransactionAborted) => Err(Error::ConcurrentTransactions),
+            appended => Ok(acknowledge(replica, &appended?, options.acks)),
+        }
+    }
+}
+
+/// Checks that `replica` can accept an untrusted batch, and returns the batch's header.
+fn check_encoded(replica: &Replica, batch: &[u8], options: &AppendOptions) -> Result<BatchHeader> {
+    replica.check_leader(options.leader_epoch)?;
+    check_replicas(replica, options.acks)?;
+    let header = BatchHeader::parse(batch).map_err(|reason| Error::InvalidBatch { position: 0, reason })?;
+    if header.is_transactional() != options.transactional_id.is_some() {
+        return Err(Error::InvalidRecord("a batch must be transactional if and only if its request is"));
+    }
+    Ok(header)
 }
 
 /// With `Acks::All`, fails unless `replica` is the leader and its ISR is large enough to commit records.

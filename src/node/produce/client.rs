@@ -12,7 +12,7 @@ use super::appender::{Acknowledgement, AppendOptions, Attempt, LeaderAppender};
 use crate::error::{Error, Result};
 use crate::node::executor::{Executor, Task};
 use crate::node::router::{Leader, Router};
-use crate::protocol::{PartitionProduceData, ProduceRequest, ProduceResponse, TopicProduceData};
+use crate::protocol::{PartitionProduceData, ProduceRequest, ProduceResponse, TopicProduceData, encode_acks};
 use crate::record::builder::BatchBuilder;
 use crate::sync::{Mutex, Notify};
 use crate::types::{Acks, NodeId, TopicId};
@@ -113,7 +113,7 @@ impl ProduceClient {
         let deadline = self.executor.now().after(timeout);
         let task = self.executor.spawn(async move {
             let topic_data = shared.unsent.lock().take().unwrap_or_default().topics;
-            let request = ProduceRequest { transactional_id, acks, timeout, topic_data };
+            let request = ProduceRequest { transactional_id, acks: encode_acks(acks), timeout, topic_data };
             drop(shared.response.set(router.call(to, &request, deadline).await));
             shared.responded.notify();
         });
@@ -176,7 +176,7 @@ impl RequestBatches {
         self.count += 1;
         self.bytes += data.records.len();
         let topic = self.topics.iter().position(|topic| topic.topic_id == topic_id).unwrap_or_else(|| {
-            self.topics.push(TopicProduceData { topic_id, partition_data: Vec::new() });
+            self.topics.push(TopicProduceData { topic_id, ..TopicProduceData::default() });
             self.topics.len() - 1
         });
         let batches = &mut self.topics[topic].partition_data;

@@ -150,14 +150,26 @@ impl ReadService {
         queries: &[PartitionQuery<OffsetSpec>],
         isolation: IsolationLevel,
     ) -> Vec<Result<Offset>> {
+        let look_up = move |partition: &Partition, spec| find_offset(partition, spec, isolation);
+        self.look_up(queries, |spec| spec != OffsetSpec::Earliest, look_up).await
+    }
+
+    /// Calls `find` with the local leader of each query. If `uses_end` returns `true` for a query, its result is
+    /// returned only if the leader's end offsets were up to date.
+    pub(crate) async fn look_up<T: Copy + Send + Sync + 'static, R: Send + 'static>(
+        &self,
+        queries: &[PartitionQuery<T>],
+        uses_end: fn(T) -> bool,
+        find: impl Fn(&Partition, T) -> Result<R> + Send + 'static,
+    ) -> Vec<Result<R>> {
         let look_up = move |replica: &Replica, spec| {
-            if spec != OffsetSpec::Earliest && !mutants::is_enabled(mutants::CLUSTER_LATEST_GOES_BACKWARDS) {
+            if uses_end(spec) && !mutants::is_enabled(mutants::CLUSTER_LATEST_GOES_BACKWARDS) {
                 replica.check_offsets_available()?;
             }
-            find_offset(replica.partition(), spec, isolation)
+            find(replica.partition(), spec)
         };
         let mut results = self.read_each(queries, look_up).await;
-        self.confirm(queries, &mut results, |spec, _| *spec != OffsetSpec::Earliest).await;
+        self.confirm(queries, &mut results, |spec, _| uses_end(*spec)).await;
         results
     }
 

@@ -29,7 +29,13 @@ pub(crate) struct Replica {
 
 impl Replica {
     pub(crate) fn standalone(partition: Partition) -> Arc<Self> {
-        Arc::new(Self { partition, changed: Notify::default(), cluster: None })
+        let changed = Notify::default();
+        // Only the fetches of Kafka clients wait for a standalone replica.
+        if cfg!(feature = "wire") {
+            let changed = changed.clone();
+            partition.set_observer(Box::new(move || changed.notify()));
+        }
+        Arc::new(Self { partition, changed, cluster: None })
     }
 
     pub(super) fn in_cluster(replica: Arc<ClusterReplica>) -> Arc<Self> {
@@ -93,8 +99,8 @@ impl Replica {
         self.changed.until(|| self.poll_committed(ticket)).await
     }
 
-    /// In a cluster, fires when the log start offset, the high watermark, the last stable offset, the role or the ISR
-    /// changes, and when the replica fails or is repaired.
+    /// Fires when the log start offset, the high watermark, the last stable offset, the role or the ISR
+    /// changes, and when the replica fails or is repaired. A standalone replica needs the `wire` feature for this.
     pub(crate) const fn changed(&self) -> &Notify {
         &self.changed
     }

@@ -76,8 +76,11 @@ impl FetchSessions {
         session.end_fetch(request.session_epoch, self.executor.now());
 
         let partitions = responses.into_iter().map(|(id, response)| (id.0, encode_response(id.1, response)));
-        let topics =
-            group_by_topic(partitions).map(|(topic_id, partitions)| FetchableTopicResponse { topic_id, partitions });
+        let topics = group_by_topic(partitions).map(|(topic_id, partitions)| FetchableTopicResponse {
+            topic_id,
+            partitions,
+            ..Default::default()
+        });
         Ok(FetchResponse { session_id: session.id, responses: topics.collect(), ..FetchResponse::default() })
     }
 

@@ -92,9 +92,11 @@ impl Fetcher {
             max_bytes: MAX_RESPONSE_BYTES,
             session_id: session.id,
             session_epoch: session.epoch,
-            topics: group_by_topic(updated).map(|(topic_id, partitions)| FetchTopic { topic_id, partitions }).collect(),
+            topics: group_by_topic(updated)
+                .map(|(topic_id, partitions)| FetchTopic { topic_id, partitions, ..Default::default() })
+                .collect(),
             forgotten_topics_data: group_by_topic(forgotten)
-                .map(|(topic_id, partitions)| ForgottenTopic { topic_id, partitions })
+                .map(|(topic_id, partitions)| ForgottenTopic { topic_id, partitions, ..Default::default() })
                 .collect(),
             replica_state: Some(ReplicaState { replica_id: self.node_id, replica_epoch: session.node_epoch }),
             ..FetchRequest::default()

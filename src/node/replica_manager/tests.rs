@@ -116,7 +116,7 @@ fn request(session_epoch: i32, offsets: &[(u32, u64)]) -> FetchRequest {
     FetchRequest {
         session_id: 1,
         session_epoch,
-        topics: vec![FetchTopic { topic_id: TOPIC, partitions: partitions.collect() }],
+        topics: vec![FetchTopic { topic_id: TOPIC, partitions: partitions.collect(), ..Default::default() }],
         replica_state: Some(ReplicaState { replica_id: FOLLOWER, replica_epoch: Some(NODE_EPOCH) }),
         ..FetchRequest::default()
     }
@@ -209,7 +209,7 @@ fn fetch_confirms_leadership_as_of_the_previous_response() {
     node.advance(SECOND);
     let mut request = request(2, &[(1, 0)]);
     request.topics[0].partitions[0].current_leader_epoch = Some(LeaderEpoch(7));
-    request.forgotten_topics_data = vec![ForgottenTopic { topic_id: TOPIC, partitions: vec![0] }];
+    request.forgotten_topics_data = vec![ForgottenTopic { topic_id: TOPIC, partitions: vec![0], ..Default::default() }];
     node.fetch(request);
     assert_eq!(confirmed(), [Some(first), Some(first), Some(second)]);
 }

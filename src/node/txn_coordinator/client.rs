@@ -169,6 +169,44 @@ impl TransactionClient {
             .map(drop)
     }
 
+    /// Checks that the producer's transaction is ongoing and includes the partitions. Producers that predate KIP-890
+    /// add their partitions themselves.
+    pub(crate) async fn verify_partitions(
+        &self,
+        id: &str,
+        producer: ProducerIdentity,
+        partitions: &[(TopicId, TopicPartition)],
+        deadline: MonotonicTime,
+    ) -> Result<()> {
+        self.call(id, TxnRequest::VerifyPartitions { producer, partitions }, deadline, /* attempts */ &mut 0)
+            .await
+            .map(drop)
+    }
+
+    /// Runs a request on this node's coordinator, without retries. Fails if another node coordinates `id`.
+    #[cfg(feature = "wire")]
+    pub(crate) async fn call_local(&self, id: &str, request: TxnRequest<'_>, deadline: MonotonicTime) -> Result<Reply> {
+        match &self.coordinator {
+            Coordinator::Standalone(coordinator) => coordinator.handle(id, request),
+            Coordinator::Cluster(coordinator) => coordinator.handle(id, request, None, deadline).await,
+        }
+    }
+
+    /// Returns the state topic, which is created if necessary, and the index of the partition that stores `id`.
+    #[cfg(feature = "wire")]
+    pub(crate) async fn state_partition(
+        &self,
+        id: &str,
+        deadline: MonotonicTime,
+    ) -> Result<(Arc<crate::node::local_topics::Topic>, u32)> {
+        let topic = match &self.coordinator {
+            Coordinator::Standalone(coordinator) => coordinator.runtime().state_topic(deadline).await?,
+            Coordinator::Cluster(coordinator) => coordinator.runtime().state_topic(deadline).await?,
+        };
+        let index = shard_index(id, topic.routes.len());
+        Ok((topic, index))
+    }
+
     /// Blocks on [`Self::add_partitions_async`].
     pub(crate) fn add_partitions(
         &self,
@@ -286,7 +324,8 @@ impl TransactionClient {
                 let response = self.router.call(leader.node, &request, deadline).await?;
                 to_identity(response.error, response.producer_id, response.producer_epoch)
             }
-            TxnRequest::AddPartitions { producer, partitions } => {
+            TxnRequest::AddPartitions { producer, partitions }
+            | TxnRequest::VerifyPartitions { producer, partitions } => {
                 let entries = partitions.iter().map(|(id, name)| ((*id, &name.topic), name.partition));
                 let topics = group_by_topic(entries).map(|((id, name), partitions)| AddPartitionsToTxnTopic {
                     name: name.clone(),
@@ -297,11 +336,14 @@ impl TransactionClient {
                     transactional_id,
                     producer_id: producer.id,
                     producer_epoch: producer.epoch,
-                    verify_only: false,
+                    verify_only: matches!(request, TxnRequest::VerifyPartitions { .. }),
                     topics: topics.collect(),
                 };
-                let request = AddPartitionsToTxnRequest { transactions: vec![transaction] };
+                let request = AddPartitionsToTxnRequest { transactions: vec![transaction], ..Default::default() };
                 self.router.call(leader.node, &request, deadline).await?.error.map_or(Ok(Reply::Done), Err)
+            }
+            TxnRequest::EndTxnInEpoch { .. } => {
+                Err(Error::Internal("Kafka clients send this request to the coordinator"))
             }
             TxnRequest::EndTxn { producer, outcome } => {
                 let committed = outcome == TransactionResult::Committed;

@@ -148,12 +148,9 @@ impl ClusterCoordinator {
         let coordinator_epoch = context.inner.driver.coordinator_epoch();
         for action in context.inner.driver.actions(now) {
             match action {
-                Action::WriteMarkers { id, producer, outcome: result, partitions, .. } => {
-                    // A cluster always uses version 2. Only transactions imported from a Kafka broker have an older
-                    // version. Only a standalone log imports them, and it writes their markers before it is converted
-                    // to a cluster.
-                    let marker =
-                        TxnMarkerEntry { producer, result, version: TransactionVersion::V2, coordinator_epoch };
+                Action::WriteMarkers { id, producer, outcome: result, partitions, is_epoch_bumped } => {
+                    let version = if is_epoch_bumped { TransactionVersion::V2 } else { TransactionVersion::V1 };
+                    let marker = TxnMarkerEntry { producer, result, version, coordinator_epoch };
                     let spawn = || self.executor.spawn(Arc::clone(self).complete(id, marker, partitions));
                     context.marker_tasks.entry(producer).or_insert_with(spawn);
                 }

@@ -112,7 +112,12 @@ impl HangingTransactions {
 
     async fn end_if_hanging(&self, id: PartitionId, transaction: OpenTransaction) -> Result<()> {
         let (partition, OpenTransaction { producer_id, epoch }) = (self.local_leader(id)?, transaction);
-        let is_open = || partition.open_transaction_epoch(producer_id) == Some(epoch);
+        // Before KIP-890, a producer's next transaction has the same epoch, so compare the first offset too.
+        let first_offset = partition.open_transaction_offset(producer_id);
+        let is_open = || {
+            partition.open_transaction_epoch(producer_id) == Some(epoch)
+                && partition.open_transaction_offset(producer_id) == first_offset
+        };
         if is_open()
             && let Some(result) = self.ask_coordinators(&partition, transaction).await?
             && is_open()

@@ -20,7 +20,7 @@ use crate::node::router::{Router, is_routing_error};
 use crate::node::shard_driver::check_can_commit;
 use crate::node::txn_marker::{MarkerResponder, TxnMarkerEntry};
 use crate::protocol::{WritableTxnMarker, WritableTxnMarkerTopic, WriteTxnMarkersRequest, group_by_topic};
-use crate::record::control::TransactionResult;
+use crate::record::control::{TransactionResult, TransactionVersion};
 use crate::trace;
 use crate::types::{LeaderEpoch, NodeId, TopicId, TopicPartition};
 
@@ -214,6 +214,7 @@ fn to_request(marker: TxnMarkerEntry, partitions: &[(TopicId, TopicPartition)]) 
         transaction_result: marker.result == TransactionResult::Committed,
         topics: topics.collect(),
         coordinator_epoch: marker.coordinator_epoch,
+        keeps_epoch: marker.version == TransactionVersion::V1,
     };
     WriteTxnMarkersRequest { markers: vec![marker] }
 }

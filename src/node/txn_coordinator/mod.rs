@@ -23,6 +23,6 @@ mod standalone;
 pub(crate) use client::TransactionClient;
 pub(super) use client::expect_identity;
 pub(super) use cluster::ClusterCoordinator;
-pub(super) use request::TxnRequest;
+pub(crate) use request::TxnRequest;
 #[cfg(all(test, not(loom)))]
 pub(super) use standalone::StandaloneCoordinator;

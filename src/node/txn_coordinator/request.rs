@@ -11,23 +11,46 @@ use crate::types::{ProducerId, TopicId, TopicPartition};
 
 /// A request for one transactional id. See the [`Command`] of the same name.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::node) enum TxnRequest<'a> {
-    InitProducerId { timeout: Duration, expected: Option<ProducerIdentity> },
-    AddPartitions { producer: ProducerIdentity, partitions: &'a [(TopicId, TopicPartition)] },
-    EndTxn { producer: ProducerIdentity, outcome: TransactionResult },
+pub(crate) enum TxnRequest<'a> {
+    InitProducerId {
+        timeout: Duration,
+        expected: Option<ProducerIdentity>,
+    },
+    AddPartitions {
+        producer: ProducerIdentity,
+        partitions: &'a [(TopicId, TopicPartition)],
+    },
+    EndTxn {
+        producer: ProducerIdentity,
+        outcome: TransactionResult,
+    },
+    #[cfg_attr(not(feature = "wire"), expect(dead_code, reason = "only Kafka clients use the older protocol"))]
+    EndTxnInEpoch {
+        producer: ProducerIdentity,
+        outcome: TransactionResult,
+    },
+    VerifyPartitions {
+        producer: ProducerIdentity,
+        partitions: &'a [(TopicId, TopicPartition)],
+    },
 }
 
 impl TxnRequest<'_> {
     pub(super) fn to_command(self, id: &str, new_producer_id: Option<ProducerId>) -> Command {
         let id = id.to_owned();
+        let names =
+            |partitions: &[(TopicId, TopicPartition)]| partitions.iter().map(|(_, name)| name.clone()).collect();
         match self {
             Self::InitProducerId { timeout, expected } => {
                 Command::InitProducerId { id, timeout, expected, new_producer_id }
             }
             Self::AddPartitions { producer, partitions } => {
-                let partitions = partitions.iter().map(|(_, name)| name.clone()).collect();
-                Command::AddPartitions { id, producer, partitions }
+                Command::AddPartitions { id, producer, partitions: names(partitions) }
             }
+            Self::VerifyPartitions { producer, partitions } => {
+                Command::VerifyPartitions { id, producer, partitions: names(partitions) }
+            }
+            Self::EndTxnInEpoch { producer, outcome } => Command::EndTxnInEpoch { id, producer, outcome },
             Self::EndTxn { producer, outcome } => Command::EndTxn { id, producer, outcome, new_producer_id },
         }
     }

@@ -64,6 +64,11 @@ impl StandaloneCoordinator {
         Self { env, metadata, topics, producer_ids, groups, runtime, unchecked: Mutex::default() }
     }
 
+    #[cfg(feature = "wire")]
+    pub(super) fn runtime(&self) -> &CoordinatorRuntime<TransactionContext> {
+        &self.runtime
+    }
+
     /// Runs a request. If the previous transaction of `id` is still completing, finishes that transaction and retries.
     pub(super) fn handle(&self, id: &str, request: TxnRequest<'_>) -> Result<Reply> {
         for attempt in 0..=MAX_RETRIES {
@@ -92,7 +97,7 @@ impl StandaloneCoordinator {
     }
 
     fn call_shard(&self, id: &str, command: Command) -> Result<Reply> {
-        let ends_transaction = matches!(command, Command::EndTxn { .. });
+        let ends_transaction = matches!(command, Command::EndTxn { .. } | Command::EndTxnInEpoch { .. });
         let context = self.runtime.ensure_context_for(id)?;
         if !self.unchecked.lock().is_empty() {
             // Resolve the transactions that were open at startup first. The shard remembers only the latest result for

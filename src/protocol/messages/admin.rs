@@ -42,12 +42,12 @@ structs! {
 
     struct CreatableTopicResult {
         name: String,
-        topic_id: Option<TopicId>,
+        topic_id: Option<TopicId> [versions 7..=7],
         error: Option<Error>,
         error_message: Option<String>,
-        num_partitions: Option<u32>,
-        replication_factor: i16 = -1,
-        configs: Option<Vec<CreatableTopicConfigs>>,
+        num_partitions: Option<u32> [versions 5..=7],
+        replication_factor: i16 [versions 5..=7] = -1,
+        configs: Option<Vec<CreatableTopicConfigs>> [versions 5..=7],
     }
 
     struct CreatableTopicConfigs {
@@ -59,7 +59,8 @@ structs! {
     }
 
     struct DeleteTopicsRequest {
-        topics: Vec<DeleteTopicState>,
+        topics: Vec<DeleteTopicState> [versions 6..=6],
+        topic_names: Vec<String> [versions 0..=5],
         timeout: Duration,
     }
 
@@ -75,9 +76,9 @@ structs! {
 
     struct DeletableTopicResult {
         name: Option<String>,
-        topic_id: Option<TopicId>,
+        topic_id: Option<TopicId> [versions 6..=6],
         error: Option<Error>,
-        error_message: Option<String>,
+        error_message: Option<String> [versions 5..=6],
     }
 
     struct CreatePartitionsRequest {
@@ -136,7 +137,7 @@ structs! {
 
     struct ElectLeadersRequest {
         /// 0 for a preferred election, 1 for an unclean one.
-        election_type: i8,
+        election_type: i8 [versions 1..=2],
         /// `None` for all partitions.
         topic_partitions: Option<Vec<ElectLeadersTopic>>,
         timeout: Duration,
@@ -149,7 +150,7 @@ structs! {
 
     struct ElectLeadersResponse {
         throttle_time: Duration,
-        error: Option<Error>,
+        error: Option<Error> [versions 1..=2],
         replica_election_results: Vec<ReplicaElectionResult>,
         /// The number of partitions whose leader changed.
         elected_count: usize [tag 10000],

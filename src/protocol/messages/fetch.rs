@@ -15,19 +15,21 @@ pub(crate) const EARLIEST_TIMESTAMP: i64 = -2;
 
 structs! {
     struct FetchRequest {
+        /// Negative for a consumer.
+        replica_id: i32 [versions 0..=14] = -1,
         max_wait: Duration,
         min_bytes: u32,
         max_bytes: u32 = 0x7fff_ffff,
         isolation_level: IsolationLevel,
         /// The fetch session (KIP-227), or 0 for none.
-        session_id: i32,
+        session_id: i32 [versions 7..=18],
         /// 0 creates a session, and −1 fetches without one.
-        session_epoch: i32 = -1,
+        session_epoch: i32 [versions 7..=18] = -1,
         topics: Vec<FetchTopic>,
-        forgotten_topics_data: Vec<ForgottenTopic>,
-        rack_id: String,
+        forgotten_topics_data: Vec<ForgottenTopic> [versions 7..=18],
+        rack_id: String [versions 11..=18],
         /// `None` for a consumer.
-        replica_state: Option<ReplicaState> [tag 1],
+        replica_state: Option<ReplicaState> [versions 15..=18] [tag 1],
     }
 
     /// A follower's fetch. It has its own API key, so that it is never queued behind consumers' fetches.
@@ -71,19 +73,20 @@ structs! {
     }
 
     struct FetchTopic {
-        topic_id: TopicId,
+        topic: String [versions 0..=12],
+        topic_id: TopicId [versions 13..=18],
         partitions: Vec<FetchPartition>,
     }
 
     struct FetchPartition {
         partition: u32,
-        current_leader_epoch: Option<LeaderEpoch>,
+        current_leader_epoch: Option<LeaderEpoch> [versions 9..=18],
         fetch_offset: Offset,
-        last_fetched_epoch: Option<LeaderEpoch>,
-        log_start_offset: Option<Offset>,
+        last_fetched_epoch: Option<LeaderEpoch> [versions 12..=18],
+        log_start_offset: Option<Offset> [versions 5..=18],
         partition_max_bytes: u32,
         /// The high watermark that the follower knows (KIP-1166).
-        high_watermark: Option<Offset> [tag 1] = Some(Offset::MAX),
+        high_watermark: Option<Offset> [versions 18..=18] [tag 1] = Some(Offset::MAX),
         /// The offset below which the follower's log is durable, as defined by the topic's durability.
         durable_offset: Option<Offset> [tag 10000],
         /// The offset below which the follower has synced its log.
@@ -93,19 +96,21 @@ structs! {
     }
 
     struct ForgottenTopic {
-        topic_id: TopicId,
+        topic: String [versions 0..=12],
+        topic_id: TopicId [versions 13..=18],
         partitions: Vec<u32>,
     }
 
     struct FetchResponse {
         throttle_time: Duration,
-        error: Option<Error>,
-        session_id: i32,
+        error: Option<Error> [versions 7..=18],
+        session_id: i32 [versions 7..=18],
         responses: Vec<FetchableTopicResponse>,
     }
 
     struct FetchableTopicResponse {
-        topic_id: TopicId,
+        topic: String [versions 0..=12],
+        topic_id: TopicId [versions 13..=18],
         partitions: Vec<FetchPartitionData>,
     }
 
@@ -114,9 +119,9 @@ structs! {
         error: Option<Error>,
         high_watermark: Option<Offset>,
         last_stable_offset: Option<Offset>,
-        log_start_offset: Option<Offset>,
+        log_start_offset: Option<Offset> [versions 5..=18],
         aborted_transactions: Option<Vec<AbortedTransaction>>,
-        preferred_read_replica: Option<NodeId>,
+        preferred_read_replica: Option<NodeId> [versions 11..=18],
         records: Bytes,
         diverging_epoch: Option<EpochEndOffset> [tag 0],
         current_leader: Option<LeaderIdAndEpoch> [tag 1],
@@ -155,10 +160,10 @@ structs! {
     }
 
     struct ListOffsetsRequest {
-        replica_id: Option<NodeId>,
-        isolation_level: IsolationLevel,
+        replica_id: i32 = -1,
+        isolation_level: IsolationLevel [versions 2..=10],
         topics: Vec<ListOffsetsTopic>,
-        timeout: Duration,
+        timeout: Duration [versions 10..=10],
     }
 
     struct ListOffsetsTopic {
@@ -169,7 +174,7 @@ structs! {
 
     struct ListOffsetsPartition {
         partition_index: u32,
-        current_leader_epoch: Option<LeaderEpoch>,
+        current_leader_epoch: Option<LeaderEpoch> [versions 4..=10],
         /// A timestamp, or −1 for the latest offset, −2 for the earliest, and −3 for the largest timestamp.
         timestamp: i64,
         /// Whether `timestamp` is an ordinary timestamp even if it is negative, instead of one of the special values
@@ -178,7 +183,7 @@ structs! {
     }
 
     struct ListOffsetsResponse {
-        throttle_time: Duration,
+        throttle_time: Duration [versions 2..=10],
         topics: Vec<ListOffsetsTopicResponse>,
     }
 
@@ -192,6 +197,6 @@ structs! {
         error: Option<Error>,
         timestamp: Option<Timestamp>,
         offset: Option<Offset>,
-        leader_epoch: Option<LeaderEpoch>,
+        leader_epoch: Option<LeaderEpoch> [versions 4..=10],
     }
 }

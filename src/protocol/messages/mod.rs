@@ -3,6 +3,8 @@
 //! Fields have Kafka's names, without the suffixes `_ms` and `_code`. Tagged fields that are not declared are skipped.
 
 mod admin;
+#[cfg(feature = "wire")]
+mod clients;
 mod common;
 mod controller;
 mod fetch;
@@ -15,6 +17,8 @@ mod transactions;
 mod unclean;
 
 pub(crate) use admin::*;
+#[cfg(feature = "wire")]
+pub(crate) use clients::*;
 pub(crate) use common::*;
 pub(crate) use controller::*;
 pub(crate) use fetch::*;

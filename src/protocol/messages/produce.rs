@@ -8,16 +8,31 @@ use crate::error::Error;
 use crate::protocol::structs;
 use crate::types::{Acks, LeaderEpoch, Offset, Timestamp, TopicId};
 
+/// Returns Kafka's number for `acks`.
+pub(crate) const fn encode_acks(acks: Acks) -> i16 {
+    match acks {
+        Acks::All => -1,
+        Acks::None => 0,
+        Acks::Leader => 1,
+    }
+}
+
+pub(crate) fn decode_acks(number: i16) -> Option<Acks> {
+    [Acks::All, Acks::None, Acks::Leader].into_iter().find(|acks| encode_acks(*acks) == number)
+}
+
 structs! {
     struct ProduceRequest {
-        transactional_id: Option<String>,
-        acks: Acks,
+        transactional_id: Option<String> [versions 3..=13],
+        /// See [`encode_acks`]. This is not an `Acks`, because an invalid value has an error code of its own.
+        acks: i16 = -1,
         timeout: Duration,
         topic_data: Vec<TopicProduceData>,
     }
 
     struct TopicProduceData {
-        topic_id: TopicId,
+        name: String [versions 0..=12],
+        topic_id: TopicId [versions 13..=13],
         partition_data: Vec<PartitionProduceData>,
     }
 
@@ -31,11 +46,12 @@ structs! {
 
     struct ProduceResponse {
         responses: Vec<TopicProduceResponse>,
-        throttle_time: Duration,
+        throttle_time: Duration [versions 1..=13],
     }
 
     struct TopicProduceResponse {
-        topic_id: TopicId,
+        name: String [versions 0..=12],
+        topic_id: TopicId [versions 13..=13],
         partition_responses: Vec<PartitionProduceResponse>,
     }
 
@@ -43,10 +59,10 @@ structs! {
         index: u32,
         error: Option<Error>,
         base_offset: Option<Offset>,
-        log_append_time: Option<Timestamp>,
-        log_start_offset: Option<Offset>,
-        record_errors: Vec<BatchIndexAndErrorMessage>,
-        error_message: Option<String>,
+        log_append_time: Option<Timestamp> [versions 2..=13],
+        log_start_offset: Option<Offset> [versions 5..=13],
+        record_errors: Vec<BatchIndexAndErrorMessage> [versions 8..=13],
+        error_message: Option<String> [versions 8..=13],
     }
 
     struct BatchIndexAndErrorMessage {

@@ -11,8 +11,8 @@ structs! {
     struct InitProducerIdRequest {
         transactional_id: Option<String>,
         transaction_timeout: Duration,
-        producer_id: Option<ProducerId>,
-        producer_epoch: Option<ProducerEpoch>,
+        producer_id: Option<ProducerId> [versions 3..=5],
+        producer_epoch: Option<ProducerEpoch> [versions 3..=5],
         /// The expected coordinator epoch. A mismatch fails the request, so that a request that was delayed across a
         /// failover cannot fence the producer after its retry has succeeded.
         coordinator_epoch: Option<LeaderEpoch> [tag 10000],
@@ -26,7 +26,11 @@ structs! {
     }
 
     struct AddPartitionsToTxnRequest {
-        transactions: Vec<AddPartitionsToTxnTransaction>,
+        transactions: Vec<AddPartitionsToTxnTransaction> [versions 4..=5],
+        v3_and_below_transactional_id: String [versions 0..=3],
+        v3_and_below_producer_id: ProducerId [versions 0..=3],
+        v3_and_below_producer_epoch: ProducerEpoch [versions 0..=3],
+        v3_and_below_topics: Vec<AddPartitionsToTxnTopic> [versions 0..=3],
     }
 
     struct AddPartitionsToTxnTransaction {
@@ -45,8 +49,9 @@ structs! {
 
     struct AddPartitionsToTxnResponse {
         throttle_time: Duration,
-        error: Option<Error>,
-        results_by_transaction: Vec<AddPartitionsToTxnResult>,
+        error: Option<Error> [versions 4..=5],
+        results_by_transaction: Vec<AddPartitionsToTxnResult> [versions 4..=5],
+        results_by_topic_v3_and_below: Vec<AddPartitionsToTxnTopicResult> [versions 0..=3],
     }
 
     struct AddPartitionsToTxnResult {
@@ -87,8 +92,8 @@ structs! {
     struct EndTxnResponse {
         throttle_time: Duration,
         error: Option<Error>,
-        producer_id: Option<ProducerId>,
-        producer_epoch: Option<ProducerEpoch>,
+        producer_id: Option<ProducerId> [versions 5..=5],
+        producer_epoch: Option<ProducerEpoch> [versions 5..=5],
     }
 
     struct WriteTxnMarkersRequest {
@@ -102,6 +107,8 @@ structs! {
         transaction_result: bool,
         topics: Vec<WritableTxnMarkerTopic>,
         coordinator_epoch: LeaderEpoch,
+        /// Whether the marker has the same producer epoch as the records, as before KIP-890.
+        keeps_epoch: bool [tag 10000],
     }
 
     struct WritableTxnMarkerTopic {

@@ -21,10 +21,11 @@ pub fn messages(bytes: &[u8]) {
     for message_type in
         MESSAGE_TYPES.iter().filter(|message_type| message_type.api_key == i16::from_be_bytes([key_high, key_low]))
     {
+        let version = *message_type.format.versions.end();
         let reencode = |body: &[Bytes], details: &[u8]| {
             let mut message = (message_type.new)();
-            message_type.format.decode(&mut *message, message_type.version, NodeId(0), body, details).ok()?;
-            let encoded = message_type.format.encode(&*message, message_type.version);
+            message_type.format.decode(&mut *message, version, NodeId(0), body, details).ok()?;
+            let encoded = message_type.format.encode(&*message, version);
             Some((encoded.body, encoded.error_details))
         };
         let encoded = reencode(&[Bytes::copy_from_slice(body)], details);

@@ -29,8 +29,13 @@ fn messages_match_kafka_field_by_field() {
         CreateTopicsRequest DeleteTopicsRequest CreatePartitionsRequest AlterConfigsRequest ElectLeadersRequest
         BrokerRegistrationRequest BrokerHeartbeatRequest AlterPartitionRequest AllocateProducerIdsRequest
         FetchSnapshotRequest
+        ApiVersionsRequest MetadataRequest DescribeClusterRequest FindCoordinatorRequest
+        SaslHandshakeRequest SaslAuthenticateRequest OffsetForLeaderEpochRequest AddOffsetsToTxnRequest
+        DeleteRecordsRequest DescribeConfigsRequest IncrementalAlterConfigsRequest
     };
-    for sample in (0..100).flat_map(samples) {
+    // Kafka 4.0 removed Produce versions 0 to 2, although brokers still advertise them.
+    let is_in_kafka = |sample: &Sample| sample.api_key != kafka::ProduceRequest::KEY || sample.version >= 3;
+    for sample in (0..100).flat_map(samples).filter(is_in_kafka) {
         checks.get(&sample.api_key).unwrap_or_else(|| panic!("add {} to this test", sample.name))(&sample);
     }
 }
@@ -38,7 +43,7 @@ fn messages_match_kafka_field_by_field() {
 #[test]
 #[should_panic(expected = "FetchRequest.min_bytes")]
 fn swapped_fields_are_detected() {
-    let mut sample = samples(0).into_iter().find(|sample| sample.name == "FetchRequest").unwrap();
+    let mut sample = samples(0).into_iter().rfind(|sample| sample.name == "FetchRequest").unwrap();
     let mut bytes = sample.bytes.to_vec();
     // Swap two adjacent four-byte fields, the first of which is `min_bytes`.
     bytes[4..12].rotate_left(4);
@@ -62,7 +67,7 @@ fn check<M: Decodable + Encodable + Debug>(sample: &Sample) {
     // `kafka-protocol` omits a tagged struct whose fields all have their defaults, so taffrail decodes it as `None`.
     // Treat the two forms as equal.
     let omit = |debug: &str| debug.replace("Some(LeaderIdAndEpoch { leader_id: None, leader_epoch: None })", "None");
-    assert_eq!(omit(&decode(name, output.into()).unwrap()), omit(&sample.debug));
+    assert_eq!(omit(&decode(name, sample.version, output.into()).unwrap()), omit(&sample.debug));
 }
 
 /// Asserts that each field of `sample` has the same value in `debug`, the `Debug` output of the message as

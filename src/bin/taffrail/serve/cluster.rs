@@ -1,0 +1,126 @@
+//! Opens the log that is served, either standalone or as a node of a cluster.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use taffrail::config::{ClusterConfig, Durability};
+use taffrail::transport::{TcpTransport, TcpTransportBuilder};
+use taffrail::types::NodeId;
+use taffrail::{Error, Log, LogBuilder};
+
+use crate::Result;
+use crate::directory;
+use crate::interrupt::{CHECK_INTERVAL, Interrupt};
+use crate::output::note;
+
+/// The interval between notes about what a starting node is waiting for.
+const NOTE_INTERVAL: Duration = Duration::from_secs(10);
+
+#[derive(Debug, clap::Args)]
+pub(super) struct ClusterArguments {
+    /// Run as this node of a cluster
+    #[arg(long, value_name = "ID", requires = "peers")]
+    node_id: Option<u32>,
+    /// The address at which each node, including this one, listens for the others
+    #[arg(long, value_name = "ID=HOST:PORT,...", value_delimiter = ',', value_parser = parse_peer, requires = "node_id")]
+    peers: Vec<(NodeId, String)>,
+    /// The nodes that elect the controller [default: all peers]
+    #[arg(long, value_name = "ID,...", value_delimiter = ',', requires = "node_id")]
+    voters: Vec<u32>,
+    /// Create the cluster if the directory is empty; omit this afterwards, so that a node that lost its disk rejoins
+    /// instead
+    #[arg(long, requires = "node_id")]
+    format: bool,
+    /// The name of the cluster
+    #[arg(long, value_name = "NAME", default_value = "taffrail", requires = "node_id")]
+    cluster_id: String,
+    /// The rack or availability zone of this node
+    #[arg(long, requires = "node_id")]
+    rack: Option<String>,
+    /// Replace a node's leaderships after it has been silent for this long
+    #[arg(long, value_name = "TIME", default_value = "9s", value_parser = humantime::parse_duration, requires = "node_id")]
+    session_timeout: Duration,
+    /// Use mutual TLS between nodes, with ca.pem, node-ID.pem and node-ID.key in this directory
+    #[arg(long, value_name = "DIR", requires = "node_id")]
+    peer_tls: Option<PathBuf>,
+}
+
+impl ClusterArguments {
+    /// Opens the log. In a cluster, waits until the node can serve clients or the process is interrupted.
+    pub(super) fn open(
+        &self,
+        dir: &Path,
+        mut builder: LogBuilder,
+        durability: Durability,
+        is_insecure: bool,
+        interrupt: &Interrupt,
+    ) -> Result<Log> {
+        let is_new = directory::is_unused(dir);
+        let Some(id) = self.node_id.map(NodeId) else {
+            if !is_new {
+                directory::preview(dir)?;
+            }
+            return Ok(builder.open()?);
+        };
+        let voters: Vec<_> = match &self.voters[..] {
+            [] => self.peers.iter().map(|(id, _)| *id).collect(),
+            voters => voters.iter().copied().map(NodeId).collect(),
+        };
+        let is_founder = self.format && is_new && voters.contains(&id);
+        let config = ClusterConfig::new(&self.cluster_id, voters)
+            .session_timeout(self.session_timeout)
+            .heartbeat_interval(self.session_timeout * 2 / 9)
+            .internal_topic_durability(durability);
+        let transport = Arc::new(self.listen(id, is_insecure)?);
+        if is_founder {
+            Log::format(dir, id, &config)?;
+        }
+        if let Some(rack) = &self.rack {
+            builder = builder.rack(rack);
+        }
+        // In a new cluster, wait for all nodes, so that the first topics get all their replicas.
+        let node_count = if is_founder { self.peers.len() } else { 1 };
+        let log = builder.cluster(id, config, Arc::clone(&transport)).open()?;
+        let mut noted_at = Instant::now();
+        while !interrupt.is_requested() {
+            match log.wait_for_nodes(node_count, CHECK_INTERVAL) {
+                Ok(()) => break,
+                Err(Error::WaitTimedOut { condition }) if noted_at.elapsed() >= NOTE_INTERVAL => {
+                    note(format_args!("waiting for {condition}\n{}", transport.status()));
+                    noted_at = Instant::now();
+                }
+                Err(Error::WaitTimedOut { .. }) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(log)
+    }
+
+    fn listen(&self, id: NodeId, is_insecure: bool) -> Result<TcpTransport> {
+        let (_, address) = self.peers.iter().find(|(peer, _)| *peer == id).ok_or(format!("--peers lacks node {id}"))?;
+        let builder = TcpTransport::builder(id).peers(self.peers.iter().map(|(id, address)| (*id, address.as_str())));
+        let builder = match &self.peer_tls {
+            Some(dir) => with_tls(builder, dir, id)?,
+            None => builder.allow_plaintext(is_insecure),
+        };
+        Ok(builder.bind(address.as_str()).map_err(|error| format!("cannot listen for peers on {address}: {error}"))?)
+    }
+}
+
+#[cfg(feature = "tls")]
+fn with_tls(builder: TcpTransportBuilder, dir: &Path, id: NodeId) -> Result<TcpTransportBuilder> {
+    let names = ["ca.pem".to_owned(), format!("node-{id}.pem"), format!("node-{id}.key")];
+    let [authorities, chain, key] = names.map(|name| super::security::read(&dir.join(name)));
+    Ok(builder.tls(taffrail::transport::TlsConfig::from_pem(authorities?, chain?, key?)?))
+}
+
+#[cfg(not(feature = "tls"))]
+fn with_tls(_: TcpTransportBuilder, _: &Path, _: NodeId) -> Result<TcpTransportBuilder> {
+    Err("--peer-tls needs a build with the tls feature".into())
+}
+
+fn parse_peer(text: &str) -> Result<(NodeId, String)> {
+    let (id, address) = text.split_once('=').ok_or("expected ID=HOST:PORT")?;
+    Ok((NodeId(id.parse()?), address.to_owned()))
+}

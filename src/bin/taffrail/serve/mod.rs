@@ -1,0 +1,161 @@
+//! `taffrail serve`: serves a log to Kafka clients, alone or as a node of a cluster.
+
+mod client;
+mod cluster;
+mod security;
+
+use std::io;
+use std::net::{SocketAddr, TcpListener, ToSocketAddrs as _};
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::thread;
+use std::time::Duration;
+
+use mio::{Events, Interest, Poll, Token};
+use serde_json::json;
+use taffrail::config::Durability;
+use taffrail::wire::{Disconnect, Server};
+use taffrail::{Log, TopicConfig};
+
+use crate::Result;
+use crate::directory;
+use crate::interrupt::{CHECK_INTERVAL, Interrupt};
+use crate::output::{Output, note};
+use crate::settings::Settings;
+
+/// Serve a log to Kafka clients
+///
+/// Creates the log if the directory is empty or does not exist. Prints a line when it is ready, and runs until Ctrl-C
+/// or SIGTERM. The options for new topics apply to the topics that clients create.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Arguments {
+    /// The log's directory
+    dir: PathBuf,
+    /// The address to listen on; port 0 selects a free port
+    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:9092")]
+    listen: String,
+    /// The address that clients are told to connect to [default: the one in --listen]
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_address)]
+    advertise: Option<(String, u16)>,
+    /// The maximum number of clients
+    #[arg(long, value_name = "COUNT", default_value_t = 1024)]
+    max_connections: usize,
+    /// Disconnect a client that is idle for this long
+    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = humantime::parse_duration)]
+    idle_timeout: Duration,
+    /// Create a topic when a client first asks for it
+    #[arg(long, help_heading = "New topics")]
+    auto_create_topics: bool,
+    /// The number of partitions
+    #[arg(long, value_name = "COUNT", default_value_t = 1, help_heading = "New topics")]
+    partitions: u32,
+    /// The number of replicas [default: 3, or the number of nodes if that is lower]
+    #[arg(long, value_name = "COUNT", help_heading = "New topics")]
+    replication_factor: Option<u32>,
+    /// When records are acknowledged: after an fsync (sync), without one (os), or after one unless they are replicated
+    /// (auto)
+    #[arg(long, value_name = "MODE", default_value = "auto", help_heading = "New topics")]
+    durability: Durability,
+    #[command(flatten, next_help_heading = "New topics")]
+    settings: Settings,
+    #[command(flatten, next_help_heading = "Security")]
+    security: security::SecurityArguments,
+    #[command(flatten, next_help_heading = "Cluster")]
+    cluster: cluster::ClusterArguments,
+}
+
+pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
+    let Arguments { dir, listen, security, cluster, .. } = arguments;
+    let mut defaults = TopicConfig::new().partitions(arguments.partitions).durability(arguments.durability);
+    defaults.replication_factor = arguments.replication_factor;
+    let defaults = arguments.settings.apply(defaults)?;
+    let (tls, users) = (security.tls()?, security.users()?);
+    let cannot_listen = |error| format!("cannot listen on {listen}: {error}");
+    let addresses: Vec<_> = listen.to_socket_addrs().map_err(cannot_listen)?.collect();
+    security.check_exposure(&addresses)?;
+    let listener = TcpListener::bind(&addresses[..]).map_err(cannot_listen)?;
+    let address = listener.local_addr()?;
+    let (host, port) = match &arguments.advertise {
+        Some(advertised) => advertised.clone(),
+        None if address.ip().is_unspecified() => {
+            return Err(format!("clients cannot connect to {address}; specify their address with --advertise").into());
+        }
+        None => (parse_address(listen)?.0, address.port()),
+    };
+
+    let interrupt = Interrupt::register()?;
+    let builder = directory::builder(dir)?.advertised_address(host, port);
+    let log = cluster.open(dir, builder, arguments.durability, security.insecure, &interrupt)?;
+    let mut server = Server::builder(&log)
+        .auto_create_topics(arguments.auto_create_topics)
+        .topic_defaults(defaults)
+        .max_connections(arguments.max_connections)
+        .idle_timeout(arguments.idle_timeout);
+    if let Some(users) = users {
+        server = server.authenticator(users);
+    }
+    let server = server.build()?;
+    if !interrupt.is_requested() {
+        out.text(format_args!("listening on {address}"))?;
+        out.json(&json!({"listening": address.to_string()}))?;
+    }
+    thread::scope(|scope| {
+        let result = accept_clients(listener, &log, &interrupt, |socket, peer| {
+            let (connection, tls) = (server.accept(peer.ip().to_string())?, tls.as_ref());
+            let serve = move || report(peer, client::serve(socket, connection, tls));
+            thread::Builder::new().name("taffrail-client".to_owned()).spawn_scoped(scope, serve)?;
+            Ok(())
+        });
+        // Closing the log ends the clients' threads.
+        let closed = log.close();
+        result.and(closed.map_err(Into::into))
+    })?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Passes new sockets to `start` until the process is interrupted or the log fails.
+fn accept_clients(
+    listener: TcpListener,
+    log: &Log,
+    interrupt: &Interrupt,
+    mut start: impl FnMut(mio::net::TcpStream, SocketAddr) -> Result<()>,
+) -> Result<()> {
+    listener.set_nonblocking(true)?;
+    let (mut listener, mut poll) = (mio::net::TcpListener::from_std(listener), Poll::new()?);
+    poll.registry().register(&mut listener, Token(0), Interest::READABLE)?;
+    let mut events = Events::with_capacity(1);
+    while !interrupt.is_requested() {
+        match listener.accept() {
+            Ok((socket, peer)) => report(peer, start(socket, peer)),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                // A log that has stopped has no more work. The next call then returns the reason.
+                if log.next_tick().is_none() {
+                    log.describe_cluster()?;
+                }
+                client::wait(&mut poll, &mut events, CHECK_INTERVAL)?;
+            }
+            // The process may have run out of file descriptors.
+            Err(error) => {
+                note(format_args!("cannot accept a connection: {error}"));
+                thread::sleep(CHECK_INTERVAL);
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Prints why a connection ended, unless that is routine.
+fn report(peer: SocketAddr, result: Result<()>) {
+    use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+    let Err(error) = result else { return };
+    let is_routine = matches!(error.downcast_ref(), Some(Disconnect::TimedOut | Disconnect::LogStopped(_)))
+        || matches!(error.downcast_ref().map(io::Error::kind), Some(BrokenPipe | ConnectionReset | UnexpectedEof));
+    if !is_routine {
+        note(format_args!("closed the connection from {peer}: {error}"));
+    }
+}
+
+fn parse_address(text: &str) -> Result<(String, u16)> {
+    let (host, port) = text.rsplit_once(':').ok_or("expected HOST:PORT")?;
+    Ok((host.trim_matches(['[', ']']).to_owned(), port.parse()?))
+}

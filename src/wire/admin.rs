@@ -1,0 +1,44 @@
+//! The steps that the requests for topics and their settings share.
+
+use std::collections::BTreeSet;
+
+use super::codes;
+use super::context::RequestContext;
+use super::security::{Operation, Resource};
+use crate::config::TopicConfig;
+use crate::controller::{Command, MetadataImage};
+use crate::error::{Error, Result};
+use crate::state_machine::StateMachine as _;
+
+/// Runs a controller command for `topic`, and waits until this node has applied it.
+pub(super) async fn execute(context: &RequestContext, topic: &str, command: Command) -> Result<()> {
+    match context.node().admin().execute_async(topic, command, context.deadline()).await {
+        Err(error @ Error::NodeUnavailable { .. }) => Err(codes::with_message(&codes::REQUEST_TIMED_OUT, error)),
+        result => result.map(drop),
+    }
+}
+
+/// Checks a command against a copy of this node's metadata, without running it.
+pub(super) fn validate(context: &RequestContext, command: Command) -> Result<()> {
+    let node = context.node();
+    MetadataImage::clone(&node.metadata().image()).decide(node.clock().now(), command).reply.map(drop)
+}
+
+/// Authorizes `operation`, and returns the topic's configuration. Catches up with the controller first, because the
+/// client may have changed the topic through another node.
+pub(super) async fn topic_config(context: &RequestContext, operation: Operation, name: &str) -> Result<TopicConfig> {
+    context.authorize(operation, Resource::Topic(name))?;
+    drop(context.node().sync_metadata_async().await);
+    let image = context.node().metadata().image();
+    image.topic(name).map(|topic| topic.config.clone()).ok_or(codes::UNKNOWN_TOPIC_OR_PARTITION)
+}
+
+/// Returns the keys that occur more than once.
+pub(super) fn duplicates<K: Ord + Copy>(keys: impl Iterator<Item = K>) -> BTreeSet<K> {
+    let mut seen = BTreeSet::new();
+    keys.filter(|key| !seen.insert(*key)).collect()
+}
+
+pub(super) fn reject_duplicate<K: Ord>(duplicates: &BTreeSet<K>, key: &K) -> Result<()> {
+    if duplicates.contains(key) { Err(Error::invalid_request("the request has duplicate entries")) } else { Ok(()) }
+}

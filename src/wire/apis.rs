@@ -1,0 +1,117 @@
+//! The table of the requests that clients may send, and `ApiVersions`, which advertises it.
+
+use std::ops::RangeInclusive;
+
+use bytes::Bytes;
+
+use super::context::RequestContext;
+use super::disconnect::Disconnect;
+use super::outcome::Outcome;
+use super::{codes, configs, fetch, metadata, offsets, produce, topics, transactions};
+use crate::node::executor::BoxFuture;
+use crate::protocol::{
+    ApiVersion, ApiVersionsRequest, ApiVersionsResponse, FinalizedFeatureKey, Format, Message, Request,
+    SaslAuthenticateRequest, SaslHandshakeRequest, SupportedFeatureKey,
+};
+
+/// Returns every supported request.
+pub(super) fn all() -> Vec<Api> {
+    let mut apis = vec![
+        Api::in_connection::<ApiVersionsRequest>(),
+        Api::in_connection::<SaslHandshakeRequest>(),
+        Api::in_connection::<SaslAuthenticateRequest>(),
+        Api::new(metadata::metadata),
+        Api::new(metadata::describe_cluster),
+        Api::new(metadata::find_coordinator),
+        Api::with_outcome(produce::produce),
+        Api::new(fetch::fetch),
+        Api::new(offsets::list_offsets),
+        Api::new(offsets::offset_for_leader_epoch),
+        Api::new(offsets::delete_records),
+        Api::new(transactions::init_producer_id),
+        // Later versions are for requests between brokers.
+        Api::new(transactions::add_partitions).up_to(3),
+        Api::new(transactions::add_offsets),
+        Api::new(transactions::end_txn),
+        Api::new(topics::create_topics),
+        Api::new(topics::delete_topics),
+        Api::new(topics::create_partitions),
+        Api::new(topics::elect_leaders),
+        Api::new(configs::describe_configs),
+        Api::new(configs::alter_configs),
+        Api::new(configs::incremental_alter_configs),
+    ];
+    apis.sort_by_key(|api| api.key);
+    apis
+}
+
+/// Decodes a request's body, and returns the future that handles it.
+type Handler = Box<dyn Fn(RequestContext, Bytes) -> Result<BoxFuture<'static, Outcome>, Disconnect> + Send + Sync>;
+
+/// One kind of request.
+pub(super) struct Api {
+    pub(super) key: i16,
+    pub(super) format: Format,
+    /// `None` if the connection handles the request itself.
+    pub(super) handler: Option<Handler>,
+}
+
+impl Api {
+    /// Creates the entry for a handler that always responds.
+    fn new<R: Request, F>(handler: fn(RequestContext, R) -> F) -> Self
+    where
+        F: Future<Output = R::Response> + Send + 'static,
+    {
+        Self::with_outcome(move |context: RequestContext, request| {
+            let (version, response) = (context.version, handler(context, request));
+            async move { Outcome::respond(&response.await, version) }
+        })
+    }
+
+    fn with_outcome<R: Request, F>(handler: impl Fn(RequestContext, R) -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Outcome> + Send + 'static,
+    {
+        let handler: Handler = Box::new(move |context, body| {
+            let request = decode(context.version, body)?;
+            Ok(Box::pin(handler(context, request)))
+        });
+        Self { handler: Some(handler), ..Self::in_connection::<R>() }
+    }
+
+    const fn in_connection<R: Request>() -> Self {
+        Self { key: R::API_KEY, format: R::FORMAT, handler: None }
+    }
+
+    fn up_to(mut self, version: i16) -> Self {
+        self.format.versions = RangeInclusive::new(*self.format.versions.start(), version);
+        self
+    }
+}
+
+pub(super) fn decode<R: Request>(version: i16, body: Bytes) -> Result<R, Disconnect> {
+    let mut request = R::default();
+    R::FORMAT.decode_from_client(&mut request, version, body)?;
+    Ok(request)
+}
+
+/// Responds to `ApiVersions`. A version that is too new gets an error in the layout of version 0, which every client
+/// can read (KIP-511).
+pub(super) fn api_versions(apis: &[Api], version: i16) -> Outcome {
+    let api_keys = apis.iter().map(|Api { key, format, .. }| ApiVersion {
+        api_key: *key,
+        min_version: *format.versions.start(),
+        max_version: *format.versions.end(),
+    });
+    let mut response = ApiVersionsResponse { api_keys: api_keys.collect(), ..ApiVersionsResponse::default() };
+    if !ApiVersionsRequest::FORMAT.versions.contains(&version) {
+        response.error = Some(codes::UNSUPPORTED_VERSION);
+        return Outcome::respond(&response, 0);
+    }
+    // Clients use KIP-890's transaction protocol only if this feature is finalized.
+    let (name, level) = ("transaction.version".to_owned(), 2);
+    response.supported_features.push(SupportedFeatureKey { name: name.clone(), min_version: 1, max_version: level });
+    response.finalized_features.push(FinalizedFeatureKey { name, max_version_level: level, min_version_level: level });
+    response.finalized_features_epoch = 0;
+    Outcome::respond(&response, version)
+}

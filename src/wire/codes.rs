@@ -1,0 +1,98 @@
+//! Chooses the error codes that Kafka clients expect.
+//!
+//! A *bare* error has a code and no strings. Use one for each partition of a request, so that a long name in the
+//! request is not copied many times.
+
+use crate::error::{Error, ErrorKind, Result};
+pub(super) use crate::protocol::error_code as of;
+
+/// The longest error message in bytes. Messages can quote the request, but must fit a two-byte length.
+const MAX_MESSAGE_BYTES: usize = 1024;
+
+macro_rules! codes {
+    ($($name:ident = $code:literal,)*) => {$(pub(super) const $name: Error = from_code($code);)*};
+}
+
+codes! {
+    OFFSET_OUT_OF_RANGE = 1,
+    UNKNOWN_TOPIC_OR_PARTITION = 3,
+    LEADER_NOT_AVAILABLE = 5,
+    NOT_LEADER_OR_FOLLOWER = 6,
+    REQUEST_TIMED_OUT = 7,
+    COORDINATOR_LOAD_IN_PROGRESS = 14,
+    COORDINATOR_NOT_AVAILABLE = 15,
+    NOT_COORDINATOR = 16,
+    INVALID_TOPIC_EXCEPTION = 17,
+    NOT_ENOUGH_REPLICAS = 19,
+    INVALID_REQUIRED_ACKS = 21,
+    TOPIC_AUTHORIZATION_FAILED = 29,
+    GROUP_AUTHORIZATION_FAILED = 30,
+    CLUSTER_AUTHORIZATION_FAILED = 31,
+    UNSUPPORTED_SASL_MECHANISM = 33,
+    ILLEGAL_SASL_STATE = 34,
+    UNSUPPORTED_VERSION = 35,
+    INVALID_PARTITIONS = 37,
+    INVALID_REPLICATION_FACTOR = 38,
+    INVALID_CONFIG = 40,
+    INVALID_REQUEST = 42,
+    UNSUPPORTED_FOR_MESSAGE_FORMAT = 43,
+    INVALID_PRODUCER_EPOCH = 47,
+    INVALID_TRANSACTION_TIMEOUT = 50,
+    TRANSACTIONAL_ID_AUTHORIZATION_FAILED = 53,
+    OPERATION_NOT_ATTEMPTED = 55,
+    SASL_AUTHENTICATION_FAILED = 58,
+    FETCH_SESSION_ID_NOT_FOUND = 70,
+    PREFERRED_LEADER_NOT_AVAILABLE = 80,
+    ELECTION_NOT_NEEDED = 84,
+    MISMATCHED_ENDPOINT_TYPE = 114,
+}
+
+const fn from_code(code: i16) -> Error {
+    Error::Remote { code, kind: ErrorKind::NonRetriable, message: String::new() }
+}
+
+/// Returns a bare error with the code of `error`.
+pub(super) fn bare(error: &Error) -> Error {
+    from_code(of(error))
+}
+
+/// Returns an error with the code of `error` and the given message.
+pub(super) fn with_message(error: &Error, message: impl ToString) -> Error {
+    Error::Remote { code: of(error), kind: ErrorKind::NonRetriable, message: message.to_string() }
+}
+
+/// Returns the text for a response's `error_message`, or `None` if the error is bare.
+pub(super) fn message(error: &Error) -> Option<String> {
+    let mut text = match error {
+        Error::Remote { message, .. } => message.clone(),
+        _ => error.to_string(),
+    };
+    text.truncate(text.floor_char_boundary(MAX_MESSAGE_BYTES));
+    Some(text).filter(|text| !text.is_empty())
+}
+
+/// Returns the `error` and `error_message` fields for a result.
+pub(super) fn fields<T>(result: &Result<T>) -> (Option<Error>, Option<String>) {
+    result.as_ref().err().map_or((None, None), |error| (Some(bare(error)), message(error)))
+}
+
+/// Returns the bare error for a failed read or write of a partition.
+pub(super) fn for_partition(error: &Error) -> Error {
+    match error {
+        // The partition was deleted or moved, or the node is shutting down.
+        Error::Closed { .. } | Error::ReplicaUnderRepair { .. } => NOT_LEADER_OR_FOLLOWER,
+        _ => bare(error),
+    }
+}
+
+/// Returns the bare error for a failed call to a coordinator. Clients retry such a call only after the codes that are
+/// specific to coordinators.
+pub(super) fn for_coordinator(error: &Error) -> Error {
+    match of(error) {
+        // NOT_LEADER_OR_FOLLOWER, BROKER_NOT_AVAILABLE, KAFKA_STORAGE_ERROR, and a wrong leader epoch.
+        6 | 8 | 56 | 74 | 75 => NOT_COORDINATOR,
+        // LEADER_NOT_AVAILABLE, REQUEST_TIMED_OUT, REPLICA_NOT_AVAILABLE, too few replicas, and NOT_CONTROLLER.
+        5 | 7 | 9 | 19 | 20 | 38 | 41 => COORDINATOR_NOT_AVAILABLE,
+        _ => bare(error),
+    }
+}

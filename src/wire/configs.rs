@@ -1,0 +1,212 @@
+//! Handles `DescribeConfigs`, `AlterConfigs` and `IncrementalAlterConfigs`.
+//!
+//! A topic stores all of its settings. One that equals the crate's default is reported as a default, and any other as
+//! set on the topic. A node reports a few settings that tools ask for, and they cannot be changed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::context::RequestContext;
+use super::security::{Operation, Resource};
+use super::{admin, codes};
+use crate::config::TopicConfig;
+use crate::controller::Command;
+use crate::error::{Error, Result};
+use crate::protocol::{
+    AlterConfigsRequest, AlterConfigsResourceResponse, AlterConfigsResponse, AlterableConfig, ConfigSynonym,
+    DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResponse, DescribeConfigsResult, DescribedConfig,
+    IncrementalAlterConfigsRequest, IncrementalAlterConfigsResource, IncrementalAlterConfigsResponse,
+};
+
+// Resource types.
+const TOPIC: i8 = 2;
+const BROKER: i8 = 4;
+
+// The sources of a value.
+const DYNAMIC_TOPIC_CONFIG: i8 = 1;
+const STATIC_BROKER_CONFIG: i8 = 4;
+const DEFAULT_CONFIG: i8 = 5;
+
+// The operations of `IncrementalAlterConfigs`.
+const SET: i8 = 0;
+const DELETE: i8 = 1;
+const APPEND: i8 = 2;
+const SUBTRACT: i8 = 3;
+
+pub(super) async fn describe_configs(
+    context: RequestContext,
+    request: DescribeConfigsRequest,
+) -> DescribeConfigsResponse {
+    let (mut results, mut seen) = (Vec::new(), BTreeSet::new());
+    for DescribeConfigsResource { resource_type, resource_name, configuration_keys } in request.resources {
+        // Skip duplicates, so that a small request cannot cause a huge response.
+        if !seen.insert((resource_type, resource_name.clone())) {
+            continue;
+        }
+        let described = match resource_type {
+            TOPIC => admin::topic_config(&context, Operation::DescribeConfigs, &resource_name)
+                .await
+                .map(|config| describe_topic(&config)),
+            BROKER => describe_node(&context, &resource_name),
+            _ => Err(Error::invalid_request("only topics and brokers have settings")),
+        };
+        let (error, error_message) = codes::fields(&described);
+        let mut configs = described.unwrap_or_default();
+        configs.retain(|entry| {
+            configuration_keys.as_ref().is_none_or(|keys| keys.is_empty() || keys.contains(&entry.name))
+        });
+        for entry in configs.iter_mut().filter(|_| request.include_synonyms) {
+            let (name, value) = (entry.name.clone(), entry.value.clone());
+            entry.synonyms.push(ConfigSynonym { name, value, source: entry.config_source });
+        }
+        results.push(DescribeConfigsResult { error, error_message, resource_type, resource_name, configs });
+    }
+    DescribeConfigsResponse { results, ..DescribeConfigsResponse::default() }
+}
+
+pub(super) fn describe_topic(config: &TopicConfig) -> Vec<DescribedConfig> {
+    let changed = config.settings();
+    let entries = config.all_settings().map(|(name, value)| {
+        let is_changed = changed.iter().any(|(other, _)| *other == name);
+        let unset = || match name {
+            "compression.type" => "producer".to_owned(),
+            "min.insync.replicas" => "1".to_owned(),
+            _ => i64::MAX.to_string(),
+        };
+        DescribedConfig {
+            name: name.to_owned(),
+            value: Some(value.unwrap_or_else(unset)),
+            config_source: if is_changed { DYNAMIC_TOPIC_CONFIG } else { DEFAULT_CONFIG },
+            ..DescribedConfig::default()
+        }
+    });
+    entries.collect()
+}
+
+fn describe_node(context: &RequestContext, name: &str) -> Result<Vec<DescribedConfig>> {
+    context.authorize(Operation::DescribeConfigs, Resource::Cluster)?;
+    let (config, id) = (context.config(), context.node().env().node_id().to_string());
+    if name.is_empty() {
+        // This asks for the settings that were changed for the whole cluster at run time.
+        return Ok(Vec::new());
+    }
+    if name != id {
+        return Err(Error::invalid_request(format!("this is node {id}; ask each node for its own settings")));
+    }
+    let settings = [
+        ("broker.id", id.clone()),
+        ("node.id", id),
+        ("auto.create.topics.enable", config.auto_create_topics.to_string()),
+        ("num.partitions", config.topic_defaults.partitions.to_string()),
+        ("message.max.bytes", config.topic_defaults.partition.max_message_bytes.to_string()),
+        ("socket.request.max.bytes", config.max_request_bytes.to_string()),
+        ("queued.max.request.bytes", config.max_buffered_bytes.to_string()),
+        ("max.connections", config.max_connections.to_string()),
+        ("connections.max.idle.ms", config.idle_timeout.as_millis().to_string()),
+    ];
+    let entries = settings.into_iter().map(|(name, value)| DescribedConfig {
+        name: name.to_owned(),
+        value: Some(value),
+        read_only: true,
+        config_source: STATIC_BROKER_CONFIG,
+        ..DescribedConfig::default()
+    });
+    Ok(entries.collect())
+}
+
+/// Replaces all settings of each resource.
+pub(super) async fn alter_configs(context: RequestContext, request: AlterConfigsRequest) -> AlterConfigsResponse {
+    let resources = request.resources.into_iter().map(|resource| {
+        let changes = resource.configs.into_iter().map(|entry| {
+            let config_operation = if entry.value.is_some() { SET } else { DELETE };
+            AlterableConfig { name: entry.name, config_operation, value: entry.value }
+        });
+        let (resource_type, resource_name) = (resource.resource_type, resource.resource_name);
+        IncrementalAlterConfigsResource { resource_type, resource_name, configs: changes.collect() }
+    });
+    let request =
+        IncrementalAlterConfigsRequest { resources: resources.collect(), validate_only: request.validate_only };
+    let responses = alter_all(&context, &request, /* keeps other settings */ false).await;
+    AlterConfigsResponse { responses, ..AlterConfigsResponse::default() }
+}
+
+pub(super) async fn incremental_alter_configs(
+    context: RequestContext,
+    request: IncrementalAlterConfigsRequest,
+) -> IncrementalAlterConfigsResponse {
+    let responses = alter_all(&context, &request, /* keeps other settings */ true).await;
+    IncrementalAlterConfigsResponse { responses, ..IncrementalAlterConfigsResponse::default() }
+}
+
+async fn alter_all(
+    context: &RequestContext,
+    request: &IncrementalAlterConfigsRequest,
+    keeps_others: bool,
+) -> Vec<AlterConfigsResourceResponse> {
+    let duplicates =
+        admin::duplicates(request.resources.iter().map(|resource| (resource.resource_type, &resource.resource_name)));
+    let mut responses = Vec::new();
+    for IncrementalAlterConfigsResource { resource_type, resource_name: name, configs } in &request.resources {
+        let altered = async {
+            if *resource_type != TOPIC {
+                context.authorize(Operation::AlterConfigs, Resource::Cluster)?;
+                return Err(Error::invalid_request("only the settings of topics can be changed"));
+            }
+            let current = admin::topic_config(context, Operation::AlterConfigs, name).await?;
+            admin::reject_duplicate(&duplicates, &(TOPIC, name))?;
+            let defaults = &context.config().topic_defaults;
+            let mut config = apply_changes(if keeps_others { &current } else { defaults }, defaults, configs)?;
+            (config.partitions, config.replication_factor) = (current.partitions, current.replication_factor);
+            let command = Command::SetTopicConfig { name: name.clone(), config };
+            if request.validate_only {
+                admin::validate(context, command)
+            } else {
+                admin::execute(context, name, command).await
+            }
+        };
+        let (error, error_message) = codes::fields(&altered.await);
+        responses.push(AlterConfigsResourceResponse {
+            error,
+            error_message,
+            resource_type: *resource_type,
+            resource_name: name.clone(),
+        });
+    }
+    responses
+}
+
+/// Returns the settings of `base` with the changes applied. A deleted setting gets its value from `defaults`.
+fn apply_changes(base: &TopicConfig, defaults: &TopicConfig, changes: &[AlterableConfig]) -> Result<TopicConfig> {
+    let duplicates = admin::duplicates(changes.iter().map(|change| &change.name));
+    let mut settings: BTreeMap<&str, _> = base.all_settings().collect();
+    for AlterableConfig { name, config_operation, value } in changes {
+        admin::reject_duplicate(&duplicates, &name)?;
+        let value = match (*config_operation, value) {
+            (DELETE, _) => defaults.all_settings().find(|(other, _)| other == name).and_then(|(_, value)| value),
+            (SET, Some(value)) => Some(value.clone()),
+            (APPEND | SUBTRACT, Some(value)) if name == "cleanup.policy" => {
+                let current = settings.get(name.as_str()).and_then(Option::as_deref).unwrap_or_default();
+                let (current, given): (BTreeSet<_>, _) =
+                    (current.split(',').collect(), value.split(',').map(str::trim).collect());
+                let list = if *config_operation == APPEND { &current | &given } else { &current - &given };
+                Some(Vec::from_iter(list).join(","))
+            }
+            (APPEND | SUBTRACT, Some(_)) => {
+                return Err(codes::with_message(&codes::INVALID_CONFIG, "only cleanup.policy is a list"));
+            }
+            _ => return Err(Error::invalid_request("a change needs a known operation and a value")),
+        };
+        settings.insert(name, value);
+    }
+    let mut present = settings.iter().filter(|(_, value)| value.is_some());
+    present.try_fold(TopicConfig::new(), |config, (name, value)| set(config, name, value.as_deref()))
+}
+
+/// Applies one setting from a request.
+pub(super) fn set(config: TopicConfig, name: &str, value: Option<&str>) -> Result<TopicConfig> {
+    let invalid = |reason| Err(codes::with_message(&codes::INVALID_CONFIG, format_args!("{name} {reason}")));
+    match value {
+        _ if matches!(name, "num.partitions" | "replication.factor") => invalid("is not a setting of a topic"),
+        Some(value) => config.set(name, value),
+        None => invalid("needs a value"),
+    }
+}

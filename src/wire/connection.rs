@@ -1,0 +1,331 @@
+//! One client's connection: splits its bytes into requests, runs them, and returns the responses in order.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::apis::{self, Api};
+use super::context::{RequestContext, ServerConfig, Session};
+use super::disconnect::Disconnect;
+use super::header::{RequestHeader, read_client_id};
+use super::input::{FREE_BYTES, InputBuffer, MemoryPool};
+use super::outcome::Outcome;
+use super::output::Output;
+use super::sasl::SaslState;
+use crate::clock::MonotonicTime;
+use crate::node::executor::BoxFuture;
+use crate::protocol::{ApiVersionsRequest, ProduceRequest, Request, SaslAuthenticateRequest, SaslHandshakeRequest};
+use crate::sync::NotifyGuard;
+
+/// The number of produce requests that may wait for their acknowledgement on one connection.
+const MAX_IN_FLIGHT: usize = 64;
+/// How long a client may take to authenticate, or to send a request that holds shared memory.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The state that all connections of a server share.
+pub(super) struct Shared {
+    apis: Vec<Api>,
+    memory: Arc<MemoryPool>,
+    connection_count: AtomicUsize,
+}
+
+impl Shared {
+    pub(super) fn new(config: &ServerConfig) -> Self {
+        let memory = Arc::new(MemoryPool::new(config.max_buffered_bytes));
+        Self { apis: apis::all(), memory, connection_count: AtomicUsize::new(0) }
+    }
+}
+
+/// The protocol state of one Kafka client, created by [`Server::accept`](super::Server::accept).
+///
+/// The application owns the socket, and repeats these steps:
+///
+/// 1. Read from the socket into the buffer from [`poll_input`](Self::poll_input), and report the number of bytes with
+///    [`advance_input`](Self::advance_input). With a non-blocking socket, repeat this while bytes are available, so
+///    that pipelined produce requests share an fsync.
+/// 2. Call [`poll_output`](Self::poll_output), and write all of its bytes before calling it again. A client that does
+///    not read therefore stops its own requests, and holds the memory of only one output.
+/// 3. If neither step made progress, wait for the socket, the waker or the [`timeout`](Self::timeout).
+///
+/// After any error, close the socket. Dropping the connection abandons its requests, although records that were
+/// already appended stay in the log.
+///
+/// # Blocking
+///
+/// Both `poll` methods handle requests on the calling thread, and can **block on the disk**, for example during an
+/// fsync. They never block on a client or another node. Give each connection a thread, or use the async runtime's
+/// facility for blocking code, such as Tokio's `block_in_place`.
+pub struct Connection {
+    shared: Arc<Shared>,
+    session: Arc<Session>,
+    sasl: SaslState,
+    input: InputBuffer,
+    in_flight: VecDeque<InFlight>,
+    /// The time of the latest complete request or response. It does not advance until the client has authenticated.
+    active_at: MonotonicTime,
+    /// The time at which the incomplete request began to need shared memory.
+    large_frame_since: Option<MonotonicTime>,
+    /// Whether the client is waiting for the server, and is therefore not idle.
+    is_handling: bool,
+    /// Wakes the application when the log is closed.
+    shutdown: Option<(Waker, NotifyGuard)>,
+}
+
+impl Connection {
+    pub(super) fn new(shared: &Arc<Shared>, session: Session) -> Result<Self, Disconnect> {
+        let add = |count| (count < session.config.max_connections).then_some(count + 1);
+        let added = shared.connection_count.try_update(Ordering::AcqRel, Ordering::Acquire, add);
+        added.map_err(|_| Disconnect::TooManyConnections)?;
+        Ok(Self {
+            shared: Arc::clone(shared),
+            sasl: if session.config.authenticator.is_some() { SaslState::ExpectHandshake } else { SaslState::Complete },
+            input: InputBuffer::new(Arc::clone(&shared.memory)),
+            in_flight: VecDeque::new(),
+            active_at: session.node.clock().monotonic(),
+            large_frame_since: None,
+            is_handling: false,
+            shutdown: None,
+            session: Arc::new(session),
+        })
+    }
+
+    /// Starts the requests that have arrived, and returns a non-empty buffer for the client's next bytes.
+    ///
+    /// Returns `Pending` if a request must wait for earlier ones. Call this again after
+    /// [`poll_output`](Self::poll_output) has returned an output. Also returns `Pending` while the server is at its
+    /// [memory limit](super::ServerBuilder::max_buffered_bytes), and wakes the task when that may have changed.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Disconnect::TimedOut`] or [`Disconnect::LogStopped`].
+    pub fn poll_input(&mut self, context: &mut Context<'_>) -> Poll<Result<&mut [u8], Disconnect>> {
+        self.check_open(context)?;
+        self.start_requests(context);
+        let is_blocked = self.is_closing() || !matches!(self.input.peek_frame(self.max_frame_bytes()), Ok(None));
+        self.large_frame_since =
+            (!is_blocked && self.input.has_large_frame()).then(|| self.large_frame_since.unwrap_or_else(|| self.now()));
+        if self.timeout().is_zero() {
+            return Poll::Ready(Err(Disconnect::TimedOut));
+        }
+        if is_blocked { Poll::Pending } else { self.input.poll_space(context).map(Ok) }
+    }
+
+    /// Reports that the first `count` bytes of the buffer from [`poll_input`](Self::poll_input) were filled.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `count` exceeds the length of that buffer. It may also panic if
+    /// [`poll_output`](Self::poll_output) was called in between.
+    pub fn advance_input(&mut self, count: usize) {
+        self.input.advance(count);
+    }
+
+    /// Handles requests, and returns the next responses in order. The output is empty if the requests that finished
+    /// have no response.
+    ///
+    /// Returns `None` if every complete request has been handled. Returns `Pending` if the next response is delayed,
+    /// for example until records arrive or are replicated, and wakes the task when it may be ready.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason for closing the connection, after the responses to all earlier requests.
+    pub fn poll_output(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Output>, Disconnect>> {
+        self.check_open(context)?;
+        self.start_requests(context);
+        let mut output = None;
+        while let Some(request) = self.in_flight.front_mut() {
+            request.poll(context, /* waits for acknowledgement */ true);
+            match &mut request.state {
+                State::Done(Outcome::Close(reason)) if output.is_none() => return Poll::Ready(Err(reason.clone())),
+                State::Done(Outcome::Respond(body)) => {
+                    output.get_or_insert_with(Output::default).push_frame(&request.header, std::mem::take(body));
+                }
+                State::Done(Outcome::NoResponse) => drop(output.get_or_insert_with(Output::default)),
+                _ => break,
+            }
+            self.in_flight.pop_front();
+        }
+        self.is_handling = output.is_none() && !self.in_flight.is_empty();
+        if output.is_some() {
+            self.mark_active();
+        }
+        if self.is_handling { Poll::Pending } else { Poll::Ready(Ok(output)) }
+    }
+
+    /// Returns how long the application may wait for the socket before it must call [`poll_input`](Self::poll_input)
+    /// again. With a blocking socket, use this as the timeout for reads and writes.
+    ///
+    /// A client has the [idle timeout](super::ServerBuilder::idle_timeout) to read an output and send its next request.
+    /// It has at most 30 seconds to authenticate, and to send the rest of a request that exceeds 64 KiB.
+    #[must_use]
+    pub fn timeout(&self) -> Duration {
+        let (now, idle_timeout) = (self.now(), self.session.config.idle_timeout);
+        let idle_deadline = match self.sasl {
+            SaslState::Complete if self.is_handling => now.after(idle_timeout),
+            SaslState::Complete => self.active_at.after(idle_timeout),
+            _ => self.active_at.after(idle_timeout.min(TRANSFER_TIMEOUT)),
+        };
+        self.large_frame_since
+            .map_or(idle_deadline, |since| since.after(TRANSFER_TIMEOUT).min(idle_deadline))
+            .since(now)
+    }
+
+    fn now(&self) -> MonotonicTime {
+        self.session.node.clock().monotonic()
+    }
+
+    fn mark_active(&mut self) {
+        if self.sasl == SaslState::Complete {
+            self.active_at = self.now();
+        }
+    }
+
+    fn check_open(&mut self, context: &Context<'_>) -> Result<(), Disconnect> {
+        let (node, waker) = (&self.session.node, context.waker());
+        if self.shutdown.as_ref().is_none_or(|(subscribed, _)| !subscribed.will_wake(waker)) {
+            self.shutdown = Some((waker.clone(), node.env().stopped().subscribe(waker.clone())));
+        }
+        node.check_open().map_err(Disconnect::LogStopped)
+    }
+
+    fn max_frame_bytes(&self) -> usize {
+        let limit = self.session.config.max_request_bytes;
+        if self.sasl == SaslState::Complete { limit } else { limit.min(FREE_BYTES / 2) }
+    }
+
+    fn is_closing(&self) -> bool {
+        matches!(self.in_flight.back(), Some(InFlight { state: State::Done(Outcome::Close(_)), .. }))
+    }
+
+    /// Starts the buffered requests that need not wait. Requests take effect in order, so only a produce request can
+    /// start before the earlier ones have finished, and only once their batches are appended.
+    fn start_requests(&mut self, context: &mut Context<'_>) {
+        while !self.is_closing() {
+            let (size, is_produce) = match self.input.peek_frame(self.max_frame_bytes()) {
+                Ok(Some(frame)) => (frame.len(), frame.starts_with(&ProduceRequest::API_KEY.to_be_bytes())),
+                Ok(None) => return,
+                Err(reason) => return self.close(reason),
+            };
+            let can_follow = |last: &InFlight| is_produce && !matches!(last.state, State::Running(_));
+            if self.in_flight.len() >= MAX_IN_FLIGHT || !self.in_flight.back().is_none_or(can_follow) {
+                return;
+            }
+            let frame = self.input.take_frame(size);
+            self.large_frame_since = None;
+            // Other requests are copied, because a delayed response or a group's state would keep the buffer in use.
+            match self.start(if is_produce { frame } else { Bytes::copy_from_slice(&frame) }) {
+                Ok(mut request) => {
+                    if is_produce {
+                        request.poll(context, /* waits for acknowledgement */ false);
+                    }
+                    self.in_flight.push_back(request);
+                }
+                Err(reason) => self.close(reason),
+            }
+            if self.sasl == SaslState::Failed {
+                self.close(Disconnect::Unauthenticated);
+            }
+            self.mark_active();
+        }
+    }
+
+    fn close(&mut self, reason: Disconnect) {
+        self.in_flight.push_back(InFlight { header: Vec::new(), state: State::Done(Outcome::Close(reason)) });
+    }
+
+    fn start(&mut self, mut frame: Bytes) -> Result<InFlight, Disconnect> {
+        if self.sasl == SaslState::ExpectToken {
+            self.authenticate(&frame);
+            let outcome =
+                if self.sasl == SaslState::Complete { Outcome::Respond(Vec::new()) } else { Outcome::NoResponse };
+            return Ok(InFlight { header: Vec::new(), state: State::Done(outcome) });
+        }
+        let RequestHeader { api_key, version, correlation_id } = RequestHeader::read(&mut frame)?;
+        let mut header = correlation_id.to_be_bytes().to_vec();
+        if api_key == ApiVersionsRequest::API_KEY {
+            // The response has no tagged fields in its header, because the client does not know the versions yet.
+            return Ok(InFlight { header, state: State::Done(apis::api_versions(&self.shared.apis, version)) });
+        }
+        let api = self.shared.apis.iter().find(|api| api.key == api_key && api.format.versions.contains(&version));
+        let api = api.ok_or_else(|| {
+            Disconnect::InvalidRequest(format!("version {version} of API key {api_key} is not supported"))
+        })?;
+        let is_flexible = api.format.is_flexible(version);
+        header.extend(is_flexible.then_some(0));
+        let client_id = read_client_id(&mut frame, is_flexible)?;
+        let state = match &api.handler {
+            Some(_) if self.sasl != SaslState::Complete => return Err(Disconnect::Unauthenticated),
+            Some(handler) => State::Running(handler(
+                RequestContext { session: Arc::clone(&self.session), version, client_id },
+                frame,
+            )?),
+            None if api_key == SaslHandshakeRequest::API_KEY => {
+                State::Done(Outcome::respond(&self.sasl.handshake(&apis::decode(version, frame)?, version), version))
+            }
+            None => {
+                let SaslAuthenticateRequest { auth_bytes } = apis::decode(version, frame)?;
+                State::Done(Outcome::respond(&self.authenticate(&auth_bytes), version))
+            }
+        };
+        Ok(InFlight { header, state })
+    }
+
+    fn authenticate(&mut self, token: &[u8]) -> <SaslAuthenticateRequest as Request>::Response {
+        let (user, response) = self.sasl.authenticate(self.session.config.authenticator.as_deref(), token);
+        if let Some(user) = user {
+            user.clone_into(&mut Arc::make_mut(&mut self.session).principal);
+        }
+        response
+    }
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        self.shared.connection_count.fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
+impl fmt::Debug for Connection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Session { principal, host, .. } = &*self.session;
+        f.debug_struct("Connection").field("principal", principal).field("host", host).finish_non_exhaustive()
+    }
+}
+
+/// A request whose response has not been returned yet.
+struct InFlight {
+    /// The encoded header of the response.
+    header: Vec<u8>,
+    state: State,
+}
+
+enum State {
+    Running(BoxFuture<'static, Outcome>),
+    /// A produce request whose batches are appended, but not acknowledged.
+    Appended(BoxFuture<'static, Outcome>),
+    Done(Outcome),
+}
+
+impl InFlight {
+    /// Polls the handler. Waiting for an acknowledgement can start an fsync, so the caller postpones that until it has
+    /// appended all the requests that have arrived.
+    fn poll(&mut self, context: &mut Context<'_>, waits_for_acknowledgement: bool) {
+        loop {
+            let future = match &mut self.state {
+                State::Running(future) => future,
+                State::Appended(future) if waits_for_acknowledgement => future,
+                _ => return,
+            };
+            self.state = match future.as_mut().poll(context) {
+                Poll::Ready(Outcome::Appended(future)) => State::Appended(future),
+                Poll::Ready(outcome) => State::Done(outcome),
+                Poll::Pending => return,
+            };
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! What a handler knows about its server, client and request.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::codes;
+use super::security::{Access, Authenticator, Authorizer, Operation, Resource};
+use crate::clock::MonotonicTime;
+use crate::config::TopicConfig;
+use crate::error::Result;
+use crate::node::executor::Executor;
+use crate::node::{Node, Topic};
+use crate::types::TopicId;
+
+/// How long a request waits for other nodes. It is below the 30 s after which clients give up by default.
+const CALL_TIMEOUT: Duration = Duration::from_secs(25);
+
+/// The settings of a server. See the methods of [`ServerBuilder`](super::ServerBuilder).
+pub(super) struct ServerConfig {
+    pub(super) host: String,
+    pub(super) port: u16,
+    pub(super) auto_create_topics: bool,
+    pub(super) topic_defaults: TopicConfig,
+    pub(super) authenticator: Option<Box<dyn Authenticator>>,
+    pub(super) authorizer: Option<Box<dyn Authorizer>>,
+    pub(super) max_request_bytes: usize,
+    pub(super) max_buffered_bytes: usize,
+    pub(super) max_connections: usize,
+    pub(super) idle_timeout: Duration,
+}
+
+/// The state that the requests of one connection share.
+#[derive(Clone)]
+pub(super) struct Session {
+    pub(super) node: Arc<Node>,
+    pub(super) config: Arc<ServerConfig>,
+    pub(super) principal: String,
+    pub(super) host: String,
+}
+
+/// The first argument of every handler.
+#[derive(Clone)]
+pub(super) struct RequestContext {
+    pub(super) session: Arc<Session>,
+    pub(super) version: i16,
+    #[allow(dead_code, reason = "not every handler needs it")]
+    pub(super) client_id: String,
+}
+
+impl RequestContext {
+    pub(super) fn node(&self) -> &Arc<Node> {
+        &self.session.node
+    }
+
+    pub(super) fn executor(&self) -> &Arc<Executor> {
+        self.node().scheduler().executor()
+    }
+
+    pub(super) fn config(&self) -> &ServerConfig {
+        &self.session.config
+    }
+
+    pub(super) fn principal(&self) -> &str {
+        &self.session.principal
+    }
+
+    pub(super) fn client_host(&self) -> &str {
+        &self.session.host
+    }
+
+    /// Returns the deadline for a call to another node that starts now.
+    pub(super) fn deadline(&self) -> MonotonicTime {
+        self.executor().now().after(CALL_TIMEOUT)
+    }
+
+    pub(super) fn is_allowed(&self, operation: Operation, resource: Resource<'_>) -> bool {
+        let access = Access { principal: self.principal(), host: self.client_host(), operation, resource };
+        self.config().authorizer.as_ref().is_none_or(|authorizer| authorizer.authorize(&access))
+    }
+
+    /// Like [`Self::is_allowed`], but returns the error that Kafka has for this kind of resource.
+    pub(super) fn authorize(&self, operation: Operation, resource: Resource<'_>) -> Result<()> {
+        match resource {
+            _ if self.is_allowed(operation, resource) => Ok(()),
+            Resource::Topic(_) => Err(codes::TOPIC_AUTHORIZATION_FAILED),
+            Resource::Group(_) => Err(codes::GROUP_AUTHORIZATION_FAILED),
+            Resource::TransactionalId(_) => Err(codes::TRANSACTIONAL_ID_AUTHORIZATION_FAILED),
+            Resource::Cluster => Err(codes::CLUSTER_AUTHORIZATION_FAILED),
+        }
+    }
+
+    /// Returns the allowed operations as a bit field (KIP-430), or Kafka's value for "not requested".
+    pub(super) fn authorized_operations(&self, is_requested: bool, resource: Resource<'_>) -> i32 {
+        if !is_requested {
+            return i32::MIN;
+        }
+        let allowed = resource.operations().iter().filter(|operation| self.is_allowed(**operation, resource));
+        allowed.map(|operation| 1 << *operation as i32).sum()
+    }
+
+    /// Authorizes `operation` and returns the topic, or a bare error. A client that lacks permission does not learn
+    /// whether the topic exists.
+    pub(super) fn topic(&self, operation: Operation, name: &str) -> Result<Arc<Topic>> {
+        self.authorize(operation, Resource::Topic(name))?;
+        self.node().local_topics().get(name).map_err(|error| codes::for_partition(&error))
+    }
+
+    /// Like [`Self::topic`], for the versions of a request that identify topics by id (KIP-516).
+    pub(super) fn topic_by_id(&self, operation: Operation, id: TopicId) -> Result<Arc<Topic>> {
+        let topic = self.node().local_topics().get_by_id(id)?;
+        self.authorize(operation, Resource::Topic(&topic.name)).map(|()| topic)
+    }
+}

@@ -1,0 +1,36 @@
+//! The reasons for closing a client's connection.
+
+use crate::error::Error;
+use crate::protocol::DecodeError;
+
+/// The reason why the application must close a client's socket.
+#[derive(Clone, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum Disconnect {
+    /// The client sent a malformed or oversized request, or one that the server does not support.
+    #[error("invalid request: {0}")]
+    InvalidRequest(String),
+    /// The client's credentials were wrong, or it sent a request before authenticating.
+    #[error("the client did not authenticate")]
+    Unauthenticated,
+    /// A produce request with `acks=0` failed. Such a request has no response, so closing the connection is the only
+    /// way to make the client refresh its metadata.
+    #[error("a produce request with acks=0 failed")]
+    ProduceFailed,
+    /// The client has been idle, or has not read its responses, for too long. See
+    /// [`Connection::timeout`](super::Connection::timeout).
+    #[error("the connection timed out")]
+    TimedOut,
+    /// The server has reached [`max_connections`](super::ServerBuilder::max_connections).
+    #[error("too many connections")]
+    TooManyConnections,
+    /// The log is closed, or has stopped after a fatal error.
+    #[error(transparent)]
+    LogStopped(Error),
+}
+
+impl From<DecodeError> for Disconnect {
+    fn from(error: DecodeError) -> Self {
+        Self::InvalidRequest(error.to_string())
+    }
+}

@@ -1,0 +1,24 @@
+//! The result of handling a request.
+
+use bytes::Bytes;
+
+use super::disconnect::Disconnect;
+use crate::node::executor::BoxFuture;
+use crate::protocol::Message;
+
+/// What the connection does once a handler has finished.
+pub(super) enum Outcome {
+    /// Send this response body.
+    Respond(Vec<Bytes>),
+    /// Send nothing.
+    NoResponse,
+    /// Wait for this future, but let later produce requests start in the meantime.
+    Appended(BoxFuture<'static, Outcome>),
+    Close(Disconnect),
+}
+
+impl Outcome {
+    pub(super) fn respond<M: Message>(response: &M, version: i16) -> Self {
+        Self::Respond(M::FORMAT.encode(response, version).body)
+    }
+}

@@ -1,0 +1,145 @@
+//! Handles `Produce`.
+//!
+//! A request has two phases. The first appends its batches, after which the connection can start the next request. The
+//! second waits until they are durable or replicated. In a standalone log, the first request that waits performs the
+//! fsync for all that were appended.
+
+use std::sync::Arc;
+
+use super::codes;
+use super::context::RequestContext;
+use super::disconnect::Disconnect;
+use super::outcome::Outcome;
+use super::security::{Operation, Resource};
+use crate::clock::MonotonicTime;
+use crate::controller::is_internal;
+use crate::error::{Error, Result};
+use crate::node::Topic;
+use crate::node::produce::{AppendOptions, Attempt};
+use crate::protocol::{
+    PartitionProduceResponse, ProduceRequest, ProduceResponse, TopicProduceData, TopicProduceResponse, decode_acks,
+};
+use crate::record::control::TransactionVersion;
+use crate::types::Acks;
+
+/// Earlier versions carry message sets, which record batches replaced in Kafka 0.11. They are advertised nevertheless,
+/// because librdkafka does not compress unless version 0 is.
+const FIRST_VERSION_WITH_BATCHES: i16 = 3;
+/// The first version in which a batch adds its partition to the transaction (KIP-890).
+const FIRST_VERSION_WITH_IMPLICIT_ADD: i16 = 12;
+const FIRST_VERSION_WITH_TOPIC_IDS: i16 = 13;
+
+pub(super) async fn produce(context: RequestContext, request: ProduceRequest) -> Outcome {
+    let deadline = context.executor().now().after(request.timeout);
+    let acks = decode_acks(request.acks);
+    let checked = check_request(&context, &request).and(acks.ok_or(codes::INVALID_REQUIRED_ACKS));
+    let transactional_id: Option<Arc<str>> = request.transactional_id.map(Arc::from);
+    let (mut response, mut batches) = (ProduceResponse::default(), Vec::new());
+    for data in request.topic_data {
+        let target = checked.clone().and_then(|acks| Ok((find_topic(&context, &data)?, acks)));
+        let partitions = data.partition_data.into_iter().map(|batch| {
+            let mut response = PartitionProduceResponse { index: batch.index, ..PartitionProduceResponse::default() };
+            match target
+                .as_ref()
+                .map_err(Clone::clone)
+                .and_then(|(topic, acks)| Ok((topic.replica(batch.index)?, topic.id, *acks)))
+            {
+                Ok((replica, topic_id, acks)) => {
+                    response.log_start_offset = Some(replica.partition().log_start_offset());
+                    let transactional_id = transactional_id.clone();
+                    let options = AppendOptions { acks, transactional_id, topic_id, leader_epoch: None, deadline };
+                    batches.push((Arc::clone(replica), batch.records, options));
+                }
+                Err(error) => response.error = Some(codes::for_partition(&error)),
+            }
+            response
+        });
+        let partition_responses = partitions.collect();
+        response.responses.push(TopicProduceResponse { name: data.name, topic_id: data.topic_id, partition_responses });
+    }
+    let version =
+        if context.version < FIRST_VERSION_WITH_IMPLICIT_ADD { TransactionVersion::V1 } else { TransactionVersion::V2 };
+    let attempts = context.node().appender().append_request(batches, version).await;
+    if acks != Some(Acks::None) {
+        return Outcome::Appended(Box::pin(acknowledge(context, response, attempts, deadline)));
+    }
+    let mut partitions = response.responses.iter().flat_map(|topic| &topic.partition_responses);
+    if attempts.iter().any(Result::is_err) || partitions.any(|partition| partition.error.is_some()) {
+        Outcome::Close(Disconnect::ProduceFailed)
+    } else {
+        Outcome::NoResponse
+    }
+}
+
+fn check_request(context: &RequestContext, request: &ProduceRequest) -> Result<()> {
+    match request.transactional_id.as_deref() {
+        _ if context.version < FIRST_VERSION_WITH_BATCHES => Err(codes::UNSUPPORTED_FOR_MESSAGE_FORMAT),
+        Some(id) if i16::try_from(id.len()).is_err() => Err(codes::INVALID_REQUEST),
+        Some(id) => context.authorize(Operation::Write, Resource::TransactionalId(id)),
+        None => Ok(()),
+    }
+}
+
+fn find_topic(context: &RequestContext, data: &TopicProduceData) -> Result<Arc<Topic>> {
+    let topic = if context.version < FIRST_VERSION_WITH_TOPIC_IDS {
+        context.topic(Operation::Write, &data.name)?
+    } else {
+        context.topic_by_id(Operation::Write, data.topic_id)?
+    };
+    if is_internal(&topic.name) { Err(codes::INVALID_TOPIC_EXCEPTION) } else { Ok(topic) }
+}
+
+/// Waits for the attempts, which belong to the partitions of `response` that have no error yet.
+async fn acknowledge(
+    context: RequestContext,
+    mut response: ProduceResponse,
+    attempts: Vec<Result<Attempt>>,
+    deadline: MonotonicTime,
+) -> Outcome {
+    let mut attempts = attempts.into_iter();
+    for topic in &mut response.responses {
+        for partition in &mut topic.partition_responses {
+            let Some(attempt) = partition.error.is_none().then(|| attempts.next()).flatten() else { continue };
+            let result = match attempt {
+                Ok(attempt) => {
+                    context.executor().timeout_at(deadline, attempt).await.unwrap_or(Err(codes::REQUEST_TIMED_OUT))
+                }
+                Err(error) => Err(error),
+            };
+            match result {
+                Ok(appended) => {
+                    (partition.base_offset, partition.log_append_time) =
+                        (Some(appended.base_offset), appended.append_time);
+                }
+                Err(error) => (partition.error, partition.error_message) = (Some(to_code(&error)), describe(&error)),
+            }
+        }
+    }
+    Outcome::respond(&response, context.version)
+}
+
+fn to_code(error: &Error) -> Error {
+    match error {
+        Error::ProducerFenced { .. } => codes::INVALID_PRODUCER_EPOCH,
+        // The transaction could not be verified. Kafka uses this code because every client retries after it.
+        Error::ConcurrentTransactions
+        | Error::NotCoordinator { .. }
+        | Error::CoordinatorLoading { .. }
+        | Error::NodeUnavailable { .. } => codes::NOT_ENOUGH_REPLICAS,
+        _ => codes::for_partition(error),
+    }
+}
+
+/// Returns a message if the error is the batch's fault. The code describes the other errors well enough.
+fn describe(error: &Error) -> Option<String> {
+    let is_invalid = matches!(
+        error,
+        Error::InvalidBatch { .. }
+            | Error::InvalidRecord(_)
+            | Error::NullKey { .. }
+            | Error::InvalidTimestamp { .. }
+            | Error::DecompressedSizeExceeded { .. }
+            | Error::CodecDisabled { .. }
+    );
+    codes::message(error).filter(|_| is_invalid)
+}

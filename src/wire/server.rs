@@ -1,0 +1,159 @@
+//! The settings and limits that the connections to one node share.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::connection::{Connection, Shared};
+use super::context::{ServerConfig, Session};
+use super::disconnect::Disconnect;
+use super::security::{Authenticator, Authorizer};
+use crate::config::TopicConfig;
+use crate::error::{Error, Result};
+use crate::log::Log;
+use crate::node::Node;
+
+/// Serves a [`Log`] to Kafka clients, like a broker without its sockets. Clones share their limits.
+///
+/// A server does not keep its log open. Once the log is closed, all connections end with [`Disconnect::LogStopped`].
+#[derive(Clone)]
+pub struct Server {
+    node: Arc<Node>,
+    config: Arc<ServerConfig>,
+    shared: Arc<Shared>,
+}
+
+impl Server {
+    /// Returns a builder for a server of `log`, which must have an
+    /// [advertised address](crate::LogBuilder::advertised_address).
+    pub fn builder(log: &Log) -> ServerBuilder {
+        let (host, port) = log.client_address().cloned().unwrap_or_default();
+        let config = ServerConfig {
+            host,
+            port,
+            auto_create_topics: false,
+            topic_defaults: TopicConfig::new(),
+            authenticator: None,
+            authorizer: None,
+            max_request_bytes: 100 << 20,
+            max_buffered_bytes: 256 << 20,
+            max_connections: 1024,
+            idle_timeout: Duration::from_secs(600),
+        };
+        ServerBuilder { node: Arc::clone(log.node()), config }
+    }
+
+    /// Creates the connection for a new client. `host` is the client's IP address, which is passed to the
+    /// [`Authorizer`] and shown in the descriptions of groups.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Disconnect::TooManyConnections`] or [`Disconnect::LogStopped`].
+    pub fn accept(&self, host: impl Into<String>) -> std::result::Result<Connection, Disconnect> {
+        self.node.check_open().map_err(Disconnect::LogStopped)?;
+        let (node, config) = (Arc::clone(&self.node), Arc::clone(&self.config));
+        Connection::new(&self.shared, Session { node, config, principal: "ANONYMOUS".to_owned(), host: host.into() })
+    }
+}
+
+impl fmt::Debug for Server {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Server").field("node", &self.node).finish_non_exhaustive()
+    }
+}
+
+/// Builder for a [`Server`]. By default, every client may do everything.
+#[must_use]
+pub struct ServerBuilder {
+    node: Arc<Node>,
+    config: ServerConfig,
+}
+
+impl ServerBuilder {
+    /// Sets whether a client's request for the metadata of an unknown topic creates it.
+    /// Default: `false`. Kafka: `auto.create.topics.enable`, whose default is `true`.
+    #[doc(alias = "auto.create.topics.enable")]
+    pub const fn auto_create_topics(mut self, enabled: bool) -> Self {
+        self.config.auto_create_topics = enabled;
+        self
+    }
+
+    /// Sets the configuration of the topics that clients create, except for what their requests specify.
+    /// Default: [`TopicConfig::new`]. Kafka: `num.partitions`, `default.replication.factor` and the `log.*` settings.
+    #[doc(alias = "num.partitions")]
+    pub fn topic_defaults(mut self, config: TopicConfig) -> Self {
+        self.config.topic_defaults = config;
+        self
+    }
+
+    /// Requires clients to authenticate with SASL/PLAIN.
+    pub fn authenticator(mut self, authenticator: impl Authenticator) -> Self {
+        self.config.authenticator = Some(Box::new(authenticator));
+        self
+    }
+
+    /// Sets the authorizer that is asked for every request. Kafka: `authorizer.class.name`.
+    pub fn authorizer(mut self, authorizer: impl Authorizer) -> Self {
+        self.config.authorizer = Some(Box::new(authorizer));
+        self
+    }
+
+    /// Sets the size of the largest request, in bytes. A larger one closes its connection. Until a client has
+    /// authenticated, the limit is at most 32 KiB. Default: 100 MiB. Kafka: `socket.request.max.bytes`.
+    #[doc(alias = "socket.request.max.bytes")]
+    pub const fn max_request_bytes(mut self, bytes: usize) -> Self {
+        self.config.max_request_bytes = bytes;
+        self
+    }
+
+    /// Sets the total size of the buffers for requests, in bytes, not counting the first 64 KiB of each connection. At
+    /// the limit, larger requests wait. It must be at least twice [`max_request_bytes`](Self::max_request_bytes).
+    /// Default: 256 MiB. Kafka: `queued.max.request.bytes`.
+    #[doc(alias = "queued.max.request.bytes")]
+    pub const fn max_buffered_bytes(mut self, bytes: usize) -> Self {
+        self.config.max_buffered_bytes = bytes;
+        self
+    }
+
+    /// Sets the maximum number of connections. Default: 1,024. Kafka: `max.connections`.
+    #[doc(alias = "max.connections")]
+    pub const fn max_connections(mut self, count: usize) -> Self {
+        self.config.max_connections = count;
+        self
+    }
+
+    /// Sets how long a client may go without sending a request or reading its responses.
+    /// Default: 10 minutes. Kafka: `connections.max.idle.ms`.
+    #[doc(alias = "connections.max.idle.ms")]
+    pub const fn idle_timeout(mut self, timeout: Duration) -> Self {
+        self.config.idle_timeout = timeout;
+        self
+    }
+
+    /// Creates the server.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidConfig`] if the log has no advertised address, or if a setting is invalid.
+    pub fn build(self) -> Result<Server> {
+        let Self { node, config } = self;
+        let invalid = |setting, reason: &str| Err(Error::InvalidConfig { setting, reason: reason.to_owned() });
+        if !(1..=255).contains(&config.host.len()) || config.port == 0 {
+            return invalid("advertised_address", "open the log with the host and port that clients connect to");
+        }
+        if config.max_buffered_bytes / 2 < config.max_request_bytes {
+            return invalid("max_buffered_bytes", "must be at least twice `max_request_bytes`");
+        }
+        if config.idle_timeout.is_zero() {
+            return invalid("idle_timeout", "must not be zero");
+        }
+        config.topic_defaults.validate()?;
+        Ok(Server { node, shared: Arc::new(Shared::new(&config)), config: Arc::new(config) })
+    }
+}
+
+impl fmt::Debug for ServerBuilder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ServerBuilder").field("node", &self.node).finish_non_exhaustive()
+    }
+}
