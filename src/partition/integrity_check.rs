@@ -145,9 +145,12 @@ impl<'a> IntegrityCheck<'a> {
             }
         });
         tracker.require_replay_after_repair();
+        // A standalone log must open after a power loss even if the disk is full. A replica with a gap must not: once
+        // its recovery point has passed the gap, it would forget the gap and rejoin the ISR without those records.
+        let is_replica_with_gap =
+            tracker.handling() == CorruptionHandling::Repair && !tracker.findings().ranges.is_empty();
         match self.dir.save_findings() {
-            // The log must open after a power loss even if the disk is full.
-            Err(error) if error.is_disk_full() && !tracker.needs_repair() => {}
+            Err(error) if error.is_disk_full() && !tracker.needs_repair() && !is_replica_with_gap => {}
             result => result?,
         }
         if !report.clean_shutdown

@@ -1045,6 +1045,8 @@ impl Writer {
     }
 
     fn record_clean_shutdown(&mut self) -> Result<()> {
+        // Recovery may have been unable to save the findings, because the disk was full.
+        self.dir.save_findings()?;
         self.write_checkpoints(self.clock.monotonic())?;
         self.dir.stage_checkpoint(CheckpointKind::LogStart, self.published.view().log_start)?;
         self.dir.write_clean_shutdown_file()

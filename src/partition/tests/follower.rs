@@ -316,3 +316,25 @@ fn recovery_reports_corruption_again_until_it_is_repaired() {
     }
     assert!(corrupt_count > 0);
 }
+
+#[test]
+fn gap_found_on_a_full_disk_is_reported_by_the_next_open() {
+    let (storage, config) = (MemoryStorage::new(1), PartitionConfig::new().segment_bytes(200));
+    let partition = open_replica(&storage, config.clone());
+    for offset in 0..10 {
+        replicate(&partition, &encoded_at(batch(1), offset, 0)).unwrap();
+    }
+    let mut gap_count = 0;
+    for seed in 0..50 {
+        let gap = open_replica(&storage.crash(seed), config.clone()).recovery().first_corrupt_offset();
+        let crashed = storage.crash(seed);
+        crashed.fail_when(|operation| {
+            operation.path.to_str()?.contains(findings::FINDINGS_FILE).then_some(Fault::NoSpace)
+        });
+        drop(builder(&crashed, config.clone()).in_log(context(&crashed, /* clean_shutdown */ false)).open());
+        crashed.clear_faults();
+        assert_eq!(open_replica(&crashed, config.clone()).recovery().first_corrupt_offset(), gap, "seed {seed}");
+        gap_count += usize::from(gap.is_some());
+    }
+    assert!(gap_count > 0);
+}
