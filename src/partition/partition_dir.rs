@@ -96,6 +96,7 @@ pub(super) const MAX_FLAGS_BYTES: u64 = 4096;
 pub(super) struct PartitionFlags {
     pub(super) has_gaps: bool,
     pub(super) has_transactions: bool,
+    /// Set from the start in the partitions of a log, and otherwise by the first batch with a producer id.
     pub(super) has_producers: bool,
     /// The highest leader epoch ever started, if the epoch checkpoint may lack it.
     pub(super) highest_epoch: Option<LeaderEpoch>,

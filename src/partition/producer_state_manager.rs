@@ -181,9 +181,9 @@ impl ProducerStateManager {
         Ok(())
     }
 
-    /// Writes a snapshot at the log end offset and prunes old ones, if the partition has ever had a producer.
+    /// Writes a snapshot at the log end offset and prunes old ones, if the partition may have had a producer.
     pub(super) fn write_snapshot(&mut self, flags: PartitionFlags) {
-        if flags.has_producers {
+        if flags.has_producers && self.published.log_end() > Offset::ZERO {
             self.files.snapshots.write(&self.dir, self.published.log_end(), &self.producers.lock());
             self.prune_snapshots();
             self.record_txn_index_checksum(flags);

@@ -261,7 +261,10 @@ impl LogLoader<'_> {
         let stored_flags = self.read_flags()?;
         // A crash during creation can leave an empty first segment without a flags file.
         let is_unwritten = is_new || log_start == FIRST_OFFSET && segment_files.iter().all(|(_, len)| *len == 0);
-        let flags = stored_flags.unwrap_or(if is_unwritten { PartitionFlags::NONE } else { PartitionFlags::UNKNOWN });
+        // Most partitions in a log get an idempotent producer. Setting the flag later would cost three more fsyncs.
+        let expects_producers = !self.dir.is_standalone() && !self.dir.fails_on_corruption();
+        let initial_flags = PartitionFlags { has_producers: expects_producers, ..PartitionFlags::NONE };
+        let flags = stored_flags.unwrap_or(if is_unwritten { initial_flags } else { PartitionFlags::UNKNOWN });
         if stored_flags.is_none() {
             self.dir.write_flags(flags)?;
         }
