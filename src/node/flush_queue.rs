@@ -39,14 +39,13 @@ impl FlushQueue {
         })
     }
 
-    /// Syncs one partition for the journal's checkpoint. Queues the remaining work again, so that the checkpoint does
-    /// not delay other flushes.
-    fn continue_checkpoint(&self, journal: Weak<Journal>) {
-        if journal.upgrade().is_some_and(|journal| journal.checkpoint_one()) {
-            drop(self.sender.send(FlushMessage::Checkpoint(journal)));
-        } else {
+    /// Syncs one partition for the journal's checkpoint. Returns `false` if the checkpoint is complete.
+    fn continue_checkpoint(&self, journal: &Weak<Journal>) -> bool {
+        let has_more = journal.upgrade().is_some_and(|journal| journal.checkpoint_one());
+        if !has_more {
             self.request_count.fetch_sub(1, Ordering::AcqRel);
         }
+        has_more
     }
 
     /// Runs the flushes whose deadline has passed. Must not be used with flush threads: it would take their messages.
@@ -56,7 +55,11 @@ impl FlushQueue {
                 match message {
                     FlushMessage::Partition(flusher) => self.pending.lock().schedule(flusher, now),
                     FlushMessage::Request(flusher) => flusher.run_request(),
-                    FlushMessage::Checkpoint(journal) => self.continue_checkpoint(journal),
+                    FlushMessage::Checkpoint(journal) => {
+                        if self.continue_checkpoint(&journal) {
+                            drop(self.sender.send(FlushMessage::Checkpoint(journal)));
+                        }
+                    }
                     FlushMessage::Stop => break,
                 }
             }
@@ -83,13 +86,19 @@ impl FlushQueue {
 
     /// Runs a flush thread until it is stopped.
     pub(super) fn run(&self, clock: &dyn Clock) {
-        let mut pending = PendingFlushes::default();
+        let (mut pending, mut checkpoint) = (PendingFlushes::default(), None);
         loop {
             let now = clock.monotonic();
             while let Some(flusher) = pending.pop_expired(now) {
                 if let Some(deadline) = flusher.run(now) {
                     pending.schedule_at(flusher, deadline);
                 }
+            }
+            // Leave new messages to the other thread until the checkpoint is complete. If it took turns with them, the
+            // journal could fill up first, and every partition would have to sync its own segment.
+            if let Some(journal) = checkpoint.take() {
+                checkpoint = self.continue_checkpoint(&journal).then_some(journal);
+                continue;
             }
             let message = match pending.next_deadline() {
                 Some(deadline) => self.receiver.recv_timeout(deadline.since(clock.monotonic())).ok(),
@@ -98,7 +107,7 @@ impl FlushQueue {
             match message {
                 Some(FlushMessage::Partition(flusher)) => pending.schedule(flusher, clock.monotonic()),
                 Some(FlushMessage::Request(flusher)) => flusher.run_request(),
-                Some(FlushMessage::Checkpoint(journal)) => self.continue_checkpoint(journal),
+                Some(FlushMessage::Checkpoint(journal)) => checkpoint = Some(journal),
                 Some(FlushMessage::Stop) => return,
                 None => {}
             }
