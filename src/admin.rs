@@ -7,6 +7,6 @@ pub use crate::log::{
     ReadOnlyLog, ReassignmentPlan, ReassignmentProgress, TopicDescription,
 };
 pub use crate::node::{
-    BackupInfo, BackupOptions, BackupProgress, BackupReport, ImportProgress, ImportReport, ImportedTopic,
-    SkippedSetting, StoredTopic,
+    BackupInfo, BackupOptions, BackupProgress, BackupReport, ExportOptions, ExportProgress, ExportReport,
+    ImportProgress, ImportReport, ImportedTopic, SkippedSetting, StoredTopic,
 };

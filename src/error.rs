@@ -210,6 +210,21 @@ pub enum LogDirProblem {
     /// The source of an import changed while it was being copied.
     #[error("it changed during the import; stop the broker and run the import again")]
     ChangedDuringImport,
+    /// The target of an export is not the newly formatted directory of a Kafka cluster's only controller.
+    #[error(
+        "an export needs the directory of a new Kafka node that is a broker and the only controller; format an empty \
+         directory with `kafka-storage.sh format`, and export before the node first starts"
+    )]
+    InvalidExportTarget,
+    /// A node of a cluster was exported, but its metadata is missing or may be outdated.
+    #[error("this node is not a voter, or was not closed cleanly; export the voter that was closed last")]
+    NodeNotExportable,
+    /// A partition was exported, but the directory may lack some of its committed records.
+    #[error(
+        "the partition is missing or out of sync; in a cluster, give one voter a replica of every partition, and close \
+         it last"
+    )]
+    IncompletePartition,
     /// An operation that needs an existing log found none.
     #[error("it contains no log; check the path")]
     NotALog,

@@ -7,8 +7,8 @@
 //! 3. [Clusters](clusters): replication, failures and unknown outcomes; [growing and shrinking](scaling)
 //! 4. [Deployment](deployment) over TCP and TLS, and [writing a transport](transports)
 //! 5. [Configuration](configuration): settings, their Kafka names and their defaults
-//! 6. [Operations](operations): lag, metrics, import and export, errors and limits; the [runbook] and the
-//!    [command-line tool](cli)
+//! 6. [Operations](operations): lag, metrics, errors and limits; the [runbook], the [command-line tool](cli) and
+//!    [moving to Kafka](moving_to_kafka)
 //! 7. [File formats](file_formats): the directory structure and byte layouts
 //! 8. [Architecture](architecture): the components, and the path of one record
 //! 9. [Performance](performance): benchmark results and how to reproduce them
@@ -75,6 +75,10 @@ pub mod runbook {}
 /// [runbook]: runbook
 #[doc = include_str!("cli.md")]
 pub mod cli {}
+
+/// [cli]: cli
+#[doc = include_str!("moving_to_kafka.md")]
+pub mod moving_to_kafka {}
 
 /// [durability]: durability
 #[doc = include_str!("file_formats.md")]

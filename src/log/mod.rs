@@ -21,8 +21,9 @@ use crate::controller::{self, Command, Reply, is_internal};
 use crate::error::{CloseReason, Error, Result};
 use crate::lag::{GroupLag, LagMonitorBuilder, MonitorRegistry, group_lag};
 use crate::node::{
-    BackupOptions, BackupReport, DEFAULT_RESERVE_BYTES, ImportProgress, ImportReport, MemberOptions, Node, NodeOptions,
-    QuorumProtocol, ReplicationFactory, StoredLog, backup, convert_to_cluster, format_voter, import_from_kafka,
+    BackupOptions, BackupReport, DEFAULT_RESERVE_BYTES, ExportOptions, ExportProgress, ExportReport, ImportProgress,
+    ImportReport, MemberOptions, Node, NodeOptions, QuorumProtocol, ReplicationFactory, StoredLog, backup,
+    convert_to_cluster, export_to_kafka, format_voter, import_from_kafka,
 };
 use crate::partition::{CompactionReport, Partition, RecoveryReport};
 use crate::producer::{ProducerBuilder, TransactionalProducerBuilder};
@@ -370,6 +371,51 @@ impl LogBuilder {
         // Reading a mapped file would crash the process if a running broker truncated it.
         self.storage.get_or_insert_with(|| Arc::new(FileStorage::new().read_mode(ReadMode::Buffered)));
         import_from_kafka(&self.into_options(), source.as_ref(), &mut on_progress)
+    }
+
+    /// Copies this closed log into `target`, the log directory of a new Kafka broker (`log.dirs`).
+    ///
+    /// `target` must have been formatted with `kafka-storage.sh format`, for a node that is both a broker and the only
+    /// controller. When that node first starts, it has the log's records at their offsets, and its topic ids, topic
+    /// settings, committed offsets and transactional ids. It never reuses the log's producer ids or leader epochs. An
+    /// open transaction is aborted in the copy, unless its coordinator had already decided to commit it.
+    ///
+    /// The log is locked but not changed. It is verified before anything is written, and is therefore read twice.
+    /// `on_progress` is called during the second read, about once per MiB. The directory can also be a backup, or a
+    /// node of a cluster. See [Moving to Kafka](crate::guide::moving_to_kafka).
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use taffrail::{Log, admin::ExportOptions, types::NodeId};
+    ///
+    /// let options = ExportOptions::new().followers([NodeId(2), NodeId(3)]);
+    /// let report = Log::builder("data").export_to_kafka("/var/lib/kafka", &options, |_| {})?;
+    /// println!("exported {:?}", report.topics);
+    /// # Ok::<(), taffrail::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// These errors leave `target` unchanged:
+    ///
+    /// - [`Error::Locked`] if the log is open, or another export to `target` is running.
+    /// - [`Error::InvalidLogDir`] if `target` is not newly formatted, or if this directory is not a log or may lack
+    ///   committed records.
+    /// - [`Error::InvalidConfig`] if a topic has a guarantee that Kafka would not keep, or the followers are invalid.
+    /// - [`Error::UnknownTopic`] if a selected topic does not exist or is internal.
+    /// - An error of kind [`Corruption`](crate::ErrorKind::Corruption) if the log needs a repair.
+    /// - [`Error::PolicyViolation`] if a producer id or leader epoch is close to its maximum.
+    ///
+    /// Returns [`Error::Io`] if a file cannot be read or written. Kafka does not start on an unfinished export. Call
+    /// this method again to start it over.
+    pub fn export_to_kafka(
+        self,
+        target: impl AsRef<Path>,
+        options: &ExportOptions,
+        mut on_progress: impl FnMut(ExportProgress),
+    ) -> Result<ExportReport> {
+        export_to_kafka(&self.into_options(), target.as_ref(), options, &mut on_progress)
     }
 
     /// Opens the log, creating the directory if it does not exist.

@@ -40,7 +40,9 @@ impl Partition {
     /// Exports the current contents of the partition and returns the export's log end offset.
     ///
     /// `directory` is created if missing. It must be on the same file system, because sealed segments are hard-linked.
-    /// Name it `<topic>-<partition>` if it is meant for a Kafka broker.
+    ///
+    /// Do not give the copy to a Kafka broker, which would reuse its producer ids. Use
+    /// [`LogBuilder::export_to_kafka`](crate::LogBuilder::export_to_kafka) for that.
     ///
     /// A failed export is not cleaned up. Opening it returns [`Error::InvalidLogDir`], and the caller should delete
     /// it.

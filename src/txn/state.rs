@@ -225,6 +225,25 @@ impl TransactionMetadata {
         }
     }
 
+    /// Returns the metadata after the current transaction, if any, has ended. An undecided transaction is aborted,
+    /// which fences its producer.
+    pub(crate) fn ended(&self, now: Timestamp) -> Self {
+        let mut ended = Self { partitions: PartitionsByTopic::new(), updated_at: now, ..self.clone() };
+        match self.state {
+            TransactionState::Ongoing => {
+                ended.state = TransactionState::Complete(TransactionResult::Aborted);
+                ended.producer_epoch = self.next_epoch();
+            }
+            TransactionState::Prepared(result) => ended.state = TransactionState::Complete(result),
+            TransactionState::Empty | TransactionState::Complete(_) => {}
+        }
+        if let Some(next_id) = ended.next_producer_id.take() {
+            ended.previous_producer_id = Some(self.producer_id);
+            (ended.producer_id, ended.producer_epoch) = (next_id, ProducerEpoch(0));
+        }
+        ended
+    }
+
     pub(super) fn contains(&self, partition: &TopicPartition) -> bool {
         self.partitions.get(&partition.topic).is_some_and(|indexes| indexes.contains(&partition.partition))
     }

@@ -1,4 +1,4 @@
-//! Helpers for the partition fixture that Kafka wrote.
+//! Helpers for the fixtures that Kafka wrote.
 //!
 //! Kafka's own log classes generated the expected results in `tests/data/kafka-partition-a/expected.json`.
 
@@ -8,6 +8,22 @@ use std::path::{Path, PathBuf};
 use serde_json::Value;
 use taffrail::types::{IsolationLevel, LeaderEpoch};
 use taffrail::{Offset, Partition, ReadOptions, Timestamp};
+
+/// The path of a broker's bootstrap snapshot in its log directory.
+pub(crate) const BOOTSTRAP_SNAPSHOT: &str = "__cluster_metadata-0/00000000000000000000-0000000000.checkpoint";
+/// The files that `kafka-storage format` writes for broker 1.
+pub(crate) const FORMATTED_BROKER: [(&str, &[u8]); 2] = [
+    ("meta.properties", b"node.id=1\nversion=1\ncluster.id=ASNFZ4mrze_-3LqYdlQyEA\n"),
+    (BOOTSTRAP_SNAPSHOT, include_bytes!("../data/kafka-broker/bootstrap.checkpoint")),
+];
+
+/// Creates the directory of a broker that has never started.
+pub(crate) fn format_broker(directory: &Path) {
+    fs::create_dir_all(directory.join("__cluster_metadata-0")).unwrap();
+    for (name, bytes) in FORMATTED_BROKER {
+        fs::write(directory.join(name), bytes).unwrap();
+    }
+}
 
 pub(crate) fn fixture_path() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/kafka-partition-a")

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use bytesize::ByteSize;
 use serde_json::{Value, json};
-use taffrail::admin::{ImportedTopic, SkippedSetting};
+use taffrail::admin::ImportedTopic;
 use taffrail::{Log, TopicPartition};
 
 use crate::output::{Output, exit_code, plural, progress_bar};
@@ -40,10 +40,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     if !report.clean_shutdown {
         out.text("the broker was not shut down cleanly, so the copy was recovered as after a crash")?;
     }
-    for SkippedSetting { topic, name, value, reason, .. } in &report.skipped_settings {
-        let value = value.as_ref().map_or(String::new(), |value| format!("={value}"));
-        out.text(format_args!("skipped setting: {topic}: {name}{value}: {reason}"))?;
-    }
+    settings::print_skipped(&report.skipped_settings, out)?;
     for (problem, names) in [
         ("absent partitions", &absent),
         ("out-of-sync partitions", &out_of_sync),
@@ -58,15 +55,11 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         let settings = settings::to_json(config);
         json!({"topic": name, "partitions": config.partitions, "settings": settings})
     };
-    let setting_to_json = |setting: &SkippedSetting| {
-        let SkippedSetting { topic, name, value, reason, .. } = setting;
-        json!({"topic": topic, "name": name, "value": value, "reason": reason})
-    };
     out.json(&json!({
         "topics": report.topics.iter().map(topic_to_json).collect::<Value>(),
         "copied_bytes": report.copied_bytes,
         "clean_shutdown": report.clean_shutdown,
-        "skipped_settings": report.skipped_settings.iter().map(setting_to_json).collect::<Value>(),
+        "skipped_settings": settings::skipped_to_json(&report.skipped_settings),
         "absent_partitions": absent,
         "out_of_sync_partitions": out_of_sync,
         "skipped_directories": report.skipped_directories,

@@ -3,10 +3,12 @@
 use std::collections::BTreeSet;
 
 use bytesize::ByteSize;
-use serde_json::Value;
+use serde_json::{Value, json};
 use taffrail::TopicConfig;
+use taffrail::admin::SkippedSetting;
 
 use crate::Result;
+use crate::output::Output;
 
 /// Kafka's value for unlimited retention.
 const UNLIMITED: &str = "-1";
@@ -71,4 +73,21 @@ fn parse_size(text: &str) -> Result<String> {
     // Require a leading digit. `ByteSize` would parse a negative size as zero, which deletes every record.
     let size = text.parse::<ByteSize>().ok().filter(|_| text.starts_with(|first: char| first.is_ascii_digit()));
     Ok(size.ok_or("expected a size such as 500MiB, or unlimited")?.0.to_string())
+}
+
+/// Prints the settings that an import or an export could not carry over.
+pub(crate) fn print_skipped(skipped: &[SkippedSetting], out: Output) -> Result<()> {
+    for SkippedSetting { topic, name, value, reason, .. } in skipped {
+        let value = value.as_ref().map_or(String::new(), |value| format!("={value}"));
+        out.text(format_args!("skipped setting: {topic}: {name}{value}: {reason}"))?;
+    }
+    Ok(())
+}
+
+pub(crate) fn skipped_to_json(skipped: &[SkippedSetting]) -> Value {
+    let to_json = |setting: &SkippedSetting| {
+        let SkippedSetting { topic, name, value, reason, .. } = setting;
+        json!({"topic": topic, "name": name, "value": value, "reason": reason})
+    };
+    skipped.iter().map(to_json).collect()
 }

@@ -1,7 +1,6 @@
 //! Reads a broker's metadata log (KIP-631): the latest snapshot (KIP-630), and then the records after it.
 //!
-//! A record's value has three unsigned varints (frame version, record type and record version), followed by a message
-//! in the flexible encoding. Only the record types and leading fields that an import needs are decoded.
+//! Only the record types and leading fields that an import needs are decoded.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -9,6 +8,10 @@ use std::path::Path;
 use crate::config::MAX_PARTITIONS;
 use crate::error::{Corruption, Error, Result};
 use crate::node::batch_file::{BatchFile, base_offset};
+use crate::node::kafka_metadata::{
+    ABORT_TRANSACTION, BEGIN_TRANSACTION, BROKER_RESOURCE, CONFIG, END_TRANSACTION, FRAME_VERSION, PARTITION,
+    PARTITION_CHANGE, PRODUCER_IDS, REMOVE_TOPIC, TOPIC, TOPIC_RESOURCE,
+};
 use crate::record::Batch;
 use crate::state_machine::kafka_codec::{Encoding, MessageReader};
 use crate::storage::{DirEntry, Storage};
@@ -19,22 +22,6 @@ type DecodeResult<T> = std::result::Result<T, String>;
 /// Maps the names of settings to their values.
 pub(super) type Settings = BTreeMap<String, String>;
 
-const FRAME_VERSION: i8 = 1;
-
-// Kafka's metadata record types.
-const TOPIC: i8 = 2;
-const PARTITION: i8 = 3;
-const CONFIG: i8 = 4;
-const PARTITION_CHANGE: i8 = 5;
-const REMOVE_TOPIC: i8 = 9;
-const PRODUCER_IDS: i8 = 15;
-const BEGIN_TRANSACTION: i8 = 23;
-const END_TRANSACTION: i8 = 24;
-const ABORT_TRANSACTION: i8 = 25;
-
-// The resource types in a `ConfigRecord`.
-const TOPIC_RESOURCE: i8 = 2;
-const BROKER_RESOURCE: i8 = 4;
 /// The tag of the ISR field in a `PartitionChangeRecord`.
 const ISR_TAG: u32 = 0;
 
@@ -176,7 +163,6 @@ impl Replay {
 
     fn apply_record(&mut self, value: &[u8]) -> DecodeResult<()> {
         let (mut reader, metadata) = (MessageReader::new(value, Encoding::Flexible), &mut self.metadata);
-        // All known values of the three varints fit in one byte.
         if reader.i8("the frame version")? != FRAME_VERSION {
             return Err("the frame version is not supported".to_owned());
         }

@@ -63,15 +63,15 @@ pub struct ImportedTopic {
     pub config: TopicConfig,
 }
 
-/// A topic setting that an import could not carry over.
+/// A topic setting that an import or an export could not carry over.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SkippedSetting {
     /// The topic's name.
     pub topic: String,
-    /// Kafka's name for the setting, such as `retention.ms`.
+    /// The name of the setting, such as `retention.ms`.
     pub name: String,
-    /// The value on the broker, or `None` if the broker's directory does not record it.
+    /// The original value, or `None` if the broker's directory does not record it.
     pub value: Option<String>,
     /// Why the setting was skipped.
     pub reason: String,

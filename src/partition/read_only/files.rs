@@ -185,15 +185,20 @@ impl PartitionFiles {
 
     /// Returns the names and contents of the metadata files for a copy of the partition that ends at `end`.
     pub(crate) fn metadata_files(&self, topic_id: TopicId, end: Offset) -> [(&'static str, Vec<u8>); 3] {
-        let epochs = &self.epochs[..self.epochs.partition_point(|(_, start)| *start <= end)];
         // Always set `has_producers`, because the writer stores it only some time after the first producer's batch.
         let highest_epoch = self.flags.highest_epoch.max(self.latest_epoch());
         let flags = PartitionFlags { has_producers: true, highest_epoch, ..self.flags };
         [
             (partition_metadata::NAME, partition_metadata::render(&topic_id.0).into_bytes()),
-            (EPOCH_CHECKPOINT_FILE, line_checksum::add(&render_epochs(epochs))),
+            self.epoch_checkpoint(end),
             (FLAGS_FILE, flags.to_file()),
         ]
+    }
+
+    /// Returns the name and contents of the leader epoch checkpoint for a copy that ends at `end`.
+    pub(crate) fn epoch_checkpoint(&self, end: Offset) -> (&'static str, Vec<u8>) {
+        let epochs = &self.epochs[..self.epochs.partition_point(|(_, start)| *start <= end)];
+        (EPOCH_CHECKPOINT_FILE, line_checksum::add(&render_epochs(epochs)))
     }
 
     /// Reads an index file of a segment. Indexes are only hints, so an unreadable one counts as empty.

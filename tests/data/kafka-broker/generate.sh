@@ -1,5 +1,6 @@
 #!/bin/bash
 # Creates broker.tar.gz: the log directory of a Kafka 4.4.0 broker that ran Workload.java and was then shut down.
+# Also creates bootstrap.checkpoint: the metadata snapshot of a newly formatted directory with a dynamic quorum.
 #
 # Usage: generate.sh LIBS, where the directory LIBS has the jars of org.apache.kafka:kafka_2.13 and its dependencies.
 set -euo pipefail
@@ -33,3 +34,7 @@ wait $broker || true
 # Omit the preallocated indexes of the metadata log and of deleted partitions, which are 10 MiB each.
 find broker -name '*index' -size +1M -delete
 tar --sort=name --owner=0 --group=0 -czf "$here/broker.tar.gz" broker
+
+sed -i 's/^log.dirs=.*/log.dirs=formatted/; s/quorum.voters=1@/quorum.bootstrap.servers=/' server.properties
+"${java[@]}" kafka.tools.StorageTool format -t ASNFZ4mrze_-3LqYdlQyEA -c server.properties --standalone
+install -m 644 formatted/__cluster_metadata-0/*.checkpoint "$here/bootstrap.checkpoint"

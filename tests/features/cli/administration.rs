@@ -41,6 +41,7 @@ fn changing_one_topic_affects_nothing_else() {
     log.producer().open().unwrap().send("expired", Record::new("old").timestamp(Timestamp(1))).unwrap().wait().unwrap();
     log.set_topic_config("expired", TopicConfig::new()).unwrap();
     log.close().unwrap();
+    crate::support::kafka::format_broker(&workspace.path("broker"));
     for line in [
         "create-topic data new",
         "configure data orders --retention-size 1 --write",

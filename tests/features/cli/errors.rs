@@ -10,14 +10,13 @@ use super::{Run, Workspace};
 use crate::support::kafka::copy_fixture;
 
 /// The commands that open `DIR` for writing.
-const WRITING: [&str; 7] = [
+const WRITING: [&str; 6] = [
     "produce DIR orders",
     "create-topic DIR new",
     "configure DIR orders --retention 1h --write",
     "delete-records DIR orders --before latest --write",
     "delete-topic DIR orders --write",
     "groups DIR billing --reset earliest --topic orders --write",
-    "export DIR broker",
 ];
 /// The commands that only read `DIR`, including dry runs.
 const READING: [&str; 11] = [
@@ -62,8 +61,14 @@ fn wrong_path_is_reported_and_not_modified() {
         fs::write(workspace.path(file), "").unwrap();
     }
     let before = workspace.snapshot();
-    let others =
-        ["top DIR", "backup DIR copy", "repair DIR --write", "restore new --from DIR", "restore DIR --in-place"];
+    let others = [
+        "top DIR",
+        "backup DIR copy",
+        "repair DIR --write",
+        "restore new --from DIR",
+        "restore DIR --in-place",
+        "export DIR broker",
+    ];
     for path in ["missing", "empty", "file", "unrelated"] {
         for line in WRITING.iter().chain(&READING).chain(&others).chain(&["import new --from DIR", "dump DIR"]) {
             workspace.fails(&line.replace("DIR", path), path);
@@ -109,7 +114,7 @@ fn running_log_can_be_read_but_not_changed() {
         assert!(!workspace.ok(&line.replace("DIR", "data")).is_empty(), "{line}");
         assert!(!workspace.run(&format!("{} --json", line.replace("DIR", "data"))).success().stdout.contains("  "));
     }
-    for line in WRITING.iter().chain(&["repair DIR --write"]) {
+    for line in WRITING.iter().chain(&["repair DIR --write", "export DIR broker"]) {
         workspace.fails(&line.replace("DIR", "data"), &format!("data is in use by process {}", std::process::id()));
     }
     assert!(workspace.snapshot() == before);

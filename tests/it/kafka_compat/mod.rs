@@ -1,5 +1,6 @@
-//! Directories and files written by a Kafka broker.
+//! Directories and files written by or for a Kafka broker.
 
+mod broker_export;
 mod broker_import;
 mod import;
 mod partition;

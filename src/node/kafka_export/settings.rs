@@ -1,0 +1,97 @@
+//! Converts a topic's configuration to Kafka's settings.
+//!
+//! Default values are included, because the broker's `server.properties` may have other defaults.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
+use crate::config::{Durability, HighWatermarkMode};
+use crate::controller::TopicImage;
+use crate::error::{Error, Result};
+use crate::node::kafka_import::SkippedSetting;
+
+/// Maps the names of Kafka's topic settings to their values.
+pub(super) type Settings = BTreeMap<&'static str, String>;
+
+const MAX_INT: u64 = i32::MAX as u64;
+const MAX_LONG: u64 = i64::MAX as u64;
+const TIME_INDEX_ENTRY_BYTES: u64 = 12;
+
+/// Rejects a topic that would lose a guarantee on `replicas` brokers.
+pub(super) fn check(topic: &TopicImage, replicas: usize) -> Result<()> {
+    let (name, config) = (&topic.name, &topic.config);
+    let (setting, reason) = if !config.partition.retention.held_groups.is_empty() {
+        ("taffrail.hold.groups", format!("Kafka would delete unread records of {name}; remove the hold first"))
+    } else if config.partition.high_watermark_mode != HighWatermarkMode::Automatic {
+        ("taffrail.commits", format!("Kafka would expose the uncommitted records of {name}; remove the setting first"))
+    } else if let Some(min) = config.min_insync_replicas.filter(|min| *min as usize > replicas) {
+        ("min.insync.replicas", format!("{name} needs {min} replicas, but would have {replicas}; add followers"))
+    } else {
+        return Ok(());
+    };
+    Err(Error::InvalidConfig { setting, reason })
+}
+
+/// Returns the settings of `topic` on `replicas` brokers, and adds those that differ from the log's to `skipped`.
+///
+/// `index_entries` is the most entries that Kafka may need to index one of the topic's segments.
+pub(super) fn convert(
+    topic: &TopicImage,
+    replicas: usize,
+    index_entries: u64,
+    skipped: &mut Vec<SkippedSetting>,
+) -> Settings {
+    let changed = topic.config.settings();
+    let mut settings = Settings::from_iter(default_min_isr(replicas));
+    for (name, value) in topic.config.all_settings() {
+        let Some(value) = value else { continue };
+        let mut skip = |reason: String| {
+            let (topic, name, value) = (topic.name.clone(), name.to_owned(), Some(value.clone()));
+            skipped.push(SkippedSetting { topic, name, value, reason });
+        };
+        if name.starts_with("taffrail.") || name == "producer.id.expiration.ms" {
+            if name != "taffrail.durability" && changed.iter().any(|(changed, _)| *changed == name) {
+                skip("Kafka has no such topic setting".to_owned());
+            }
+        } else if let Some((range, number)) = allowed_range(name, index_entries).zip(value.parse::<u64>().ok())
+            && !range.contains(&number)
+        {
+            let closest = number.min(*range.end()).max(*range.start());
+            skip(format!("using {closest}, the closest value that works in Kafka"));
+            settings.insert(name, closest.to_string());
+        } else {
+            settings.insert(name, value);
+        }
+    }
+    if topic.config.partition.durability == Durability::Sync {
+        settings.insert("flush.messages", "1".to_owned());
+    }
+    settings
+}
+
+/// Returns the settings that Kafka gives to `__consumer_offsets` and `__transaction_state`.
+pub(super) fn for_internal_topic(replicas: usize) -> Settings {
+    let fixed = [
+        ("cleanup.policy", "compact"),
+        ("compression.type", "producer"),
+        ("segment.bytes", "104857600"),
+        ("unclean.leader.election.enable", "false"),
+    ];
+    fixed.into_iter().map(|(name, value)| (name, value.to_owned())).chain(default_min_isr(replicas)).collect()
+}
+
+fn default_min_isr(replicas: usize) -> Option<(&'static str, String)> {
+    (replicas >= 3).then(|| ("min.insync.replicas", "2".to_owned()))
+}
+
+/// Returns the values that Kafka allows, if it is stricter than a log. A broker does not start with any other value.
+fn allowed_range(name: &str, index_entries: u64) -> Option<RangeInclusive<u64>> {
+    match name {
+        "segment.bytes" => Some(1 << 20..=MAX_INT),
+        // Kafka fails if an index overflows while it is rebuilt. The time index reserves its last entry.
+        "segment.index.bytes" => Some((index_entries + 2) * TIME_INDEX_ENTRY_BYTES..=MAX_INT),
+        "index.interval.bytes" | "max.message.bytes" => Some(0..=MAX_INT),
+        "segment.ms" | "max.compaction.lag.ms" | "flush.messages" => Some(1..=MAX_LONG),
+        _ => None,
+    }
+}
