@@ -1,0 +1,20 @@
+"""Selects the tests and the server."""
+
+import pytest
+
+from servers import SERVERS, SOAK
+
+
+def pytest_addoption(parser):
+    parser.addoption("--server", choices=SERVERS, default="taffrail", help="the server for the client tests")
+
+
+def pytest_runtest_setup(item):
+    if item.get_closest_marker("soak") and not SOAK:
+        pytest.skip("set SOAK to run it")
+
+
+@pytest.fixture(scope="session")
+def server(request):
+    """The class of the cluster under test."""
+    return SERVERS[request.config.getoption("server")]
