@@ -59,7 +59,7 @@
 //! - `async`: [futures and streams](guide::async_services) for producers and consumers, which work on any executor.
 //! - `raft`: several voters, so that a cluster survives the loss of its controller.
 //! - `tcp`: `transport::TcpTransport`, which connects nodes in different processes. `tls` adds mutual TLS to it.
-//! - `wire`: serves Kafka's protocol, so that Kafka clients and tools can use the log.
+//! - `wire`: serves Kafka's protocol, so that [Kafka clients](guide::kafka_clients) and tools can use the log.
 //! - `serde`: reads [`TopicConfig`] and `config::Settings` from configuration files, and serializes ids, offsets,
 //!   positions and enums.
 //! - `tracing`: events for recovery, truncation, corruption, failed syncs and lag alerts.

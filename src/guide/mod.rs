@@ -5,7 +5,8 @@
 //!    [write-ahead logs](write_ahead_logs) for databases and Raft
 //! 2. [Durability](durability): acknowledgements, the disk model, guarantees and recovery
 //! 3. [Clusters](clusters): replication, failures and unknown outcomes; [growing and shrinking](scaling)
-//! 4. [Deployment](deployment) over TCP and TLS, and [writing a transport](transports)
+//! 4. [Deployment](deployment) over TCP and TLS, and [writing a transport](transports); serving
+//!    [Kafka clients](kafka_clients)
 //! 5. [Configuration](configuration): settings, their Kafka names and their defaults
 //! 6. [Operations](operations): lag, metrics, errors and limits; the [runbook], the [command-line tool](cli) and
 //!    [moving to Kafka](moving_to_kafka)
@@ -56,6 +57,11 @@ pub mod deployment {}
 /// [deployment]: deployment
 #[doc = include_str!("transports.md")]
 pub mod transports {}
+
+/// [durability]: durability
+/// [deployment]: deployment
+#[doc = include_str!("kafka_clients.md")]
+pub mod kafka_clients {}
 
 #[doc = include_str!("configuration.md")]
 pub mod configuration {}

@@ -46,7 +46,7 @@
 //!    a transaction context.
 //! 6. One group context (a shard of the group coordinator).
 //! 7. In a cluster, the role of one replica.
-//! 8. A partition's locks.
+//! 8. A decompression slot of the [`LeaderAppender`], and then a partition's locks.
 //! 9. The resize lock of the [`DiskReserve`].
 //!
 //! The remaining locks are held only briefly, and never while acquiring one of these. The only exception to the order

@@ -24,11 +24,15 @@ pub(super) fn validate(context: &RequestContext, command: Command) -> Result<()>
     MetadataImage::clone(&node.metadata().image()).decide(node.clock().now(), command).reply.map(drop)
 }
 
-/// Authorizes `operation`, and returns the topic's configuration. Catches up with the controller first, because the
-/// client may have changed the topic through another node.
-pub(super) async fn topic_config(context: &RequestContext, operation: Operation, name: &str) -> Result<TopicConfig> {
-    context.authorize(operation, Resource::Topic(name))?;
+/// Catches up with the controller, because the client may have changed a topic through another node. If the controller
+/// is unavailable, the request continues with this node's metadata.
+pub(super) async fn sync_metadata(context: &RequestContext) {
     drop(context.node().sync_metadata_async().await);
+}
+
+/// Authorizes `operation`, and returns the topic's configuration.
+pub(super) fn topic_config(context: &RequestContext, operation: Operation, name: &str) -> Result<TopicConfig> {
+    context.authorize(operation, Resource::Topic(name))?;
     let image = context.node().metadata().image();
     image.topic(name).map(|topic| topic.config.clone()).ok_or(codes::UNKNOWN_TOPIC_OR_PARTITION)
 }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::context::RequestContext;
 use super::security::{Operation, Resource};
 use super::{admin, codes};
-use crate::config::TopicConfig;
+use crate::config::{Retention, TimestampType, TopicConfig};
 use crate::controller::Command;
 use crate::error::{Error, Result};
 use crate::protocol::{
@@ -36,6 +36,7 @@ pub(super) async fn describe_configs(
     context: RequestContext,
     request: DescribeConfigsRequest,
 ) -> DescribeConfigsResponse {
+    admin::sync_metadata(&context).await;
     let (mut results, mut seen) = (Vec::new(), BTreeSet::new());
     for DescribeConfigsResource { resource_type, resource_name, configuration_keys } in request.resources {
         // Skip duplicates, so that a small request cannot cause a huge response.
@@ -44,7 +45,6 @@ pub(super) async fn describe_configs(
         }
         let described = match resource_type {
             TOPIC => admin::topic_config(&context, Operation::DescribeConfigs, &resource_name)
-                .await
                 .map(|config| describe_topic(&config)),
             BROKER => describe_node(&context, &resource_name),
             _ => Err(Error::invalid_request("only topics and brokers have settings")),
@@ -144,6 +144,7 @@ async fn alter_all(
 ) -> Vec<AlterConfigsResourceResponse> {
     let duplicates =
         admin::duplicates(request.resources.iter().map(|resource| (resource.resource_type, &resource.resource_name)));
+    admin::sync_metadata(context).await;
     let mut responses = Vec::new();
     for IncrementalAlterConfigsResource { resource_type, resource_name: name, configs } in &request.resources {
         let altered = async {
@@ -151,7 +152,7 @@ async fn alter_all(
                 context.authorize(Operation::AlterConfigs, Resource::Cluster)?;
                 return Err(Error::invalid_request("only the settings of topics can be changed"));
             }
-            let current = admin::topic_config(context, Operation::AlterConfigs, name).await?;
+            let current = admin::topic_config(context, Operation::AlterConfigs, name)?;
             admin::reject_duplicate(&duplicates, &(TOPIC, name))?;
             let defaults = &context.config().topic_defaults;
             let mut config = apply_changes(if keeps_others { &current } else { defaults }, defaults, configs)?;
@@ -198,7 +199,21 @@ fn apply_changes(base: &TopicConfig, defaults: &TopicConfig, changes: &[Alterabl
         settings.insert(name, value);
     }
     let mut present = settings.iter().filter(|(_, value)| value.is_some());
-    present.try_fold(TopicConfig::new(), |config, (name, value)| set(config, name, value.as_deref()))
+    present.try_fold(TopicConfig::new(), |config, (name, value)| set(config, name, value.as_deref())).map(reset_unused)
+}
+
+/// Resets the settings that have no effect in combination with others. Kafka accepts and ignores them, whereas a log
+/// rejects them as a mistake.
+pub(super) fn reset_unused(mut config: TopicConfig) -> TopicConfig {
+    let (partition, defaults) = (&mut config.partition, TopicConfig::new().partition);
+    if !partition.cleanup_policy.deletes() && partition.retention != Retention::forever() {
+        (partition.retention.age, partition.retention.bytes) = (defaults.retention.age, defaults.retention.bytes);
+    }
+    if partition.timestamp_type == TimestampType::LogAppendTime {
+        partition.max_timestamp_before = defaults.max_timestamp_before;
+        partition.max_timestamp_after = defaults.max_timestamp_after;
+    }
+    config
 }
 
 /// Applies one setting from a request.

@@ -112,7 +112,7 @@ fn new_config(context: &RequestContext, topic: &CreatableTopic) -> Result<(Topic
         Ok(factor @ 1..) => config.replication_factor = Some(factor),
         _ => return Err(codes::with_message(&codes::INVALID_REPLICATION_FACTOR, "a topic needs at least one replica")),
     }
-    Ok((config, assignments))
+    Ok((configs::reset_unused(config), assignments))
 }
 
 fn take_partitions(remaining: &mut u32, count: u32) -> Result<()> {
@@ -175,10 +175,11 @@ pub(super) async fn create_partitions(
     request: CreatePartitionsRequest,
 ) -> CreatePartitionsResponse {
     let duplicates = admin::duplicates(request.topics.iter().map(|topic| &topic.name));
+    admin::sync_metadata(&context).await;
     let (mut results, mut remaining_partitions) = (Vec::new(), MAX_NEW_PARTITIONS);
     for CreatePartitionsTopic { name, count, assignments } in &request.topics {
         let added = async {
-            let config = admin::topic_config(&context, Operation::Alter, name).await?;
+            let config = admin::topic_config(&context, Operation::Alter, name)?;
             admin::reject_duplicate(&duplicates, &name)?;
             let command = Command::AddPartitions { name: name.clone(), total: *count };
             let added = count.saturating_sub(config.partitions);

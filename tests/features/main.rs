@@ -12,6 +12,7 @@ mod serialization;
 mod support;
 mod tcp;
 mod tls;
+mod wire;
 
 mod raft_quorum;
 mod scaling;

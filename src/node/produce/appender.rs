@@ -15,7 +15,11 @@ use crate::record::builder::BatchBuilder;
 use crate::record::control::TransactionVersion;
 use crate::record::header::BatchHeader;
 use crate::state_machine::ProducerIdentity;
-use crate::types::{Acks, LeaderEpoch, Offset, Sequence, Timestamp, TopicId};
+use crate::sync::Mutex;
+use crate::types::{Acks, Compression, LeaderEpoch, Offset, Sequence, Timestamp, TopicId};
+
+/// The number of untrusted batches that are decompressed at once, which bounds the memory for them.
+const MAX_DECOMPRESSIONS: usize = 8;
 
 /// Validates and appends batches, verifies their transactions, and waits for the required acknowledgement.
 ///
@@ -25,6 +29,8 @@ use crate::types::{Acks, LeaderEpoch, Offset, Sequence, Timestamp, TopicId};
 pub(crate) struct LeaderAppender {
     executor: Arc<Executor>,
     transactions: Arc<TransactionClient>,
+    /// Locked while a compressed batch is validated and appended.
+    decompression_slots: Arc<[Mutex<()>; MAX_DECOMPRESSIONS]>,
 }
 
 /// The conditions of an append.
@@ -50,8 +56,8 @@ pub(crate) struct Acknowledgement {
 pub(crate) type Attempt = BoxFuture<'static, Result<Acknowledgement>>;
 
 impl LeaderAppender {
-    pub(crate) const fn new(executor: Arc<Executor>, transactions: Arc<TransactionClient>) -> Self {
-        Self { executor, transactions }
+    pub(crate) fn new(executor: Arc<Executor>, transactions: Arc<TransactionClient>) -> Self {
+        Self { executor, transactions, decompression_slots: Arc::default() }
     }
 
     /// Appends a batch from a producer on this node. It is copied only if it must wait for the coordinator.
@@ -93,7 +99,17 @@ impl LeaderAppender {
         if let Some(start) = TransactionStart::of(partition, &header) {
             return Ok(self.start_transaction(replica, batch, start, options));
         }
-        let appended = partition.append_encoded(&batch, AppendOrigin::VerifiedClient, options.leader_epoch)?;
+        self.append_untrusted(replica, &batch, &options)
+    }
+
+    fn append_untrusted(&self, replica: &Arc<Replica>, batch: &[u8], options: &AppendOptions) -> Result<Attempt> {
+        let is_compressed = BatchHeader::parse(batch).is_ok_and(|header| header.compression() != Compression::None);
+        let _slot = is_compressed.then(|| {
+            let slots = &*self.decompression_slots;
+            // If all slots are taken, the size spreads the waiting batches over them.
+            slots.iter().find_map(Mutex::try_lock).unwrap_or_else(|| slots[batch.len() % slots.len()].lock())
+        });
+        let appended = replica.partition().append_encoded(batch, AppendOrigin::VerifiedClient, options.leader_epoch)?;
         Ok(acknowledge(replica, &appended, options.acks))
     }
 
@@ -128,8 +144,7 @@ impl LeaderAppender {
         let mut append = |(replica, batch, options): (Arc<Replica>, Bytes, AppendOptions)| {
             let (partition, header) = (replica.partition(), check_encoded(&replica, &batch, &options)?);
             let Some(start) = TransactionStart::of(partition, &header) else {
-                let appended = partition.append_encoded(&batch, AppendOrigin::VerifiedClient, options.leader_epoch)?;
-                return Ok(Some(acknowledge(&replica, &appended, options.acks)));
+                return self.append_untrusted(&replica, &batch, &options).map(Some);
             };
             if unverified.first().is_some_and(|first| first.start.producer != start.producer) {
                 return Err(Error::InvalidRecord("the batches of a request must have the same producer"));
@@ -159,7 +174,7 @@ impl LeaderAppender {
         } else {
             self.transactions.add_partitions_async(id, producer, &partitions, options.deadline).await
         };
-        batches.iter().map(|batch| verified.clone().and_then(|()| batch.append(version))).collect()
+        batches.iter().map(|batch| verified.clone().and_then(|()| batch.append(self, version))).collect()
     }
 }
 
@@ -173,7 +188,7 @@ struct UnverifiedBatch {
 
 impl UnverifiedBatch {
     /// Appends the batch after the coordinator has confirmed its transaction.
-    fn append(&self, version: TransactionVersion) -> Result<Attempt> {
+    fn append(&self, appender: &LeaderAppender, version: TransactionVersion) -> Result<Attempt> {
         let Self { replica, batch, start: TransactionStart { producer, sequence }, options } = self;
         replica.check_leader(options.leader_epoch)?;
         check_replicas(replica, options.acks)?;
@@ -185,12 +200,12 @@ impl UnverifiedBatch {
                 found: *sequence,
             });
         }
-        match replica.partition().append_encoded(batch, AppendOrigin::VerifiedClient, options.leader_epoch) {
+        match appender.append_untrusted(replica, batch, options) {
             // The verification guard was cleared, either by a transaction marker or when an abandoned attempt dropped
             // its own guard for the same producer. Return a retriable error, so that the next attempt asks the
             // coordinator whether the transaction has ended.
             Err(Error::TransactionAborted) => Err(Error::ConcurrentTransactions),
-            appended => Ok(acknowledge(replica, &appended?, options.acks)),
+            result => result,
         }
     }
 }

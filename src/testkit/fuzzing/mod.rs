@@ -4,6 +4,8 @@ mod groups;
 mod journal;
 mod protocol;
 mod segment;
+#[cfg(feature = "wire")]
+mod wire;
 
 use bytes::Bytes;
 
@@ -12,6 +14,8 @@ pub use groups::group_state;
 pub use journal::journal;
 pub use protocol::messages;
 pub use segment::segment_recovery;
+#[cfg(feature = "wire")]
+pub use wire::{WireReport, wire};
 
 use crate::clock::ClockReading;
 use crate::controller::MetadataImage;

@@ -8,8 +8,8 @@ use crate::types::NodeId;
 
 /// Parses `bytes` as an API key (2 bytes), a chunk size (1 byte), length-prefixed error details and a body.
 ///
-/// The body is tried as a request and as a response. Checks that it decodes the same whole as when split into chunks of
-/// the given size, and that accepted input round-trips.
+/// The body is tried as a request and as a response, in every version. Checks that it decodes the same whole as when
+/// split into chunks of the given size, and that accepted input round-trips.
 pub fn messages(bytes: &[u8]) {
     let Some((&[key_high, key_low, chunk_size, details_size], rest)) = bytes.split_first_chunk() else { return };
     let (details, body) = rest.split_at(rest.len().min(details_size.into()));
@@ -18,10 +18,10 @@ pub fn messages(bytes: &[u8]) {
         assert_eq!(decoded.to_string(), error.to_string());
     }
     let chunks: Vec<_> = body.chunks(usize::from(chunk_size) + 1).map(Bytes::copy_from_slice).collect();
-    for message_type in
-        MESSAGE_TYPES.iter().filter(|message_type| message_type.api_key == i16::from_be_bytes([key_high, key_low]))
+    let types = MESSAGE_TYPES.iter().filter(|other| other.api_key == i16::from_be_bytes([key_high, key_low]));
+    for (message_type, version) in
+        types.flat_map(|other| other.format.versions.clone().map(move |version| (other, version)))
     {
-        let version = *message_type.format.versions.end();
         let reencode = |body: &[Bytes], details: &[u8]| {
             let mut message = (message_type.new)();
             message_type.format.decode(&mut *message, version, NodeId(0), body, details).ok()?;

@@ -8,6 +8,7 @@ mod errors;
 mod export;
 mod produce;
 mod runbook;
+mod serve;
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::PathBuf;

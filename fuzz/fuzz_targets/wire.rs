@@ -1,0 +1,7 @@
+//! Fuzzes every version of every request that Kafka clients can send. The server must not panic, and its responses must
+//! decode.
+#![no_main]
+
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
+    taffrail::testkit::fuzzing::wire(bytes);
+});

@@ -1,0 +1,107 @@
+//! Fuzzes a server's connections with the requests of Kafka clients.
+
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use bytes::{Buf as _, Bytes};
+
+use crate::clock::ManualClock;
+use crate::config::TopicConfig;
+use crate::log::Log;
+use crate::protocol::MESSAGE_TYPES;
+use crate::protocol::sampler::Sampler;
+use crate::storage::{Fault, MemoryStorage};
+use crate::types::NodeId;
+use crate::wire::{Connection, Disconnect, Server};
+
+/// The storage fails after this many operations, which bounds the time that creating partitions can take.
+const MAX_STORAGE_OPERATIONS: u64 = 20_000;
+
+/// The result of [`wire`].
+#[derive(Debug, Default)]
+pub struct WireReport {
+    /// The number of requests that were rejected as malformed or unsupported.
+    pub invalid_requests: usize,
+}
+
+/// Parses `bytes` as a sequence of requests, and sends them to a new log that has the topic `t`. Checks that every
+/// response decodes.
+///
+/// A request is an API key, a version, a size and a body, where the first three have one byte each. If the size is 0,
+/// the next byte is the seed of a random, well-formed body. If it is 255, the rest of the input is sent without a
+/// header.
+pub fn wire(mut bytes: &[u8]) -> WireReport {
+    let (storage, clock) = (MemoryStorage::new(0), Arc::new(ManualClock::default()));
+    let builder = Log::builder("/log").storage(storage.shared()).clock(Arc::clone(&clock) as _).seed(0);
+    let builder = builder.background_threads(false).disk_reserve_bytes(0).advertised_address("host", 9092);
+    let log = builder.open().expect("the log should open");
+    log.create_topic("t", TopicConfig::new()).expect("the topic should be created");
+    storage.fail_from(MAX_STORAGE_OPERATIONS, Fault::Io);
+    let server = Server::builder(&log).auto_create_topics(true).build().expect("the server should be valid");
+    let mut report = WireReport::default();
+    while let Some((&[key, version, size], rest)) = bytes.split_first_chunk() {
+        let (key, version, is_raw) = (i16::from(key), i16::from(version), size == u8::MAX);
+        let body;
+        (body, bytes) = rest.split_at(if is_raw { rest.len() } else { rest.len().min(size.max(1).into()) });
+        let frame = if is_raw { body.to_vec() } else { request_frame(key, version, body, size == 0) };
+        let mut connection = server.accept("client").expect("the server should accept a connection");
+        match exchange(&mut connection, &frame) {
+            Ok(Some(response)) if !is_raw && !response.is_empty() => check_response(key, version, response),
+            Ok(None) => {
+                // Let a delayed response time out, or abandon it.
+                clock.advance(Duration::from_secs(1));
+                log.tick();
+                drop(exchange(&mut connection, &[]));
+            }
+            Err(Disconnect::InvalidRequest(_)) => report.invalid_requests += 1,
+            _ => {}
+        }
+    }
+    report
+}
+
+fn request_frame(key: i16, version: i16, body: &[u8], is_seed: bool) -> Vec<u8> {
+    let request = MESSAGE_TYPES.iter().find(|other| other.api_key == key && other.format.versions.contains(&version));
+    let is_flexible = request.is_some_and(|request| request.format.is_flexible(version));
+    let body = match (request, body) {
+        (Some(request), [seed]) if is_seed => {
+            let mut message = (request.new)();
+            message.randomize(&mut Sampler::new((*seed).into(), version, is_flexible));
+            request.format.encode(&*message, version).body.concat()
+        }
+        _ => body.to_vec(),
+    };
+    // The correlation id is 0, the client id is empty, and there are no tagged fields.
+    let zeros = vec![0; 6 + usize::from(is_flexible)];
+    let frame = [&key.to_be_bytes()[..], &version.to_be_bytes(), &zeros, &body].concat();
+    [&u32::try_from(frame.len()).unwrap_or(u32::MAX).to_be_bytes()[..], &frame].concat()
+}
+
+/// Sends `input` and returns all output, or `None` if a response is delayed.
+fn exchange(connection: &mut Connection, mut input: &[u8]) -> Result<Option<Bytes>, Disconnect> {
+    let (context, mut received) = (&mut Context::from_waker(Waker::noop()), Vec::new());
+    loop {
+        if let Poll::Ready(buffer) = connection.poll_input(context)? {
+            let count = buffer.len().min(input.len());
+            input.copy_to_slice(&mut buffer[..count]);
+            connection.advance_input(count);
+        }
+        match connection.poll_output(context)? {
+            Poll::Ready(Some(mut output)) => output.write_to(&mut received).expect("a vector accepts all writes"),
+            Poll::Ready(None) if input.is_empty() => return Ok(Some(received.into())),
+            Poll::Ready(None) => {}
+            Poll::Pending => return Ok(None),
+        }
+    }
+}
+
+fn check_response(key: i16, version: i16, mut frame: Bytes) {
+    const API_VERSIONS: i16 = 18;
+    let response = MESSAGE_TYPES.iter().rfind(|other| other.api_key == key).expect("the API key should be known");
+    let version = if response.format.versions.contains(&version) { version } else { 0 };
+    assert_eq!(frame.get_u32() as usize, frame.len());
+    frame.advance(4 + usize::from(key != API_VERSIONS && response.format.is_flexible(version)));
+    let decoded = response.format.decode(&mut *(response.new)(), version, NodeId(0), &[frame], &[]);
+    assert_eq!(decoded, Ok(()), "version {version} of {}", response.name);
+}

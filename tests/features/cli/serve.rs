@@ -1,0 +1,105 @@
+//! Tests of `taffrail serve`.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::sync::Arc;
+
+use rustix::process::{Pid, Signal, kill_process};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+use taffrail::{BatchBuilder, Record};
+
+use super::{Running, Workspace};
+use crate::support::WATCHDOG;
+use crate::wire::client::{Request, Response};
+use crate::wire::{fetch_request, produce_request, produce_result};
+
+/// Starts a server on a free port, and returns its address once it is ready.
+fn serve(workspace: &Workspace, options: &str) -> (Running, String) {
+    let mut server = Running(workspace.command(&format!("serve data --listen 127.0.0.1:0 {options}")).spawn().unwrap());
+    let address = server.lines().next().unwrap().strip_prefix("listening on ").unwrap().to_owned();
+    (server, address)
+}
+
+fn connect(address: &str) -> TcpStream {
+    let socket = TcpStream::connect(address).unwrap();
+    socket.set_read_timeout(Some(WATCHDOG)).unwrap();
+    socket
+}
+
+fn call(stream: &mut (impl Read + Write), request: &Request) -> Response {
+    stream.write_all(&request.frame()).unwrap();
+    let mut size = [0; 4];
+    stream.read_exact(&mut size).unwrap();
+    let mut frame = vec![0; u32::from_be_bytes(size) as usize];
+    stream.read_exact(&mut frame).unwrap();
+    Response(frame.split_off(4).into())
+}
+
+/// Creates `orders`, writes a value that exceeds the buffers of sockets and TLS, and reads it back.
+fn round_trip(stream: &mut (impl Read + Write)) {
+    call(stream, &Request::new(3, 1).i32(1).string("orders"));
+    let mut builder = BatchBuilder::new();
+    builder.push(&Record::new(&"v".repeat(900_000))).unwrap();
+    assert_eq!(produce_result(call(stream, &produce_request(None, -1, "orders", builder.encode().unwrap()))), Ok(0));
+    assert!(call(stream, &fetch_request("orders", 0, 0)).0.len() > 900_000);
+}
+
+#[test]
+fn serves_until_a_signal_despite_stuck_clients() {
+    for signal in [Signal::TERM, Signal::INT] {
+        let workspace = Workspace::new();
+        let (mut server, address) = serve(&workspace, "--auto-create-topics --partitions 2 --durability os");
+        round_trip(&mut connect(&address));
+        let [mut never_reads, mut waits, mut invalid] = [(); 3].map(|()| connect(&address));
+        never_reads.write_all(&fetch_request("orders", 0, 0).frame().repeat(100)).unwrap();
+        waits.write_all(&fetch_request("orders", 1, i32::MAX).frame()).unwrap();
+        invalid.write_all(&Request::new(3, 1).i32(i32::MAX).frame()).unwrap();
+        assert_eq!(invalid.read(&mut [0]).unwrap(), 0);
+        assert_eq!(call(&mut connect(&address), &Request::new(18, 0)).i16(), 0);
+
+        kill_process(Pid::from_child(&server.0), signal).unwrap();
+        assert!(server.0.wait().unwrap().success());
+        let config = workspace.open().describe_topic("orders").unwrap().config;
+        assert_eq!((config.partitions, config.settings()), (2, vec![("taffrail.durability", "os".to_owned())]));
+    }
+}
+
+#[test]
+fn serves_tls_with_passwords() {
+    let workspace = Workspace::new();
+    let file = |name| format!("{}/tests/data/tls/{name}", env!("CARGO_MANIFEST_DIR"));
+    for name in ["node-0.pem", "node-0.key"] {
+        std::fs::copy(file(name), workspace.path(name)).unwrap();
+    }
+    std::fs::write(workspace.path("users"), "ann:se:cret\n").unwrap();
+    let (_server, address) =
+        serve(&workspace, "--auto-create-topics --users users --tls-cert node-0.pem --tls-key node-0.key");
+    let mut roots = RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_file(file("ca.pem")).unwrap()).unwrap();
+    #[allow(deprecated, reason = "selects ring, as the library does")]
+    let config = Arc::new(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth());
+    for (token, code) in [("\0ann\0se", 58), ("\0bob\0se:cret", 58), ("\0ann\0se:cret", 0)] {
+        let session = ClientConnection::new(Arc::clone(&config), "taffrail-node-0".try_into().unwrap()).unwrap();
+        let mut stream = StreamOwned::new(session, connect(&address));
+        call(&mut stream, &Request::new(17, 1).string("PLAIN"));
+        assert_eq!(call(&mut stream, &Request::new(36, 0).bytes(token.as_bytes())).i16(), code);
+        if code == 0 {
+            round_trip(&mut stream);
+        }
+    }
+}
+
+#[test]
+fn refuses_unsafe_addresses_and_foreign_directories() {
+    let workspace = Workspace::new();
+    std::fs::write(workspace.path("users"), "ann:secret\n").unwrap();
+    for options in ["", "--users users"] {
+        workspace.fails(&format!("serve data --listen 192.0.2.1:9092 {options}"), "not a loopback address");
+    }
+    assert!(!workspace.path("data").exists());
+    let before = workspace.snapshot();
+    assert_eq!(workspace.run("serve . --listen 127.0.0.1:0").code, Some(1));
+    assert_eq!(workspace.snapshot(), before);
+}

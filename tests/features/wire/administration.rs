@@ -1,0 +1,89 @@
+//! Tests of metadata, and of the administration of topics and their settings.
+
+use taffrail::storage::MemoryStorage;
+use taffrail::wire::Server;
+use taffrail::{Error, Log, TopicConfig};
+
+use super::client::Request;
+use super::{Broker, create_topic_request, metadata, topic_error};
+
+#[test]
+fn server_needs_an_advertised_address() {
+    let log = Log::builder("/log").storage(MemoryStorage::new(1).shared()).background_threads(false).open().unwrap();
+    assert!(matches!(Server::builder(&log).build(), Err(Error::InvalidConfig { setting: "advertised_address", .. })));
+}
+
+#[test]
+fn topics_are_created_automatically_only_if_enabled() {
+    let broker = Broker::new();
+    let found = metadata(&mut broker.connect(), Some("new"));
+    assert_eq!((found.brokers, found.controller, found.topics[0].0), (vec![(0, "broker".to_owned(), 9092)], 0, 3));
+
+    let broker =
+        Broker::with(|server| server.auto_create_topics(true).topic_defaults(TopicConfig::new().partitions(2)));
+    let mut client = broker.connect();
+    assert_eq!(metadata(&mut client, Some("new")).topics, [(0, "new".to_owned(), vec![0, 0])]);
+    let errors = ["no/slash", "__consumer_offsets"].map(|name| metadata(&mut client, Some(name)).topics[0].0);
+    assert_eq!(errors, [17, 3]);
+    // This client asks not to create the topic.
+    client.call(&Request::new(3, 4).i32(1).string("other").i8(0));
+    assert_eq!(broker.log.list_topics(), ["new", "orders"]);
+}
+
+#[test]
+fn topics_are_created_grown_and_deleted() {
+    let broker = Broker::new();
+    let (mut client, retention) = (broker.connect(), ("retention.ms", "5000"));
+    for (name, partitions, setting, validate_only, expected) in [
+        ("new", 2, retention, true, 0),
+        ("orders", 1, retention, true, 36),
+        ("new", 0, retention, false, 37),
+        ("new", i32::MAX, retention, false, 44),
+        ("new", 2, ("retention.ms", "soon"), false, 40),
+        ("new", 2, ("num.partitions", "3"), false, 40),
+        ("__transaction_state", 2, retention, false, 17),
+        ("new", 2, retention, false, 0),
+    ] {
+        let error = topic_error(client.call(&create_topic_request(name, partitions, setting, validate_only)));
+        assert_eq!(error, expected, "{name} with {partitions} partitions and {setting:?}");
+    }
+    let grow = |count| Request::new(37, 0).i32(1).string("new").i32(count).i32(-1).i32(0).i8(0);
+    assert_eq!([3, 3].map(|count| topic_error(client.call(&grow(count)))), [0, 37]);
+    let config = broker.log.describe_topic("new").unwrap().config;
+    assert_eq!((config.partitions, config.settings()), (3, vec![("retention.ms", "5000".to_owned())]));
+    let delete = Request::new(20, 1).i32(1).string("new").i32(0);
+    assert_eq!([(); 2].map(|()| topic_error(client.call(&delete))), [0, 3]);
+}
+
+#[test]
+fn settings_are_changed_one_by_one_or_replaced() {
+    let broker = Broker::new();
+    let mut client = broker.connect();
+    let resource = |api_key, version| Request::new(api_key, version).i32(1).i8(2).string("orders");
+    for (name, operation, value, expected) in [
+        ("retention.ms", 0, Some("5000"), 0),
+        ("retention.bytes", 0, Some("9000000"), 0),
+        ("cleanup.policy", 2, Some("compact"), 0),
+        ("cleanup.policy", 3, Some("delete"), 0),
+        ("segment.ms", 0, Some("9000"), 0),
+        ("segment.ms", 1, None, 0),
+        ("delete.retention.ms", 0, Some("5000"), 0),
+        ("retention.ms", 2, Some("1"), 40),
+        ("unknown", 0, Some("1"), 40),
+    ] {
+        let request = resource(44, 0).i32(1).string(name).i8(operation).nullable(value).i8(0);
+        assert_eq!(client.call(&request).skip(8).i16(), expected, "operation {operation} on {name}");
+    }
+    let mut response = client.call(&resource(32, 1).i32(-1).i8(0));
+    assert_eq!(
+        (response.skip(8).i16(), response.string(), response.skip(1).string()),
+        (0, String::new(), "orders".into())
+    );
+    // The source 1 is the topic. The read-only flag precedes it.
+    let entries = response.array(|entry| (entry.string(), entry.string(), (entry.i16(), entry.skip(5)).0));
+    let changed = entries.iter().filter(|entry| entry.2 == 1).map(|(name, value, _)| format!("{name}={value}"));
+    assert_eq!(Vec::from_iter(changed), ["cleanup.policy=compact", "delete.retention.ms=5000"]);
+
+    assert_eq!(client.call(&resource(33, 0).i32(1).string("segment.ms").string("7000").i8(0)).skip(8).i16(), 0);
+    assert_eq!(broker.log.describe_topic("orders").unwrap().config.settings(), [("segment.ms", "7000".to_owned())]);
+}

@@ -1,0 +1,152 @@
+//! Tests of the Kafka protocol adapter. `.ci/run interop` tests it with real clients.
+
+mod administration;
+mod bad_input;
+pub(crate) mod client;
+mod records;
+mod security;
+mod transactions;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use taffrail::clock::ManualClock;
+use taffrail::record::Batches;
+use taffrail::storage::MemoryStorage;
+use taffrail::wire::{Server, ServerBuilder};
+use taffrail::{BatchBuilder, Log, Record, Timestamp, TopicConfig};
+
+use self::client::{Client, Request, Response};
+
+const NOW: Timestamp = Timestamp(1_700_000_000_000);
+
+/// A standalone log without threads, with the topic `orders`, and its server.
+struct Broker {
+    log: Log,
+    server: Server,
+    storage: MemoryStorage,
+    clock: Arc<ManualClock>,
+}
+
+impl Broker {
+    fn new() -> Self {
+        Self::with(|server| server)
+    }
+
+    fn with(configure: impl FnOnce(ServerBuilder) -> ServerBuilder) -> Self {
+        let broker = Self::open(MemoryStorage::new(1), configure);
+        broker.log.create_topic("orders", TopicConfig::new()).unwrap();
+        broker
+    }
+
+    fn open(storage: MemoryStorage, configure: impl FnOnce(ServerBuilder) -> ServerBuilder) -> Self {
+        let clock = Arc::new(ManualClock::at(NOW));
+        let builder = Log::builder("/log").storage(storage.shared()).clock(Arc::clone(&clock) as _);
+        let log = builder.background_threads(false).advertised_address("broker", 9092).open().unwrap();
+        Self { server: configure(Server::builder(&log)).build().unwrap(), log, storage, clock }
+    }
+
+    /// Loses power and starts again.
+    fn crash(self) -> Self {
+        Self::open(self.storage.crash(1), |server| server)
+    }
+
+    fn connect(&self) -> Client {
+        Client::connect(&self.server)
+    }
+
+    fn log_end_offset(&self) -> u64 {
+        self.log.partition("orders", 0).unwrap().log_end_offset().0
+    }
+}
+
+fn batch(value: &str) -> Vec<u8> {
+    batch_with(BatchBuilder::new(), value)
+}
+
+fn batch_with(mut builder: BatchBuilder, value: &str) -> Vec<u8> {
+    builder.push(&Record::new(value).timestamp(NOW)).unwrap();
+    builder.encode().unwrap().to_vec()
+}
+
+pub(crate) fn produce_request(id: Option<&str>, acks: i16, topic: &str, batch: &[u8]) -> Request {
+    Request::new(0, 3).nullable(id).i16(acks).i32(30_000).partition(topic, 0).bytes(batch)
+}
+
+/// Returns the base offset, or the error code.
+pub(crate) fn produce_result(mut response: Response) -> Result<i64, i16> {
+    match response.partition().i16() {
+        0 => Ok(response.i64()),
+        code => Err(code),
+    }
+}
+
+fn produce(client: &mut Client, topic: &str, batch: &[u8]) -> Result<i64, i16> {
+    produce_result(client.call(&produce_request(None, -1, topic, batch)))
+}
+
+/// Returns a fetch with `read_committed` that waits for one byte.
+pub(crate) fn fetch_request(topic: &str, offset: i64, max_wait_ms: i32) -> Request {
+    Request::new(1, 4).i32(-1).i32(max_wait_ms).i32(1).i32(1 << 20).i8(1).partition(topic, 0).i64(offset).i32(1 << 20)
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Fetched {
+    error: i16,
+    last_stable_offset: i64,
+    /// The first offset of each aborted transaction.
+    aborted: Vec<i64>,
+    /// The values of all records, including aborted ones.
+    values: Vec<String>,
+}
+
+impl Fetched {
+    fn parse(mut response: Response) -> Self {
+        let (error, last_stable_offset) = (response.skip(4).partition().i16(), response.skip(8).i64());
+        let aborted = response.array(|entry| entry.skip(8).i64());
+        Self { error, last_stable_offset, aborted, values: values(response.bytes()) }
+    }
+}
+
+fn values(records: Bytes) -> Vec<String> {
+    let batches = Batches::parse(records, 1 << 20).unwrap();
+    let records = batches.iter().filter(|batch| !batch.header().is_control()).flat_map(|batch| batch.records());
+    records.map(|record| record.value_str().unwrap().to_owned()).collect()
+}
+
+fn fetch(client: &mut Client, topic: &str, offset: i64) -> Fetched {
+    Fetched::parse(client.call(&fetch_request(topic, offset, 0)))
+}
+
+/// A `Metadata` response of version 1.
+#[derive(Debug)]
+struct Metadata {
+    /// The id, host and port of each broker.
+    brokers: Vec<(i32, String, i32)>,
+    controller: i32,
+    /// The error code and name of each topic, and the leader of each of its partitions.
+    topics: Vec<(i16, String, Vec<i32>)>,
+}
+
+/// Requests the metadata of one topic, or of all.
+fn metadata(client: &mut Client, topic: Option<&str>) -> Metadata {
+    let request = topic.map_or(Request::new(3, 1).i32(-1), |topic| Request::new(3, 1).i32(1).string(topic));
+    let mut response = client.call(&request);
+    let brokers = response.array(|broker| (broker.i32(), broker.string(), (broker.i32(), broker.string()).0));
+    let leader = |entry: &mut Response| (entry.skip(6).i32(), entry.array(Response::i32), entry.array(Response::i32)).0;
+    let controller = response.i32();
+    let topics = response.array(|topic| (topic.i16(), topic.string(), topic.skip(1).array(leader)));
+    Metadata { brokers, controller, topics }
+}
+
+/// Returns a `CreateTopics` request for one topic with the default replication factor.
+fn create_topic_request(name: &str, partitions: i32, setting: (&str, &str), validate_only: bool) -> Request {
+    let topic = Request::new(19, 2).i32(1).string(name).i32(partitions).i16(-1).i32(0);
+    topic.i32(1).string(setting.0).string(setting.1).i32(30_000).i8(validate_only.into())
+}
+
+/// Returns the error code from a response that has a throttle time, and one name with its error code.
+fn topic_error(mut response: Response) -> i16 {
+    response.skip(8).string();
+    response.i16()
+}

@@ -1,0 +1,185 @@
+//! Tests of both transaction protocols, on a standalone log and in a cluster.
+
+use std::time::Duration;
+
+use taffrail::config::ClusterConfig;
+use taffrail::storage::MemoryStorage;
+use taffrail::transport::InProcessNetwork;
+use taffrail::types::{NodeId, ProducerEpoch, ProducerId, Sequence};
+use taffrail::wire::Server;
+use taffrail::{BatchBuilder, Log};
+
+use super::client::{Client, Request};
+use super::{
+    Broker, Fetched, batch, batch_with, create_topic_request, fetch, metadata, produce, produce_request,
+    produce_result, topic_error,
+};
+use crate::support::{WATCHDOG, wait_until};
+
+/// A producer with the transactional id `id`, which writes to the first partition of `orders`.
+#[derive(Clone, Copy, Debug)]
+struct Producer {
+    id: i64,
+    epoch: i16,
+}
+
+impl Producer {
+    fn init(coordinator: &mut Client) -> Result<Self, i16> {
+        let mut response = coordinator.call(&Request::new(22, 0).string("id").i32(60_000));
+        match response.skip(4).i16() {
+            0 => Ok(Self { id: response.i64(), epoch: response.i16() }),
+            code => Err(code),
+        }
+    }
+
+    fn request(self, api_key: i16, version: i16) -> Request {
+        Request::new(api_key, version).string("id").i64(self.id).i16(self.epoch)
+    }
+
+    fn add_partition(self, coordinator: &mut Client) -> i16 {
+        coordinator.call(&self.request(24, 0).partition("orders", 0)).skip(4).partition().i16()
+    }
+
+    fn batch(self, sequence: i32, value: &str) -> Vec<u8> {
+        let mut builder = BatchBuilder::new();
+        builder.producer(ProducerId(self.id), ProducerEpoch(self.epoch), Sequence(sequence));
+        builder.transactional(true);
+        batch_with(builder, value)
+    }
+
+    fn produce(self, leader: &mut Client, sequence: i32, value: &str) -> Result<i64, i16> {
+        produce_result(leader.call(&produce_request(Some("id"), -1, "orders", &self.batch(sequence, value))))
+    }
+
+    fn end(self, coordinator: &mut Client, commits: bool) -> i16 {
+        coordinator.call(&self.request(26, 2).i8(commits.into())).skip(4).i16()
+    }
+}
+
+/// Repeats a request while the coordinator is still completing the previous transaction.
+fn retry(mut request: impl FnMut() -> i16) -> i16 {
+    let mut code = 0;
+    wait_until("the previous transaction completes", || {
+        code = request();
+        code != 51
+    });
+    code
+}
+
+/// Aborts a transaction and commits the next one, both in the same epoch. Returns once the markers are written.
+fn run_older_protocol(producer: Producer, coordinator: &mut Client, leader: &mut Client) {
+    assert_eq!(producer.produce(leader, 0, "not added"), Err(48));
+    assert_eq!(producer.add_partition(coordinator), 0);
+    assert_eq!(producer.produce(leader, 0, "aborted"), Ok(0));
+    assert_eq!([false, false, true].map(|commits| retry(|| producer.end(coordinator, commits))), [0, 0, 48]);
+    assert_eq!(producer.produce(leader, 1, "late"), Err(48));
+    assert_eq!(retry(|| producer.add_partition(coordinator)), 0);
+    assert_eq!(producer.produce(leader, 1, "committed"), Ok(2));
+    assert_eq!(fetch(leader, "orders", 0).last_stable_offset, 2);
+    assert_eq!([(); 2].map(|()| retry(|| producer.end(coordinator, true))), [0, 0]);
+    let (first, second) = (fetch(leader, "orders", 0), fetch(leader, "orders", 2));
+    assert_eq!((first.aborted, first.values[0].as_str()), (vec![0], "aborted"));
+    assert_eq!(second, Fetched { last_stable_offset: 4, values: vec!["committed".to_owned()], ..Fetched::default() });
+}
+
+#[test]
+fn older_protocol_keeps_the_epoch() {
+    let broker = Broker::new();
+    let producer = Producer::init(&mut broker.connect()).unwrap();
+    run_older_protocol(producer, &mut broker.connect(), &mut broker.connect());
+}
+
+#[test]
+fn previous_producer_stays_fenced_after_a_restart() {
+    let broker = Broker::new();
+    let mut client = broker.connect();
+    let [zombie, producer] = [(); 2].map(|()| Producer::init(&mut client).unwrap());
+    run_older_protocol(producer, &mut client, &mut broker.connect());
+    // The zombie's epoch is one below that of the last transaction. With KIP-890, it would own that transaction.
+    let broker = broker.crash();
+    let mut client = broker.connect();
+    let reinitialize = Request::new(22, 4).i8(0).compact("id").i32(60_000).i64(zombie.id).i16(zombie.epoch).i8(0);
+    assert_eq!(client.call(&reinitialize).skip(5).i16(), 90);
+    assert_eq!((zombie.add_partition(&mut client), zombie.end(&mut client, true)), (47, 90));
+    assert_eq!(zombie.produce(&mut client, 0, "fenced"), Err(47));
+    assert_eq!(producer.add_partition(&mut client), 0);
+}
+
+#[test]
+fn timed_out_transaction_is_aborted_and_its_producer_fenced() {
+    let broker = Broker::new();
+    let mut client = broker.connect();
+    let producer = Producer::init(&mut client).unwrap();
+    producer.add_partition(&mut client);
+    producer.produce(&mut client, 0, "a").unwrap();
+    for _ in 0..5 {
+        broker.clock.advance(Duration::from_secs(60));
+        broker.log.tick();
+    }
+    assert_eq!(producer.end(&mut client, true), 47);
+    assert_eq!(fetch(&mut client, "orders", 0).aborted, [0]);
+}
+
+#[test]
+fn newer_protocol_adds_partitions_implicitly_and_bumps_the_epoch() {
+    let broker = Broker::new();
+    let mut client = broker.connect();
+    let first = Producer::init(&mut client).unwrap();
+    let send = |client: &mut Client, producer: Producer| {
+        let request = Request::new(0, 12).i8(0).compact("id").i16(-1).i32(30_000).i8(2).compact("orders").i8(2).i32(0);
+        client.call(&request.compact(producer.batch(0, "v")).raw(&[0; 3])).skip(14).i16()
+    };
+    assert_eq!(send(&mut client, first), 0);
+    let mut response = client.call(&Request::new(26, 5).i8(0).compact("id").i64(first.id).i16(first.epoch).i8(1).i8(0));
+    assert_eq!(response.skip(5).i16(), 0);
+    let second = Producer { id: response.i64(), epoch: response.i16() };
+    assert_eq!((second.id, second.epoch), (first.id, first.epoch + 1));
+    assert_eq!([first, second].map(|producer| send(&mut client, producer)), [47, 0]);
+    assert_eq!(fetch(&mut client, "orders", 0).last_stable_offset, 2);
+}
+
+#[test]
+fn clients_find_leaders_and_coordinators_in_a_cluster() {
+    let (network, ids) = (InProcessNetwork::new(), [0, 1, 2].map(NodeId));
+    let config = ClusterConfig::new("test", [ids[0]]).transaction_topic_partitions(1);
+    let logs = ids.map(|id| {
+        let storage = MemoryStorage::new(1);
+        if id == ids[0] {
+            Log::builder("/log").storage(storage.shared()).format(id, &config).unwrap();
+        }
+        let builder = Log::builder("/log").storage(storage.shared()).advertised_address(format!("node-{id}"), 9092);
+        builder.cluster(id, config.clone(), network.join(id)).open().unwrap()
+    });
+    let servers = logs.each_ref().map(|log| {
+        log.wait_for_nodes(3, WATCHDOG).unwrap();
+        Server::builder(log).build().unwrap()
+    });
+    let connect = |node: i32| Client::connect(&servers[usize::try_from(node).unwrap()]);
+    assert_eq!(metadata(&mut connect(2), None).brokers, [0, 1, 2].map(|id| (id, format!("node-{id}"), 9092)));
+
+    let mut response = connect(1).call(&Request::new(10, 1).string("id").i8(1));
+    assert_eq!((response.skip(4).i16(), response.string()), (0, String::new()));
+    let coordinator = response.i32();
+    let (leader, follower) = ((coordinator + 1) % 3, (coordinator + 2) % 3);
+    assert_eq!(Producer::init(&mut connect(leader)).unwrap_err(), 16);
+    let mut producer = Err(0);
+    wait_until("the coordinator has loaded", || {
+        producer = Producer::init(&mut connect(coordinator));
+        producer.is_ok()
+    });
+
+    // Give the partition another leader than the coordinator, so that verification and markers cross the network.
+    let request = Request::new(19, 2).i32(1).string("orders").i32(-1).i16(-1).i32(1).i32(0);
+    let request = request.i32(3).i32(leader).i32(follower).i32(coordinator).i32(0).i32(30_000).i8(0);
+    assert_eq!(topic_error(connect(follower).call(&request)), 0);
+    assert_eq!(topic_error(connect(leader).call(&create_topic_request("orders", 1, ("flush.ms", "1"), false))), 36);
+    let elect = Request::new(43, 0).partition("orders", 0).i32(30_000);
+    assert!(matches!(connect(leader).call(&elect).skip(4).partition().i16(), 0 | 84));
+    assert_eq!(connect(leader).call(&elect).skip(4).partition().i16(), 84);
+    wait_until("all nodes know the leader", || {
+        (0..3).all(|node| metadata(&mut connect(node), Some("orders")).topics[0].2 == [leader])
+    });
+    assert_eq!(produce(&mut connect(follower), "orders", &batch("a")), Err(6));
+    assert_eq!(fetch(&mut connect(follower), "orders", 0).error, 6);
+    run_older_protocol(producer.unwrap(), &mut connect(coordinator), &mut connect(leader));
+}
