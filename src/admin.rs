@@ -1,6 +1,6 @@
 //! Arguments and results of the administrative methods of [`Log`](crate::Log).
 
-pub use crate::group::GroupState;
+pub use crate::group::{GroupProtocol, GroupState};
 pub use crate::log::{
     ClusterDescription, DataLoss, EnsureTopicResult, GroupDescription, GroupListing, GroupMember, GroupOffset,
     LogStats, MemberState, NodeDescription, OffsetResetTarget, PartitionsAdded, QuorumDescription, QuorumMember,

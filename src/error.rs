@@ -700,6 +700,39 @@ pub enum Error {
         /// The maximum number of members.
         limit: usize,
     },
+    /// The member's protocol does not match that of the group's members.
+    ///
+    /// A [`Consumer`](crate::Consumer) cannot join a group while Kafka clients use it with `group.protocol=classic`.
+    #[error("group {} rejected a member: {reason}", Abbreviated(group))]
+    #[doc(alias = "INCONSISTENT_GROUP_PROTOCOL")]
+    InconsistentGroupProtocol {
+        /// The group id.
+        group: String,
+        /// A description of the mismatch.
+        reason: String,
+    },
+    /// A member of a classic group sent a request for another generation than the current one. It must rejoin.
+    #[error("group {} is not at generation {generation}; rejoin", Abbreviated(group))]
+    IllegalGeneration {
+        /// The group id.
+        group: String,
+        /// The generation in the request.
+        generation: u32,
+    },
+    /// A classic group is rebalancing. The member must rejoin.
+    #[error("group {} is rebalancing; rejoin", Abbreviated(group))]
+    #[doc(alias = "REBALANCE_IN_PROGRESS")]
+    RebalanceInProgress {
+        /// The group id.
+        group: String,
+    },
+    /// A member of a classic group requested a session timeout outside the allowed range.
+    #[error("the session timeout of {timeout:?} is not between 6 seconds and 30 minutes")]
+    #[doc(alias = "INVALID_SESSION_TIMEOUT")]
+    InvalidSessionTimeout {
+        /// The requested timeout.
+        timeout: Duration,
+    },
     /// The committed offsets for the topic are in use, because a member of the group subscribes to it.
     #[error("group {group:?} is still subscribed to topic {topic:?}; close or resubscribe its consumers first")]
     #[doc(alias = "GROUP_SUBSCRIBED_TO_TOPIC")]
@@ -1399,6 +1432,10 @@ impl Error {
             | Self::UnknownGroup { .. }
             | Self::GroupNotEmpty { .. }
             | Self::GroupMaxSizeReached { .. }
+            | Self::InconsistentGroupProtocol { .. }
+            | Self::IllegalGeneration { .. }
+            | Self::RebalanceInProgress { .. }
+            | Self::InvalidSessionTimeout { .. }
             | Self::GroupSubscribedToTopic { .. }
             | Self::NoCommittedOffset { .. }
             | Self::OffsetMetadataTooLarge { .. }

@@ -28,6 +28,8 @@ pub struct GroupConfig {
     pub offsets_retention: Duration,
     /// See [`max_members()`](Self::max_members()).
     pub max_members: usize,
+    /// See [`initial_rebalance_delay()`](Self::initial_rebalance_delay()).
+    pub initial_rebalance_delay: Duration,
 }
 
 impl Default for GroupConfig {
@@ -44,6 +46,7 @@ impl GroupConfig {
             heartbeat_interval: Duration::from_secs(5),
             offsets_retention: Duration::from_secs(7 * 24 * 3600),
             max_members: 1000,
+            initial_rebalance_delay: Duration::from_secs(3),
         }
     }
 
@@ -90,6 +93,17 @@ impl GroupConfig {
         self
     }
 
+    /// Sets how long an empty group of Kafka clients that use the classic protocol waits for more members before its
+    /// first rebalance (Kafka: `group.initial.rebalance.delay.ms`). Default: 3 s.
+    ///
+    /// Each new member restarts the delay, up to the rebalance timeout of the first member. The delay does not apply to
+    /// [`Consumer`](crate::Consumer)s.
+    #[doc(alias = "group.initial.rebalance.delay.ms")]
+    pub const fn initial_rebalance_delay(mut self, delay: Duration) -> Self {
+        self.initial_rebalance_delay = delay;
+        self
+    }
+
     pub(crate) fn validate(&self) -> Result<()> {
         let invalid = |setting, reason: &str| Err(Error::InvalidConfig { setting, reason: reason.to_owned() });
         match () {
@@ -100,6 +114,9 @@ impl GroupConfig {
                 invalid("session_timeout", &reason)
             }
             () if self.session_timeout > MAX_SESSION_TIMEOUT => invalid("session_timeout", "must be at most 24 hours"),
+            () if self.initial_rebalance_delay > MAX_SESSION_TIMEOUT => {
+                invalid("initial_rebalance_delay", "must be at most 24 hours")
+            }
             () if self.max_members == 0 => invalid("max_members", "must be at least 1"),
             () => Ok(()),
         }

@@ -12,7 +12,7 @@
 //!            v3:     i64 offset, i32 leader epoch (-1 for none), string metadata,
 //!                    i64 commit timestamp
 //!            v4:     as v3, flexible, tag 0: uuid topic id
-//!  2         classic group metadata (skipped)
+//!  2         a classic group, see `ClassicGroupRecord`
 //!  3         i16 version 0 (flexible, like all below), i32 group epoch
 //!  4         subscribed topic metadata (skipped)
 //!  5         i16 version 0, string? instance id, string? rack, string client id,
@@ -29,8 +29,8 @@
 //! ```
 //!
 //! `string?` is a nullable string. Records of unknown types are skipped and stay in the log. The coordinator does not
-//! use types 2 and 4 ([`UnusedRecord`]), so it decodes only their tombstones. It writes such a tombstone when it
-//! deletes a group, in case Kafka wrote the record.
+//! use type 4, so it decodes only its tombstone. It writes that tombstone when it deletes a group, in case Kafka wrote
+//! the record.
 //!
 //! Decoded offsets, epochs and partition indexes are never negative. An unknown assignor decodes as `None`, and a
 //! negative timeout as zero. A decoded partition is never both assigned and pending revocation.
@@ -43,7 +43,7 @@ use super::offsets::{OffsetAndMetadata, OffsetCommit};
 use super::partition_set::PartitionSet;
 use super::protocol::{Assignor, Epoch, MemberDetails, ReconciliationPhase, Subscription};
 use super::reconcile::{CurrentAssignment, Presence};
-use super::{Event, UnusedRecord};
+use super::{ClassicGroupRecord, Event};
 use crate::state_machine::CoordinatorRecord;
 use crate::state_machine::kafka_codec::{Encoding, FlexibleWriter, MessageReader, put_non_flexible_string};
 use crate::types::{LeaderEpoch, Offset, Timestamp, TopicId, TopicPartition};
@@ -94,10 +94,10 @@ pub(super) fn encode(event: &Event) -> CoordinatorRecord {
             key: encode_key(CURRENT_ASSIGNMENT_KEY, &[group, member_id]),
             value: current.as_ref().map(encode_current_assignment),
         },
-        Event::UnusedRecordTombstone { record_type: UnusedRecord::ClassicGroup, .. } => {
-            CoordinatorRecord { key: encode_key(CLASSIC_GROUP_KEY, &[group]), value: None }
+        Event::ClassicGroup { record, .. } => {
+            CoordinatorRecord { key: encode_key(CLASSIC_GROUP_KEY, &[group]), value: record.as_deref().map(ClassicGroupRecord::encode) }
         }
-        Event::UnusedRecordTombstone { record_type: UnusedRecord::PartitionMetadata, .. } => {
+        Event::PartitionMetadataTombstone { .. } => {
             CoordinatorRecord { key: encode_key(PARTITION_METADATA_KEY, &[group]), value: None }
         }
     }
@@ -117,14 +117,12 @@ pub(super) fn decode(key: &[u8], value: Option<&[u8]>) -> DecodeResult<Option<Ev
             let partition = TopicPartition { topic, partition };
             Event::OffsetCommit { group, partition, committed: value.map(decode_offset_commit).transpose()? }
         }
-        CLASSIC_GROUP_KEY | PARTITION_METADATA_KEY => {
+        CLASSIC_GROUP_KEY => {
+            Event::ClassicGroup { group, record: value.map(ClassicGroupRecord::decode).transpose()?.map(Arc::new) }
+        }
+        PARTITION_METADATA_KEY => {
             reader.finish()?;
-            let record_type = if key_type == CLASSIC_GROUP_KEY {
-                UnusedRecord::ClassicGroup
-            } else {
-                UnusedRecord::PartitionMetadata
-            };
-            return Ok(value.is_none().then_some(Event::UnusedRecordTombstone { group, record_type }));
+            return Ok(value.is_none().then_some(Event::PartitionMetadataTombstone { group }));
         }
         GROUP_EPOCH_KEY => Event::GroupEpoch { group, epoch: value.map(decode_epoch).transpose()? },
         TARGET_EPOCH_KEY => Event::TargetEpoch { group, epoch: value.map(decode_epoch).transpose()? },

@@ -17,14 +17,18 @@ const MAX_COMMIT_BYTES: usize = 512 * 1024;
 const RECORD_OVERHEAD_BYTES: usize = 64;
 
 pub(super) fn commit(
-    state: &GroupCoordinatorShard,
+    state: &mut GroupCoordinatorShard,
     now: ClockReading,
     group: &str,
     member: Option<&MemberIdentity>,
+    is_transactional: bool,
     offsets: Vec<(TopicPartition, OffsetAndMetadata)>,
 ) -> CommandResult {
     check_group_id(group)?;
-    check_committer(group, state.group(group), member)?;
+    match state.transient.classic.get_mut(group) {
+        Some(classic) => classic.check_commit(member, is_transactional, state.transient.clock.elapsed())?,
+        None => check_committer(group, state.group(group), member)?,
+    }
     check_offsets(group, &offsets)?;
     Ok((commit_events(state, now, group, offsets), Reply::Done))
 }
@@ -36,7 +40,7 @@ pub(super) fn reset(
     offsets: Vec<(TopicPartition, OffsetAndMetadata)>,
 ) -> CommandResult {
     check_group_id(group)?;
-    check_empty(group, state.group(group))?;
+    check_empty(state, group)?;
     check_offsets(group, &offsets)?;
     Ok((commit_events(state, now, group, offsets), Reply::Done))
 }
@@ -67,10 +71,14 @@ pub(super) fn delete_offsets(
     group: &str,
     partitions: &[TopicPartition],
 ) -> CommandResult {
-    let Some(entry) = state.group(group).cloned() else {
+    let classic = state.transient.classic.get(group);
+    let Some(entry) = state.group(group).cloned().or_else(|| classic.map(|_| GroupEntry::default())) else {
         return Err(Error::UnknownGroup { group: group.to_owned() });
     };
-    let subscribed = entry.consumer_group.subscribed_topics(state.transient.resolver.as_mut());
+    let subscribed = match classic {
+        Some(classic) => classic.subscribed_topics().ok_or_else(|| Error::GroupNotEmpty { group: group.to_owned() })?,
+        None => entry.consumer_group.subscribed_topics(state.transient.resolver.as_mut()),
+    };
     if let Some(TopicPartition { topic, .. }) =
         partitions.iter().find(|partition| subscribed.contains(&partition.topic))
     {
@@ -82,12 +90,12 @@ pub(super) fn delete_offsets(
 }
 
 pub(super) fn delete_group(state: &GroupCoordinatorShard, group: &str) -> CommandResult {
+    check_empty(state, group)?;
     let Some(entry) = state.group(group) else { return Err(Error::UnknownGroup { group: group.to_owned() }) };
-    check_empty(group, Some(entry))?;
     let partitions: Vec<_> = entry.offsets.partitions().cloned().collect();
     check_stable(group, entry, &partitions)?;
     let mut events: Vec<_> = partitions.iter().map(|partition| offset_tombstone(group, partition)).collect();
-    events.extend(entry.consumer_group.tombstones(group));
+    events.extend(entry.tombstones(group));
     Ok((events, Reply::Done))
 }
 
@@ -164,9 +172,8 @@ pub(crate) fn check_offsets(group: &str, offsets: &[(TopicPartition, OffsetAndMe
     if size > limit { Err(Error::RecordTooLarge { size, limit, container: "an offset commit" }) } else { Ok(()) }
 }
 
-fn check_empty(group: &str, entry: Option<&GroupEntry>) -> Result<()> {
-    let has_members = entry.is_some_and(|entry| entry.consumer_group.has_members());
-    if has_members { Err(Error::GroupNotEmpty { group: group.to_owned() }) } else { Ok(()) }
+fn check_empty(state: &GroupCoordinatorShard, group: &str) -> Result<()> {
+    if state.has_members(group) { Err(Error::GroupNotEmpty { group: group.to_owned() }) } else { Ok(()) }
 }
 
 /// Fails if any of `partitions` has a pending transactional offset.

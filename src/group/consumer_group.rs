@@ -7,7 +7,7 @@ use super::partition_set::PartitionSet;
 use super::protocol::{Assignor, Epoch, GroupState, MemberDetails, ReconciliationPhase};
 use super::reconcile::{CurrentAssignment, Presence, TargetAssignment};
 use super::topics::TopicResolver;
-use super::{Event, UnusedRecord};
+use super::Event;
 use crate::types::{Offset, Timestamp};
 
 /// The persisted state of a group, excluding its offsets.
@@ -156,16 +156,15 @@ impl ConsumerGroup {
         current.reconcile(target, owned, |candidates| self.free_partitions(member_id, candidates))
     }
 
-    /// Returns the tombstones that delete the group, excluding those for its members and offsets. A group without epoch
-    /// records may be a classic group that Kafka wrote, so it gets the tombstone for that record type.
+    /// Returns the tombstones that delete the group, excluding those for its members and offsets.
     pub(super) fn tombstones(&self, group: &str) -> Vec<Event> {
         let group = || group.to_owned();
         if self.epoch().is_none() && self.target_epoch().is_none() {
-            return vec![Event::UnusedRecordTombstone { group: group(), record_type: UnusedRecord::ClassicGroup }];
+            return Vec::new();
         }
         vec![
             Event::TargetEpoch { group: group(), epoch: None },
-            Event::UnusedRecordTombstone { group: group(), record_type: UnusedRecord::PartitionMetadata },
+            Event::PartitionMetadataTombstone { group: group() },
             Event::GroupEpoch { group: group(), epoch: None },
         ]
     }
@@ -208,10 +207,7 @@ impl ConsumerGroup {
                 self.update_member(member_id, |member| member.current.clone_from(current));
             }
             Event::OffsetCommit { .. }
-            | Event::UnusedRecordTombstone {
-                record_type: UnusedRecord::ClassicGroup | UnusedRecord::PartitionMetadata,
-                ..
-            } => {}
+            | Event::ClassicGroup { .. } | Event::PartitionMetadataTombstone { .. } => {}
         }
     }
 

@@ -1,18 +1,35 @@
 //! Turns a command to the group coordinator into events and a response, or an error. Only state that is not persisted,
 //! such as timers, is modified here.
 
-use super::protocol::{GroupSnapshot, GroupSummary, MemberDescription};
+use std::collections::BTreeSet;
+
+use super::classic::{CONSUMER_PROTOCOL_TYPE, ClassicRequest, MemberName};
+use super::protocol::{GroupProtocol, GroupSnapshot, GroupState, GroupSummary, HeartbeatIntent, MemberDescription};
 use super::state::GroupCoordinatorShard;
-use super::{Command, CommandResult, Reply, commits, expire, heartbeat, sweep};
+use super::{Command, CommandResult, Reply, classic_commands, commits, expire, heartbeat, sweep};
 use crate::clock::ClockReading;
 use crate::config::GroupConfig;
 use crate::error::Error;
 
 pub(super) fn decide(state: &mut GroupCoordinatorShard, now: ClockReading, command: Command) -> CommandResult {
     match command {
+        // The node and administrators remove the members of either protocol with this command.
+        Command::Heartbeat(request)
+            if matches!(request.intent, HeartbeatIntent::Leave | HeartbeatIntent::LeaveTemporarily)
+                && state.transient.classic.get(&request.group).is_some() =>
+        {
+            let leave = ClassicRequest::Leave(vec![MemberName { member_id: request.member_id, instance_id: None }]);
+            Ok((classic_commands::decide(state, now.wall, &request.group, leave)?.0, Reply::Left))
+        }
         Command::Heartbeat(request) => heartbeat::decide(state, now, *request),
-        Command::CommitOffsets { group, member, offsets, producer: _ } => {
-            commits::commit(state, now, &group, member.as_ref(), offsets)
+        Command::ClientHeartbeat(request) => heartbeat::decide_for_client(state, now, *request),
+        Command::Classic { group, request } => classic_commands::decide(state, now.wall, &group, *request),
+        Command::PendingOffsets { group } => {
+            let partitions = state.group(&group).map(|entry| entry.offsets.pending_partitions());
+            Ok((Vec::new(), Reply::Partitions(partitions.unwrap_or_default())))
+        }
+        Command::CommitOffsets { group, member, offsets, producer } => {
+            commits::commit(state, now, &group, member.as_ref(), producer.is_some(), offsets)
         }
         Command::FetchOffsets { group, partitions, require_stable } => {
             commits::fetch(state, &group, partitions, require_stable)
@@ -48,6 +65,9 @@ fn configure(state: &mut GroupCoordinatorShard, config: GroupConfig) {
 }
 
 fn describe(state: &GroupCoordinatorShard, group: String) -> CommandResult {
+    if let Some(classic) = state.classic_group(&group) {
+        return Ok((Vec::new(), Reply::Description(Box::new(classic_commands::describe(state, group, &classic)))));
+    }
     let Some(entry) = state.group(&group) else { return Err(Error::UnknownGroup { group }) };
     let consumer_group = &entry.consumer_group;
     let members = consumer_group.members().map(|(member_id, member)| {
@@ -69,15 +89,23 @@ fn describe(state: &GroupCoordinatorShard, group: String) -> CommandResult {
         target_epoch: consumer_group.target_epoch().unwrap_or_default(),
         assignor: consumer_group.assignor(),
         members: members.collect(),
+        protocol: GroupProtocol::Consumer,
         group,
     };
     Ok((Vec::new(), Reply::Description(Box::new(description))))
 }
 
 fn list(state: &GroupCoordinatorShard) -> Reply {
-    let summarize = |(group, entry): (&String, &super::state::GroupEntry)| GroupSummary {
-        group: group.clone(),
-        state: entry.consumer_group.state(),
+    let summarize = |group: &String| {
+        let consumer_group = state.group(group).map(|entry| &entry.consumer_group);
+        let (state, protocol_type, is_classic) = match (state.classic_group(group), consumer_group) {
+            (Some(classic), _) => (classic.state(), classic.protocol_type().to_owned(), true),
+            (None, Some(offsets_only)) if offsets_only.has_no_records() => (GroupState::Empty, String::new(), true),
+            (None, consumer_group) => (consumer_group?.state(), CONSUMER_PROTOCOL_TYPE.to_owned(), false),
+        };
+        Some(GroupSummary { group: group.clone(), state, protocol_type, is_classic })
     };
-    Reply::Groups(state.groups().map(summarize).collect())
+    // A classic group has no record until its first rebalance ends.
+    let ids: BTreeSet<_> = state.groups().map(|(id, _)| id).chain(state.transient.classic.ids()).collect();
+    Reply::Groups(ids.into_iter().filter_map(summarize).collect())
 }

@@ -4,7 +4,8 @@
 //!
 //! - If it never had members: the commit time.
 //! - If it is empty: the later of the commit time and the time it became empty.
-//! - If it is stable: the commit time, but offsets of subscribed topics never expire.
+//! - If it is stable: the commit time, but offsets of subscribed topics never expire. In a classic group that does not
+//!   consist of consumers, every topic counts as subscribed.
 //!
 //! In all three cases an explicit expire timestamp, set by an old client, overrides the retention period. Nothing
 //! expires while the group is rebalancing or has pending transactional offsets.
@@ -13,6 +14,7 @@
 //! record downtime, so an offset expires only if the coordinator has been running for a whole retention period since it
 //! was loaded.
 
+use super::classic::ClassicGroup;
 use super::commits::offset_tombstone;
 use super::offsets::OffsetCommit;
 use super::protocol::GroupState;
@@ -30,7 +32,8 @@ pub(super) fn expire(state: &mut GroupCoordinatorShard, now: ClockReading) -> Ve
     let uptime_ms = i64::try_from(uptime.as_millis()).unwrap_or(i64::MAX);
     let mut events = Vec::new();
     for (name, group) in state.groups() {
-        events.extend(expire_group(name, group, now.wall, uptime_ms, retention_ms, resolver.as_mut()));
+        let classic = state.classic_group(name);
+        events.extend(expire_group(name, group, classic.as_deref(), now.wall, uptime_ms, retention_ms, resolver.as_mut()));
         if events.len() > MAX_RECORDS_PER_COMMAND {
             break;
         }
@@ -44,22 +47,26 @@ pub(super) fn expire(state: &mut GroupCoordinatorShard, now: ClockReading) -> Ve
 fn expire_group(
     name: &str,
     group: &GroupEntry,
+    classic: Option<&ClassicGroup>,
     now: Timestamp,
     uptime_ms: i64,
     retention_ms: i64,
     resolver: Option<&mut TopicResolver>,
 ) -> Vec<Event> {
-    let GroupEntry { consumer_group, offsets } = group;
-    let state = consumer_group.state();
-    if offsets.has_pending() || matches!(state, GroupState::Assigning | GroupState::Reconciling) {
+    let GroupEntry { consumer_group, offsets, .. } = group;
+    let state = classic.map_or_else(|| consumer_group.state(), ClassicGroup::state);
+    if offsets.has_pending() || !matches!(state, GroupState::Empty | GroupState::Stable) {
         return Vec::new();
     }
     // Pattern subscriptions cannot be resolved without topic metadata.
     if state == GroupState::Stable && resolver.is_none() {
         return Vec::new();
     }
-    let subscribed = consumer_group.subscribed_topics(resolver);
-    let empty_since = consumer_group.epoch_timestamp().filter(|_| state == GroupState::Empty);
+    let subscribed =
+        classic.map_or_else(|| Some(consumer_group.subscribed_topics(resolver)), ClassicGroup::subscribed_topics);
+    let Some(subscribed) = subscribed else { return Vec::new() };
+    let changed_at = group.classic.as_ref().map_or(consumer_group.epoch_timestamp(), |record| record.timestamp);
+    let empty_since = changed_at.filter(|_| state == GroupState::Empty);
     let is_expired = |committed: &OffsetCommit| {
         let retention_start = committed.commit_timestamp.max(empty_since.unwrap_or(committed.commit_timestamp));
         let expires_at =
@@ -71,7 +78,7 @@ fn expire_group(
         entries.filter(|(partition, committed)| !subscribed.contains(&partition.topic) && is_expired(committed));
     let mut events: Vec<_> = expired.map(|(partition, _)| offset_tombstone(name, partition)).collect();
     if state == GroupState::Empty && events.len() == offsets.iter().count() {
-        events.extend(consumer_group.tombstones(name));
+        events.extend(group.tombstones(name));
     }
     events
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::consumer_group::{ConsumerGroup, ConsumerGroupMember};
 use super::partition_set::PartitionSet;
 use super::protocol::{
-    Epoch, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, MemberDetails, MemberReport, ReconciliationPhase,
+    ClientHeartbeat, Epoch, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, MemberDetails, MemberReport, ReconciliationPhase, Subscription,
 };
 use super::reconcile::{CurrentAssignment, Presence};
 use super::staged_group::StagedGroup;
@@ -21,8 +21,7 @@ const MAX_DEPARTED_MEMBERS: usize = 10_000;
 const MIN_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(1);
 
 pub(super) fn decide(state: &mut GroupCoordinatorShard, now: ClockReading, request: HeartbeatRequest) -> CommandResult {
-    check_group_id(&request.group)?;
-    check_name(&request.member_id, "member id must not be empty", "member id must not exceed 32,767 bytes")?;
+    check_ids(&request.group, &request.member_id)?;
     match request.intent {
         HeartbeatIntent::Join => join(state, now, request),
         HeartbeatIntent::KeepAlive(epoch) => keep_alive(state, now, request, epoch),
@@ -30,16 +29,93 @@ pub(super) fn decide(state: &mut GroupCoordinatorShard, now: ClockReading, reque
     }
 }
 
+/// Completes the heartbeat of a Kafka client from the member's stored state, and handles it like any other.
+pub(super) fn decide_for_client(
+    state: &mut GroupCoordinatorShard,
+    now: ClockReading,
+    request: ClientHeartbeat,
+) -> CommandResult {
+    let ClientHeartbeat { group, member_id, intent, topics, pattern, owned, .. } = request;
+    check_ids(&group, &member_id)?;
+    let is_join = intent == HeartbeatIntent::Join;
+    let is_full = is_join || request.rebalance_timeout.is_some() && owned.is_some();
+    let consumer_group = state.group(&group).map(|entry| &entry.consumer_group);
+    let member = consumer_group.and_then(|consumer_group| consumer_group.member(&member_id));
+    if let Some(consumer_group) = consumer_group.filter(|_| is_join) {
+        // As in Kafka, a client cannot take over the instance id of a member that has not left.
+        let owner = request.instance_id.as_ref().and_then(|instance_id| consumer_group.instance_owner(instance_id));
+        let owner = owner.filter(|owner| **owner != member_id).and_then(|owner| consumer_group.member(owner));
+        if let Some(owner) = owner.filter(|owner| !owner.has_left_temporarily()) {
+            return Err(fenced_instance_error(&group, owner));
+        }
+        if member.is_some_and(|member| member.instance_id() != request.instance_id.as_ref())
+            || consumer_group.is_replaced(&member_id)
+        {
+            return Err(fenced_epoch_error(&group, &member_id, Epoch(0)));
+        }
+    }
+    let stored = member.filter(|_| !is_join).and_then(|member| member.details.as_deref()).cloned().unwrap_or_default();
+    let details = MemberDetails {
+        instance_id: request.instance_id.or(stored.instance_id),
+        rack: request.rack.or(stored.rack).filter(|rack| !rack.is_empty()),
+        client_id: request.client_id,
+        client_host: request.client_host,
+        subscription: Subscription {
+            topics: topics.unwrap_or(stored.subscription.topics),
+            pattern: pattern.or(stored.subscription.pattern).filter(|pattern| !pattern.is_empty()),
+        },
+        assignor: request.assignor.or(stored.assignor),
+        rebalance_timeout: request.rebalance_timeout.unwrap_or(stored.rebalance_timeout),
+        session_timeout: None,
+    };
+    let current = member.and_then(|member| member.current.as_ref());
+    let held = current.map(|current| current.assigned.union(&current.revoking)).unwrap_or_default();
+    let owned = match owned {
+        // A client may report a partition that it was about to acquire when the coordinator took it back.
+        Some(owned) if current.and_then(CurrentAssignment::epoch).map(HeartbeatIntent::KeepAlive) == Some(intent) => {
+            owned.intersection(&held)
+        }
+        owned => owned.unwrap_or(held),
+    };
+    // A client has one heartbeat in flight, on an ordered connection, so each counts as its latest.
+    let sequence = state.transient.member_timers(&group, &member_id).map_or(0, |timers| timers.last_sequence) + 1;
+    let report = MemberReport { sequence, last_incarnation: Some(state.transient.incarnation), owned: owned.clone() };
+    let request = HeartbeatRequest { group, member_id, intent, details, report };
+    let (events, mut reply) = if is_join { add_member(state, now, request) } else { decide(state, now, request) }?;
+    if let Reply::Heartbeat(response) = &mut reply
+        && (is_full || !events.is_empty())
+    {
+        response.assignment.get_or_insert(owned);
+    }
+    Ok((events, reply))
+}
+
+fn check_ids(group: &str, member_id: &str) -> Result<()> {
+    check_group_id(group)?;
+    check_name(member_id, "member id must not be empty", "member id must not exceed 32,767 bytes")
+}
+
 fn join(state: &mut GroupCoordinatorShard, now: ClockReading, request: HeartbeatRequest) -> CommandResult {
+    let HeartbeatRequest { group, member_id, details, report, .. } = &request;
+    if let Some(member) = state.group(group).and_then(|entry| entry.consumer_group.member(member_id)).cloned() {
+        let session_timeout = negotiate_session_timeout(details, &state.transient)?;
+        return handle_duplicate_join(state, group, member_id, &member, report, session_timeout);
+    }
+    if state.transient.has_left(group, member_id) {
+        return Err(unknown_member_error(group, member_id));
+    }
+    add_member(state, now, request)
+}
+
+/// Adds a member that owns no partitions. If it is already in the group, it starts again with its target assignment.
+fn add_member(state: &mut GroupCoordinatorShard, now: ClockReading, request: HeartbeatRequest) -> CommandResult {
     let HeartbeatRequest { group, member_id, details, report, .. } = request;
+    if state.transient.classic.get(&group).is_some() {
+        let reason = "its members use the classic protocol; stop them first, or use another group".to_owned();
+        return Err(Error::InconsistentGroupProtocol { group, reason });
+    }
     let consumer_group = state.group(&group).map(|group| &group.consumer_group);
-    if let Some(member) = consumer_group.and_then(|consumer_group| consumer_group.member(&member_id)).cloned() {
-        let session_timeout = negotiate_session_timeout(&details, &state.transient)?;
-        return handle_duplicate_join(state, &group, &member_id, &member, &report, session_timeout);
-    }
-    if state.transient.has_left(&group, &member_id) {
-        return Err(unknown_member_error(&group, &member_id));
-    }
+    let existing = consumer_group.and_then(|consumer_group| consumer_group.member(&member_id)).cloned();
     check_details(&details)?;
     let session_timeout = negotiate_session_timeout(&details, &state.transient)?;
     let details = to_persisted(details);
@@ -47,11 +123,15 @@ fn join(state: &mut GroupCoordinatorShard, now: ClockReading, request: Heartbeat
         details.instance_id.as_ref().and_then(|instance_id| consumer_group?.instance_owner(instance_id)).cloned();
     let limit = state.transient.config.max_members;
     if previous_id.is_none()
+        && existing.is_none()
         && consumer_group.is_some_and(|consumer_group| consumer_group.assignable_members().count() >= limit)
     {
         return Err(Error::GroupMaxSizeReached { group, limit });
     }
     let mut staged = StagedGroup::new(&group, consumer_group, now.wall);
+    if let Some(tombstone) = state.group(&group).and_then(|entry| entry.classic_tombstone(&group)) {
+        staged.push(tombstone);
+    }
     let Some(resolver) = &mut state.transient.resolver else { return Err(Error::CoordinatorLoading { group }) };
     let event = Event::MemberMetadata {
         group: group.clone(),
@@ -59,7 +139,10 @@ fn join(state: &mut GroupCoordinatorShard, now: ClockReading, request: Heartbeat
         details: Some(Arc::new(details.clone())),
     };
     staged.push(event);
-    let (needs_rebalance, removed) = if let Some(previous_id) = &previous_id {
+    let (needs_rebalance, removed) = if let Some(existing) = existing {
+        init_assignment(&mut staged, &member_id, existing.current.map(|current| current.assigned).unwrap_or_default());
+        (existing.details.is_none_or(|old| affects_target(&old, &details)), None)
+    } else if let Some(previous_id) = &previous_id {
         replace_static_member(&mut staged, previous_id, &member_id, &details)
     } else {
         init_assignment(&mut staged, &member_id, PartitionSet::default());

@@ -222,6 +222,7 @@ impl MemberStateMachine {
             Err(
                 error @ (Error::FencedInstanceId { .. }
                 | Error::GroupMaxSizeReached { .. }
+                | Error::InconsistentGroupProtocol { .. }
                 | Error::InvalidName { .. }
                 | Error::InvalidPattern { .. }
                 | Error::InvalidConfig { .. }),

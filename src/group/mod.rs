@@ -58,8 +58,13 @@
 //! belongs to a deleted topic, never to a new one, because a coordinator's metadata is never older than that of the
 //! coordinators before it.
 //!
-//! Classic group records (key type 2) and unknown records are skipped and stay in the log. A classic group therefore
-//! has offsets but no members.
+//! Unknown records are skipped and stay in the log.
+//!
+//! # Kafka clients
+//!
+//! Kafka's KIP-848 clients send a [`ClientHeartbeat`], and can share a group with this crate's members. Its other
+//! clients use the protocol in [`classic`]. A group can change its protocol only while it is empty, and keeps its
+//! offsets when it does.
 //!
 //! # Invariants
 //!
@@ -69,6 +74,8 @@
 //! - The replayed state depends only on the latest record of each key.
 
 mod assign;
+mod classic;
+mod classic_commands;
 mod codec;
 mod commits;
 mod consumer_group;
@@ -99,13 +106,18 @@ use crate::state_machine::{
 };
 use crate::types::{Offset, TopicPartition};
 
+#[cfg_attr(not(feature = "wire"), allow(unused_imports))]
+pub(crate) use classic::{
+    CONSUMER_PROTOCOL_TYPE, ClassicGroupRecord, ClassicMemberRecord, ClassicReply, ClassicRequest, JoinRequest,
+    MemberName, NameProblem, Protocol, SyncRequest, Ticket,
+};
 pub(crate) use commits::check_offsets;
 pub(crate) use member::{AssignmentChanges, DEFAULT_MAX_POLL_INTERVAL, MemberConfig, MemberStateMachine};
 pub(crate) use offsets::{CommittedOffsets, OffsetAndMetadata, OffsetCommit};
 pub(crate) use partition_set::PartitionSet;
-pub use protocol::{Assignor, GroupState, TransactionOffsets};
+pub use protocol::{Assignor, GroupProtocol, GroupState, TransactionOffsets};
 pub(crate) use protocol::{
-    Epoch, GroupSnapshot, GroupSummary, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, Incarnation,
+    ClientHeartbeat, Epoch, GroupSnapshot, GroupSummary, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, Incarnation,
     MemberDescription, MemberDetails, MemberIdentity, MemberReport, OffsetsOwner, ReconciliationPhase, Subscription,
     TxnOffsetsStatus,
 };
@@ -135,6 +147,12 @@ const MAX_RECORDS_PER_COMMAND: usize = 1000;
 pub(crate) enum Command {
     /// Handles a member's heartbeat. Returns [`Reply::Heartbeat`] or [`Reply::Left`].
     Heartbeat(Box<HeartbeatRequest>),
+    /// Like [`Self::Heartbeat`], for a Kafka client.
+    #[cfg_attr(not(feature = "wire"), allow(dead_code, reason = "only Kafka clients send it"))]
+    ClientHeartbeat(Box<ClientHeartbeat>),
+    /// Handles a request of the classic protocol. Returns [`Reply::Classic`].
+    #[cfg_attr(not(feature = "wire"), allow(dead_code, reason = "only Kafka clients send it"))]
+    Classic { group: String, request: Box<ClassicRequest> },
     /// Commits offsets.
     CommitOffsets {
         group: String,
@@ -152,6 +170,9 @@ pub(crate) enum Command {
         /// Whether to fail if a selected partition has a pending transactional offset.
         require_stable: bool,
     },
+    /// Lists the partitions that have a pending transactional offset. Returns [`Reply::Partitions`].
+    #[cfg_attr(not(feature = "wire"), allow(dead_code, reason = "only Kafka clients send it"))]
+    PendingOffsets { group: String },
     /// Overwrites offsets of an empty group.
     ResetOffsets { group: String, offsets: Vec<(TopicPartition, OffsetAndMetadata)> },
     /// Deletes offsets of topics that no member subscribes to.
@@ -187,6 +208,8 @@ pub(crate) enum Reply {
     Heartbeat(HeartbeatResponse),
     /// The member has left the group.
     Left,
+    Classic(Box<ClassicReply>),
+    Partitions(Vec<TopicPartition>),
     /// Committed offsets by partition.
     Offsets(CommittedOffsets),
     /// The state of one group.
@@ -225,6 +248,8 @@ type CommandResult = Result<(Vec<Event>, Reply)>;
 pub(crate) enum Event {
     /// A committed offset (key types 0 and 1).
     OffsetCommit { group: String, partition: TopicPartition, committed: Option<OffsetCommit> },
+    /// A classic group (key type 2).
+    ClassicGroup { group: String, record: Option<Arc<ClassicGroupRecord>> },
     /// The group epoch (key type 3).
     GroupEpoch { group: String, epoch: Option<Epoch> },
     /// A member's details and subscription (key type 5).
@@ -235,16 +260,8 @@ pub(crate) enum Event {
     TargetAssignment { group: String, member_id: String, partitions: Option<PartitionSet> },
     /// A member's current assignment (key type 8).
     CurrentAssignment { group: String, member_id: String, current: Option<CurrentAssignment> },
-    /// A tombstone for a record that this coordinator never writes, but that Kafka may have written (key types 2 and
-    /// 4).
-    UnusedRecordTombstone { group: String, record_type: UnusedRecord },
-}
-
-/// A Kafka record type that this coordinator ignores, but deletes together with its group.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum UnusedRecord {
-    ClassicGroup,
-    PartitionMetadata,
+    /// A tombstone for the subscribed topic metadata (key type 4), which only Kafka writes.
+    PartitionMetadataTombstone { group: String },
 }
 
 /// A command that the coordinator asks the node to submit.

@@ -76,6 +76,12 @@ impl OffsetStore {
         partitions.into_iter()
     }
 
+    /// Returns the partitions that have a pending offset.
+    pub(super) fn pending_partitions(&self) -> Vec<TopicPartition> {
+        let partitions: BTreeSet<_> = self.pending.values().flat_map(BTreeMap::keys).collect();
+        partitions.into_iter().cloned().collect()
+    }
+
     /// Returns the committed and pending offsets for `partition`.
     pub(super) fn all_for(&self, partition: &TopicPartition) -> impl Iterator<Item = &OffsetCommit> {
         let maps = self.pending.values().chain([&self.committed]);

@@ -45,6 +45,25 @@ pub(crate) struct HeartbeatRequest {
     pub(crate) report: MemberReport,
 }
 
+/// The heartbeat of a Kafka client, which omits the fields that have not changed and has no sequence number.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ClientHeartbeat {
+    pub(crate) group: String,
+    /// Unlike this crate's members, a client keeps its id when it joins again.
+    pub(crate) member_id: String,
+    pub(crate) intent: HeartbeatIntent,
+    pub(crate) client_id: String,
+    pub(crate) client_host: String,
+    pub(crate) instance_id: Option<String>,
+    pub(crate) rack: Option<String>,
+    pub(crate) rebalance_timeout: Option<Duration>,
+    pub(crate) topics: Option<BTreeSet<String>>,
+    /// An empty pattern removes the previous one.
+    pub(crate) pattern: Option<String>,
+    pub(crate) assignor: Option<Assignor>,
+    pub(crate) owned: Option<PartitionSet>,
+}
+
 /// The purpose of a heartbeat. Kafka encodes it in the member epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HeartbeatIntent {
@@ -227,7 +246,7 @@ impl TxnOffsetsStatus {
     }
 }
 
-/// The state of a consumer group (KIP-848).
+/// The state of a consumer group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum GroupState {
@@ -239,9 +258,37 @@ pub enum GroupState {
     Reconciling,
     /// Every member has reached its target assignment.
     Stable,
+    /// A classic group is waiting for its members to join again.
+    PreparingRebalance,
+    /// A classic group is waiting for the assignment from its leader.
+    CompletingRebalance,
 }
 
-named_variants!(GroupState { Empty = "Empty", Assigning = "Assigning", Reconciling = "Reconciling", Stable = "Stable" });
+named_variants!(GroupState {
+    Empty = "Empty",
+    Assigning = "Assigning",
+    Reconciling = "Reconciling",
+    Stable = "Stable",
+    PreparingRebalance = "PreparingRebalance",
+    CompletingRebalance = "CompletingRebalance"
+});
+
+/// The protocol that the members of a group use (Kafka's `group.protocol`). It can change only while the group is empty.
+#[doc(alias = "group.protocol")]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum GroupProtocol {
+    /// The coordinator assigns the partitions (KIP-848). [`Consumer`](crate::Consumer) always uses this protocol.
+    Consumer,
+    /// One of the members assigns the partitions. Kafka's clients use this protocol by default.
+    #[non_exhaustive]
+    Classic {
+        /// The kind of members, such as `consumer` or `connect`.
+        protocol_type: String,
+        /// The assignor that the members agreed on, such as `range`, or `None` if there is none yet.
+        assignor: Option<String>,
+    },
+}
 
 /// A member's progress towards its target assignment (Kafka's `MemberState`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -259,6 +306,9 @@ pub(crate) enum ReconciliationPhase {
 pub(crate) struct GroupSummary {
     pub(crate) group: String,
     pub(crate) state: GroupState,
+    /// Empty if the group only has offsets. As in Kafka, such a group counts as classic.
+    pub(crate) protocol_type: String,
+    pub(crate) is_classic: bool,
 }
 
 /// A point-in-time description of a group.
@@ -268,6 +318,7 @@ pub(crate) struct GroupSnapshot {
     pub(crate) state: GroupState,
     pub(crate) epoch: Epoch,
     pub(crate) target_epoch: Epoch,
+    pub(crate) protocol: GroupProtocol,
     pub(crate) assignor: Assignor,
     pub(crate) members: Vec<MemberDescription>,
 }

@@ -2,10 +2,13 @@
 //! event or a transaction marker. Timers, topic metadata and configuration are transient, which means that they are not
 //! persisted.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::Event;
+use super::classic::{ClassicGroup, ClassicGroupRecord, ClassicGroups, Ticket};
 use super::consumer_group::ConsumerGroup;
 use super::offsets::{OffsetCommit, OffsetStore};
 use super::protocol::{GroupState, Incarnation};
@@ -30,7 +33,21 @@ pub(crate) struct GroupCoordinatorShard {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct GroupEntry {
     pub(super) consumer_group: ConsumerGroup,
+    pub(super) classic: Option<Arc<ClassicGroupRecord>>,
     pub(super) offsets: OffsetStore,
+}
+
+impl GroupEntry {
+    /// Returns the tombstones that delete an empty group, excluding those for its offsets.
+    pub(super) fn tombstones(&self, group: &str) -> Vec<Event> {
+        let mut events = self.consumer_group.tombstones(group);
+        events.extend(self.classic_tombstone(group));
+        events
+    }
+
+    pub(super) fn classic_tombstone(&self, group: &str) -> Option<Event> {
+        self.classic.as_ref().map(|_| Event::ClassicGroup { group: group.to_owned(), record: None })
+    }
 }
 
 /// Coordinator state that is not persisted.
@@ -45,6 +62,7 @@ pub(super) struct TransientState {
     pub(super) incarnation: Incarnation,
     /// Keyed by group id, then member id.
     pub(super) timers: BTreeMap<String, BTreeMap<String, MemberTimers>>,
+    pub(super) classic: ClassicGroups,
     /// Members that recently left or were removed, with the time on `clock` until which their delayed joins are
     /// rejected. The key combines the group id and the member id.
     pub(super) departed: BTreeMap<String, Duration>,
@@ -85,6 +103,31 @@ impl GroupCoordinatorShard {
         self.groups.iter()
     }
 
+    /// Returns the group if it uses the classic protocol. Also works if the sessions have not been started.
+    pub(super) fn classic_group(&self, group: &str) -> Option<Cow<'_, ClassicGroup>> {
+        self.transient.classic.get(group).map(Cow::Borrowed).or_else(|| {
+            let record = self.group(group).filter(|entry| !entry.consumer_group.has_members())?.classic.as_ref()?;
+            Some(Cow::Owned(ClassicGroup::new(group, record, Duration::ZERO)))
+        })
+    }
+
+    /// Returns whether a group has members of either protocol.
+    pub(super) fn has_members(&self, group: &str) -> bool {
+        self.transient.classic.get(group).is_some()
+            || self.group(group).is_some_and(|entry| entry.consumer_group.has_members())
+    }
+
+    /// Returns `true` while the request that returned `ticket` has to wait for other members.
+    #[cfg_attr(not(feature = "wire"), allow(dead_code))]
+    pub(crate) fn is_waiting(&self, group: &str, ticket: &Ticket) -> bool {
+        self.transient.classic.is_waiting(group, ticket)
+    }
+
+    /// Returns `true` if the result of [`Self::is_waiting`] may have changed since the last call.
+    pub(crate) fn take_wake_up(&mut self) -> bool {
+        self.transient.classic.take_wake_up()
+    }
+
     pub(crate) const fn incarnation(&self) -> Incarnation {
         self.transient.incarnation
     }
@@ -116,9 +159,10 @@ impl GroupCoordinatorShard {
 
     /// Iterates over all members as `(group id, member id)`.
     pub(crate) fn members(&self) -> impl Iterator<Item = (&String, &String)> {
-        self.groups.iter().flat_map(|(group_id, group)| {
+        let members = self.groups.iter().flat_map(|(group_id, group)| {
             group.consumer_group.members().map(move |(member_id, _)| (group_id, member_id))
-        })
+        });
+        members.chain(self.transient.classic.members())
     }
 
     /// Iterates over the committed offsets of all groups.
@@ -143,6 +187,7 @@ impl GroupCoordinatorShard {
                     self.open_transactions.entry(producer.id).or_default().insert(group_id.clone());
                 }
             }
+            Event::ClassicGroup { record, .. } => group.classic.clone_from(record),
             other => {
                 group.consumer_group.apply(context.offset, context.timestamp, other);
                 self.transient.changed_groups.insert(group_id.clone());
@@ -173,7 +218,7 @@ impl GroupCoordinatorShard {
         if self
             .groups
             .get(group_id)
-            .is_some_and(|group| group.consumer_group.has_no_records() && group.offsets.is_empty())
+            .is_some_and(|group| group.consumer_group.has_no_records() && group.classic.is_none() && group.offsets.is_empty())
         {
             self.groups.remove(group_id);
         }
@@ -195,6 +240,8 @@ impl GroupCoordinatorShard {
         transient.next_expiry = now.monotonic;
         let session = transient.config.session_timeout;
         transient.timers.clear();
+        let records = self.groups.iter().filter_map(|(id, group)| Some((id, group.classic.as_deref()?)));
+        transient.classic = ClassicGroups::load(records);
         for (group_id, group) in &self.groups {
             for (member_id, member) in group.consumer_group.members() {
                 let revocation_timeout =
@@ -221,7 +268,8 @@ impl Event {
             | Self::TargetEpoch { group, .. }
             | Self::TargetAssignment { group, .. }
             | Self::CurrentAssignment { group, .. }
-            | Self::UnusedRecordTombstone { group, .. } => group,
+            | Self::ClassicGroup { group, .. }
+| Self::PartitionMetadataTombstone { group } => group,
         }
     }
 }

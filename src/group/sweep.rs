@@ -10,7 +10,7 @@ use super::partition_set::PartitionSet;
 use super::staged_group::StagedGroup;
 use super::state::GroupCoordinatorShard;
 use super::topics::{TopicResolver, TopicsSnapshot};
-use super::{Action, EXPIRY_CHECK_INTERVAL, Event, MAX_RECORDS_PER_COMMAND};
+use super::{Action, EXPIRY_CHECK_INTERVAL, Event, MAX_RECORDS_PER_COMMAND, classic_commands};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::types::Timestamp;
 
@@ -67,6 +67,7 @@ pub(super) fn tick(state: &mut GroupCoordinatorShard, now: ClockReading) -> Vec<
             events.extend(sweep(state, now.wall, budget));
         }
     }
+    events.extend(classic_commands::tick(state, now.wall, MAX_RECORDS_PER_COMMAND.saturating_sub(events.len())));
     let is_done = events.len() < MAX_RECORDS_PER_COMMAND && !state.transient.needs_sweep;
     state.transient.next_tick = if is_done { state.transient.clock.next_step() } else { now.monotonic };
     events
@@ -181,7 +182,7 @@ impl GroupCoordinatorShard {
     }
 
     fn needs_ticks(&self) -> bool {
-        !self.transient.timers.is_empty() || self.transient.needs_sweep
+        !self.transient.timers.is_empty() || !self.transient.classic.is_empty() || self.transient.needs_sweep
     }
 
     /// Schedules the next offset expiry check, immediately if this one did not finish.

@@ -3,7 +3,7 @@
 use crate::consumer::{CommittedOffset, PartitionSelector};
 use crate::error::{Error, Result};
 use crate::group::{
-    Assignor, GroupSnapshot, GroupState, MemberDescription, OffsetCommit, PartitionSet, ReconciliationPhase,
+    Assignor, GroupProtocol, GroupSnapshot, GroupState, MemberDescription, OffsetCommit, PartitionSet, ReconciliationPhase,
     Subscription,
 };
 use crate::node::{Node, OffsetSpec, PartitionQuery, TopicNames};
@@ -29,11 +29,13 @@ pub struct GroupDescription {
     /// The current state.
     pub state: GroupState,
     /// The group epoch (KIP-848). It increases whenever the members, their subscriptions or the subscribed topics
-    /// change.
+    /// change. For a classic group, this and all other epochs are the generation.
     pub epoch: u32,
     /// The group epoch for which the target assignment was computed.
     pub assignment_epoch: u32,
-    /// The assignor that computes the target assignment.
+    /// The protocol of the members.
+    pub protocol: GroupProtocol,
+    /// The assignor that computes the target assignment. A classic group does not use it.
     pub assignor: Assignor,
     /// The members, sorted by id. Includes static members that left temporarily.
     pub members: Vec<GroupMember>,
@@ -230,12 +232,13 @@ pub(super) fn group_description(
     names: &TopicNames<'_>,
     offsets: Vec<GroupOffset>,
 ) -> GroupDescription {
-    let GroupSnapshot { group, state, epoch, target_epoch, assignor, members } = description;
+    let GroupSnapshot { group, state, epoch, target_epoch, protocol, assignor, members } = description;
     GroupDescription {
         name: group,
         state,
         epoch: epoch.0,
         assignment_epoch: target_epoch.0,
+        protocol,
         assignor,
         members: members.into_iter().map(|member| group_member(member, names)).collect(),
         offsets,

@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
 use crate::group::{
-    Assignor, CommittedOffsets, Epoch, GroupSnapshot, GroupState, GroupSummary, HeartbeatIntent, HeartbeatRequest,
+    Assignor, CommittedOffsets, Epoch, GroupProtocol, GroupSnapshot, GroupState, GroupSummary, HeartbeatIntent, HeartbeatRequest,
     HeartbeatResponse, Incarnation, MemberDescription, MemberDetails, MemberReport, OffsetAndMetadata, OffsetCommit,
     PartitionSet, ReconciliationPhase, Reply, Subscription,
 };
@@ -24,6 +24,8 @@ use crate::types::{TopicId, TopicPartition, check_topic_name};
 const JOIN_EPOCH: i32 = 0;
 const LEAVE_EPOCH: i32 = -1;
 const STATIC_LEAVE_EPOCH: i32 = -2;
+
+const CLASSIC_TYPE: &str = "classic";
 
 type NewOffsets = Vec<(TopicPartition, OffsetAndMetadata)>;
 
@@ -185,21 +187,26 @@ pub(super) fn decode_committed_offsets(topics: Vec<OffsetFetchResponseTopic>) ->
 }
 
 pub(super) fn encode_summary(summary: GroupSummary) -> ListedGroup {
-    let (protocol_type, group_type) = ("consumer".to_owned(), "consumer".to_owned());
     ListedGroup {
         group_id: summary.group,
-        protocol_type,
+        protocol_type: summary.protocol_type,
         group_state: state_name(summary.state).to_owned(),
-        group_type,
+        group_type: if summary.is_classic { CLASSIC_TYPE } else { "consumer" }.to_owned(),
     }
 }
 
 pub(super) fn decode_summary(listed: ListedGroup) -> Result<GroupSummary> {
-    Ok(GroupSummary { group: listed.group_id, state: decode_state(&listed.group_state)? })
+    Ok(GroupSummary { group: listed.group_id, state: decode_state(&listed.group_state)?, protocol_type: listed.protocol_type, is_classic: listed.group_type == CLASSIC_TYPE })
 }
 
 pub(super) fn encode_description(group: GroupSnapshot) -> DescribedGroup {
+    let (classic_protocol_type, classic_assignor) = match group.protocol {
+        GroupProtocol::Consumer => (None, None),
+        GroupProtocol::Classic { protocol_type, assignor } => (Some(protocol_type), assignor),
+    };
     DescribedGroup {
+        classic_protocol_type,
+        classic_assignor,
         group_id: group.group,
         group_state: state_name(group.state).to_owned(),
         group_epoch: group.epoch.0,
@@ -216,6 +223,10 @@ pub(super) fn decode_description(group: DescribedGroup) -> Result<GroupSnapshot>
         state: decode_state(&group.group_state)?,
         epoch: Epoch(group.group_epoch),
         target_epoch: Epoch(group.assignment_epoch),
+        protocol: match group.classic_protocol_type {
+            Some(protocol_type) => GroupProtocol::Classic { protocol_type, assignor: group.classic_assignor },
+            None => GroupProtocol::Consumer,
+        },
         assignor: decode_assignor(&group.assignor_name)?,
         members: group.members.into_iter().map(decode_member).collect::<Result<_>>()?,
     })
@@ -322,13 +333,11 @@ const fn state_name(state: GroupState) -> &'static str {
         GroupState::Assigning => "Assigning",
         GroupState::Reconciling => "Reconciling",
         GroupState::Stable => "Stable",
+        GroupState::PreparingRebalance => "PreparingRebalance",
+        GroupState::CompletingRebalance => "CompletingRebalance",
     }
 }
 
 fn decode_state(name: &str) -> Result<GroupState> {
-    let states = [GroupState::Empty, GroupState::Assigning, GroupState::Reconciling, GroupState::Stable];
-    states
-        .into_iter()
-        .find(|state| state_name(*state) == name)
-        .ok_or_else(|| Error::invalid_request("unknown group state"))
+    name.parse().map_err(|_| Error::invalid_request("unknown group state"))
 }

@@ -183,8 +183,11 @@ error_codes! {
     INVALID_TOPIC_EXCEPTION = 17: InvalidName { name, reason }, TopicNameCollision { name, existing };
     NOT_ENOUGH_REPLICAS = 19: NotEnoughReplicas { partition, in_sync, required };
     NOT_ENOUGH_REPLICAS_AFTER_APPEND = 20: NotEnoughReplicasAfterAppend { partition, in_sync, required };
-    ILLEGAL_GENERATION = 22: RevokedBeforeCommit { group, partition };
+    ILLEGAL_GENERATION = 22: RevokedBeforeCommit { group, partition }, IllegalGeneration { group, generation };
+    INCONSISTENT_GROUP_PROTOCOL = 23: InconsistentGroupProtocol { group, reason };
     UNKNOWN_MEMBER_ID = 25: UnknownMemberId { group, member, reason }, UnknownInstanceId { group, instance };
+    INVALID_SESSION_TIMEOUT = 26: InvalidSessionTimeout { timeout };
+    REBALANCE_IN_PROGRESS = 27: RebalanceInProgress { group };
     INVALID_TIMESTAMP = 32: InvalidTimestamp { timestamp, reason };
     UNSUPPORTED_VERSION = 35: UnsupportedProtocol { node, feature };
     TOPIC_ALREADY_EXISTS = 36: TopicExists { name }, DuplicateTopicId { name, id, existing };

@@ -74,6 +74,12 @@ impl<'a> MessageReader<'a> {
         text.map(Some).map_err(|error| format!("{field} is not valid UTF-8: {error}"))
     }
 
+    /// Reads a field of type `bytes`, which must not be null. Its length is encoded like that of an array.
+    pub(crate) fn byte_string(&mut self, field: &str) -> DecodeResult<&'a [u8]> {
+        let length = self.array_len(field)?.ok_or_else(|| format!("{field} is missing"))?;
+        self.bytes(length as usize, field)
+    }
+
     /// Reads the length of an array. Returns `None` for a null array.
     pub(crate) fn array_len(&mut self, field: &str) -> DecodeResult<Option<u32>> {
         let count = match self.encoding {

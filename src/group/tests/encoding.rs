@@ -129,14 +129,49 @@ fn membership_records_match_kafka() {
 }
 
 #[test]
-fn skips_unused_record_types() {
-    let classic = "0003 0008636f6e73756d6572 00000002 ffff ffff 0000018bcfe56800 00000000";
-    assert_eq!(decode_hex("0002 0003677270", Some(classic)), Ok(None));
-    assert_eq!(decode_hex("0004 0003677270", Some("0000 01 00")), Ok(None));
-    for kind in [2, 4] {
-        let key = format!("{kind:04x} 0003677270");
-        assert!(matches!(round_trip(&key, None), Event::UnusedRecordTombstone { .. }));
+fn classic_group_records_match_kafka() {
+    let decode = |value: &str| match decode_hex("0002 0003677270", Some(value)) {
+        Ok(Some(Event::ClassicGroup { record: Some(record), .. })) => Arc::unwrap_or_clone(record),
+        other => panic!("{other:?}"),
+    };
+    let empty = "0003 0008636f6e73756d6572 00000002 ffff ffff 0000018bcfe56800 00000000";
+    let stable = "0003 0008636f6e73756d6572 00000001 000572616e6765 00036d2d31 0000018bcfe56800 00000001 \
+        00036d2d31 ffff 000163 000a2f3132372e302e302e31 000493e0 0000afc8 000000020001 000000020002";
+    for value in [None, Some(empty), Some(stable)] {
+        round_trip("0002 0003677270", value);
     }
+    let member = ClassicMemberRecord {
+        member_id: "m-1".to_owned(),
+        instance_id: None,
+        client_id: "c".to_owned(),
+        client_host: "/127.0.0.1".to_owned(),
+        rebalance_timeout: 300 * SECOND,
+        session_timeout: 45 * SECOND,
+        metadata: vec![0, 1].into(),
+        assignment: vec![0, 2].into(),
+    };
+    let expected = ClassicGroupRecord {
+        protocol_type: "consumer".to_owned(),
+        generation: Epoch(1),
+        protocol: Some("range".to_owned()),
+        leader: Some("m-1".to_owned()),
+        timestamp: Some(Timestamp(1_700_000_000_000)),
+        members: vec![member.clone()],
+    };
+    assert_eq!(decode(stable), expected);
+    let flexible = "0004 09636f6e73756d6572 00000001 0672616e6765 046d2d31 0000018bcfe56800 02 \
+        046d2d31 00 0263 0b2f3132372e302e302e31 000493e0 0000afc8 030001 030002 00 00";
+    assert_eq!(decode(flexible), expected);
+    let oldest = "0000 0008636f6e73756d6572 00000001 000572616e6765 00036d2d31 00000001 \
+        00036d2d31 000163 000a2f3132372e302e302e31 0000afc8 000000020001 000000020002";
+    let members = vec![ClassicMemberRecord { rebalance_timeout: 45 * SECOND, ..member }];
+    assert_eq!(decode(oldest), ClassicGroupRecord { timestamp: None, members, ..expected });
+}
+
+#[test]
+fn skips_unused_record_types() {
+    assert_eq!(decode_hex("0004 0003677270", Some("0000 01 00")), Ok(None));
+    assert!(matches!(round_trip("0004 0003677270", None), Event::PartitionMetadataTombstone { .. }));
     assert_eq!(decode_hex("000a 0003677270 0001", Some("00")), Ok(None), "unknown key types should be skipped");
 }
 
@@ -237,9 +272,30 @@ pub(super) fn any_event() -> impl Strategy<Value = Event> {
             .prop_map(|(group, member_id, partitions)| Event::TargetAssignment { group, member_id, partitions }),
         (group, member, option::of(any_current_assignment()))
             .prop_map(|(group, member_id, current)| Event::CurrentAssignment { group, member_id, current }),
-        (group, prop_oneof![Just(UnusedRecord::ClassicGroup), Just(UnusedRecord::PartitionMetadata)])
-            .prop_map(|(group, record_type)| Event::UnusedRecordTombstone { group, record_type }),
+        group.prop_map(|group| Event::PartitionMetadataTombstone { group }),
+        (group, option::of(any_classic_group()))
+            .prop_map(|(group, record)| Event::ClassicGroup { group, record: record.map(Arc::new) }),
     ]
+}
+
+fn any_classic_group() -> impl Strategy<Value = ClassicGroupRecord> {
+    let (name, bytes) = ("[a-z]{0,5}", || vec(any::<u8>(), 0..9));
+    let member =
+        (name, option::of(name), 0..99_u64, bytes(), bytes()).prop_map(|(id, instance_id, millis, metadata, assignment)| {
+            ClassicMemberRecord {
+                member_id: id,
+                instance_id,
+                session_timeout: Duration::from_millis(millis),
+                metadata: metadata.into(),
+                assignment: assignment.into(),
+                ..ClassicMemberRecord::default()
+            }
+        });
+    (name, any_epoch(), option::of(name), option::of(name), vec(member, 0..3)).prop_map(
+        |(protocol_type, generation, protocol, leader, members)| {
+            ClassicGroupRecord { protocol_type, generation, protocol, leader, timestamp: None, members }
+        },
+    )
 }
 
 /// If the bytes decode, asserts that the event round-trips and can be applied without a panic.

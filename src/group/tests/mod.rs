@@ -8,10 +8,12 @@ use super::*;
 use crate::error::{CloseReason, Error};
 use crate::types::{LeaderEpoch, ProducerEpoch, ProducerId, Timestamp, TopicId};
 
+mod classic;
 mod client_side;
 mod encoding;
 mod expiry;
 mod fencing;
+mod kafka_clients;
 mod offset_commits;
 mod reconciliation;
 mod reference_codec;

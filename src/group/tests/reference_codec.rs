@@ -50,9 +50,9 @@ fn decode_event(key: &[u8], value: Option<&[u8]>) -> Event {
             let partition = TopicPartition { topic, partition: unsigned(key.get_i32()) };
             Event::OffsetCommit { group, partition, committed: value.map(decode_offset_commit) }
         }
-        2 => Event::UnusedRecordTombstone { group, record_type: UnusedRecord::ClassicGroup },
+        2 => Event::ClassicGroup { group, record: None },
         3 => Event::GroupEpoch { group, epoch: value.map(decode_epoch) },
-        4 => Event::UnusedRecordTombstone { group, record_type: UnusedRecord::PartitionMetadata },
+        4 => Event::PartitionMetadataTombstone { group },
         6 => Event::TargetEpoch { group, epoch: value.map(decode_epoch) },
         _ => {
             let member_id = read_string(key);
@@ -243,8 +243,4 @@ fn both_decoders_agree_on_kafka_fixtures() {
         let (key, value) = (hex(key), hex(value));
         assert_eq!(GroupCoordinatorShard::decode(&key, Some(&value)), Ok(Some(decode_event(&key, Some(&value)))));
     }
-    // A complete classic group record with one member is skipped.
-    let classic = "00030008636f6e73756d657200000001000572616e676500036d2d310000018bcfe568000000000100036d2d31ffff000163000a2f\
-        3132372e302e302e31000493e00000afc8000000020001000000020002";
-    assert_eq!(GroupCoordinatorShard::decode(&hex("0002 0003677270"), Some(&hex(classic))), Ok(None));
 }

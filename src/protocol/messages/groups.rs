@@ -80,6 +80,9 @@ structs! {
         assignor_name: String,
         members: Vec<DescribedMember>,
         authorized_operations: i32 = i32::MIN,
+        /// Set if the group uses the classic protocol.
+        classic_protocol_type: Option<String> [tag 10000],
+        classic_assignor: Option<String> [tag 10001],
     }
 
     struct DescribedMember {

@@ -1,0 +1,126 @@
+//! The classic groups of one coordinator that have members, and the limit on their memory.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::group::{ClassicGroup, Effects};
+use super::protocol::{ClassicReply, ClassicRequest, Ticket};
+use super::record::ClassicGroupRecord;
+use crate::config::GroupConfig;
+use crate::error::Result;
+use crate::types::Timestamp;
+
+/// The maximum size of all groups of a coordinator. Joins and assignments that would exceed it are rejected.
+const MAX_TOTAL_BYTES: usize = 64 << 20;
+
+/// The groups that have members or have issued member ids. Any other group consists only of its record.
+#[derive(Debug, Default)]
+pub(in crate::group) struct ClassicGroups {
+    groups: BTreeMap<String, ClassicGroup>,
+    total_bytes: usize,
+    wakes_waiters: bool,
+}
+
+impl ClassicGroups {
+    /// Restores the groups that have members, and starts their sessions.
+    pub(in crate::group) fn load<'a>(records: impl Iterator<Item = (&'a String, &'a ClassicGroupRecord)>) -> Self {
+        let records = records.filter(|(_, record)| !record.members.is_empty());
+        let groups: BTreeMap<_, _> =
+            records.map(|(id, record)| (id.clone(), ClassicGroup::new(id, record, Duration::ZERO))).collect();
+        Self { total_bytes: groups.values().map(ClassicGroup::size).sum(), groups, wakes_waiters: false }
+    }
+
+    pub(in crate::group) fn is_empty(&self) -> bool {
+        self.groups.is_empty()
+    }
+
+    pub(in crate::group) fn ids(&self) -> impl Iterator<Item = &String> {
+        self.groups.keys()
+    }
+
+    /// Iterates over all members as `(group id, member id)`.
+    pub(in crate::group) fn members(&self) -> impl Iterator<Item = (&String, &String)> {
+        self.groups.iter().flat_map(|(id, group)| group.member_ids().map(move |member_id| (id, member_id)))
+    }
+
+    /// Returns a group if it has members.
+    pub(in crate::group) fn get(&self, id: &str) -> Option<&ClassicGroup> {
+        self.groups.get(id).filter(|group| group.has_members())
+    }
+
+    pub(in crate::group) fn get_mut(&mut self, id: &str) -> Option<&mut ClassicGroup> {
+        self.groups.get_mut(id).filter(|group| group.has_members())
+    }
+
+    pub(in crate::group) fn is_waiting(&self, id: &str, ticket: &Ticket) -> bool {
+        self.groups.get(id).is_some_and(|group| group.is_waiting(ticket))
+    }
+
+    /// Returns `true` if a ticket may have stopped waiting since the last call.
+    pub(in crate::group) fn take_wake_up(&mut self) -> bool {
+        std::mem::take(&mut self.wakes_waiters)
+    }
+
+    /// Handles a request for the group whose record is `stored`. Also returns the record to write, if any.
+    pub(in crate::group) fn handle(
+        &mut self,
+        id: &str,
+        stored: Option<&ClassicGroupRecord>,
+        request: ClassicRequest,
+        config: &GroupConfig,
+        (now, timestamp): (Duration, Timestamp),
+    ) -> Result<(ClassicReply, Option<ClassicGroupRecord>)> {
+        // Heartbeats are frequent and change no sizes.
+        if let (ClassicRequest::Heartbeat(member), Some(group)) = (&request, self.groups.get_mut(id)) {
+            return group.heartbeat(member, now).map(|()| (ClassicReply::Alive, None));
+        }
+        let free_bytes = MAX_TOTAL_BYTES.saturating_sub(self.total_bytes);
+        let (reply, record) = self.update(id, stored, (now, timestamp), |group| match request {
+            ClassicRequest::Join(join) => group.join(join, config, free_bytes, now),
+            ClassicRequest::Sync(sync) => group.sync(sync, free_bytes, now),
+            ClassicRequest::Resume(ticket) => group.resume(ticket, now),
+            ClassicRequest::Heartbeat(member) => group.heartbeat(&member, now).map(|()| ClassicReply::Alive),
+            ClassicRequest::Leave(names) => Ok(ClassicReply::Left(group.leave(&names, now))),
+            ClassicRequest::Describe => Ok(ClassicReply::Description(group.state(), group.to_record())),
+        });
+        Ok((reply?, record))
+    }
+
+    /// Fires the timers of a group, and returns the record to write, if any.
+    pub(in crate::group) fn tick(&mut self, id: &str, now: Duration, timestamp: Timestamp) -> Option<ClassicGroupRecord> {
+        self.update(id, None, (now, timestamp), |group| group.tick(now)).1
+    }
+
+    fn update<T>(
+        &mut self,
+        id: &str,
+        stored: Option<&ClassicGroupRecord>,
+        (now, timestamp): (Duration, Timestamp),
+        change: impl FnOnce(&mut ClassicGroup) -> T,
+    ) -> (T, Option<ClassicGroupRecord>) {
+        let live = self.groups.remove(id).inspect(|group| self.total_bytes -= group.size());
+        let mut group =
+            live.unwrap_or_else(|| ClassicGroup::new(id, stored.unwrap_or(&ClassicGroupRecord::default()), now));
+        let output = change(&mut group);
+        let Effects { needs_write, renamed, wakes_waiters } = group.take_effects();
+        self.wakes_waiters |= wakes_waiters;
+        let record = if needs_write {
+            Some(ClassicGroupRecord { timestamp: Timestamp::from_i64(timestamp.0), ..group.to_record() })
+        } else {
+            renamed.zip(stored).and_then(|(name, stored)| {
+                let mut record = stored.clone();
+                let member = record.members.iter_mut().find(|member| member.instance_id == name.instance_id)?;
+                if record.leader.as_ref() == Some(&member.member_id) {
+                    record.leader = Some(name.member_id.clone());
+                }
+                member.member_id = name.member_id;
+                Some(record)
+            })
+        };
+        if !group.is_idle() {
+            self.total_bytes += group.size();
+            self.groups.insert(id.to_owned(), group);
+        }
+        (output, record)
+    }
+}
