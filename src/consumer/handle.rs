@@ -196,8 +196,9 @@ impl Consumer {
     ///
     /// - The per-partition errors of [`Reader::poll`](crate::Reader::poll); [`Consumer::last_error_partition`]
     ///   identifies the partition. Deleting a subscribed topic is not an error: the group revokes its partitions.
-    /// - [`Error::FencedInstanceId`] if another consumer took over the instance id, or [`Error::GroupMaxSizeReached`]
-    ///   if the group is full. Both persist until [`Consumer::subscribe`] is called.
+    /// - [`Error::FencedInstanceId`] if another consumer took over the instance id, [`Error::GroupMaxSizeReached`]
+    ///   if the group is full, or [`Error::InconsistentGroupProtocol`] if its members use Kafka's classic protocol.
+    ///   These persist until [`Consumer::subscribe`] is called.
     /// - Any error from an automatic commit (see [`Consumer::commit`]) or from the rebalance listener.
     /// - [`Error::Closed`] if the log is closed.
     pub fn poll(&mut self, timeout: Duration) -> Result<ConsumerRecords> {

@@ -94,9 +94,10 @@ pub(super) fn encode(event: &Event) -> CoordinatorRecord {
             key: encode_key(CURRENT_ASSIGNMENT_KEY, &[group, member_id]),
             value: current.as_ref().map(encode_current_assignment),
         },
-        Event::ClassicGroup { record, .. } => {
-            CoordinatorRecord { key: encode_key(CLASSIC_GROUP_KEY, &[group]), value: record.as_deref().map(ClassicGroupRecord::encode) }
-        }
+        Event::ClassicGroup { record, .. } => CoordinatorRecord {
+            key: encode_key(CLASSIC_GROUP_KEY, &[group]),
+            value: record.as_deref().map(ClassicGroupRecord::encode),
+        },
         Event::PartitionMetadataTombstone { .. } => {
             CoordinatorRecord { key: encode_key(PARTITION_METADATA_KEY, &[group]), value: None }
         }

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use super::Event;
 use super::partition_set::PartitionSet;
 use super::protocol::{Assignor, Epoch, GroupState, MemberDetails, ReconciliationPhase};
 use super::reconcile::{CurrentAssignment, Presence, TargetAssignment};
 use super::topics::TopicResolver;
-use super::Event;
 use crate::types::{Offset, Timestamp};
 
 /// The persisted state of a group, excluding its offsets.
@@ -206,8 +206,7 @@ impl ConsumerGroup {
             Event::CurrentAssignment { member_id, current, .. } => {
                 self.update_member(member_id, |member| member.current.clone_from(current));
             }
-            Event::OffsetCommit { .. }
-            | Event::ClassicGroup { .. } | Event::PartitionMetadataTombstone { .. } => {}
+            Event::OffsetCommit { .. } | Event::ClassicGroup { .. } | Event::PartitionMetadataTombstone { .. } => {}
         }
     }
 

@@ -33,7 +33,15 @@ pub(super) fn expire(state: &mut GroupCoordinatorShard, now: ClockReading) -> Ve
     let mut events = Vec::new();
     for (name, group) in state.groups() {
         let classic = state.classic_group(name);
-        events.extend(expire_group(name, group, classic.as_deref(), now.wall, uptime_ms, retention_ms, resolver.as_mut()));
+        events.extend(expire_group(
+            name,
+            group,
+            classic.as_deref(),
+            now.wall,
+            uptime_ms,
+            retention_ms,
+            resolver.as_mut(),
+        ));
         if events.len() > MAX_RECORDS_PER_COMMAND {
             break;
         }

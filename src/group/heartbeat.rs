@@ -6,7 +6,8 @@ use std::time::Duration;
 use super::consumer_group::{ConsumerGroup, ConsumerGroupMember};
 use super::partition_set::PartitionSet;
 use super::protocol::{
-    ClientHeartbeat, Epoch, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, MemberDetails, MemberReport, ReconciliationPhase, Subscription,
+    ClientHeartbeat, Epoch, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, MemberDetails, MemberReport,
+    ReconciliationPhase, Subscription,
 };
 use super::reconcile::{CurrentAssignment, Presence};
 use super::staged_group::StagedGroup;

@@ -117,9 +117,9 @@ pub(crate) use offsets::{CommittedOffsets, OffsetAndMetadata, OffsetCommit};
 pub(crate) use partition_set::PartitionSet;
 pub use protocol::{Assignor, GroupProtocol, GroupState, TransactionOffsets};
 pub(crate) use protocol::{
-    ClientHeartbeat, Epoch, GroupSnapshot, GroupSummary, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, Incarnation,
-    MemberDescription, MemberDetails, MemberIdentity, MemberReport, OffsetsOwner, ReconciliationPhase, Subscription,
-    TxnOffsetsStatus,
+    ClientHeartbeat, Epoch, GroupSnapshot, GroupSummary, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse,
+    Incarnation, MemberDescription, MemberDetails, MemberIdentity, MemberReport, OffsetsOwner, ReconciliationPhase,
+    Subscription, TxnOffsetsStatus,
 };
 pub(crate) use reconcile::CurrentAssignment;
 pub(crate) use state::GroupCoordinatorShard;

@@ -215,11 +215,9 @@ impl GroupCoordinatorShard {
     }
 
     fn remove_if_unused(&mut self, group_id: &str) {
-        if self
-            .groups
-            .get(group_id)
-            .is_some_and(|group| group.consumer_group.has_no_records() && group.classic.is_none() && group.offsets.is_empty())
-        {
+        if self.groups.get(group_id).is_some_and(|group| {
+            group.consumer_group.has_no_records() && group.classic.is_none() && group.offsets.is_empty()
+        }) {
             self.groups.remove(group_id);
         }
     }
@@ -269,7 +267,7 @@ impl Event {
             | Self::TargetAssignment { group, .. }
             | Self::CurrentAssignment { group, .. }
             | Self::ClassicGroup { group, .. }
-| Self::PartitionMetadataTombstone { group } => group,
+            | Self::PartitionMetadataTombstone { group } => group,
         }
     }
 }

@@ -3,8 +3,8 @@
 use crate::consumer::{CommittedOffset, PartitionSelector};
 use crate::error::{Error, Result};
 use crate::group::{
-    Assignor, GroupProtocol, GroupSnapshot, GroupState, MemberDescription, OffsetCommit, PartitionSet, ReconciliationPhase,
-    Subscription,
+    Assignor, GroupProtocol, GroupSnapshot, GroupState, MemberDescription, OffsetCommit, PartitionSet,
+    ReconciliationPhase, Subscription,
 };
 use crate::node::{Node, OffsetSpec, PartitionQuery, TopicNames};
 use crate::types::{IsolationLevel, Offset, Timestamp, TopicId, TopicPartition, named_variants};

@@ -8,7 +8,7 @@ use super::groups::{GroupDescription, GroupListing, GroupOffset, group_descripti
 use crate::clock::Clock;
 use crate::consumer::CommittedOffset;
 use crate::error::{Error, Result};
-use crate::group::{Command, OFFSETS_TOPIC};
+use crate::group::{AssignableTopic, Command, OFFSETS_TOPIC, TopicsSnapshot};
 use crate::lag::{GroupLag, StoredLag, StoredProgress};
 use crate::node::{BackupInfo, BackupOptions, BackupReport, StoredLog, StoredTopic, TopicNames, backup, backup_info};
 use crate::partition::ReadOnlyPartition;
@@ -197,8 +197,15 @@ impl ReadOnlyLog {
         // The group's partition depends on the partition count. For an imported topic, that count is inferred from the
         // directories and can be too low, so search every partition.
         let expected = partition_for(name, topic.config.partitions);
+        let assignable = |StoredTopic { name, id, config, is_internal, .. }: &StoredTopic| {
+            let (partitions, racks) = (config.partitions, Vec::new());
+            (name.clone(), AssignableTopic { id: *id, partitions, racks, is_internal: *is_internal })
+        };
+        let snapshot = Arc::new(TopicsSnapshot(topics.values().map(assignable).collect()));
         for &index in topic.partitions.iter().filter(|index| topic.imported || **index == expected) {
             let query = |command| self.log.query_groups(topic, index, self.clock.now(), command);
+            // The assignments of classic groups name their topics, which the coordinator resolves to ids.
+            query(Command::UpdateTopics(Arc::clone(&snapshot)))?;
             let description = match query(Command::Describe { group: name.to_owned() }) {
                 Err(Error::UnknownGroup { .. }) => continue,
                 reply => reply?.into_description()?,

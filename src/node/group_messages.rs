@@ -8,9 +8,9 @@ use std::time::Duration;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
 use crate::group::{
-    Assignor, CommittedOffsets, Epoch, GroupProtocol, GroupSnapshot, GroupState, GroupSummary, HeartbeatIntent, HeartbeatRequest,
-    HeartbeatResponse, Incarnation, MemberDescription, MemberDetails, MemberReport, OffsetAndMetadata, OffsetCommit,
-    PartitionSet, ReconciliationPhase, Reply, Subscription,
+    Assignor, CommittedOffsets, Epoch, GroupProtocol, GroupSnapshot, GroupState, GroupSummary, HeartbeatIntent,
+    HeartbeatRequest, HeartbeatResponse, Incarnation, MemberDescription, MemberDetails, MemberReport,
+    OffsetAndMetadata, OffsetCommit, PartitionSet, ReconciliationPhase, Reply, Subscription,
 };
 use crate::protocol::{
     Assignment, ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, CoordinatorIncarnation,
@@ -99,7 +99,7 @@ pub(super) fn encode_heartbeat_reply(reply: Reply) -> ConsumerGroupHeartbeatResp
         member_epoch: response.epoch.to_i32(),
         heartbeat_interval: response.heartbeat_interval,
         assignment: response.assignment.map(|assigned| Assignment { topic_partitions: encode_partitions(&assigned) }),
-        incarnation: encode_incarnation(response.incarnation),
+        incarnation: Some(encode_incarnation(response.incarnation)),
         session_timeout: round_down(response.session_timeout),
         revocation_timeout: response.revocation_timeout.map(round_down),
         ..left
@@ -111,7 +111,7 @@ pub(super) fn decode_heartbeat_reply(sequence: u64, response: ConsumerGroupHeart
     Reply::Heartbeat(HeartbeatResponse {
         sequence,
         epoch,
-        incarnation: decode_incarnation(&response.incarnation),
+        incarnation: decode_incarnation(&response.incarnation.unwrap_or_default()),
         // With an interval of zero, the member would send heartbeats in an endless loop.
         heartbeat_interval: response.heartbeat_interval.max(Duration::from_millis(1)),
         session_timeout: response.session_timeout,
@@ -196,7 +196,12 @@ pub(super) fn encode_summary(summary: GroupSummary) -> ListedGroup {
 }
 
 pub(super) fn decode_summary(listed: ListedGroup) -> Result<GroupSummary> {
-    Ok(GroupSummary { group: listed.group_id, state: decode_state(&listed.group_state)?, protocol_type: listed.protocol_type, is_classic: listed.group_type == CLASSIC_TYPE })
+    Ok(GroupSummary {
+        group: listed.group_id,
+        state: decode_state(&listed.group_state)?,
+        protocol_type: listed.protocol_type,
+        is_classic: listed.group_type == CLASSIC_TYPE,
+    })
 }
 
 pub(super) fn encode_description(group: GroupSnapshot) -> DescribedGroup {

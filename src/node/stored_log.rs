@@ -152,7 +152,7 @@ impl StoredLog {
     }
 
     /// Replays the new records in one partition of the offsets topic, and then returns the group coordinator's reply to
-    /// `command`, which must be read-only.
+    /// `command`. Any events of the command are discarded.
     pub(crate) fn query_groups(
         &self,
         topic: &StoredTopic,

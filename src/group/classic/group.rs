@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::protocol::{ClassicReply, JoinRequest, JoinResponse, MemberName, NameProblem, Protocol, SyncRequest, Ticket};
+use super::protocol::{
+    ClassicReply, JoinRequest, JoinResponse, MemberName, NameProblem, Protocol, SyncRequest, Ticket,
+};
 use super::record::{CONSUMER_PROTOCOL_TYPE, ClassicGroupRecord, ClassicMemberRecord};
 use crate::config::GroupConfig;
 use crate::error::{Error, MembershipProblem, Result};

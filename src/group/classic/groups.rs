@@ -87,7 +87,12 @@ impl ClassicGroups {
     }
 
     /// Fires the timers of a group, and returns the record to write, if any.
-    pub(in crate::group) fn tick(&mut self, id: &str, now: Duration, timestamp: Timestamp) -> Option<ClassicGroupRecord> {
+    pub(in crate::group) fn tick(
+        &mut self,
+        id: &str,
+        now: Duration,
+        timestamp: Timestamp,
+    ) -> Option<ClassicGroupRecord> {
         self.update(id, None, (now, timestamp), |group| group.tick(now)).1
     }
 

@@ -28,6 +28,10 @@ mod record;
 
 pub(super) use group::ClassicGroup;
 pub(super) use groups::ClassicGroups;
+#[cfg(test)]
+pub(super) use protocol::JoinResponse;
 #[cfg_attr(not(feature = "wire"), allow(unused_imports))]
-pub(crate) use protocol::{ClassicReply, ClassicRequest, JoinRequest, MemberName, NameProblem, Protocol, SyncRequest, Ticket};
+pub(crate) use protocol::{
+    ClassicReply, ClassicRequest, JoinRequest, MemberName, NameProblem, Protocol, SyncRequest, Ticket,
+};
 pub(crate) use record::{CONSUMER_PROTOCOL_TYPE, ClassicGroupRecord, ClassicMemberRecord};

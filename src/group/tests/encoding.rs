@@ -280,20 +280,24 @@ pub(super) fn any_event() -> impl Strategy<Value = Event> {
 
 fn any_classic_group() -> impl Strategy<Value = ClassicGroupRecord> {
     let (name, bytes) = ("[a-z]{0,5}", || vec(any::<u8>(), 0..9));
-    let member =
-        (name, option::of(name), 0..99_u64, bytes(), bytes()).prop_map(|(id, instance_id, millis, metadata, assignment)| {
-            ClassicMemberRecord {
-                member_id: id,
-                instance_id,
-                session_timeout: Duration::from_millis(millis),
-                metadata: metadata.into(),
-                assignment: assignment.into(),
-                ..ClassicMemberRecord::default()
-            }
-        });
+    let member = (name, option::of(name), 0..99_u64, bytes(), bytes()).prop_map(
+        |(id, instance_id, millis, metadata, assignment)| ClassicMemberRecord {
+            member_id: id,
+            instance_id,
+            session_timeout: Duration::from_millis(millis),
+            metadata: metadata.into(),
+            assignment: assignment.into(),
+            ..ClassicMemberRecord::default()
+        },
+    );
     (name, any_epoch(), option::of(name), option::of(name), vec(member, 0..3)).prop_map(
-        |(protocol_type, generation, protocol, leader, members)| {
-            ClassicGroupRecord { protocol_type, generation, protocol, leader, timestamp: None, members }
+        |(protocol_type, generation, protocol, leader, members)| ClassicGroupRecord {
+            protocol_type,
+            generation,
+            protocol,
+            leader,
+            timestamp: None,
+            members,
         },
     )
 }

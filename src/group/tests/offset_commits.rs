@@ -42,7 +42,12 @@ fn committed_offset_survives_restart() {
     let Ok(Reply::Offsets(fetched)) = harness.run(fetch_all) else { panic!() };
     assert_eq!(fetched[0].1.value, committed.value);
     let listed = harness.run(Command::List).unwrap();
-    let billing = GroupSummary { group: GROUP.to_owned(), state: GroupState::Empty, protocol_type: String::new(), is_classic: true };
+    let billing = GroupSummary {
+        group: GROUP.to_owned(),
+        state: GroupState::Empty,
+        protocol_type: String::new(),
+        is_classic: true,
+    };
     assert_eq!(listed, Reply::Groups(vec![billing]));
     assert_eq!(harness.coordinator.committed_offsets().count(), 1);
 }

@@ -63,7 +63,7 @@ async fn commit_txn_offsets(groups: Coordinator, request: TxnOffsetCommitRequest
     let producer = Some(ProducerIdentity { id: request.producer_id, epoch: request.producer_epoch });
     let command = Command::CommitOffsets { group: request.group_id, member, offsets, producer };
     let (transactional_id, coordinator_epoch) = (Some(request.transactional_id), request.coordinator_epoch);
-    groups.handle(GroupRequest { command, topic_ids, transactional_id, coordinator_epoch }).await?;
+    groups.handle(GroupRequest { command, topic_ids, transactional_id, coordinator_epoch, verified_at: None }).await?;
     Ok(TxnOffsetCommitResponse::default())
 }
 

@@ -469,6 +469,7 @@ impl ScheduledTask for GroupClient {
     /// Closes all local members. In a standalone log, their leave records become durable when the partitions close.
     fn close(&self) {
         self.leave_all();
+        self.coordinator.close();
     }
 }
 

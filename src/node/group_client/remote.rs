@@ -16,7 +16,7 @@ use crate::types::{NodeId, TopicPartition};
 pub(super) async fn call(router: &Router, to: NodeId, request: GroupRequest, deadline: MonotonicTime) -> Result<Reply> {
     // Validate before sending, because encoding would silently clamp an offset that is out of range.
     check_offsets(request.group(), request.new_offsets())?;
-    let GroupRequest { command, topic_ids, transactional_id, coordinator_epoch } = request;
+    let GroupRequest { command, topic_ids, transactional_id, coordinator_epoch, .. } = request;
     match command {
         Command::Heartbeat(heartbeat) => {
             let sequence = heartbeat.report.sequence;
@@ -27,7 +27,9 @@ pub(super) async fn call(router: &Router, to: NodeId, request: GroupRequest, dea
             let topic = |(name, partition_indexes)| OffsetFetchRequestTopic { name, partition_indexes };
             let topics = partitions.map(|partitions| indexes_by_topic(partitions).map(topic).collect());
             let groups = vec![OffsetFetchRequestGroup { group_id, topics, ..OffsetFetchRequestGroup::default() }];
-            let response = router.call(to, &OffsetFetchRequest { groups, require_stable }, deadline).await?;
+            let response = router
+                .call(to, &OffsetFetchRequest { groups, require_stable, ..OffsetFetchRequest::default() }, deadline)
+                .await?;
             return messages::decode_committed_offsets(only_group(response.groups)?.topics).map(Reply::Offsets);
         }
         Command::Describe { group } => {
@@ -60,7 +62,7 @@ pub(super) async fn call(router: &Router, to: NodeId, request: GroupRequest, dea
                     group_instance_id,
                     topics,
                     coordinator_epoch,
-                    is_reset: false,
+                    ..OffsetCommitRequest::default()
                 };
                 router.call(to, &request, deadline).await?;
             }

@@ -4,7 +4,7 @@
 //! Shards do not persist the group configuration or the topic metadata. Both are supplied after every load, and the
 //! topics again whenever they change.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use crate::clock::{ClockReading, MonotonicTime};
@@ -19,12 +19,47 @@ use crate::node::shard_driver::Input;
 use crate::partition::Partition;
 use crate::state_machine::StateMachine;
 use crate::sync::{self, Mutex};
+use crate::types::ProducerId;
+
+/// The number of markers whose producers a shard remembers.
+const MAX_RECENT_MARKERS: usize = 256;
 
 /// The runtime state for one partition of `__consumer_offsets`.
 #[derive(Debug)]
 pub(in crate::node) struct GroupContext {
     pub(super) inner: CoordinatorContext<GroupCoordinatorShard, Reply>,
     applied_metadata: Option<AppliedMetadata>,
+    pub(super) markers: RecentMarkers,
+    /// The shard's load count at the last call to `take_wake_up`.
+    seen_load_count: Option<u64>,
+}
+
+/// The producers of the latest transaction markers that were submitted to a shard.
+#[derive(Debug, Default)]
+pub(super) struct RecentMarkers {
+    /// Newest first.
+    producers: VecDeque<ProducerId>,
+    count: u64,
+}
+
+impl RecentMarkers {
+    fn push(&mut self, producer: ProducerId) {
+        self.producers.truncate(MAX_RECENT_MARKERS - 1);
+        self.producers.push_front(producer);
+        self.count += 1;
+    }
+
+    /// Returns the number of markers so far.
+    #[cfg(feature = "wire")]
+    pub(super) const fn count(&self) -> u64 {
+        self.count
+    }
+
+    /// Returns `true` if `producer` may have a marker after the first `count` markers.
+    pub(super) fn has_since(&self, producer: ProducerId, count: u64) -> bool {
+        let newer = usize::try_from(self.count - count).unwrap_or(usize::MAX);
+        newer > self.producers.len() || self.producers.iter().take(newer).any(|other| *other == producer)
+    }
 }
 
 /// The topic metadata last supplied to a shard. It must be supplied again if the shard's `load_count` changes.
@@ -45,7 +80,7 @@ impl CoordinatorKind for GroupContext {
     }
 
     fn new(inner: CoordinatorContext<GroupCoordinatorShard, Reply>) -> Self {
-        Self { inner, applied_metadata: None }
+        Self { inner, applied_metadata: None, markers: RecentMarkers::default(), seen_load_count: None }
     }
 
     fn deadline(&self, now: ClockReading) -> Option<MonotonicTime> {
@@ -105,7 +140,18 @@ impl GroupContext {
     /// Processes one input after bringing the shard up to date.
     pub(super) fn step(&mut self, metadata: &ShardMetadata, now: ClockReading, input: Input<Command, Reply>) {
         self.ensure_ready(metadata, now);
+        if let Input::Marker(marker, _) = &input {
+            self.markers.push(marker.producer.id);
+        }
         self.inner.step(now, input);
+    }
+
+    /// Returns `true` if a join or sync of a classic group may have stopped waiting since the last call, which includes
+    /// that the shard was unloaded.
+    pub(super) fn take_wake_up(&mut self) -> bool {
+        let load_count = self.inner.driver.load_count();
+        let was_reloaded = std::mem::replace(&mut self.seen_load_count, load_count) != load_count;
+        self.inner.driver.shard_mut().is_some_and(GroupCoordinatorShard::take_wake_up) || was_reloaded
     }
 
     pub(super) fn take_changed_groups(&mut self) -> BTreeSet<String> {

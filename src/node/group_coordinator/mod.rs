@@ -3,10 +3,12 @@
 //! Each partition of `__consumer_offsets` has one state machine (a shard), kept in a mutex-protected `GroupContext`.
 //! Each request is submitted to the shard that owns the group, and its reply is released once it is committed.
 //!
-//! When a standalone log opens, all previous members leave: holding the directory lock proves that they are gone.
-//! Static members leave temporarily, as if they had been closed. In a cluster, a new coordinator instead gives every
-//! member a full session timeout to reconnect.
+//! When a standalone log opens, all previous members leave: holding the directory lock proves that the local ones are gone.
+//! Kafka clients may still be running, and join again. Static members of KIP-848 groups leave temporarily, as if they
+//! had been closed. In a cluster, a new coordinator instead gives every member a full session timeout to reconnect.
 
+#[cfg(feature = "wire")]
+mod clients;
 mod context;
 mod local_members;
 
@@ -35,8 +37,8 @@ use crate::group::{
 use crate::mutants;
 use crate::partition::Partition;
 use crate::state_machine::ProducerIdentity;
-use crate::sync::Mutex;
-use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
+use crate::sync::{Mutex, Notify};
+use crate::types::{LeaderEpoch, Offset, ProducerId, TopicId, TopicPartition};
 
 pub(crate) use local_members::{LocalMember, LocalMemberId, LocalMembers};
 
@@ -50,6 +52,8 @@ pub(crate) struct GroupCoordinator {
     runtime: Arc<CoordinatorRuntime<GroupContext>>,
     shard_metadata: ShardMetadata,
     members: LocalMembers,
+    /// Fires when a join or sync of a classic group may have stopped waiting.
+    classic_progress: Notify,
     /// Verifies transactional offset commits. It is set only in a cluster, where a commit can arrive long after its
     /// transaction has ended.
     txn_verifier: OnceLock<Weak<dyn TransactionVerifier>>,
@@ -66,7 +70,14 @@ impl GroupCoordinator {
     ) -> Self {
         let runtime = CoordinatorRuntime::new(Arc::clone(&env), Arc::clone(&scheduler), topics, controller);
         let shard_metadata = ShardMetadata::new(config, metadata);
-        Self { env, runtime, shard_metadata, members: LocalMembers::new(scheduler), txn_verifier: OnceLock::new() }
+        Self {
+            env,
+            runtime,
+            shard_metadata,
+            members: LocalMembers::new(scheduler),
+            classic_progress: Notify::default(),
+            txn_verifier: OnceLock::new(),
+        }
     }
 
     pub(super) fn set_txn_verifier(&self, verifier: Weak<dyn TransactionVerifier>) {
@@ -79,6 +90,16 @@ impl GroupCoordinator {
 
     pub(crate) const fn members(&self) -> &LocalMembers {
         &self.members
+    }
+
+    #[cfg(feature = "wire")]
+    pub(crate) const fn for_clients(&self) -> clients::ClientRequests<'_> {
+        clients::ClientRequests(self)
+    }
+
+    /// Releases the joins and syncs that are waiting. The log must be marked as closed.
+    pub(super) fn close(&self) {
+        self.classic_progress.notify();
     }
 
     /// In a cluster, starts one task per shard once the offsets topic exists. In a standalone log, loads all non-empty
@@ -231,6 +252,12 @@ impl GroupCoordinator {
                 Some(epoch) if epoch != context.inner.driver.coordinator_epoch() => {
                     Err(context.inner.driver.unavailable_error())
                 }
+                _ if request
+                    .verified_at
+                    .is_some_and(|(producer, count)| context.markers.has_since(producer, count)) =>
+                {
+                    Err(Error::ConcurrentTransactions)
+                }
                 _ => request.check_topic_ids(|name| topics.id(name)),
             };
             if validation.is_ok() {
@@ -313,11 +340,14 @@ impl GroupCoordinator {
         now: ClockReading,
         operation: impl FnOnce(&mut GroupContext),
     ) -> Option<MonotonicTime> {
-        let (changed_groups, deadline) = {
+        let (changed_groups, wakes_waiters, deadline) = {
             let mut context = context.lock();
             operation(&mut context);
-            (context.take_changed_groups(), context.deadline(now))
+            (context.take_changed_groups(), context.take_wake_up(), context.deadline(now))
         };
+        if wakes_waiters {
+            self.classic_progress.notify();
+        }
         self.members.expedite_heartbeats(&changed_groups, now.monotonic);
         deadline
     }
@@ -353,6 +383,9 @@ pub(super) struct GroupRequest {
     /// The leader epoch that the sender expects. Without this check, an abandoned attempt could arrive after this node
     /// was elected again, and overwrite what another coordinator accepted in between.
     pub(super) coordinator_epoch: Option<LeaderEpoch>,
+    /// A producer, and the number of markers that the shard had received when its transaction was verified. The request
+    /// fails with [`Error::ConcurrentTransactions`] if a later marker may belong to that producer.
+    pub(super) verified_at: Option<(ProducerId, u64)>,
 }
 
 impl GroupRequest {
@@ -360,7 +393,10 @@ impl GroupRequest {
     pub(super) fn group(&self) -> &str {
         match &self.command {
             Command::Heartbeat(heartbeat) => &heartbeat.group,
-            Command::CommitOffsets { group, .. }
+            Command::ClientHeartbeat(heartbeat) => &heartbeat.group,
+            Command::Classic { group, .. }
+            | Command::PendingOffsets { group }
+            | Command::CommitOffsets { group, .. }
             | Command::FetchOffsets { group, .. }
             | Command::ResetOffsets { group, .. }
             | Command::DeleteOffsets { group, .. }
@@ -388,7 +424,7 @@ impl GroupRequest {
 
 impl From<Command> for GroupRequest {
     fn from(command: Command) -> Self {
-        Self { command, topic_ids: Vec::new(), transactional_id: None, coordinator_epoch: None }
+        Self { command, topic_ids: Vec::new(), transactional_id: None, coordinator_epoch: None, verified_at: None }
     }
 }
 

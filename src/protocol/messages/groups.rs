@@ -17,7 +17,7 @@ structs! {
         rack_id: Option<String>,
         rebalance_timeout: Option<Duration>,
         subscribed_topic_names: Option<Vec<String>>,
-        subscribed_topic_regex: Option<String>,
+        subscribed_topic_regex: Option<String> [versions 1..=i16::MAX],
         server_assignor: Option<String>,
         topic_partitions: Option<Vec<TopicPartitions>>,
         /// Increases with each heartbeat of the member.
@@ -50,7 +50,7 @@ structs! {
         member_epoch: i32,
         heartbeat_interval: Duration,
         assignment: Option<Assignment>,
-        incarnation: CoordinatorIncarnation [tag 10000],
+        incarnation: Option<CoordinatorIncarnation> [tag 10000],
         session_timeout: Duration [tag 10001],
         /// The time that the member has left to revoke the partitions outside its assignment.
         revocation_timeout: Option<Duration> [tag 10002],
@@ -96,7 +96,7 @@ structs! {
         subscribed_topic_regex: Option<String>,
         assignment: DescribedAssignment,
         target_assignment: DescribedAssignment,
-        member_type: i8 = -1,
+        member_type: i8 [versions 1..=i16::MAX] = -1,
         /// The partitions that the member must revoke before it receives new ones.
         revoking: Vec<TopicPartitions> [tag 10000],
         /// 0 if the member is stable, 1 if it has yet to revoke partitions, and 2 if it waits for other members to
@@ -117,14 +117,14 @@ structs! {
     }
 
     struct ListGroupsRequest {
-        states_filter: Vec<String>,
-        types_filter: Vec<String>,
+        states_filter: Vec<String> [versions 4..=i16::MAX],
+        types_filter: Vec<String> [versions 5..=i16::MAX],
         /// The partition of the offsets topic whose groups to list.
         partition: u32 [tag 10000],
     }
 
     struct ListGroupsResponse {
-        throttle_time: Duration,
+        throttle_time: Duration [versions 1..=i16::MAX],
         error: Option<Error>,
         groups: Vec<ListedGroup>,
     }
@@ -132,8 +132,8 @@ structs! {
     struct ListedGroup {
         group_id: String,
         protocol_type: String,
-        group_state: String,
-        group_type: String,
+        group_state: String [versions 4..=i16::MAX],
+        group_type: String [versions 5..=i16::MAX],
     }
 
     struct DeleteGroupsRequest {
@@ -176,7 +176,9 @@ structs! {
         group_id: String,
         generation_id_or_member_epoch: Option<u32>,
         member_id: String,
-        group_instance_id: Option<String>,
+        group_instance_id: Option<String> [versions 7..=i16::MAX],
+        /// Ignored: the retention period is the same for all groups.
+        retention_time: i64 [versions 2..=4] = -1,
         topics: Vec<OffsetCommitRequestTopic>,
         /// The expected leader epoch of the group's `__consumer_offsets` partition. A mismatch fails the request.
         coordinator_epoch: Option<LeaderEpoch> [tag 10000],
@@ -185,19 +187,21 @@ structs! {
     }
 
     struct OffsetCommitResponse {
-        throttle_time: Duration,
+        throttle_time: Duration [versions 3..=i16::MAX],
         topics: Vec<TopicErrors>,
     }
 
     struct OffsetFetchRequest {
-        groups: Vec<OffsetFetchRequestGroup>,
-        require_stable: bool,
+        group_id: String [versions 0..=7],
+        topics: Option<Vec<OffsetFetchRequestTopic>> [versions 0..=7],
+        groups: Vec<OffsetFetchRequestGroup> [versions 8..=i16::MAX],
+        require_stable: bool [versions 7..=i16::MAX],
     }
 
     struct OffsetFetchRequestGroup {
         group_id: String,
-        member_id: Option<String>,
-        member_epoch: Option<u32>,
+        member_id: Option<String> [versions 9..=i16::MAX],
+        member_epoch: Option<u32> [versions 9..=i16::MAX],
         /// `None` for all topics.
         topics: Option<Vec<OffsetFetchRequestTopic>>,
     }
@@ -208,8 +212,10 @@ structs! {
     }
 
     struct OffsetFetchResponse {
-        throttle_time: Duration,
-        groups: Vec<OffsetFetchResponseGroup>,
+        throttle_time: Duration [versions 3..=i16::MAX],
+        topics: Vec<OffsetFetchResponseTopic> [versions 0..=7],
+        error: Option<Error> [versions 2..=7],
+        groups: Vec<OffsetFetchResponseGroup> [versions 8..=i16::MAX],
     }
 
     struct OffsetFetchResponseGroup {
@@ -227,7 +233,7 @@ structs! {
     struct OffsetFetchResponsePartition {
         partition_index: u32,
         committed_offset: Option<Offset>,
-        committed_leader_epoch: Option<LeaderEpoch>,
+        committed_leader_epoch: Option<LeaderEpoch> [versions 5..=i16::MAX],
         metadata: Option<String>,
         error: Option<Error>,
         commit_timestamp: Timestamp [tag 10000],

@@ -1,0 +1,90 @@
+//! The group coordinator as Kafka clients use it. Clients find the coordinator themselves, so nothing is forwarded or
+//! retried here.
+
+use super::{GroupCoordinator, GroupRequest};
+use crate::error::{Error, Result};
+use crate::group::{ClassicReply, ClassicRequest, Command, GroupSummary, OFFSETS_TOPIC, Reply};
+use crate::node::local_topics::{LocalTopics, Target};
+use crate::types::{ProducerId, TopicId};
+
+/// Handles the requests of Kafka clients for the groups that this node coordinates.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ClientRequests<'a>(pub(super) &'a GroupCoordinator);
+
+impl ClientRequests<'_> {
+    /// Runs a command that writes no offsets.
+    pub(crate) async fn execute(self, command: Command) -> Result<Reply> {
+        self.commit(command, Vec::new()).await
+    }
+
+    /// Runs a non-transactional command whose offsets belong to the topics `topic_ids`.
+    pub(crate) async fn commit(self, command: Command, topic_ids: Vec<TopicId>) -> Result<Reply> {
+        self.0.env.check_open()?;
+        self.0.handle(GroupRequest { topic_ids, ..command.into() }).await
+    }
+
+    /// Runs a transactional offset commit once `verify` has confirmed that the transaction includes the group.
+    ///
+    /// Before KIP-890, a marker does not bump the producer epoch, so it does not fence a commit that follows it. No
+    /// marker would ever end such a commit. It is therefore verified again if a marker arrived in the meantime.
+    pub(crate) async fn commit_in_transaction<F: Future<Output = Result<()>>>(
+        self,
+        producer: ProducerId,
+        command: Command,
+        topic_ids: Vec<TopicId>,
+        verify: impl Fn() -> F,
+    ) -> Result<Reply> {
+        self.0.env.check_open()?;
+        let request = GroupRequest { topic_ids, ..command.into() };
+        let context = self.0.runtime.local_context(request.group())?;
+        loop {
+            let (epoch, seen_markers) = {
+                let context = context.lock();
+                let driver = &context.inner.driver;
+                if !driver.is_standalone() && !driver.is_loaded() {
+                    return Err(driver.unavailable_error());
+                }
+                ((!driver.is_standalone()).then(|| driver.coordinator_epoch()), context.markers.count())
+            };
+            verify().await?;
+            let verified_at = Some((producer, seen_markers));
+            match self
+                .0
+                .submit_to_shard(context, GroupRequest { coordinator_epoch: epoch, verified_at, ..request.clone() })
+            {
+                Err(Error::ConcurrentTransactions) => {}
+                submitted => return self.0.runtime.complete(context, &submitted?.0).await,
+            }
+        }
+    }
+
+    /// Runs a request of the classic protocol. A join or sync waits for the other members.
+    pub(crate) async fn classic(self, group: &str, mut request: ClassicRequest) -> Result<ClassicReply> {
+        let context = self.0.runtime.local_context(group)?;
+        loop {
+            let reply = self.execute(Command::Classic { group: group.to_owned(), request: Box::new(request) }).await;
+            // The command may have been queued behind a marker, and have run later without waking anyone.
+            self.0.with_context(context, self.0.env.now(), |_| {});
+            let Reply::Classic(reply) = reply? else { return Err(Error::Internal("expected a classic reply")) };
+            let ClassicReply::Waiting(ticket) = *reply else { return Ok(*reply) };
+            let is_waiting = || {
+                self.0.env.check_open().is_ok()
+                    && context.lock().inner.driver.shard().is_some_and(|shard| shard.is_waiting(group, &ticket))
+            };
+            self.0.classic_progress.until(|| (!is_waiting()).then_some(())).await;
+            request = ClassicRequest::Resume(ticket);
+        }
+    }
+
+    /// Returns the groups of all partitions that this node leads.
+    pub(crate) async fn list(self, topics: &LocalTopics) -> Result<Vec<GroupSummary>> {
+        self.0.env.check_open()?;
+        let (topic, mut groups) = (topics.get(OFFSETS_TOPIC).ok(), Vec::new());
+        for (index, route) in (0..).zip(topic.as_ref().map_or(&[][..], |topic| &topic.routes)) {
+            if matches!(route.target(), Target::Local(_)) {
+                groups.extend(self.0.list(index).await?);
+            }
+        }
+        Ok(groups)
+    }
+}

@@ -1,0 +1,147 @@
+//! `JoinGroup`, `SyncGroup`, `Heartbeat` and `LeaveGroup`.
+
+use super::{MAX_ENTRIES, check_group, client_host, execute, execute_classic, new_member_id, to_code};
+use crate::error::{Error, Result};
+use crate::group::{
+    self, ClassicReply, ClassicRequest, Command, Epoch, GroupProtocol, HeartbeatIntent, JoinRequest, MemberIdentity,
+    MemberName, MemberReport, NameProblem, Protocol, SyncRequest,
+};
+use crate::protocol::{
+    HeartbeatRequest, HeartbeatResponse, JoinGroupRequest, JoinGroupResponse, JoinGroupResponseMember,
+    LeaveGroupRequest, LeaveGroupResponse, LeaveGroupResponseMember, SyncGroupRequest, SyncGroupResponse,
+};
+use crate::wire::codes;
+use crate::wire::context::RequestContext;
+use crate::wire::security::Operation;
+
+const UNEXPECTED_REPLY: Error = codes::UNKNOWN_SERVER_ERROR;
+
+pub(in crate::wire) async fn join_group(context: RequestContext, request: JoinGroupRequest) -> JoinGroupResponse {
+    let JoinGroupRequest { group_id, session_timeout, member_id, group_instance_id, protocols, .. } = request;
+    let join = JoinRequest {
+        new_member_id: new_member_id(&context, group_instance_id.as_ref().unwrap_or(&context.client_id)),
+        name: MemberName { member_id: member_id.clone(), instance_id: group_instance_id },
+        requires_member_id: context.version >= 4,
+        can_skip_assignment: context.version >= 9,
+        client_id: context.client_id.clone(),
+        client_host: client_host(&context),
+        session_timeout,
+        rebalance_timeout: request.rebalance_timeout.unwrap_or(session_timeout),
+        protocol_type: request.protocol_type,
+        protocols: protocols.into_iter().map(|entry| Protocol { name: entry.name, metadata: entry.metadata }).collect(),
+    };
+    let failed = |error, member_id| JoinGroupResponse { error: Some(error), member_id, ..JoinGroupResponse::default() };
+    let joined = match send(&context, &group_id, ClassicRequest::Join(join)).await {
+        Ok(ClassicReply::Joined(joined)) => joined,
+        Ok(ClassicReply::MemberIdRequired(member_id)) => return failed(codes::MEMBER_ID_REQUIRED, member_id),
+        Ok(_) => return failed(UNEXPECTED_REPLY, member_id),
+        Err(Error::RecordTooLarge { .. }) => return failed(codes::GROUP_MAX_SIZE_REACHED, member_id),
+        Err(error) => return failed(to_code(&error), member_id),
+    };
+    let member = |(name, metadata): (MemberName, _)| JoinGroupResponseMember {
+        member_id: name.member_id,
+        group_instance_id: name.instance_id,
+        metadata,
+    };
+    JoinGroupResponse {
+        generation_id: Some(joined.generation.0),
+        protocol_type: Some(joined.protocol_type),
+        protocol_name: joined.protocol,
+        leader: joined.leader,
+        skip_assignment: joined.skip_assignment,
+        member_id: joined.member_id,
+        members: joined.members.into_iter().map(member).collect(),
+        ..JoinGroupResponse::default()
+    }
+}
+
+pub(in crate::wire) async fn sync_group(context: RequestContext, request: SyncGroupRequest) -> SyncGroupResponse {
+    let sync = SyncRequest {
+        member: identity(request.member_id, request.group_instance_id, request.generation_id),
+        protocol_type: request.protocol_type,
+        protocol: request.protocol_name,
+        assignments: request.assignments.into_iter().map(|entry| (entry.member_id, entry.assignment)).collect(),
+    };
+    let error = match send(&context, &request.group_id, ClassicRequest::Sync(sync)).await {
+        Ok(ClassicReply::Synced { protocol_type, protocol, assignment }) => {
+            let (protocol_type, protocol_name) = (Some(protocol_type), Some(protocol));
+            return SyncGroupResponse { protocol_type, protocol_name, assignment, ..SyncGroupResponse::default() };
+        }
+        Ok(_) => UNEXPECTED_REPLY,
+        Err(error) => to_code(&error),
+    };
+    SyncGroupResponse { error: Some(error), ..SyncGroupResponse::default() }
+}
+
+pub(in crate::wire) async fn heartbeat(context: RequestContext, request: HeartbeatRequest) -> HeartbeatResponse {
+    let member = identity(request.member_id, request.group_instance_id, request.generation_id);
+    let result = send(&context, &request.group_id, ClassicRequest::Heartbeat(member)).await;
+    HeartbeatResponse { error: result.err().as_ref().map(to_code), ..HeartbeatResponse::default() }
+}
+
+pub(in crate::wire) async fn leave_group(context: RequestContext, request: LeaveGroupRequest) -> LeaveGroupResponse {
+    let is_batch = context.version >= 3;
+    let names: Vec<_> = if is_batch {
+        let members = request.members.into_iter().take(MAX_ENTRIES);
+        members.map(|member| MemberName { member_id: member.member_id, instance_id: member.group_instance_id }).collect()
+    } else {
+        vec![MemberName { member_id: request.member_id, instance_id: None }]
+    };
+    let results = match leave(&context, &request.group_id, &names).await {
+        Ok(results) => results,
+        Err(error) => return LeaveGroupResponse { error: Some(to_code(&error)), ..LeaveGroupResponse::default() },
+    };
+    let member = |(name, result): (MemberName, std::result::Result<(), NameProblem>)| LeaveGroupResponseMember {
+        member_id: name.member_id,
+        group_instance_id: name.instance_id,
+        error: result.err().map(|problem| match problem {
+            NameProblem::Unknown => codes::UNKNOWN_MEMBER_ID,
+            NameProblem::Fenced => codes::FENCED_INSTANCE_ID,
+        }),
+    };
+    let members: Vec<_> = names.into_iter().zip(results).map(member).collect();
+    let error = members.first().filter(|_| !is_batch).and_then(|member| member.error.clone());
+    LeaveGroupResponse { error, members, ..LeaveGroupResponse::default() }
+}
+
+/// Removes members from a group of either protocol, because admin clients use `LeaveGroup` for both.
+async fn leave(
+    context: &RequestContext,
+    group: &str,
+    names: &[MemberName],
+) -> Result<Vec<std::result::Result<(), NameProblem>>> {
+    let ClassicReply::Left(mut results) = send(context, group, ClassicRequest::Leave(names.to_vec())).await? else {
+        return Err(UNEXPECTED_REPLY);
+    };
+    if results.iter().any(std::result::Result::is_ok) {
+        return Ok(results);
+    }
+    let description = execute(context, Command::Describe { group: group.to_owned() }).await;
+    let description = description.and_then(group::Reply::into_description).ok();
+    let members = description.filter(|group| group.protocol == GroupProtocol::Consumer).map(|group| group.members);
+    for member in members.unwrap_or_default() {
+        let details = member.details.unwrap_or_default();
+        let is_named = |name: &MemberName| match &name.instance_id {
+            Some(_) if name.instance_id != details.instance_id => false,
+            Some(_) if name.member_id.is_empty() => true,
+            _ => name.member_id == member.member_id,
+        };
+        if let Some((_, result)) = names.iter().zip(&mut results).find(|(name, _)| is_named(name)) {
+            *result = Ok(());
+            let (group, intent, report) = (group.to_owned(), HeartbeatIntent::Leave, MemberReport::default());
+            let leave = group::HeartbeatRequest { group, member_id: member.member_id, intent, details, report };
+            execute(context, Command::Heartbeat(Box::new(leave))).await?;
+        }
+    }
+    Ok(results)
+}
+
+async fn send(context: &RequestContext, group: &str, request: ClassicRequest) -> Result<ClassicReply> {
+    check_group(context, Operation::Read, group)?;
+    execute_classic(context, group, request).await
+}
+
+/// A negative generation becomes one that no group reaches.
+const fn identity(member_id: String, instance_id: Option<String>, generation: i32) -> MemberIdentity {
+    MemberIdentity { member_id, instance_id, epoch: Epoch(generation.cast_unsigned()) }
+}

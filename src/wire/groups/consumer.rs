@@ -1,0 +1,90 @@
+//! `ConsumerGroupHeartbeat` (KIP-848).
+
+use super::{check_group, client_host, execute, new_member_id, to_code};
+use crate::error::{Error, Result};
+use crate::group::{ClientHeartbeat, Command, Epoch, HeartbeatIntent, Reply};
+use crate::protocol::{Assignment, ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, TopicPartitions};
+use crate::types::check_topic_name;
+use crate::wire::codes;
+use crate::wire::context::RequestContext;
+use crate::wire::security::{Operation, Resource};
+
+pub(in crate::wire) async fn consumer_group_heartbeat(
+    context: RequestContext,
+    mut request: ConsumerGroupHeartbeatRequest,
+) -> ConsumerGroupHeartbeatResponse {
+    let member_epoch = request.member_epoch;
+    // Since version 1, the client generates its id (KIP-1082).
+    if context.version == 0 && member_epoch == 0 && request.member_id.is_empty() {
+        request.member_id = new_member_id(&context, &context.client_id);
+    }
+    let member_id = Some(request.member_id.clone());
+    let reply = match decode(&context, request) {
+        Ok(heartbeat) => execute(&context, Command::ClientHeartbeat(Box::new(heartbeat))).await,
+        Err(error) => Err(error),
+    };
+    let response = ConsumerGroupHeartbeatResponse::default();
+    match reply {
+        Ok(Reply::Heartbeat(reply)) => ConsumerGroupHeartbeatResponse {
+            member_id,
+            member_epoch: reply.epoch.to_i32(),
+            heartbeat_interval: reply.heartbeat_interval,
+            assignment: reply.assignment.map(|assigned| {
+                let topics = assigned.topics();
+                let topics = topics.map(|(topic_id, indexes)| TopicPartitions {
+                    topic_id,
+                    partitions: indexes.iter().copied().collect(),
+                });
+                Assignment { topic_partitions: topics.collect() }
+            }),
+            ..response
+        },
+        Ok(_) => ConsumerGroupHeartbeatResponse { member_id, member_epoch, ..response },
+        Err(Error::FencedInstanceId { .. }) if member_epoch == 0 => {
+            ConsumerGroupHeartbeatResponse { error: Some(codes::UNRELEASED_INSTANCE_ID), ..response }
+        }
+        Err(error) => ConsumerGroupHeartbeatResponse {
+            error: Some(to_code(&error)),
+            error_message: codes::message(&error),
+            ..response
+        },
+    }
+}
+
+fn decode(context: &RequestContext, request: ConsumerGroupHeartbeatRequest) -> Result<ClientHeartbeat> {
+    check_group(context, Operation::Read, &request.group_id)?;
+    for topic in request.subscribed_topic_names.iter().flatten() {
+        context.authorize(Operation::Describe, Resource::Topic(topic))?;
+    }
+    let intent = match request.member_epoch {
+        0 => HeartbeatIntent::Join,
+        -1 => HeartbeatIntent::Leave,
+        -2 => HeartbeatIntent::LeaveTemporarily,
+        epoch => HeartbeatIntent::KeepAlive(Epoch(epoch.try_into().map_err(|_| codes::INVALID_REQUEST)?)),
+    };
+    let has_subscription = request.subscribed_topic_names.is_some() || request.subscribed_topic_regex.is_some();
+    if intent == HeartbeatIntent::Join && !has_subscription {
+        return Err(codes::INVALID_REQUEST);
+    }
+    let owned = request.topic_partitions.map(|topics| {
+        topics.iter().flat_map(|topic| topic.partitions.iter().map(|index| (topic.topic_id, *index))).collect()
+    });
+    // An invalid name is like that of any other topic that does not exist.
+    let topics = request
+        .subscribed_topic_names
+        .map(|names| names.into_iter().filter(|name| check_topic_name(name).is_ok()).collect());
+    Ok(ClientHeartbeat {
+        group: request.group_id,
+        member_id: request.member_id,
+        intent,
+        client_id: context.client_id.clone(),
+        client_host: client_host(context),
+        instance_id: request.instance_id,
+        rack: request.rack_id,
+        rebalance_timeout: request.rebalance_timeout,
+        topics,
+        pattern: request.subscribed_topic_regex,
+        assignor: request.server_assignor.map(|name| name.parse()).transpose().map_err(|_| codes::UNSUPPORTED_ASSIGNOR)?,
+        owned,
+    })
+}

@@ -1,0 +1,67 @@
+//! The group APIs: membership in both protocols, committed offsets and administration.
+
+mod admin;
+mod classic;
+mod consumer;
+mod offsets;
+
+pub(super) use admin::{consumer_group_describe, delete_groups, describe_groups, list_groups};
+pub(super) use classic::{heartbeat, join_group, leave_group, sync_group};
+pub(super) use consumer::consumer_group_heartbeat;
+pub(super) use offsets::{offset_commit, offset_delete, offset_fetch, txn_offset_commit};
+
+use std::collections::BTreeSet;
+
+use super::codes;
+use super::context::RequestContext;
+use super::security::{Operation, Resource};
+use crate::error::{Error, Result};
+use crate::group::{ClassicReply, ClassicRequest, Command, Reply, check_group_id};
+use crate::random::Random;
+
+/// The maximum number of groups or partitions that one request can name. An entry of the response is much larger than
+/// one of the request.
+const MAX_ENTRIES: usize = 100_000;
+
+/// Checks that the client may perform `operation` on a group, and that the group id is valid.
+fn check_group(context: &RequestContext, operation: Operation, group: &str) -> Result<()> {
+    context.authorize(operation, Resource::Group(group))?;
+    check_group_id(group).map_err(|_| codes::INVALID_GROUP_ID)
+}
+
+async fn execute(context: &RequestContext, command: Command) -> Result<Reply> {
+    context.node().groups().local_coordinator().for_clients().execute(command).await
+}
+
+async fn execute_classic(context: &RequestContext, group: &str, request: ClassicRequest) -> Result<ClassicReply> {
+    context.node().groups().local_coordinator().for_clients().classic(group, request).await
+}
+
+/// Returns the error that Kafka's coordinator would return, without its message.
+fn to_code(error: &Error) -> Error {
+    match error {
+        Error::InvalidName { .. } | Error::InvalidConfig { .. } => codes::INVALID_REQUEST,
+        other => codes::bare(&codes::for_coordinator(other)),
+    }
+}
+
+/// Drops repeated group ids, which could multiply the size of a response.
+fn distinct(mut groups: Vec<String>) -> Vec<String> {
+    let mut seen = BTreeSet::new();
+    groups.retain(|group| seen.len() < MAX_ENTRIES && seen.insert(group.clone()));
+    groups
+}
+
+/// Generates a member id that starts with `prefix`.
+fn new_member_id(context: &RequestContext, prefix: &str) -> String {
+    // Mix in the time, because a node can restart with the same seed.
+    let node = context.node();
+    let mut random = Random::seeded(node.env().next_seed() ^ node.clock().wall().0.cast_unsigned());
+    let prefix: String = prefix.chars().take(255).collect();
+    format!("{prefix}-{:032x}", u128::from_be_bytes(random.uuid()))
+}
+
+/// Returns the client's address as Kafka prints it.
+fn client_host(context: &RequestContext) -> String {
+    format!("/{}", context.client_host())
+}
