@@ -24,7 +24,7 @@ fn retention_starts_at_commit_time_if_group_never_had_members() {
         (1, None, Some(1))
     );
     harness.advance_clock(MINUTE);
-    assert_eq!(expire(&mut harness), 2, "expected tombstones for the offset and the group");
+    assert_eq!(expire(&mut harness), 1, "the group has no record besides its offset");
     assert_eq!(harness.run(Command::List).unwrap(), Reply::Groups(Vec::new()));
 }
 
@@ -59,7 +59,7 @@ fn retention_restarts_when_coordinator_is_loaded() {
     harness.advance_clock(WEEK.saturating_sub(SECOND));
     assert_eq!(expire(&mut harness), 0);
     harness.advance_clock(SECOND);
-    assert_eq!(expire(&mut harness), 2);
+    assert_eq!(expire(&mut harness), 1);
 }
 
 #[test]
@@ -114,7 +114,7 @@ fn expire_timestamp_overrides_retention() {
     harness.advance_clock(MINUTE.saturating_sub(SECOND));
     assert_eq!(expire(&mut harness), 0);
     harness.advance_clock(SECOND);
-    assert_eq!(expire(&mut harness), 2);
+    assert_eq!(expire(&mut harness), 1);
 }
 
 #[test]
