@@ -108,8 +108,8 @@ use crate::types::{Offset, TopicPartition};
 
 #[cfg_attr(not(feature = "wire"), allow(unused_imports))]
 pub(crate) use classic::{
-    CONSUMER_PROTOCOL_TYPE, ClassicGroupRecord, ClassicMemberRecord, ClassicReply, ClassicRequest, JoinRequest,
-    MemberName, NameProblem, Protocol, SyncRequest, Ticket,
+    ClassicGroupRecord, ClassicMemberRecord, ClassicReply, ClassicRequest, JoinRequest, MemberName, NameProblem,
+    Protocol, SyncRequest,
 };
 pub(crate) use commits::check_offsets;
 pub(crate) use member::{AssignmentChanges, DEFAULT_MAX_POLL_INTERVAL, MemberConfig, MemberStateMachine};

@@ -186,7 +186,7 @@ pub(super) fn decode_committed_offsets(topics: Vec<OffsetFetchResponseTopic>) ->
     Ok(offsets)
 }
 
-pub(super) fn encode_summary(summary: GroupSummary) -> ListedGroup {
+pub(crate) fn encode_summary(summary: GroupSummary) -> ListedGroup {
     ListedGroup {
         group_id: summary.group,
         protocol_type: summary.protocol_type,
@@ -204,7 +204,7 @@ pub(super) fn decode_summary(listed: ListedGroup) -> Result<GroupSummary> {
     })
 }
 
-pub(super) fn encode_description(group: GroupSnapshot) -> DescribedGroup {
+pub(crate) fn encode_description(group: GroupSnapshot) -> DescribedGroup {
     let (classic_protocol_type, classic_assignor) = match group.protocol {
         GroupProtocol::Consumer => (None, None),
         GroupProtocol::Classic { protocol_type, assignor } => (Some(protocol_type), assignor),

@@ -77,7 +77,7 @@ pub(crate) mod executor;
 mod flush_queue;
 mod group_client;
 mod group_coordinator;
-mod group_messages;
+pub(crate) mod group_messages;
 mod internal_topics;
 mod journal_replay;
 mod kafka_export;

@@ -55,20 +55,25 @@ apis! {
     10402: RepairFetchRequest => RepairFetchResponse, 0..=0, flexible 0;
 
     // Groups
-    8: OffsetCommitRequest => OffsetCommitResponse, 9..=9, flexible 8;
-    9: OffsetFetchRequest => OffsetFetchResponse, 9..=9, flexible 6;
-    16: ListGroupsRequest => ListGroupsResponse, 5..=5, flexible 3;
-    42: DeleteGroupsRequest => DeleteGroupsResponse, 2..=2, flexible 2;
+    8: OffsetCommitRequest => OffsetCommitResponse, 2..=9, flexible 8;
+    9: OffsetFetchRequest => OffsetFetchResponse, 1..=9, flexible 6;
+    16: ListGroupsRequest => ListGroupsResponse, 0..=5, flexible 3;
+    42: DeleteGroupsRequest => DeleteGroupsResponse, 0..=2, flexible 2;
     47: OffsetDeleteRequest => OffsetDeleteResponse, 0..=0;
-    68: ConsumerGroupHeartbeatRequest => ConsumerGroupHeartbeatResponse, 1..=1, flexible 0;
-    69: ConsumerGroupDescribeRequest => ConsumerGroupDescribeResponse, 1..=1, flexible 0;
+    68: ConsumerGroupHeartbeatRequest => ConsumerGroupHeartbeatResponse, 0..=1, flexible 0;
+    69: ConsumerGroupDescribeRequest => ConsumerGroupDescribeResponse, 0..=1, flexible 0;
+    #[cfg(feature = "wire")] 11: JoinGroupRequest => JoinGroupResponse, 0..=9, flexible 6;
+    #[cfg(feature = "wire")] 12: HeartbeatRequest => HeartbeatResponse, 0..=4, flexible 4;
+    #[cfg(feature = "wire")] 13: LeaveGroupRequest => LeaveGroupResponse, 0..=5, flexible 4;
+    #[cfg(feature = "wire")] 14: SyncGroupRequest => SyncGroupResponse, 0..=5, flexible 4;
+    #[cfg(feature = "wire")] 15: DescribeGroupsRequest => DescribeGroupsResponse, 0..=6, flexible 5;
 
     // Transactions
     22: InitProducerIdRequest => InitProducerIdResponse, 0..=5, flexible 2;
     24: AddPartitionsToTxnRequest => AddPartitionsToTxnResponse, 0..=5, flexible 3;
     26: EndTxnRequest => EndTxnResponse, 0..=5, flexible 3;
     27: WriteTxnMarkersRequest => WriteTxnMarkersResponse, 1..=1, flexible 1;
-    28: TxnOffsetCommitRequest => TxnOffsetCommitResponse, 5..=5, flexible 3;
+    28: TxnOffsetCommitRequest => TxnOffsetCommitResponse, 0..=5, flexible 3;
 
     // Only for Kafka clients
     #[cfg(feature = "wire")] 3: MetadataRequest => MetadataResponse, 0..=13, flexible 9;

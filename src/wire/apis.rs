@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::context::RequestContext;
 use super::disconnect::Disconnect;
 use super::outcome::Outcome;
-use super::{codes, configs, fetch, metadata, offsets, produce, topics, transactions};
+use super::{codes, configs, fetch, groups, metadata, offsets, produce, topics, transactions};
 use crate::node::executor::BoxFuture;
 use crate::protocol::{
     ApiVersion, ApiVersionsRequest, ApiVersionsResponse, FinalizedFeatureKey, Format, Message, Request,
@@ -33,6 +33,19 @@ pub(super) fn all() -> Vec<Api> {
         Api::new(transactions::add_partitions).up_to(3),
         Api::new(transactions::add_offsets),
         Api::new(transactions::end_txn),
+        Api::new(groups::join_group),
+        Api::new(groups::sync_group),
+        Api::new(groups::heartbeat),
+        Api::new(groups::leave_group),
+        Api::new(groups::consumer_group_heartbeat),
+        Api::new(groups::offset_commit),
+        Api::new(groups::txn_offset_commit),
+        Api::new(groups::offset_fetch),
+        Api::new(groups::offset_delete),
+        Api::new(groups::list_groups),
+        Api::new(groups::describe_groups),
+        Api::new(groups::consumer_group_describe),
+        Api::new(groups::delete_groups),
         Api::new(topics::create_topics),
         Api::new(topics::delete_topics),
         Api::new(topics::create_partitions),

@@ -43,7 +43,6 @@ pub(super) struct Session {
 pub(super) struct RequestContext {
     pub(super) session: Arc<Session>,
     pub(super) version: i16,
-    #[allow(dead_code, reason = "not every handler needs it")]
     pub(super) client_id: String,
 }
 

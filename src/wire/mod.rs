@@ -36,6 +36,7 @@ mod connection;
 mod context;
 mod disconnect;
 mod fetch;
+mod groups;
 mod header;
 mod input;
 mod metadata;

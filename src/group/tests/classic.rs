@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::*;
-use crate::group::classic::JoinResponse;
+use crate::group::classic::{CONSUMER_PROTOCOL_TYPE, JoinResponse, Ticket};
 use crate::random::Random;
 
 const CLASSIC_SESSION: Duration = Duration::from_secs(10);

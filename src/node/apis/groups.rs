@@ -58,7 +58,7 @@ async fn commit_offsets(groups: Coordinator, request: OffsetCommitRequest) -> Re
 }
 
 async fn commit_txn_offsets(groups: Coordinator, request: TxnOffsetCommitRequest) -> Result<TxnOffsetCommitResponse> {
-    let (offsets, topic_ids) = messages::decode_new_offsets(request.topics)?;
+    let (offsets, topic_ids) = messages::decode_new_offsets(request.topics.into_iter().map(Into::into).collect())?;
     let member = member(request.generation_id, request.member_id, request.group_instance_id);
     let producer = Some(ProducerIdentity { id: request.producer_id, epoch: request.producer_epoch });
     let command = Command::CommitOffsets { group: request.group_id, member, offsets, producer };

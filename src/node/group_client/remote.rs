@@ -50,7 +50,7 @@ pub(super) async fn call(router: &Router, to: NodeId, request: GroupRequest, dea
                     generation_id: epoch,
                     member_id,
                     group_instance_id,
-                    topics,
+                    topics: topics.into_iter().map(Into::into).collect(),
                     coordinator_epoch,
                 };
                 router.call(to, &request, deadline).await?;

@@ -24,7 +24,7 @@ structs! {
     struct OffsetCommitRequestPartition {
         partition_index: u32,
         committed_offset: Offset,
-        committed_leader_epoch: Option<LeaderEpoch>,
+        committed_leader_epoch: Option<LeaderEpoch> [versions 6..=i16::MAX],
         committed_metadata: Option<String>,
     }
 }

@@ -4,6 +4,8 @@
 
 mod admin;
 #[cfg(feature = "wire")]
+mod classic_groups;
+#[cfg(feature = "wire")]
 mod clients;
 mod common;
 mod controller;
@@ -17,6 +19,8 @@ mod transactions;
 mod unclean;
 
 pub(crate) use admin::*;
+#[cfg(feature = "wire")]
+pub(crate) use classic_groups::*;
 #[cfg(feature = "wire")]
 pub(crate) use clients::*;
 pub(crate) use common::*;

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use super::common::{OffsetCommitRequestTopic, PartitionError, TopicErrors};
+use super::common::{OffsetCommitRequestPartition, OffsetCommitRequestTopic, PartitionError, TopicErrors};
 use crate::error::Error;
 use crate::protocol::structs;
-use crate::types::{LeaderEpoch, ProducerEpoch, ProducerId, TopicId};
+use crate::types::{LeaderEpoch, Offset, ProducerEpoch, ProducerId, TopicId};
 
 structs! {
     struct InitProducerIdRequest {
@@ -69,12 +69,26 @@ structs! {
         group_id: String,
         producer_id: ProducerId,
         producer_epoch: ProducerEpoch,
-        generation_id: Option<u32>,
-        member_id: String,
-        group_instance_id: Option<String>,
-        topics: Vec<OffsetCommitRequestTopic>,
+        generation_id: Option<u32> [versions 3..=5],
+        member_id: String [versions 3..=5],
+        group_instance_id: Option<String> [versions 3..=5],
+        topics: Vec<TxnOffsetCommitRequestTopic>,
         /// The expected leader epoch of the group's `__consumer_offsets` partition. A mismatch fails the request.
         coordinator_epoch: Option<LeaderEpoch> [tag 10000],
+    }
+
+    struct TxnOffsetCommitRequestTopic {
+        name: String,
+        partitions: Vec<TxnOffsetCommitRequestPartition>,
+        topic_id: Option<TopicId> [tag 10000],
+    }
+
+    /// Differs from `OffsetCommitRequestPartition` only in the first version that has the leader epoch.
+    struct TxnOffsetCommitRequestPartition {
+        partition_index: u32,
+        committed_offset: Offset,
+        committed_leader_epoch: Option<LeaderEpoch> [versions 2..=5],
+        committed_metadata: Option<String>,
     }
 
     struct TxnOffsetCommitResponse {
@@ -125,4 +139,29 @@ structs! {
         producer_id: ProducerId,
         topics: Vec<TopicErrors>,
     }
+}
+
+macro_rules! convert_topic {
+    ($from:ident { $from_partition:ident } => $to:ident { $to_partition:ident }) => {
+        impl From<$from> for $to {
+            fn from($from { name, partitions, topic_id }: $from) -> Self {
+                let convert = |partition: $from_partition| $to_partition {
+                    partition_index: partition.partition_index,
+                    committed_offset: partition.committed_offset,
+                    committed_leader_epoch: partition.committed_leader_epoch,
+                    committed_metadata: partition.committed_metadata,
+                };
+                Self { name, partitions: partitions.into_iter().map(convert).collect(), topic_id }
+            }
+        }
+    };
+}
+
+convert_topic! {
+    OffsetCommitRequestTopic { OffsetCommitRequestPartition }
+        => TxnOffsetCommitRequestTopic { TxnOffsetCommitRequestPartition }
+}
+convert_topic! {
+    TxnOffsetCommitRequestTopic { TxnOffsetCommitRequestPartition }
+        => OffsetCommitRequestTopic { OffsetCommitRequestPartition }
 }

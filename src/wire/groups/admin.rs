@@ -50,7 +50,8 @@ pub(in crate::wire) async fn describe_groups(
 ) -> DescribeGroupsResponse {
     let mut groups = Vec::new();
     for group_id in distinct(request.groups) {
-        let operations = context.authorized_operations(request.include_authorized_operations, Resource::Group(&group_id));
+        let operations =
+            context.authorized_operations(request.include_authorized_operations, Resource::Group(&group_id));
         let group = match describe_classic(&context, &group_id).await {
             Ok(group) => DescribedClassicGroup { authorized_operations: operations, ..group },
             // Before KIP-1043, a group that does not exist was reported as dead.
@@ -72,7 +73,8 @@ pub(in crate::wire) async fn describe_groups(
 
 async fn describe_classic(context: &RequestContext, group: &str) -> Result<DescribedClassicGroup> {
     check_group(context, Operation::Describe, group)?;
-    let ClassicReply::Description(state, record) = execute_classic(context, group, ClassicRequest::Describe).await? else {
+    let ClassicReply::Description(state, record) = execute_classic(context, group, ClassicRequest::Describe).await?
+    else {
         return Err(codes::UNKNOWN_SERVER_ERROR);
     };
     // During a rebalance, the protocol and the assignments are outdated.
@@ -141,7 +143,10 @@ async fn describe_consumer(context: &RequestContext, group: &str) -> Result<Desc
     Ok(group)
 }
 
-pub(in crate::wire) async fn delete_groups(context: RequestContext, request: DeleteGroupsRequest) -> DeleteGroupsResponse {
+pub(in crate::wire) async fn delete_groups(
+    context: RequestContext,
+    request: DeleteGroupsRequest,
+) -> DeleteGroupsResponse {
     let mut results = Vec::new();
     for group_id in distinct(request.groups_names) {
         let result = match check_group(&context, Operation::Delete, &group_id) {

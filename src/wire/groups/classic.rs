@@ -83,7 +83,9 @@ pub(in crate::wire) async fn leave_group(context: RequestContext, request: Leave
     let is_batch = context.version >= 3;
     let names: Vec<_> = if is_batch {
         let members = request.members.into_iter().take(MAX_ENTRIES);
-        members.map(|member| MemberName { member_id: member.member_id, instance_id: member.group_instance_id }).collect()
+        members
+            .map(|member| MemberName { member_id: member.member_id, instance_id: member.group_instance_id })
+            .collect()
     } else {
         vec![MemberName { member_id: request.member_id, instance_id: None }]
     };

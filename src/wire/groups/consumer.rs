@@ -84,7 +84,11 @@ fn decode(context: &RequestContext, request: ConsumerGroupHeartbeatRequest) -> R
         rebalance_timeout: request.rebalance_timeout,
         topics,
         pattern: request.subscribed_topic_regex,
-        assignor: request.server_assignor.map(|name| name.parse()).transpose().map_err(|_| codes::UNSUPPORTED_ASSIGNOR)?,
+        assignor: request
+            .server_assignor
+            .map(|name| name.parse())
+            .transpose()
+            .map_err(|_| codes::UNSUPPORTED_ASSIGNOR)?,
         owned,
     })
 }

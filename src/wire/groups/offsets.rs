@@ -73,7 +73,10 @@ fn fail_remaining(results: &mut [TopicErrors], error: &Error) {
     }
 }
 
-pub(in crate::wire) async fn offset_commit(context: RequestContext, request: OffsetCommitRequest) -> OffsetCommitResponse {
+pub(in crate::wire) async fn offset_commit(
+    context: RequestContext,
+    request: OffsetCommitRequest,
+) -> OffsetCommitResponse {
     let OffsetCommitRequest { group_id: group, member_id, group_instance_id: instance_id, topics, .. } = request;
     let access = check_group(&context, Operation::Read, &group);
     let Commit { offsets, topic_ids, mut results } = Commit::check(&context, &access, topics);
@@ -95,6 +98,7 @@ pub(in crate::wire) async fn txn_offset_commit(
     let TxnOffsetCommitRequest { transactional_id, group_id: group, member_id, generation_id, topics, .. } = request;
     let access = context.authorize(Operation::Write, Resource::TransactionalId(&transactional_id));
     let access = access.and_then(|()| check_group(&context, Operation::Read, &group));
+    let topics = topics.into_iter().map(Into::into).collect();
     let Commit { offsets, topic_ids, mut results } = Commit::check(&context, &access, topics);
     if !offsets.is_empty() {
         // A member that has lost its generation must be fenced, so it does not count as a non-member.
@@ -155,7 +159,9 @@ pub(in crate::wire) async fn offset_fetch(context: RequestContext, request: Offs
             Ok(topics) => (topics, None),
             // Version 1 has no error for the group.
             Err(error) if context.version < 2 && entries <= MAX_ENTRIES => {
-                let failed = |topic: &OffsetFetchRequestTopic| fetched_topic(topic, |index| no_offset(index, Some(error.clone())));
+                let failed = |topic: &OffsetFetchRequestTopic| {
+                    fetched_topic(topic, |index| no_offset(index, Some(error.clone())))
+                };
                 (topics.iter().flatten().map(failed).collect(), None)
             }
             Err(error) => (Vec::new(), Some(error)),
@@ -220,14 +226,19 @@ async fn fetch(
     // A partition that is requested twice is returned once, because its metadata can be large.
     let mut seen: BTreeMap<String, BTreeSet<u32>> = BTreeMap::new();
     let topic = |topic: &OffsetFetchRequestTopic| {
-        let (offsets, access) = (found.get(&topic.name), context.authorize(Operation::Describe, Resource::Topic(&topic.name)));
+        let (offsets, access) =
+            (found.get(&topic.name), context.authorize(Operation::Describe, Resource::Topic(&topic.name)));
         let seen = seen.entry(topic.name.clone()).or_default();
         let indexes = topic.partition_indexes.iter().filter(|index| seen.insert(**index));
         let partition = |index: &u32| match (&access, offsets.and_then(|offsets| offsets.get(index))) {
             (Ok(()), Some(entry)) => entry.clone(),
             _ => no_offset(*index, access.as_ref().err().map(codes::bare)),
         };
-        OffsetFetchResponseTopic { name: topic.name.clone(), partitions: indexes.map(partition).collect(), topic_id: None }
+        OffsetFetchResponseTopic {
+            name: topic.name.clone(),
+            partitions: indexes.map(partition).collect(),
+            topic_id: None,
+        }
     };
     Ok(topics.iter().map(topic).collect())
 }
@@ -249,7 +260,10 @@ fn no_offset(partition_index: u32, error: Option<Error>) -> OffsetFetchResponseP
     }
 }
 
-pub(in crate::wire) async fn offset_delete(context: RequestContext, request: OffsetDeleteRequest) -> OffsetDeleteResponse {
+pub(in crate::wire) async fn offset_delete(
+    context: RequestContext,
+    request: OffsetDeleteRequest,
+) -> OffsetDeleteResponse {
     match delete(&context, request).await {
         Ok(topics) => OffsetDeleteResponse { topics, ..OffsetDeleteResponse::default() },
         Err(error) => OffsetDeleteResponse { error: Some(to_code(&error)), ..OffsetDeleteResponse::default() },
@@ -268,7 +282,8 @@ async fn delete(context: &RequestContext, request: OffsetDeleteRequest) -> Resul
     for requested in topics {
         let (topic, name) = (context.topic(Operation::Read, &requested.name), requested.name);
         let check = |index| PartitionError { partition_index: index, error: find_partition(&topic, index).err() };
-        let partitions: Vec<_> = requested.partitions.iter().map(|partition| check(partition.partition_index)).collect();
+        let partitions: Vec<_> =
+            requested.partitions.iter().map(|partition| check(partition.partition_index)).collect();
         let valid = partitions.iter().filter(|partition| partition.error.is_none());
         let valid = valid.map(|partition| (&*name, partition.partition_index).into()).collect();
         let mut result = [TopicErrors { name, partitions }];

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use mio::{Events, Interest, Poll, Token};
 use serde_json::json;
-use taffrail::config::Durability;
+use taffrail::config::{Durability, GroupConfig};
 use taffrail::wire::{Disconnect, Server};
 use taffrail::{Log, TopicConfig};
 
@@ -43,6 +43,9 @@ pub(crate) struct Arguments {
     /// Disconnect a client that is idle for this long
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = humantime::parse_duration)]
     idle_timeout: Duration,
+    /// How long an empty group of the classic protocol waits for more members before its first rebalance
+    #[arg(long, value_name = "TIME", default_value = "3s", value_parser = humantime::parse_duration)]
+    initial_rebalance_delay: Duration,
     /// Create a topic when a client first asks for it
     #[arg(long, help_heading = "New topics")]
     auto_create_topics: bool,
@@ -84,7 +87,8 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     };
 
     let interrupt = Interrupt::register()?;
-    let builder = directory::builder(dir)?.advertised_address(host, port);
+    let groups = GroupConfig::new().initial_rebalance_delay(arguments.initial_rebalance_delay);
+    let builder = directory::builder(dir)?.groups(groups).advertised_address(host, port);
     let log = cluster.open(dir, builder, arguments.durability, security.insecure, &interrupt)?;
     let mut server = Server::builder(&log)
         .auto_create_topics(arguments.auto_create_topics)
