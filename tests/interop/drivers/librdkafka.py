@@ -85,7 +85,9 @@ def new_cluster(server, scenario, directory):
         def command(self, node):
             return [word for word in super().command(node) if auto_create or word != "--auto-create-topics"]
 
-    return Configured(directory, nodes=3, partitions=4, arguments=("--initial-rebalance-delay", "0s"))
+    # Some tests write records that are years old. Kafka takes minutes to apply retention, and taffrail one second.
+    arguments = ("--initial-rebalance-delay", "0s", "--set", "retention.ms=-1")
+    return Configured(directory, nodes=3, partitions=4, arguments=arguments)
 
 
 def prepare(directory, cluster, scenario, protocol):
