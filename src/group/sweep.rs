@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::commits::offset_tombstone;
 use super::consumer_group::ConsumerGroup;
@@ -13,6 +14,9 @@ use super::topics::{TopicResolver, TopicsSnapshot};
 use super::{Action, EXPIRY_CHECK_INTERVAL, Event, MAX_RECORDS_PER_COMMAND, classic_commands};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::types::Timestamp;
+
+/// Limits the rate of ticks, because each visits all members.
+const MIN_TICK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Installs new topic metadata and starts a sweep.
 pub(super) fn update_topics(
@@ -69,7 +73,11 @@ pub(super) fn tick(state: &mut GroupCoordinatorShard, now: ClockReading) -> Vec<
     }
     events.extend(classic_commands::tick(state, now.wall, MAX_RECORDS_PER_COMMAND.saturating_sub(events.len())));
     let is_done = events.len() < MAX_RECORDS_PER_COMMAND && !state.transient.needs_sweep;
-    state.transient.next_tick = if is_done { state.transient.clock.next_step() } else { now.monotonic };
+    let (next_step, elapsed) = (state.transient.clock.next_step(), state.transient.clock.elapsed());
+    let next_timer = state.transient.classic.time_to_next_deadline(elapsed);
+    let next_tick =
+        next_timer.map_or(next_step, |delay| next_step.min(now.monotonic.after(delay.max(MIN_TICK_INTERVAL))));
+    state.transient.next_tick = if is_done { next_tick } else { now.monotonic };
     events
 }
 

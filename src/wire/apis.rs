@@ -38,7 +38,7 @@ pub(super) fn all() -> Vec<Api> {
         Api::new(groups::heartbeat),
         Api::new(groups::leave_group),
         Api::new(groups::consumer_group_heartbeat),
-        Api::new(groups::offset_commit),
+        Api::with_outcome(groups::offset_commit),
         Api::new(groups::txn_offset_commit),
         Api::new(groups::offset_fetch),
         Api::new(groups::offset_delete),

@@ -78,6 +78,7 @@ pub(super) fn with_message(error: &Error, message: impl ToString) -> Error {
 pub(super) fn message(error: &Error) -> Option<String> {
     let mut text = match error {
         Error::Remote { message, .. } => message.clone(),
+        Error::InvalidRequest { reason } => reason.clone(),
         _ => error.to_string(),
     };
     text.truncate(text.floor_char_boundary(MAX_MESSAGE_BYTES));

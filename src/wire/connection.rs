@@ -19,11 +19,15 @@ use super::output::Output;
 use super::sasl::SaslState;
 use crate::clock::MonotonicTime;
 use crate::node::executor::BoxFuture;
-use crate::protocol::{ApiVersionsRequest, ProduceRequest, Request, SaslAuthenticateRequest, SaslHandshakeRequest};
+use crate::protocol::{
+    ApiVersionsRequest, OffsetCommitRequest, ProduceRequest, Request, SaslAuthenticateRequest, SaslHandshakeRequest,
+};
 use crate::sync::NotifyGuard;
 
-/// The number of produce requests that may wait for their acknowledgement on one connection.
+/// The number of pipelined requests that may wait for their acknowledgement on one connection.
 const MAX_IN_FLIGHT: usize = 64;
+/// The requests that start without waiting for the responses to earlier ones of these kinds.
+const PIPELINED_KEYS: [i16; 2] = [ProduceRequest::API_KEY, OffsetCommitRequest::API_KEY];
 /// How long a client may take to authenticate, or to send a request that holds shared memory.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -202,25 +206,27 @@ impl Connection {
         matches!(self.in_flight.back(), Some(InFlight { state: State::Done(Outcome::Close(_)), .. }))
     }
 
-    /// Starts the buffered requests that need not wait. Requests take effect in order, so only a produce request can
-    /// start before the earlier ones have finished, and only once their batches are appended.
+    /// Starts the buffered requests that need not wait. Requests take effect in order, so only a produce request or
+    /// an offset commit can start before the earlier ones have finished, and only once those have been appended.
     fn start_requests(&mut self, context: &mut Context<'_>) {
         while !self.is_closing() {
-            let (size, is_produce) = match self.input.peek_frame(self.max_frame_bytes()) {
-                Ok(Some(frame)) => (frame.len(), frame.starts_with(&ProduceRequest::API_KEY.to_be_bytes())),
+            let (size, is_pipelined) = match self.input.peek_frame(self.max_frame_bytes()) {
+                Ok(Some(frame)) => {
+                    (frame.len(), PIPELINED_KEYS.iter().any(|key| frame.starts_with(&key.to_be_bytes())))
+                }
                 Ok(None) => return,
                 Err(reason) => return self.close(reason),
             };
-            let can_follow = |last: &InFlight| is_produce && !matches!(last.state, State::Running(_));
+            let can_follow = |last: &InFlight| is_pipelined && !matches!(last.state, State::Running(_));
             if self.in_flight.len() >= MAX_IN_FLIGHT || !self.in_flight.back().is_none_or(can_follow) {
                 return;
             }
             let frame = self.input.take_frame(size);
             self.large_frame_since = None;
             // Other requests are copied, because a delayed response or a group's state would keep the buffer in use.
-            match self.start(if is_produce { frame } else { Bytes::copy_from_slice(&frame) }) {
+            match self.start(if is_pipelined { frame } else { Bytes::copy_from_slice(&frame) }) {
                 Ok(mut request) => {
-                    if is_produce {
+                    if is_pipelined {
                         request.poll(context, /* waits for acknowledgement */ false);
                     }
                     self.in_flight.push_back(request);
@@ -306,7 +312,7 @@ struct InFlight {
 
 enum State {
     Running(BoxFuture<'static, Outcome>),
-    /// A produce request whose batches are appended, but not acknowledged.
+    /// A pipelined request that is appended, but not acknowledged.
     Appended(BoxFuture<'static, Outcome>),
     Done(Outcome),
 }

@@ -12,7 +12,7 @@ pub(super) enum Outcome {
     Respond(Vec<Bytes>),
     /// Send nothing.
     NoResponse,
-    /// Wait for this future, but let later produce requests start in the meantime.
+    /// Wait for this future, but let later produce requests and offset commits start in the meantime.
     Appended(BoxFuture<'static, Outcome>),
     Close(Disconnect),
 }

@@ -6,6 +6,8 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
+
 use super::codes;
 use super::context::RequestContext;
 use super::disconnect::Disconnect;
@@ -17,8 +19,10 @@ use crate::error::{Error, Result};
 use crate::node::Topic;
 use crate::node::produce::{AppendOptions, Attempt};
 use crate::protocol::{
-    PartitionProduceResponse, ProduceRequest, ProduceResponse, TopicProduceData, TopicProduceResponse, decode_acks,
+    BatchIndexAndErrorMessage, PartitionProduceResponse, ProduceRequest, ProduceResponse, TopicProduceData,
+    TopicProduceResponse, decode_acks,
 };
+use crate::record::batches::Batches;
 use crate::record::control::TransactionVersion;
 use crate::types::Acks;
 
@@ -28,6 +32,9 @@ const FIRST_VERSION_WITH_BATCHES: i16 = 3;
 /// The first version in which a batch adds its partition to the transaction (KIP-890).
 const FIRST_VERSION_WITH_IMPLICIT_ADD: i16 = 12;
 const FIRST_VERSION_WITH_TOPIC_IDS: i16 = 13;
+/// Limits the work and the response size of listing the invalid records in a batch.
+const MAX_LISTED_BATCH_BYTES: usize = 1 << 20;
+const MAX_RECORD_ERRORS: usize = 10_000;
 
 pub(super) async fn produce(context: RequestContext, request: ProduceRequest) -> Outcome {
     let deadline = context.executor().now().after(request.timeout);
@@ -59,8 +66,10 @@ pub(super) async fn produce(context: RequestContext, request: ProduceRequest) ->
     }
     let version =
         if context.version < FIRST_VERSION_WITH_IMPLICIT_ADD { TransactionVersion::V1 } else { TransactionVersion::V2 };
+    let records: Vec<_> = batches.iter().map(|(_, records, _)| records.clone()).collect();
     let attempts = context.node().appender().append_request(batches, version).await;
     if acks != Some(Acks::None) {
+        list_invalid_records(&mut response, &attempts, records);
         return Outcome::Appended(Box::pin(acknowledge(context, response, attempts, deadline)));
     }
     let mut partitions = response.responses.iter().flat_map(|topic| &topic.partition_responses);
@@ -87,6 +96,27 @@ fn find_topic(context: &RequestContext, data: &TopicProduceData) -> Result<Arc<T
         context.topic_by_id(Operation::Write, data.topic_id)?
     };
     if is_internal(&topic.name) { Err(codes::INVALID_TOPIC_EXCEPTION) } else { Ok(topic) }
+}
+
+/// Lists the records that lack the key that a compacted topic requires (KIP-467), so that the client can tell them
+/// from the rest of their batch. The attempts belong to the partitions of `response` that have no error yet.
+fn list_invalid_records(response: &mut ProduceResponse, attempts: &[Result<Attempt>], records: Vec<Bytes>) {
+    let partitions = response.responses.iter_mut().flat_map(|topic| &mut topic.partition_responses);
+    let mut budget = MAX_RECORD_ERRORS;
+    for ((partition, attempt), records) in partitions.filter(|entry| entry.error.is_none()).zip(attempts).zip(records) {
+        if matches!(attempt, Err(Error::NullKey { .. }))
+            && let Ok(batches) = Batches::parse(records, MAX_LISTED_BATCH_BYTES)
+        {
+            let records = (0..).zip(batches.iter().flat_map(|batch| batch.records()));
+            let invalid = records.filter(|(_, record)| record.key().is_none()).take(budget);
+            let entry = |(batch_index, _)| BatchIndexAndErrorMessage {
+                batch_index,
+                batch_index_error_message: Some("a compacted topic requires a key".to_owned()),
+            };
+            partition.record_errors = invalid.map(entry).collect();
+            budget -= partition.record_errors.len();
+        }
+    }
 }
 
 /// Waits for the attempts, which belong to the partitions of `response` that have no error yet.

@@ -76,6 +76,8 @@ pub enum Operation {
     Alter = 7,
     /// Read metadata and offsets, or find a coordinator.
     Describe = 8,
+    /// Act as another broker. No request needs this, but clients can ask whether they have it.
+    ClusterAction = 9,
     /// Read the settings of a topic or the cluster.
     DescribeConfigs = 10,
     /// Change the settings of a topic.
@@ -106,7 +108,9 @@ impl Resource<'_> {
             Self::Topic(_) => &[Read, Write, Create, Delete, Alter, Describe, DescribeConfigs, AlterConfigs],
             Self::Group(_) => &[Read, Delete, Describe, DescribeConfigs, AlterConfigs],
             Self::TransactionalId(_) => &[Write, Describe],
-            Self::Cluster => &[Create, Alter, Describe, DescribeConfigs, AlterConfigs, IdempotentWrite],
+            Self::Cluster => {
+                &[Create, Alter, Describe, Operation::ClusterAction, DescribeConfigs, AlterConfigs, IdempotentWrite]
+            }
         }
     }
 }

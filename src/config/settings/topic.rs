@@ -195,16 +195,16 @@ const COUNTS: &[Setter<TopicConfig>] = &[
     }),
 ];
 
+/// The properties that have no effect. A deleted segment stays readable until its last reader is done, so its removal
+/// needs no delay.
+const IGNORED: &[Setter<TopicConfig>] =
+    &[("file.delete.delay.ms", |_, text| parse_number::<u64>(text, "milliseconds").map(drop))];
+
 /// Kafka's remaining topic properties. Each is accepted at its default value.
 const UNSUPPORTED: &[Unsupported] = &[
     Unsupported {
         keys: &[("segment.jitter.ms", Some("0"))],
         reason: "segments roll at exactly the age in segment.ms; vary that between topics to spread the rolls",
-    },
-    Unsupported {
-        keys: &[("file.delete.delay.ms", Some("60000"))],
-        reason: "a deleted segment stays readable until its last reader is done, so no delay is needed; \
-                 to keep records longer, raise retention.ms",
     },
     Unsupported {
         keys: &[("preallocate", Some("false"))],
@@ -307,6 +307,7 @@ impl TopicConfig {
     ///   between settings are detected when the configuration is used.
     pub fn set(mut self, key: &str, value: &str) -> Result<Self> {
         let lookup = self.look_up_stored(key, value).setters(COUNTS.iter().copied(), &mut self);
+        let lookup = lookup.setters(IGNORED.iter().copied(), &mut self);
         lookup.unsupported(UNSUPPORTED).unsupported(COMPRESSION_LEVELS).finish()?;
         Ok(self)
     }

@@ -431,6 +431,16 @@ impl ClassicGroup {
         self.after_removal(count, now);
     }
 
+    /// Returns the earliest time after `now` at which [`Self::tick`] may change the group.
+    pub(super) fn next_deadline(&self, now: Duration) -> Option<Duration> {
+        let phase = match self.phase {
+            Phase::Preparing { earliest_end, deadline } => [earliest_end, Some(deadline)],
+            _ => [None; 2],
+        };
+        let members = self.members.values().flat_map(|member| [Some(member.session_deadline), member.sync_deadline]);
+        members.chain(phase).flatten().chain(self.pending.values().copied()).filter(|time| *time > now).min()
+    }
+
     fn after_removal(&mut self, previous_count: usize, now: Duration) {
         if self.members.len() < previous_count {
             self.effects.wakes_waiters = true;

@@ -86,6 +86,11 @@ impl ClassicGroups {
         Ok((reply?, record))
     }
 
+    /// Returns the time from `now` until the next timer of any group.
+    pub(in crate::group) fn time_to_next_deadline(&self, now: Duration) -> Option<Duration> {
+        Some(self.groups.values().filter_map(|group| group.next_deadline(now)).min()?.saturating_sub(now))
+    }
+
     /// Fires the timers of a group, and returns the record to write, if any.
     pub(in crate::group) fn tick(
         &mut self,

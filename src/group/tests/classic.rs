@@ -160,12 +160,12 @@ fn run_with_heartbeats(harness: &mut Harness, client: &Client, seconds: u32) {
 fn each_new_member_extends_the_initial_delay() {
     let (mut harness, mut a, mut b) = (new_harness(), Client::new("z"), Client::new("b"));
     a.join(&mut harness).unwrap();
-    harness.run_for(Duration::from_millis(2500));
+    harness.run_for(Duration::from_millis(2300));
     b.join(&mut harness).unwrap();
     harness.run_for(Duration::from_millis(2900));
     assert!(a.is_waiting(&harness) && !harness.coordinator.take_wake_up());
     assert_eq!(harness.describe().state, GroupState::PreparingRebalance);
-    harness.run_for(SECOND);
+    harness.run_for(Duration::from_millis(100));
     assert!(!a.is_waiting(&harness) && harness.coordinator.take_wake_up());
     a.resume(&mut harness).unwrap();
     b.resume(&mut harness).unwrap();

@@ -1,6 +1,8 @@
 //! The group coordinator as Kafka clients use it. Clients find the coordinator themselves, so nothing is forwarded or
 //! retried here.
 
+use std::sync::Arc;
+
 use super::{GroupCoordinator, GroupRequest};
 use crate::error::{Error, Result};
 use crate::group::{ClassicReply, ClassicRequest, Command, GroupSummary, OFFSETS_TOPIC, Reply};
@@ -14,13 +16,22 @@ pub(crate) struct ClientRequests<'a>(pub(super) &'a GroupCoordinator);
 impl ClientRequests<'_> {
     /// Runs a command that writes no offsets.
     pub(crate) async fn execute(self, command: Command) -> Result<Reply> {
-        self.commit(command, Vec::new()).await
+        self.0.env.check_open()?;
+        self.0.handle(command.into()).await
     }
 
-    /// Runs a non-transactional command whose offsets belong to the topics `topic_ids`.
-    pub(crate) async fn commit(self, command: Command, topic_ids: Vec<TopicId>) -> Result<Reply> {
+    /// Submits a non-transactional commit whose offsets belong to the topics `topic_ids`. The returned future waits for
+    /// the result. Commits that are submitted before it is polled share their writes.
+    pub(crate) fn commit(
+        self,
+        command: Command,
+        topic_ids: Vec<TopicId>,
+    ) -> Result<impl Future<Output = Result<Reply>> + use<>> {
         self.0.env.check_open()?;
-        self.0.handle(GroupRequest { topic_ids, ..command.into() }).await
+        let request = GroupRequest { topic_ids, ..command.into() };
+        let (runtime, group) = (Arc::clone(&self.0.runtime), request.group().to_owned());
+        let responder = self.0.submit(request)?;
+        Ok(async move { runtime.complete(runtime.local_context(&group)?, &responder).await })
     }
 
     /// Runs a transactional offset commit once `verify` has confirmed that the transaction includes the group.

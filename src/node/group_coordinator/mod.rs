@@ -198,7 +198,7 @@ impl GroupCoordinator {
         Ok(response)
     }
 
-    /// Submits a request in a standalone log, and leaves its completion to the scheduler. Also works during shutdown.
+    /// Submits a request, and leaves its completion to the scheduler. Also works during shutdown.
     pub(super) fn submit(&self, request: GroupRequest) -> Result<Responder<Reply>> {
         let (responder, deadline) = self.submit_to_shard(self.runtime.local_context(request.group())?, request)?;
         self.runtime.schedule(deadline);

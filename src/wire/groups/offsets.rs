@@ -17,6 +17,7 @@ use crate::state_machine::ProducerIdentity;
 use crate::types::{TopicId, TopicPartition};
 use crate::wire::codes;
 use crate::wire::context::RequestContext;
+use crate::wire::outcome::Outcome;
 use crate::wire::security::{Operation, Resource};
 
 /// The offsets of a commit, after the checks that concern single partitions.
@@ -73,22 +74,27 @@ fn fail_remaining(results: &mut [TopicErrors], error: &Error) {
     }
 }
 
-pub(in crate::wire) async fn offset_commit(
-    context: RequestContext,
-    request: OffsetCommitRequest,
-) -> OffsetCommitResponse {
+/// Like `Produce`, this has two phases, so that asynchronous commits share an fsync. Otherwise a client that commits
+/// often would queue its heartbeats behind them.
+#[expect(clippy::unused_async, reason = "every handler returns a future")]
+pub(in crate::wire) async fn offset_commit(context: RequestContext, request: OffsetCommitRequest) -> Outcome {
     let OffsetCommitRequest { group_id: group, member_id, group_instance_id: instance_id, topics, .. } = request;
     let access = check_group(&context, Operation::Read, &group);
     let Commit { offsets, topic_ids, mut results } = Commit::check(&context, &access, topics);
-    if !offsets.is_empty() {
+    let submitted = (!offsets.is_empty()).then(|| {
         let epoch = request.generation_id_or_member_epoch;
         let member = epoch.map(|epoch| MemberIdentity { member_id, instance_id, epoch: Epoch(epoch) });
         let command = Command::CommitOffsets { group, member, offsets, producer: None };
-        if let Err(error) = context.node().groups().local_coordinator().for_clients().commit(command, topic_ids).await {
+        context.node().groups().local_coordinator().for_clients().commit(command, topic_ids)
+    });
+    Outcome::Appended(Box::pin(async move {
+        if let Some(submitted) = submitted
+            && let Err(error) = async { submitted?.await }.await
+        {
             fail_remaining(&mut results, &error);
         }
-    }
-    OffsetCommitResponse { topics: results, ..OffsetCommitResponse::default() }
+        Outcome::respond(&OffsetCommitResponse { topics: results, ..OffsetCommitResponse::default() }, context.version)
+    }))
 }
 
 pub(in crate::wire) async fn txn_offset_commit(

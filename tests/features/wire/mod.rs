@@ -3,6 +3,7 @@
 mod administration;
 mod bad_input;
 pub(crate) mod client;
+mod groups;
 mod records;
 mod security;
 mod transactions;

@@ -134,7 +134,7 @@ def run_test(name, directory, environment):
         reason = re.search(r"^### Test .* ###\n(.*)", text, re.M)
         return "failed", f"{reason[1][:200] if reason else f'exit status {process.returncode}'} ({log})"
     if "PASSED" not in states or part and not re.search(rf"\[ do_test_{part}:.*PASS", text):
-        return "skipped", rows[0][2].strip() or "by the suite"
+        return "skipped", rows[-1][2].strip() or "by the suite"
     return "passed", f"{sum(float(seconds) for _, seconds, _ in rows):.0f} s"
 
 

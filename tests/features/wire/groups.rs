@@ -1,0 +1,178 @@
+//! Tests of the group APIs. The coordinator's own tests cover the protocols in detail.
+
+use std::time::Duration;
+
+use taffrail::admin::{GroupProtocol, GroupState};
+use taffrail::wire::{Access, Resource};
+use taffrail::{Error, Offset};
+
+use super::Broker;
+use super::client::{Client, Request, Response};
+
+/// A subscription to `orders`, and the assignment of its first partition.
+const SUBSCRIPTION: &[u8] = b"\0\0\0\0\0\x01\0\x06orders";
+const ASSIGNMENT: &[u8] = b"\0\0\0\0\0\x01\0\x06orders\0\0\0\x01\0\0\0\0";
+
+fn connect(broker: &Broker) -> Client {
+    let mut client = broker.connect();
+    assert_eq!(client.call(&Request::new(10, 0).string("g")).i16(), 0);
+    client
+}
+
+fn join_request(member_id: &str) -> Request {
+    let request = Request::new(11, 1).string("g").i32(10_000).i32(30_000).string(member_id);
+    request.string("consumer").i32(1).string("range").bytes(SUBSCRIPTION)
+}
+
+/// Returns the generation and the member id.
+fn joined(mut response: Response) -> (i32, String) {
+    assert_eq!(response.i16(), 0);
+    let (generation, protocol, _leader) = (response.i32(), response.string(), response.string());
+    assert_eq!(protocol, "range");
+    (generation, response.string())
+}
+
+fn member_request(api_key: i16, (generation, member_id): &(i32, String)) -> Request {
+    Request::new(api_key, 0).string("g").i32(*generation).string(member_id)
+}
+
+/// Joins as the only member, and assigns itself the partition.
+fn join_alone(broker: &Broker, client: &mut Client) -> (i32, String) {
+    client.send(&join_request(""));
+    for _ in 0..3 {
+        assert_eq!(client.try_read_frame().unwrap(), None);
+        broker.clock.advance(Duration::from_secs(1));
+        broker.log.tick();
+    }
+    assert!(client.was_woken());
+    let member = joined(client.receive().unwrap());
+    let mut synced = client.call(&member_request(14, &member).i32(1).string(&member.1).bytes(ASSIGNMENT));
+    assert_eq!((synced.i16(), &synced.bytes()[..]), (0, ASSIGNMENT));
+    member
+}
+
+fn commit_request((generation, member_id): &(i32, String), offset: i64) -> Request {
+    let request = Request::new(8, 2).string("g").i32(*generation).string(member_id).i64(-1);
+    request.partition("orders", 0).i64(offset).string("")
+}
+
+/// Returns the committed offset and the partition's error code.
+fn fetch_offset(client: &mut Client) -> (i64, i16) {
+    let mut response = client.call(&Request::new(9, 1).string("g").partition("orders", 0));
+    let (offset, _metadata) = (response.partition().i64(), response.string());
+    (offset, response.i16())
+}
+
+#[test]
+fn a_join_is_delayed_until_the_other_members_rejoin() {
+    let broker = Broker::new();
+    let (mut first, mut second) = (connect(&broker), connect(&broker));
+    let member = join_alone(&broker, &mut first);
+    let group = broker.log.describe_group("g").unwrap();
+    assert!(matches!(group.protocol, GroupProtocol::Classic { .. }));
+    assert_eq!((group.state, &group.members[0].assigned), (GroupState::Stable, &vec![("orders", 0).into()]));
+
+    second.send(&join_request(""));
+    assert_eq!(second.try_read_frame().unwrap(), None);
+    assert_eq!(first.call(&member_request(12, &member)).i16(), 27);
+    second.was_woken();
+    assert_eq!(joined(first.call(&join_request(&member.1))).0, 2);
+    assert!(second.was_woken());
+    assert_eq!(joined(second.receive().unwrap()).0, 2);
+    assert_eq!(first.call(&commit_request(&member, 1)).partition().i16(), 22);
+}
+
+#[test]
+fn an_embedded_consumer_takes_over_a_classic_group_once_it_is_empty() {
+    let broker = Broker::new();
+    let mut client = connect(&broker);
+    let member = join_alone(&broker, &mut client);
+    assert_eq!(client.call(&commit_request(&member, 5)).partition().i16(), 0);
+    let poll = |broker: &Broker| broker.log.consumer("g").subscribe(["orders"]).open()?.poll(Duration::ZERO).map(drop);
+    assert!(matches!(poll(&broker), Err(Error::InconsistentGroupProtocol { .. })));
+
+    let broker = broker.crash();
+    let group = broker.log.describe_group("g").unwrap();
+    assert_eq!((group.state, group.offsets[0].committed.offset), (GroupState::Empty, Offset(5)));
+    assert_eq!(connect(&broker).call(&member_request(12, &member)).i16(), 25);
+    drop(poll(&broker));
+    assert_eq!(broker.log.describe_group("g").unwrap().protocol, GroupProtocol::Consumer);
+}
+
+#[test]
+fn each_partition_of_a_commit_has_its_own_error() {
+    let broker = Broker::new();
+    let mut client = connect(&broker);
+    let mut request = Request::new(8, 2).string("g").i32(-1).string("").i64(-1).i32(1).string("orders").i32(3);
+    for (index, offset, metadata) in [(0, 4, ""), (1, 5, ""), (0, 6, &*"m".repeat(4097))] {
+        request = request.i32(index).i64(offset).string(metadata);
+    }
+    let mut response = client.call(&request);
+    response.skip(4).string();
+    assert_eq!(response.array(|partition| partition.skip(4).i16()), [0, 3, 12]);
+    assert_eq!(fetch_offset(&mut client), (4, 0));
+}
+
+#[test]
+fn pipelined_commits_are_submitted_before_the_first_is_durable() {
+    let broker = Broker::new();
+    let mut client = connect(&broker);
+    for offset in 1..=10 {
+        client.send(&commit_request(&(-1, String::new()), offset));
+    }
+    assert_eq!(fetch_offset(&mut connect(&broker)), (10, 0));
+    for _ in 1..=10 {
+        assert_eq!(client.receive().unwrap().partition().i16(), 0);
+    }
+    assert_eq!(fetch_offset(&mut connect(&broker.crash())), (10, 0));
+}
+
+#[test]
+fn transactional_offsets_need_an_open_transaction() {
+    let broker = Broker::new();
+    let mut client = connect(&broker);
+    let mut response = client.call(&Request::new(22, 0).string("id").i32(60_000));
+    let (id, epoch) = (response.skip(6).i64(), response.i16());
+    let producer = |api_key| Request::new(api_key, 0).string("id").i64(id).i16(epoch);
+    let commit =
+        Request::new(28, 0).string("id").string("g").i64(id).i16(epoch).partition("orders", 0).i64(3).string("");
+    assert_eq!(client.call(&commit).skip(4).partition().i16(), 48);
+    assert_eq!(client.call(&producer(25).string("g")).skip(4).i16(), 0);
+    assert_eq!(client.call(&commit).skip(4).partition().i16(), 0);
+    assert_eq!(fetch_offset(&mut client), (-1, 0));
+    // Version 7 can require stable offsets. The partition's error comes before three tag counts and the group's error.
+    let stable = Request::new(9, 7).i8(0).compact("g").i8(2).compact("orders").i8(2).i32(0).i8(0).i8(1).i8(0);
+    assert!(client.call(&stable).0.ends_with(&[0, 88, 0, 0, 0, 0, 0]));
+    assert_eq!(client.call(&producer(26).i8(1)).skip(4).i16(), 0);
+    broker.log.tick();
+    assert_eq!(fetch_offset(&mut client), (3, 0));
+    assert_ne!(client.call(&commit).skip(4).partition().i16(), 0);
+}
+
+#[test]
+fn every_group_request_is_authorized() {
+    let deny = |access: &Access<'_>| matches!(access.resource, Resource::Topic(_) | Resource::TransactionalId(_));
+    let broker = Broker::with(|server| server.authorizer(deny));
+    broker.log.consumer("g").subscribe(["orders"]).open().unwrap().poll(Duration::ZERO).unwrap();
+    let (mut client, member) = (broker.connect(), (1, "m".to_owned()));
+    let group = |api_key| Request::new(api_key, 0).string("g");
+    for request in [
+        join_request(""),
+        member_request(12, &member),
+        member_request(14, &member).i32(0),
+        group(13).string("m"),
+        group(47).partition("orders", 0),
+    ] {
+        assert_eq!(client.call(&request).i16(), 30);
+    }
+    assert_eq!(client.call(&commit_request(&member, 1)).partition().i16(), 30);
+    let commit = Request::new(28, 0).string("id").string("g").i64(0).i16(0).partition("orders", 0).i64(3).string("");
+    assert_eq!(client.call(&commit).skip(4).partition().i16(), 30);
+    assert_eq!(fetch_offset(&mut client), (-1, 30));
+    assert_eq!(client.call(&Request::new(15, 0).i32(1).string("g")).skip(4).i16(), 30);
+    assert_eq!(client.call(&Request::new(42, 0).i32(1).string("g")).skip(11).i16(), 30);
+    assert_eq!(client.call(&Request::new(69, 0).i8(0).i8(2).compact("g").i8(0).i8(0)).skip(6).i16(), 30);
+    let heartbeat = Request::new(68, 0).i8(0).compact("g").compact("m").i32(1).i16(0).i32(-1).i32(0);
+    assert_eq!(client.call(&heartbeat).skip(5).i16(), 30);
+    assert_eq!(client.call(&Request::new(16, 0)).skip(2).i32(), 0, "the list should hide the group");
+}
