@@ -1,10 +1,10 @@
 //! Runs a realistic workload with the default settings, on one node and on three.
 //!
 //! ```text
-//! cargo bench -p taffrail-scenario                  about two minutes
-//! cargo bench -p taffrail-scenario -- --quick       under a minute
-//! cargo bench -p taffrail-scenario -- --nodes 3     only the cluster
-//! cargo bench -p taffrail-scenario -- --rate 50000  events per second
+//! cargo bench --bench scenario                  about two minutes
+//! cargo bench --bench scenario -- --quick       under a minute
+//! cargo bench --bench scenario -- --nodes 3     only the cluster
+//! cargo bench --bench scenario -- --rate 50000  events per second
 //! ```
 //!
 //! One producer publishes 1 KiB events, keyed by account, to 200 partitions at a fixed rate. Four consumer groups read
@@ -42,7 +42,7 @@ fn main() -> Result<()> {
         };
         match argument.as_str() {
             "--bench" => {}
-            "--quick" => seconds = [2, 3, 3],
+            "--quick" => seconds = [3, 3, 9],
             "--nodes" => node_counts = vec![number()?],
             "--rate" => rate = number()?,
             other => return Err(format!("unknown argument {other}; expected --quick, --nodes N or --rate N").into()),
@@ -55,7 +55,9 @@ fn main() -> Result<()> {
         report.print();
         reports.push(report);
     }
-    let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join("scenario-lag.svg");
+    let directory = Path::new(env!("CARGO_TARGET_TMPDIR"));
+    std::fs::create_dir_all(directory)?;
+    let path = directory.join("scenario-lag.svg");
     plot::draw(&path, &reports)?;
     println!("\nlag plot: {}", path.display());
     Ok(())
