@@ -73,7 +73,7 @@ fn expire_group(
     let subscribed =
         classic.map_or_else(|| Some(consumer_group.subscribed_topics(resolver)), ClassicGroup::subscribed_topics);
     let Some(subscribed) = subscribed else { return Vec::new() };
-    let changed_at = group.classic.as_ref().map_or(consumer_group.epoch_timestamp(), |record| record.timestamp);
+    let changed_at = consumer_group.epoch_timestamp().max(group.classic.as_ref().and_then(|record| record.timestamp));
     let empty_since = changed_at.filter(|_| state == GroupState::Empty);
     let is_expired = |committed: &OffsetCommit| {
         let retention_start = committed.commit_timestamp.max(empty_since.unwrap_or(committed.commit_timestamp));

@@ -45,6 +45,12 @@ impl GroupEntry {
         events
     }
 
+    /// Returns the classic record, unless the group also has members of the other protocol. Earlier versions left the
+    /// record of an imported group in place when such members joined.
+    pub(super) fn current_classic(&self) -> Option<&ClassicGroupRecord> {
+        self.classic.as_deref().filter(|_| !self.consumer_group.has_members())
+    }
+
     pub(super) fn classic_tombstone(&self, group: &str) -> Option<Event> {
         self.classic.as_ref().map(|_| Event::ClassicGroup { group: group.to_owned(), record: None })
     }
@@ -106,7 +112,7 @@ impl GroupCoordinatorShard {
     /// Returns the group if it uses the classic protocol. Also works if the sessions have not been started.
     pub(super) fn classic_group(&self, group: &str) -> Option<Cow<'_, ClassicGroup>> {
         self.transient.classic.get(group).map(Cow::Borrowed).or_else(|| {
-            let record = self.group(group).filter(|entry| !entry.consumer_group.has_members())?.classic.as_ref()?;
+            let record = self.group(group)?.current_classic()?;
             Some(Cow::Owned(ClassicGroup::new(group, record, Duration::ZERO)))
         })
     }
@@ -238,7 +244,7 @@ impl GroupCoordinatorShard {
         transient.next_expiry = now.monotonic;
         let session = transient.config.session_timeout;
         transient.timers.clear();
-        let records = self.groups.iter().filter_map(|(id, group)| Some((id, group.classic.as_deref()?)));
+        let records = self.groups.iter().filter_map(|(id, group)| Some((id, group.current_classic()?)));
         transient.classic = ClassicGroups::load(records);
         for (group_id, group) in &self.groups {
             for (member_id, member) in group.consumer_group.members() {

@@ -1,5 +1,7 @@
 //! `JoinGroup`, `SyncGroup`, `Heartbeat` and `LeaveGroup`.
 
+use bytes::Bytes;
+
 use super::{MAX_ENTRIES, check_group, client_host, execute, execute_classic, new_member_id, to_code};
 use crate::error::{Error, Result};
 use crate::group::{
@@ -28,7 +30,10 @@ pub(in crate::wire) async fn join_group(context: RequestContext, request: JoinGr
         session_timeout,
         rebalance_timeout: request.rebalance_timeout.unwrap_or(session_timeout),
         protocol_type: request.protocol_type,
-        protocols: protocols.into_iter().map(|entry| Protocol { name: entry.name, metadata: entry.metadata }).collect(),
+        protocols: protocols
+            .into_iter()
+            .map(|entry| Protocol { name: entry.name, metadata: detach(&entry.metadata) })
+            .collect(),
     };
     let failed = |error, member_id| JoinGroupResponse { error: Some(error), member_id, ..JoinGroupResponse::default() };
     let joined = match send(&context, &group_id, ClassicRequest::Join(join)).await {
@@ -60,7 +65,11 @@ pub(in crate::wire) async fn sync_group(context: RequestContext, request: SyncGr
         member: identity(request.member_id, request.group_instance_id, request.generation_id),
         protocol_type: request.protocol_type,
         protocol: request.protocol_name,
-        assignments: request.assignments.into_iter().map(|entry| (entry.member_id, entry.assignment)).collect(),
+        assignments: request
+            .assignments
+            .into_iter()
+            .map(|entry| (entry.member_id, detach(&entry.assignment)))
+            .collect(),
     };
     let error = match send(&context, &request.group_id, ClassicRequest::Sync(sync)).await {
         Ok(ClassicReply::Synced { protocol_type, protocol, assignment }) => {
@@ -146,4 +155,9 @@ async fn send(context: &RequestContext, group: &str, request: ClassicRequest) ->
 /// A negative generation becomes one that no group reaches.
 const fn identity(member_id: String, instance_id: Option<String>, generation: i32) -> MemberIdentity {
     MemberIdentity { member_id, instance_id, epoch: Epoch(generation.cast_unsigned()) }
+}
+
+/// Copies bytes that the group stores. A slice would keep the whole request in memory, outside the group's limits.
+fn detach(bytes: &[u8]) -> Bytes {
+    Bytes::copy_from_slice(bytes)
 }
