@@ -106,6 +106,11 @@ impl ClusterCoordinator {
                     self.runtime.confirm_leadership(context, received_at).await?;
                     return Err(error);
                 }
+                // A verification writes nothing, so a replaced coordinator could confirm a transaction that has ended.
+                Ok(reply) if matches!(request, TxnRequest::VerifyPartitions { .. }) => {
+                    self.runtime.confirm_leadership(context, received_at).await?;
+                    return Ok(reply);
+                }
                 result => return result,
             }
         }
