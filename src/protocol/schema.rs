@@ -36,6 +36,7 @@ macro_rules! structs {
     )*) => {$(
         $(#[$attribute])*
         #[derive(Clone, Debug)]
+        #[allow(clippy::struct_field_names, reason = "the fields have Kafka's names")]
         pub(crate) struct $name {
             $($(#[$field_attribute])* pub(crate) $field: $type,)*
         }

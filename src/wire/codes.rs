@@ -70,7 +70,7 @@ pub(super) fn bare(error: &Error) -> Error {
 }
 
 /// Returns an error with the code of `error` and the given message.
-pub(super) fn with_message(error: &Error, message: impl ToString) -> Error {
+pub(super) fn with_message(error: &Error, message: impl std::fmt::Display) -> Error {
     Error::Remote { code: of(error), kind: ErrorKind::NonRetriable, message: message.to_string() }
 }
 

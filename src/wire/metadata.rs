@@ -123,7 +123,6 @@ fn describe_partition(
     }
 }
 
-#[expect(clippy::unused_async, reason = "every handler returns a future")]
 pub(super) async fn describe_cluster(
     context: RequestContext,
     request: DescribeClusterRequest,

@@ -95,7 +95,6 @@ fn find_max_timestamp(partition: &Partition, isolation: IsolationLevel) -> Resul
     Ok(best)
 }
 
-#[expect(clippy::unused_async, reason = "every handler returns a future")]
 pub(super) async fn offset_for_leader_epoch(
     context: RequestContext,
     request: OffsetForLeaderEpochRequest,
@@ -118,7 +117,6 @@ pub(super) async fn offset_for_leader_epoch(
     OffsetForLeaderEpochResponse { topics: topics.collect(), ..OffsetForLeaderEpochResponse::default() }
 }
 
-#[expect(clippy::unused_async, reason = "every handler returns a future")]
 pub(super) async fn delete_records(context: RequestContext, request: DeleteRecordsRequest) -> DeleteRecordsResponse {
     let topics = request.topics.into_iter().map(|wanted| {
         let topic = context.topic(Operation::Delete, &wanted.name);

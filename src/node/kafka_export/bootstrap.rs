@@ -66,7 +66,9 @@ pub(super) fn records(
                 writer.put(&topic.id.0);
                 for nodes in [&replicas[..], &[leader], &[], &[]] {
                     writer.array_len(Some(nodes.len()));
-                    nodes.iter().for_each(|node| writer.put(&node.0.to_be_bytes()));
+                    for node in nodes {
+                        writer.put(&node.0.to_be_bytes());
+                    }
                 }
                 writer.put(&leader.0.to_be_bytes());
                 writer.put(&leader_epoch.0.to_be_bytes());

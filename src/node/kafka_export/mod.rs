@@ -162,7 +162,7 @@ impl<'a> Export<'a> {
 
         let mut maxima = Maxima { producer_id: source.image.next_producer_id(), leader_epoch: LeaderEpoch(0) };
         for &topic in &selected {
-            let scan = |partition| ScannedPartition::scan(partition, &topic.config, &mut maxima);
+            let scan = |partition| ScannedPartition::scan(&partition, &topic.config, &mut maxima);
             let partitions = source.partitions(topic)?.into_iter().map(scan).collect::<Result<Vec<_>>>()?;
             let index_entries = partitions.iter().map(|partition| partition.max_index_entries).max().unwrap_or(0);
             let settings = settings::convert(topic, replicas.len(), index_entries, &mut report.skipped_settings);

@@ -67,7 +67,7 @@ pub(super) struct ScannedPartition {
 }
 
 impl ScannedPartition {
-    pub(super) fn scan(source: PartitionSource, config: &TopicConfig, maxima: &mut Maxima) -> Result<Self> {
+    pub(super) fn scan(source: &PartitionSource, config: &TopicConfig, maxima: &mut Maxima) -> Result<Self> {
         source.with_files(|files| {
             let mut open_transactions = OpenTransactions::default();
             // The number of batches and bytes in each segment.

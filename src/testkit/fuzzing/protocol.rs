@@ -47,11 +47,12 @@ mod tests {
         let mut random = Random::seeded(1);
         for (seed, message_type) in (0..).zip(MESSAGE_TYPES.iter().flat_map(|message_type| [message_type; 8])) {
             let (mut message, mut decoded) = ((message_type.new)(), (message_type.new)());
-            message.randomize(&mut Sampler::new(seed));
-            let encoded = message_type.format.encode(&*message, message_type.version);
+            let version = *message_type.format.versions.end();
+            message.randomize(&mut Sampler::new(seed, version, message_type.format.is_flexible(version)));
+            let encoded = message_type.format.encode(&*message, version);
             message_type
                 .format
-                .decode(&mut *decoded, message_type.version, NodeId(0), &encoded.body, &encoded.error_details)
+                .decode(&mut *decoded, version, NodeId(0), &encoded.body, &encoded.error_details)
                 .unwrap();
             assert_eq!(format!("{decoded:?}"), format!("{message:?}"));
 

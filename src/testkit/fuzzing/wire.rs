@@ -31,6 +31,7 @@ pub struct WireReport {
 /// A request is an API key, a version, a size and a body, where the first three have one byte each. If the size is 0,
 /// the next byte is the seed of a random, well-formed body. If it is 255, the rest of the input is sent without a
 /// header.
+#[expect(clippy::must_use_candidate, reason = "the fuzzer needs only the checks")]
 pub fn wire(mut bytes: &[u8]) -> WireReport {
     let (storage, clock) = (MemoryStorage::new(0), Arc::new(ManualClock::default()));
     let builder = Log::builder("/log").storage(storage.shared()).clock(Arc::clone(&clock) as _).seed(0);

@@ -76,7 +76,6 @@ fn fail_remaining(results: &mut [TopicErrors], error: &Error) {
 
 /// Like `Produce`, this has two phases, so that asynchronous commits share an fsync. Otherwise a client that commits
 /// often would queue its heartbeats behind them.
-#[expect(clippy::unused_async, reason = "every handler returns a future")]
 pub(in crate::wire) async fn offset_commit(context: RequestContext, request: OffsetCommitRequest) -> Outcome {
     let OffsetCommitRequest { group_id: group, member_id, group_instance_id: instance_id, topics, .. } = request;
     let access = check_group(&context, Operation::Read, &group);

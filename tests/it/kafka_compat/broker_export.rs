@@ -165,7 +165,7 @@ fn records_keep_their_offsets_and_the_log_is_unchanged() {
     let mut progress = Vec::new();
     let report = builder(&storage, DIRECTORY)
         .export_to_kafka(BROKER, &ExportOptions::new(), |update| {
-            progress.push((update.copied_bytes, update.total_bytes))
+            progress.push((update.copied_bytes, update.total_bytes));
         })
         .unwrap();
     assert_eq!(progress.last(), Some(&(report.copied_bytes, report.copied_bytes)));
