@@ -541,6 +541,16 @@ fn change_that_would_lose_the_majority_is_refused() {
 }
 
 #[test]
+fn removal_is_refused_immediately_after_another_voter_fails() {
+    let cluster = start(three_voters(3));
+    let ([_, running, down], log) = (controller_and_followers(&cluster), cluster.log(0));
+    cluster.kill(down);
+    assert_refused(log.remove_voter(NodeId(running)), "majority");
+    assert_eq!(ids(&quorum(&cluster).voters), [1, 2, 3]);
+    log.delete_topic("t").unwrap();
+}
+
+#[test]
 fn application_can_supply_the_quorum() {
     let cluster = start(TestCluster::builder(1).customize(|_, builder| {
         builder.quorum(|context| match context.initial_voters {

@@ -137,7 +137,9 @@ fn rebalance(harness: &mut Harness, clients: &mut [&mut Client]) {
     }
     harness.run_for(4 * SECOND);
     for step in [Client::resume, Client::sync, Client::resume] {
-        clients.iter_mut().for_each(|client| step(client, harness).unwrap());
+        for client in &mut *clients {
+            step(client, harness).unwrap();
+        }
     }
     assert_eq!(harness.describe().state, GroupState::Stable);
 }
@@ -461,7 +463,9 @@ fn random_schedules_keep_assignments_exclusive_and_converge() {
             }
         }
         for _ in 0..120 {
-            clients.iter_mut().for_each(|client| step(client, &mut harness));
+            for client in &mut clients {
+                step(client, &mut harness);
+            }
             harness.run_for(SECOND);
         }
         let assignments: BTreeSet<_> = clients.iter().filter_map(|client| client.assignment.clone()).collect();

@@ -9,6 +9,7 @@ use crate::clock::MonotonicTime;
 use crate::controller::MetadataImage;
 use crate::error::{Error, Result};
 use crate::node::environment::Environment;
+use crate::node::executor::join_all;
 use crate::protocol::{ChangeVotersRequest, ChangeVotersResponse, JoinQuorumRequest, QuorumReplica, QuorumState};
 use crate::quorum::{ReplicaKey, VoterChange};
 use crate::trace;
@@ -71,6 +72,7 @@ pub(super) async fn handle(
         return Ok(ChangeVotersResponse { is_complete: true, quorum });
     }
     let change = if is_removal {
+        check_remaining_voters(connection, &quorum, node_id).await?;
         VoterChange::Remove(node_id)
     } else {
         VoterChange::Add(invite(connection, image, node_id).await?)
@@ -88,6 +90,34 @@ pub(super) async fn handle(
         connection.executor().timeout_at(deadline, host.leadership_until(is_complete)).await;
     }
     host.leadership().map(|quorum| ChangeVotersResponse { is_complete: is_complete(&quorum), quorum })
+}
+
+/// Fails unless a majority of the voters other than `removed` responds now, from the directories that the quorum lists.
+/// The quorum's own check is not enough, because it counts a failed voter as reachable for one more election timeout.
+async fn check_remaining_voters(
+    connection: &ControllerConnection,
+    quorum: &QuorumState,
+    removed: NodeId,
+) -> Result<()> {
+    let remaining: Vec<_> = quorum.voters.iter().filter(|voter| voter.node_id != removed).collect();
+    if remaining.is_empty() || remaining.len() == quorum.voters.len() {
+        return Ok(());
+    }
+    let (request, timeout) = (JoinQuorumRequest::default(), connection.config().election_timeout);
+    let calls = remaining.iter().map(|voter| connection.call_node(voter.node_id, &request, timeout)).collect();
+    let responses = join_all(calls).await;
+    let mut silent = Vec::new();
+    for (voter, response) in remaining.iter().zip(responses) {
+        if !response.is_ok_and(|response| has_directory(voter, response.directory_id)) {
+            silent.push(voter.node_id.0);
+        }
+    }
+    if 2 * silent.len() < remaining.len() {
+        return Ok(());
+    }
+    let reason =
+        format!("the quorum would lose its majority: voters {silent:?} are unreachable; restart or remove them first");
+    Err(Error::InvalidVoterChange { node: removed, reason })
 }
 
 /// Asks a node to create a metadata log, and returns its identity in the quorum: its node id and directory id.
