@@ -86,7 +86,8 @@ fn every_kafka_topic_property_is_accepted_at_its_default() {
 
 #[test]
 fn no_topic_property_is_silently_ignored() {
-    for (key, _) in pairs(KAFKA_TOPIC_DEFAULTS) {
+    // The guide documents this exception. Kafka's clients set it, and its value makes no observable difference.
+    for (key, _) in pairs(KAFKA_TOPIC_DEFAULTS).filter(|(key, _)| *key != "file.delete.delay.ms") {
         match TopicConfig::new().set(key, "7") {
             Ok(config) => assert_eq!(config.settings(), [(key, "7".to_owned())]),
             Err(error) => assert!(matches!(error, Error::InvalidConfig { setting, .. } if setting == key), "{error}"),
