@@ -106,7 +106,7 @@ fn assert_contents(fixture: &ClientFixture) {
 /// pending offset for this group, so the group can resume only after that transaction is aborted.
 fn assert_billing_resumes(fixture: &ClientFixture) {
     let mut consumer = fixture.log.consumer("billing").subscribe(["orders"]).open().unwrap();
-    let records = fixture.poll_for(&mut [&mut consumer], 2).concat();
+    let records = fixture.poll_for(&mut [&mut consumer], 4).concat();
     let offsets = records.iter().filter(|(partition, _)| partition == "orders-0").map(|(_, offset)| *offset);
     assert_eq!(offsets.collect::<Vec<_>>(), [3, 4]);
 }
