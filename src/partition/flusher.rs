@@ -72,9 +72,11 @@ impl Flusher {
 
     /// Returns the outcome of an append that ended at `end` in `generation`, or `None` if it still needs a sync.
     pub(super) fn poll_durable(&self, end: Offset, generation: u64) -> Option<Result<()>> {
-        if !self.settings.requires_sync() {
-            return Some(Ok(()));
-        }
+        if self.settings.requires_sync() { self.poll_synced(end, generation) } else { Some(Ok(())) }
+    }
+
+    /// Like [`Self::poll_durable`], but requires a sync even if the partition's durability does not.
+    pub(super) fn poll_synced(&self, end: Offset, generation: u64) -> Option<Result<()>> {
         // Check the health before the synced offset, so that records synced by a concurrent close are reported as
         // durable.
         let readable = self.health.check_readable();

@@ -72,7 +72,22 @@ impl Partition {
 
     /// Blocks until the append is durable, like [`AppendInfo::wait`].
     pub(crate) fn wait_durable(&self, ticket: AppendTicket) -> Result<()> {
-        self.poll_durable(ticket).unwrap_or_else(|| self.inner.flusher.sync_to(ticket.end, ticket.generation))
+        self.poll_durable(ticket).unwrap_or_else(|| self.wait_synced(ticket))
+    }
+
+    /// Blocks until the append is synced, even if the partition's durability requires no syncs.
+    pub(crate) fn wait_synced(&self, ticket: AppendTicket) -> Result<()> {
+        self.inner.flusher.sync_to(ticket.end, ticket.generation)
+    }
+
+    /// Returns the result of [`Self::wait_synced`]. If that would block, asks the log's flush threads for a sync and
+    /// returns `None`.
+    pub(crate) fn poll_synced(&self, ticket: AppendTicket) -> Option<Result<()>> {
+        let result = self.inner.flusher.poll_synced(ticket.end, ticket.generation);
+        if result.is_none() {
+            self.inner.flusher.state().request_flush();
+        }
+        result
     }
 
     /// Returns the result of [`Self::wait_durable`], or `None` if it would block.

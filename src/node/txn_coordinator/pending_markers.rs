@@ -4,6 +4,9 @@
 //! no marker if its topic was deleted, or if the partition has seen a later producer epoch. After a crash all markers
 //! are sent again, and partitions ignore duplicates.
 //!
+//! Before KIP-890, consecutive transactions share a producer epoch. If a power loss dropped such a marker, recovery could
+//! not tell which transaction the records belong to. These markers are therefore synced even under `Durability::Os`.
+//!
 //! Markers for `__consumer_offsets` are appended by the group coordinator, which tracks the partition's end offset and
 //! must apply each marker to its pending offsets.
 
@@ -91,6 +94,7 @@ impl PendingTxnMarkers {
         self.unsent.is_empty() && self.delegated.is_empty() && self.written.is_empty()
     }
 
+    /// Returns the markers that were not durable in the last call to [`Self::advance`].
     pub(super) fn written(&self) -> Vec<(Partition, AppendTicket)> {
         self.written.clone()
     }
@@ -127,7 +131,11 @@ impl PendingTxnMarkers {
 
     fn poll_written(&mut self, topics: &Topics, now: ClockReading) {
         for (partition, ticket) in std::mem::take(&mut self.written) {
-            match partition.poll_durable(ticket) {
+            let result = match self.version {
+                TransactionVersion::V1 => partition.poll_synced(ticket),
+                TransactionVersion::V2 => partition.poll_durable(ticket),
+            };
+            match result {
                 Some(Ok(())) => {}
                 None => self.written.push((partition, ticket)),
                 // The marker may have been lost, so write it again.

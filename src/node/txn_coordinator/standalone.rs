@@ -134,7 +134,7 @@ impl StandaloneCoordinator {
         let written = context.lock().pending_markers.get(id).map(PendingTxnMarkers::written).unwrap_or_default();
         for (partition, ticket) in &written {
             // If the sync fails, the next call to `advance` sees the error and writes the marker again.
-            drop(partition.wait_durable(*ticket));
+            drop(partition.wait_synced(*ticket));
         }
         self.runtime.schedule_context(context);
         Ok(())

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use taffrail::config::ClusterConfig;
+use taffrail::config::{ClusterConfig, Durability};
 use taffrail::storage::MemoryStorage;
 use taffrail::transport::InProcessNetwork;
 use taffrail::types::{NodeId, ProducerEpoch, ProducerId, Sequence};
 use taffrail::wire::Server;
-use taffrail::{BatchBuilder, Log};
+use taffrail::{BatchBuilder, Log, TopicConfig};
 
 use super::client::{Client, Request};
 use super::{
@@ -103,6 +103,27 @@ fn previous_producer_stays_fenced_after_a_restart() {
     assert_eq!((zombie.add_partition(&mut client), zombie.end(&mut client, true)), (47, 90));
     assert_eq!(zombie.produce(&mut client, 0, "fenced"), Err(47));
     assert_eq!(producer.add_partition(&mut client), 0);
+}
+
+#[test]
+fn older_protocol_keeps_the_outcome_after_a_power_loss_on_an_unsynced_topic() {
+    for seed in 0..8 {
+        let broker = Broker::open(MemoryStorage::new(seed), |server| server);
+        broker.log.create_topic("orders", TopicConfig::new().durability(Durability::Os)).unwrap();
+        let mut client = broker.connect();
+        let producer = Producer::init(&mut client).unwrap();
+        assert_eq!(producer.add_partition(&mut client), 0);
+        assert_eq!(producer.produce(&mut client, 0, "committed"), Ok(0));
+        broker.log.partition("orders", 0).unwrap().sync().unwrap();
+        assert_eq!(producer.end(&mut client, true), 0);
+        assert_eq!(retry(|| producer.add_partition(&mut client)), 0);
+
+        let broker = Broker::open(broker.storage.crash(seed), |server| server);
+        let mut client = broker.connect();
+        assert_eq!(retry(|| producer.end(&mut client, false)), 0);
+        let Fetched { aborted, values, .. } = fetch(&mut client, "orders", 0);
+        assert_eq!((aborted, values), (vec![], vec!["committed".to_owned()]), "seed {seed}");
+    }
 }
 
 #[test]
