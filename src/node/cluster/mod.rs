@@ -280,7 +280,10 @@ impl ClusterMember {
              that each was formatted with `Log::format` and the same list of voters"
                 .to_owned()
         } else if active.contains(&node_id.0) {
-            format!("{count} nodes: the active nodes are {active:?}; check that the others are running and reachable")
+            format!(
+                "{count} nodes: the active nodes are {active:?}; check that the others are running and reachable, \
+                 and were not formatted as the voters of a separate cluster"
+            )
         } else {
             format!("the controller to unfence node {node_id}: the active nodes are {active:?}")
         }
