@@ -33,6 +33,7 @@ pub(crate) struct Arguments {
 
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let Arguments { dir, target, topic, followers } = arguments;
+    directory::check_owner(dir)?;
     directory::check_owner(target)?;
     directory::note_backup(&Log::open_read_only(dir)?)?;
     let options = ExportOptions::new().topics(topic).followers(followers.iter().copied().map(NodeId));

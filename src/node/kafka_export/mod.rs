@@ -37,7 +37,7 @@ use crate::partition::{CheckpointKind, PartitionSource, Visibility};
 use crate::record::{EndTxnMarker, Record, TransactionResult};
 use crate::state_machine::{CoordinatorRecord, ProducerIdentity};
 use crate::storage::LockMode;
-use crate::storage::checkpoint::{clean_shutdown_file, properties};
+use crate::storage::checkpoint::{OffsetCheckpoint, clean_shutdown_file, properties};
 use crate::storage::directory::{LOCK_FILE_NAME, acquire_lock};
 use crate::types::{LeaderEpoch, NodeId, Offset, ProducerId, Timestamp, TopicPartition};
 use crate::{sync, trace};
@@ -99,6 +99,8 @@ impl<'a> Source<'a> {
         if storage.modified(&directory.join(REPAIR_MARKER_FILE)).is_ok() {
             return Err(invalid(LogDirProblem::UnfinishedRepair));
         }
+        // Other readers ignore a corrupt checkpoint. Here, that would let Kafka serve deleted records.
+        OffsetCheckpoint::read(storage, &directory.join(CheckpointKind::LogStart.file_name()))?;
         if !log.is_cluster_node {
             return Ok(Self { log, image, node_id: None });
         }

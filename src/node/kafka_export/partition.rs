@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::IoSlice;
+use std::ops::Range;
 
 use bytes::Bytes;
 
@@ -36,21 +37,48 @@ impl Maxima {
 
 /// The transactions that have records in a partition, but no marker.
 #[derive(Debug, Default)]
-pub(super) struct OpenTransactions(BTreeMap<ProducerId, ProducerEpoch>);
+pub(super) struct OpenTransactions {
+    /// The epoch and the first offset of each producer's current transaction.
+    current: BTreeMap<ProducerId, (ProducerEpoch, Offset)>,
+    /// The transactions whose marker was lost, as a later batch of the same producer shows. The log treats them as
+    /// aborted, but Kafka would give them the result of the producer's next marker.
+    abandoned: Vec<(ProducerId, Range<Offset>)>,
+}
 
 impl OpenTransactions {
     /// Applies the next batch of the partition. `control` is its control record, if it has one.
     pub(super) fn push(&mut self, header: &BatchHeader, control: Option<ControlRecord>) {
         let Some((id, epoch)) = header.producer_id().zip(header.producer_epoch()) else { return };
-        if control.and_then(ControlRecord::transaction_result).is_some() {
-            self.0.remove(&id);
-        } else if header.is_transactional() && !header.is_control() {
-            self.0.insert(id, epoch);
+        let is_marker = control.and_then(ControlRecord::transaction_result).is_some();
+        if header.is_control() && !is_marker {
+            return;
+        }
+        if let Some(&(open_epoch, first_offset)) = self.current.get(&id) {
+            // A transaction's own marker can have the epoch of its records plus one.
+            let is_later = i32::from(epoch.0) > i32::from(open_epoch.0) + i32::from(is_marker);
+            if is_later {
+                self.abandoned.push((id, first_offset..header.base_offset()));
+            }
+            if is_later || is_marker {
+                self.current.remove(&id);
+            }
+        }
+        if header.is_transactional() && !is_marker {
+            self.current.entry(id).or_insert((epoch, header.base_offset()));
         }
     }
 
+    /// Returns the producers whose transaction is open at the end of the partition.
     pub(super) fn iter(&self) -> impl Iterator<Item = ProducerIdentity> {
-        self.0.iter().map(|(&id, &epoch)| ProducerIdentity { id, epoch })
+        self.current.iter().map(|(&id, &(epoch, _))| ProducerIdentity { id, epoch })
+    }
+
+    /// Returns whether a batch belongs to a transaction whose marker was lost.
+    fn is_abandoned(&self, header: &BatchHeader) -> bool {
+        let contains = |(id, offsets): &(_, Range<_>)| {
+            header.producer_id() == Some(*id) && offsets.contains(&header.base_offset())
+        };
+        self.abandoned.iter().any(contains)
     }
 }
 
@@ -128,7 +156,7 @@ impl ScannedPartition {
         target.write_segment(name, self.log_end, &bytes)
     }
 
-    /// Copies the batches of a segment, except those below the log start offset.
+    /// Copies the batches of a segment, except those below the log start offset and those of abandoned transactions.
     fn copy_segment(
         &self,
         files: &PartitionFiles,
@@ -140,7 +168,7 @@ impl ScannedPartition {
         let path = target.segment_path(&self.source.name, segment.base_offset);
         let write_error = |error| Error::io("write", &path, error);
         let file = storage.create(&path, 0).map_err(write_error)?;
-        let (mut buffer, mut position) = (Vec::new(), 0);
+        let (mut buffer, mut position, mut omitted_bytes) = (Vec::new(), 0, 0);
         let mut flush = |buffer: &mut Vec<u8>| {
             file.write(position, &[IoSlice::new(buffer)]).map_err(write_error)?;
             position += buffer.len() as u64;
@@ -149,7 +177,9 @@ impl ScannedPartition {
             Ok::<_, Error>(())
         };
         files.scan_segment(index, self.log_start, None, &mut |batch, bytes| {
-            if batch.header.next_offset() > self.log_start {
+            if self.open_transactions.is_abandoned(&batch.header) {
+                omitted_bytes += batch.header.size();
+            } else if batch.header.next_offset() > self.log_start {
                 buffer.extend_from_slice(bytes);
             }
             if buffer.len() >= COPY_CHUNK_BYTES {
@@ -158,6 +188,9 @@ impl ScannedPartition {
             Ok(true)
         })?;
         flush(&mut buffer)?;
+        if omitted_bytes > 0 {
+            on_copied(omitted_bytes);
+        }
         // Retention uses the modification time for a segment whose records have no timestamps.
         let modified = storage.modified(&segment.path).map_err(|error| Error::io("read", &segment.path, error))?;
         storage.set_modified(&path, modified).and_then(|()| file.sync()).map_err(write_error)
@@ -167,4 +200,29 @@ impl ScannedPartition {
 fn control_record(batch: &[u8]) -> Result<Option<ControlRecord>> {
     let batches = Batches::parse(Bytes::copy_from_slice(batch), MAX_CONTROL_BATCH_BYTES)?;
     Ok(batches.get(0).and_then(|batch| batch.control()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::record::{BatchBuilder, Record};
+    use crate::types::Sequence;
+
+    #[test]
+    fn records_in_a_newer_epoch_abandon_the_open_transaction() {
+        let mut transactions = OpenTransactions::default();
+        let headers = [(0, 1, 5), (1, 2, 5), (2, 1, 5), (3, 1, 6)].map(|(offset, id, epoch)| {
+            let mut builder = BatchBuilder::new();
+            builder.producer(ProducerId(id), ProducerEpoch(epoch), Sequence(0));
+            builder.transactional(true);
+            builder.push(&Record::new("value")).unwrap();
+            let mut bytes = builder.encode().unwrap().to_vec();
+            set_base_offset(&mut bytes, Offset(offset));
+            let header = BatchHeader::parse(&bytes).unwrap();
+            transactions.push(&header, None);
+            header
+        });
+        assert_eq!(headers.map(|header| transactions.is_abandoned(&header)), [true, false, true, false]);
+        assert_eq!(transactions.iter().map(|producer| producer.epoch.0).collect::<Vec<_>>(), [6, 5]);
+    }
 }

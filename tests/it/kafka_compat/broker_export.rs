@@ -239,6 +239,33 @@ fn open_transactions_are_aborted_with_their_offsets() {
 }
 
 #[test]
+fn transaction_whose_marker_was_lost_is_left_out() {
+    let (storage, log) = log_with_topic(TopicConfig::new());
+    append_as(&log, 5, /* is_transactional */ true);
+    append_numbers(&log, "t", 1..2);
+    // This marker ends a later transaction, so the one in epoch 0 counts as aborted.
+    let (producer_id, producer_epoch, result) = (ProducerId(5), ProducerEpoch(2), TransactionResult::Committed);
+    let marker = EndTxnMarker { result, producer_id, producer_epoch, coordinator_epoch: 0, timestamp: NOW };
+    log.partition("t", 0).unwrap().append_marker(&marker, TransactionVersion::V2).unwrap().wait().unwrap();
+    log.close().unwrap();
+    export(&storage);
+    let batches = Batches::parse(storage.contents("/broker/t-0/00000000000000000000.log").unwrap(), 0).unwrap();
+    assert_eq!(batches.iter().map(|batch| batch.header().base_offset().0).collect::<Vec<_>>(), [1, 2]);
+}
+
+#[test]
+fn corrupt_log_start_checkpoint_is_rejected() {
+    let (storage, log) = log_with_topic(TopicConfig::new());
+    append_numbers(&log, "t", 0..3);
+    log.partition("t", 0).unwrap().delete_records(Some(Offset(2))).unwrap();
+    log.close().unwrap();
+    storage.set_contents(Path::new(DIRECTORY).join("log-start-offset-checkpoint"), b"0\n1\nt 0").unwrap();
+    format_broker(&storage);
+    let error = rejection(&storage, &ExportOptions::new());
+    assert!(matches!(error, Error::CorruptFile { .. }), "{error}");
+}
+
+#[test]
 fn pipeline_is_consistent_wherever_it_stopped() {
     let storage = MemoryStorage::new(1);
     let hooked = HookedStorage::new(storage.shared());
