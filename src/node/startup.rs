@@ -167,6 +167,11 @@ fn lock_directory(
     }
     let exists =
         |name| options.storage.list(&options.directory).is_ok_and(|all| all.iter().any(|entry| entry.name == name));
+    // Opening a backup turns it into a log, so reject it first if it cannot be used.
+    let is_backup = || options.storage.list(&options.directory).is_ok_and(|all| super::backup_dir::is_backup(&all));
+    if cluster.is_some() && is_backup() && !exists(NODE_STATE_FILE) {
+        return Err(Error::InvalidLogDir { path: options.directory.clone(), reason: LogDirProblem::Standalone });
+    }
     // A directory that has never joined a cluster may be opened with a different cluster id, so that a mistyped id can
     // be corrected. Whether it has joined can be checked only after it is locked.
     let may_be_unused = cluster.is_some() && exists(NODE_STATE_FILE) && !exists(METADATA_DIR);

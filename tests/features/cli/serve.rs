@@ -103,3 +103,14 @@ fn refuses_unsafe_addresses_and_foreign_directories() {
     assert_eq!(workspace.run("serve . --listen 127.0.0.1:0").code, Some(1));
     assert_eq!(workspace.snapshot(), before);
 }
+
+#[test]
+fn backup_is_not_changed_by_an_attempt_to_serve_it() {
+    let workspace = Workspace::with_orders(1);
+    workspace.ok("backup data copy");
+    let before = workspace.snapshot();
+    for options in ["", "--node-id 1 --peers 1=127.0.0.1:0"] {
+        assert_eq!(workspace.run(&format!("serve copy --listen 127.0.0.1:0 {options}")).code, Some(1));
+        assert_eq!(workspace.snapshot(), before);
+    }
+}
