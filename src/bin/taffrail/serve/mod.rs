@@ -12,6 +12,7 @@ use std::thread;
 use std::time::Duration;
 
 use mio::{Events, Interest, Poll, Token};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::json;
 use taffrail::config::{Durability, GroupConfig};
 use taffrail::wire::{Disconnect, Server};
@@ -22,6 +23,11 @@ use crate::directory;
 use crate::interrupt::{CHECK_INTERVAL, Interrupt};
 use crate::output::{Output, note};
 use crate::settings::Settings;
+
+/// A socket, a poller and a waker.
+const DESCRIPTORS_PER_CLIENT: u64 = 3;
+/// For the listeners, the other nodes, lock files and directory syncs.
+const RESERVED_DESCRIPTORS: u64 = 64;
 
 /// Serve a log to Kafka clients
 ///
@@ -37,7 +43,7 @@ pub(crate) struct Arguments {
     /// The address that clients are told to connect to [default: the one in --listen]
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_address)]
     advertise: Option<(String, u16)>,
-    /// The maximum number of clients
+    /// The maximum number of clients; reduced if the limit on open files is too low for it
     #[arg(long, value_name = "COUNT", default_value_t = 1024)]
     max_connections: usize,
     /// Disconnect a client that is idle for this long
@@ -86,6 +92,10 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         None => (parse_address(listen)?.0, address.port()),
     };
 
+    let max_connections = arguments.max_connections.min(client_capacity(raise_open_file_limit()));
+    if max_connections < arguments.max_connections {
+        note(format_args!("note: the limit on open files allows only {max_connections} clients; see `ulimit -Hn`"));
+    }
     let interrupt = Interrupt::register()?;
     let groups = GroupConfig::new().initial_rebalance_delay(arguments.initial_rebalance_delay);
     let builder = directory::builder(dir)?.groups(groups).advertised_address(host, port);
@@ -93,7 +103,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let mut server = Server::builder(&log)
         .auto_create_topics(arguments.auto_create_topics)
         .topic_defaults(defaults)
-        .max_connections(arguments.max_connections)
+        .max_connections(max_connections)
         .idle_timeout(arguments.idle_timeout);
     if let Some(users) = users {
         server = server.authenticator(users);
@@ -115,6 +125,19 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         result.and(closed.map_err(Into::into))
     })?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Raises the soft limit on open files to the hard limit if possible, and returns the resulting limit.
+fn raise_open_file_limit() -> u64 {
+    let limit = getrlimit(Resource::Nofile);
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
+    getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
+}
+
+/// Returns how many clients fit in the half of the limit on open files that the log does not use.
+fn client_capacity(open_file_limit: u64) -> usize {
+    let count = (open_file_limit / 2).saturating_sub(RESERVED_DESCRIPTORS) / DESCRIPTORS_PER_CLIENT;
+    usize::try_from(count.max(1)).unwrap_or(usize::MAX)
 }
 
 /// Passes new sockets to `start` until the process is interrupted or the log fails.
