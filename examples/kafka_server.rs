@@ -52,6 +52,8 @@ fn serve(server: &Server, mut socket: &TcpStream) -> AppResult<()> {
     let mut connection = server.accept(socket.peer_addr()?.ip().to_string())?;
     socket.set_nodelay(true)?;
     loop {
+        // Preparing the buffer for a large request shortens the timeout, so do that first.
+        block_on(|context| connection.poll_input(context).map_ok(|_| ()))?;
         socket.set_read_timeout(Some(connection.timeout()))?;
         match block_on(|context| connection.poll_input(context).map_ok(|buffer| socket.read(buffer)))?? {
             0 => return Ok(()),

@@ -111,12 +111,13 @@ impl Connection {
         self.check_open(context)?;
         self.start_requests(context);
         let is_blocked = self.is_closing() || !matches!(self.input.peek_frame(self.max_frame_bytes()), Ok(None));
+        let space = if is_blocked { Poll::Pending } else { self.input.poll_space(context) };
         self.large_frame_since =
             (!is_blocked && self.input.has_large_frame()).then(|| self.large_frame_since.unwrap_or_else(|| self.now()));
         if self.timeout().is_zero() {
             return Poll::Ready(Err(Disconnect::TimedOut));
         }
-        if is_blocked { Poll::Pending } else { self.input.poll_space(context).map(Ok) }
+        space.map(|()| Ok(self.input.space()))
     }
 
     /// Reports that the first `count` bytes of the buffer from [`poll_input`](Self::poll_input) were filled.

@@ -95,8 +95,8 @@ impl InputBuffer {
         self.subscription.is_some() || (self.capacity() > FREE_BYTES && self.start < self.end)
     }
 
-    /// Returns space for more bytes. The next frame must be incomplete, and its size must be valid.
-    pub(super) fn poll_space(&mut self, context: &Context<'_>) -> Poll<&mut [u8]> {
+    /// Makes [`Self::space`] non-empty. The next frame must be incomplete, and its size must be valid.
+    pub(super) fn poll_space(&mut self, context: &Context<'_>) -> Poll<()> {
         let size = self.unread().first_chunk().map_or(0, |prefix| u32::from_be_bytes(*prefix) as usize);
         let needed = PREFIX_BYTES + size;
         if !self.shared.is_empty() {
@@ -108,7 +108,7 @@ impl InputBuffer {
         }
         let capacity = self.capacity();
         if self.end == capacity {
-            let wanted = if needed <= STEP_BYTES { needed.next_power_of_two() } else { needed };
+            let wanted = if needed <= STEP_BYTES { needed.next_power_of_two().max(FREE_BYTES) } else { needed };
             let wanted = wanted.min(STEP_BYTES.max(2 * capacity)).min(self.pool.limit / 2 + FREE_BYTES);
             // Subscribe first, so that no release is missed.
             self.subscription = Some(self.pool.released.subscribe(context.waker().clone()));
@@ -124,7 +124,12 @@ impl InputBuffer {
             self.reallocate(FREE_BYTES);
             self.pool.release(charge(capacity));
         }
-        Poll::Ready(&mut self.writable[self.end..])
+        Poll::Ready(())
+    }
+
+    /// Returns the space for more bytes, after [`Self::poll_space`] has provided it.
+    pub(super) fn space(&mut self) -> &mut [u8] {
+        &mut self.writable[self.end..]
     }
 
     pub(super) fn advance(&mut self, count: usize) {

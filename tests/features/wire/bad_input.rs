@@ -1,5 +1,6 @@
 //! Tests of malformed requests, and of clients that try to exhaust the server.
 
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use taffrail::testkit::fuzzing;
@@ -121,6 +122,20 @@ fn large_requests_wait_for_memory_but_small_ones_do_not() {
     assert!(waiting.was_woken());
     assert_eq!(waiting.write(&frame[written..]).unwrap(), frame.len() - written);
     assert_eq!(produce_result(waiting.receive().unwrap()), Ok(1));
+}
+
+#[test]
+fn transfer_timeout_starts_when_a_request_gets_shared_memory() {
+    let broker = Broker::new();
+    let frame = produce_request(None, 1, "orders", &batch(&"v".repeat(900_000))).frame();
+    let mut connection = broker.server.accept("host").unwrap();
+    let context = &mut Context::from_waker(Waker::noop());
+    let Poll::Ready(Ok(buffer)) = connection.poll_input(context) else { panic!("expected a buffer") };
+    let count = buffer.len();
+    buffer.copy_from_slice(&frame[..count]);
+    connection.advance_input(count);
+    assert!(connection.poll_input(context).is_ready());
+    assert_eq!(connection.timeout(), Duration::from_secs(30));
 }
 
 #[test]
