@@ -446,6 +446,28 @@ pub fn verify_checksum(batch: &[u8], header: &BatchHeader) -> Result<(), Corrupt
     if computed == header.checksum { Ok(()) } else { Err(Corruption::Checksum { stored: header.checksum, computed }) }
 }
 
+/// Skips the batches at the start of `bytes` that end at or before `target`, reading only their offsets and lengths.
+/// The first batch must start at `offset`. Returns the number of bytes skipped and the base offset of the next batch.
+///
+/// A batch is skipped only if the next one starts exactly where it ends, which confirms the fields that were read.
+#[inline]
+pub(crate) fn skip_consecutive_batches(bytes: &[u8], mut offset: Offset, target: Offset) -> (usize, Offset) {
+    let mut rest = bytes;
+    while let Some(header) = rest.first_chunk::<HEADER_BYTES>() {
+        let size = LOG_OVERHEAD.saturating_add(u32::from_be_bytes(read_field(header, 8)) as usize);
+        let end = offset.0.saturating_add(u64::from(u32::from_be_bytes(read_field(header, 23))) + 1);
+        // Byte 16 is the magic byte.
+        let is_plausible = header.starts_with(&offset.0.to_be_bytes()) && header[16] == 2 && size >= HEADER_BYTES;
+        match rest.get(size..) {
+            Some(next) if is_plausible && end <= target.0 && next.starts_with(&end.to_be_bytes()) => {
+                (rest, offset) = (next, Offset(end));
+            }
+            _ => break,
+        }
+    }
+    (bytes.len() - rest.len(), offset)
+}
+
 /// Computes the CRC-32C (Castagnoli) of `bytes`.
 #[inline]
 pub(crate) fn crc32c(bytes: &[u8]) -> u32 {
@@ -480,4 +502,33 @@ pub(crate) fn set_log_append_time(batch: &mut [u8], header: &mut BatchHeader, ti
     header.write(header_bytes);
     header.checksum = crc32c(&batch[CRC_DATA_START..]);
     batch[17..CRC_DATA_START].copy_from_slice(&header.checksum.to_be_bytes());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::record::{BatchBuilder, Record};
+
+    #[test]
+    fn skipping_stops_at_the_target_and_before_any_unconfirmed_batch() {
+        let encode = |offset| {
+            let mut builder = BatchBuilder::new();
+            builder.base_offset(Offset(offset));
+            builder.push(&Record::new("a")).unwrap();
+            builder.push(&Record::new("b")).unwrap();
+            builder.encode().unwrap().to_vec()
+        };
+        let (bytes, size) = ([10, 12, 14, 16].map(encode).concat(), encode(0).len());
+        let skip = |bytes: &[u8], target| skip_consecutive_batches(bytes, Offset(10), Offset(target));
+        // No batch follows the last one, so it is never skipped.
+        for (target, count) in [(10, 0), (11, 0), (12, 1), (15, 2), (16, 3), (99, 3)] {
+            assert_eq!(skip(&bytes, target), (count * size, Offset(10 + 2 * count as u64)), "target {target}");
+        }
+        // The length, the magic byte and the last offset delta of the second batch, and the base offset of the third.
+        for position in [8, 11, 16, 23, 26, size + 7] {
+            let mut corrupt = bytes.clone();
+            corrupt[size + position] ^= 1;
+            assert_eq!(skip(&corrupt, 16), (size, Offset(12)), "position {position}");
+        }
+    }
 }

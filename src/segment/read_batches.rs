@@ -14,15 +14,15 @@ use super::validator::{BatchValidator, ExpectedOffset};
 use crate::error::{Corruption, Error, Result};
 use crate::record::BatchError;
 use crate::record::batches::Batches;
-use crate::record::header::{BatchHeader, HEADER_BYTES, verify_checksum};
+use crate::record::header::{BatchHeader, HEADER_BYTES, skip_consecutive_batches, verify_checksum};
 use crate::types::Offset;
 
 /// [`read_batches_strict`] stops adding batches once it holds this many decompressed bytes.
 const MAX_DECOMPRESSED_BYTES_PER_READ: usize = 16 << 20;
 /// Extra bytes to read, to allow for skipping to the target batch and peeking at the next header.
 const READ_AHEAD_BYTES: u64 = 4096;
-const CACHE_LINE_BYTES: usize = 64;
-/// Larger batches are skipped with so few cache misses that prefetching all their bytes would cost more.
+const CACHE_LINE_BYTES: u64 = 64;
+/// For larger batches, only the expected positions of their headers are prefetched.
 const MAX_PREFETCHED_BATCH_BYTES: u64 = 512;
 
 #[derive(Clone, Copy, Debug)]
@@ -124,13 +124,18 @@ impl BatchCollector<'_> {
         self.fill(HEADER_BYTES as u64)?;
         let header = self.parse_header()?;
         self.check_index_entry(&header)?;
-        if header.last_offset() >= self.request.from {
+        let is_skipped = header.last_offset() < self.request.from;
+        if !is_skipped {
             self.add_batch(header)?;
         } else if self.position == self.chunk_start {
             self.prefetch_skipped_batches(&header);
         }
         self.expected = self.request.validator.expected_after(&header);
         self.position += header.size();
+        if is_skipped && self.expected.exact && self.indexed_offset.is_none() {
+            let (bytes, offset) = skip_consecutive_batches(self.buffered(), self.expected.offset, self.request.from);
+            (self.position, self.expected.offset) = (self.position + bytes as u64, offset);
+        }
         Ok(())
     }
 
@@ -139,13 +144,12 @@ impl BatchCollector<'_> {
     /// The position of each header depends on the previous one, so skipping small batches would wait for one cache miss
     /// after another. These loads are independent, so their misses overlap.
     fn prefetch_skipped_batches(&self, first: &BatchHeader) {
-        if first.size() > MAX_PREFETCHED_BATCH_BYTES {
-            return;
-        }
+        let stride = if first.size() > MAX_PREFETCHED_BATCH_BYTES { first.size() } else { CACHE_LINE_BYTES };
         let offsets_per_batch = first.next_offset().0 - first.base_offset().0;
         let batches = (self.request.from.0 - first.base_offset().0) / offsets_per_batch + 1;
-        let bytes = usize::try_from(batches.saturating_mul(first.size()).min(READ_AHEAD_BYTES)).unwrap_or_default();
-        let lines = self.buffered().iter().step_by(CACHE_LINE_BYTES).take(bytes / CACHE_LINE_BYTES + 1);
+        let count = batches.saturating_mul(first.size()).min(READ_AHEAD_BYTES) / stride + 1;
+        let [stride, count] = [stride, count].map(|number| usize::try_from(number).unwrap_or(usize::MAX));
+        let lines = self.buffered().iter().step_by(stride).take(count);
         black_box(lines.fold(0, |folded, byte| folded ^ byte));
     }
 
