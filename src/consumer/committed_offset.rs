@@ -53,14 +53,14 @@ impl From<Position> for CommittedOffset {
 }
 
 impl From<group::OffsetAndMetadata> for CommittedOffset {
-    fn from(group::OffsetAndMetadata { offset, leader_epoch, metadata }: group::OffsetAndMetadata) -> Self {
+    fn from(group::OffsetAndMetadata { offset, leader_epoch, metadata, .. }: group::OffsetAndMetadata) -> Self {
         Self { offset, leader_epoch, metadata }
     }
 }
 
 impl From<CommittedOffset> for group::OffsetAndMetadata {
     fn from(CommittedOffset { offset, leader_epoch, metadata }: CommittedOffset) -> Self {
-        Self { offset, leader_epoch, metadata }
+        Self { offset, leader_epoch, metadata, is_cleared: false }
     }
 }
 

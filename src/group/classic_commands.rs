@@ -41,7 +41,7 @@ pub(super) fn decide(
         }
         _ => {}
     }
-    let stored = entry.and_then(|entry| entry.classic.clone());
+    let stored = entry.and_then(|entry| entry.current_classic().and(entry.classic.clone()));
     let transient = &mut state.transient;
     let now = (transient.clock.elapsed(), timestamp);
     let (reply, record) = transient.classic.handle(group, stored.as_deref(), request, &transient.config, now)?;

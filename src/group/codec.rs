@@ -32,8 +32,9 @@
 //! use type 4, so it decodes only its tombstone. It writes that tombstone when it deletes a group, in case Kafka wrote
 //! the record.
 //!
-//! Decoded offsets, epochs and partition indexes are never negative. An unknown assignor decodes as `None`, and a
-//! negative timeout as zero. A decoded partition is never both assigned and pending revocation.
+//! Decoded epochs and partition indexes are never negative. A negative offset decodes as a cleared one, an unknown
+//! assignor as `None`, and a negative timeout as zero. A decoded partition is never both assigned and pending
+//! revocation.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -46,7 +47,7 @@ use super::reconcile::{CurrentAssignment, Presence};
 use super::{ClassicGroupRecord, Event};
 use crate::state_machine::CoordinatorRecord;
 use crate::state_machine::kafka_codec::{Encoding, FlexibleWriter, MessageReader, put_non_flexible_string};
-use crate::types::{LeaderEpoch, Offset, Timestamp, TopicId, TopicPartition};
+use crate::types::{LeaderEpoch, Timestamp, TopicId, TopicPartition};
 
 type DecodeResult<T> = Result<T, String>;
 
@@ -165,7 +166,7 @@ fn encode_offset_commit(committed: &OffsetCommit) -> Vec<u8> {
     if let Some(topic_id) = topic_id {
         let mut writer = FlexibleWriter::default();
         writer.put(&FLEXIBLE_OFFSET_VERSION.to_be_bytes());
-        writer.put(&offset.offset.to_i64().to_be_bytes());
+        writer.put(&offset.kafka_offset().to_be_bytes());
         writer.put(&offset.leader_epoch.map_or(-1, |epoch| epoch.0).to_be_bytes());
         writer.string(&offset.metadata);
         writer.put(&commit_timestamp.0.to_be_bytes());
@@ -174,7 +175,7 @@ fn encode_offset_commit(committed: &OffsetCommit) -> Vec<u8> {
     }
     let version = if expire_timestamp.is_some() { EXPIRING_OFFSET_VERSION } else { DEFAULT_OFFSET_VERSION };
     let mut value = version.to_be_bytes().to_vec();
-    value.extend_from_slice(&offset.offset.to_i64().to_be_bytes());
+    value.extend_from_slice(&offset.kafka_offset().to_be_bytes());
     if version == DEFAULT_OFFSET_VERSION {
         value.extend_from_slice(&offset.leader_epoch.map_or(-1, |epoch| epoch.0).to_be_bytes());
     }
@@ -193,7 +194,6 @@ fn decode_offset_commit(value: &[u8]) -> DecodeResult<OffsetCommit> {
         _ => None,
     })?;
     let offset = reader.i64("the offset")?;
-    let offset = Offset::from_i64(offset).ok_or_else(|| format!("the offset is negative: {offset}"))?;
     let has_epoch = version >= DEFAULT_OFFSET_VERSION;
     let leader_epoch = if has_epoch { LeaderEpoch::from_i32(reader.i32("the leader epoch")?) } else { None };
     let metadata = reader.string("the metadata")?.to_owned();
@@ -211,7 +211,7 @@ fn decode_offset_commit(value: &[u8]) -> DecodeResult<OffsetCommit> {
         Ok(tag == TOPIC_ID_TAG)
     })?;
     reader.finish()?;
-    let value = OffsetAndMetadata { offset, leader_epoch, metadata };
+    let value = OffsetAndMetadata::from_kafka(offset, leader_epoch, metadata);
     Ok(OffsetCommit { value, commit_timestamp, expire_timestamp, topic_id })
 }
 

@@ -58,12 +58,20 @@ pub(super) fn fetch(
         check_stable(group, entry, &partitions)?;
     }
     let fetched = partitions.into_iter().filter_map(|partition| {
-        let committed = offsets.get(&partition)?;
+        let committed = offsets.get(&partition).filter(|committed| !committed.value.is_cleared)?;
         let topic_id = state.topic_id(&partition.topic);
         let is_current = !state.transient.uses_topic_ids || topic_id.is_some_and(|id| committed.applies_to(id));
         is_current.then(|| (partition, OffsetCommit { topic_id, ..committed.clone() }))
     });
     Ok((Vec::new(), Reply::Offsets(fetched.collect())))
+}
+
+/// Checks the member that fetches offsets. As in Kafka, only a group that uses KIP-848 does this.
+pub(super) fn check_fetcher(state: &GroupCoordinatorShard, group: &str, member: &MemberIdentity) -> CommandResult {
+    if let Some(entry) = state.group(group).filter(|entry| !entry.consumer_group.has_no_records()) {
+        check_committer(group, Some(entry), Some(member))?;
+    }
+    Ok((Vec::new(), Reply::Done))
 }
 
 pub(super) fn delete_offsets(

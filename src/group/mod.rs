@@ -173,6 +173,9 @@ pub(crate) enum Command {
     /// Lists the partitions that have a pending transactional offset. Returns [`Reply::Partitions`].
     #[cfg_attr(not(feature = "wire"), allow(dead_code, reason = "only Kafka clients send it"))]
     PendingOffsets { group: String },
+    /// Fails if the group uses KIP-848, and `member` is not one of its members at its current epoch.
+    #[cfg_attr(not(feature = "wire"), allow(dead_code, reason = "only Kafka clients send it"))]
+    CheckFetcher { group: String, member: MemberIdentity },
     /// Overwrites offsets of an empty group.
     ResetOffsets { group: String, offsets: Vec<(TopicPartition, OffsetAndMetadata)> },
     /// Deletes offsets of topics that no member subscribes to.

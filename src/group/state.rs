@@ -45,8 +45,8 @@ impl GroupEntry {
         events
     }
 
-    /// Returns the classic record, unless the group also has members of the other protocol. Earlier versions left the
-    /// record of an imported group in place when such members joined.
+    /// Returns the classic record, unless the group also has members of the other protocol. A group has both if
+    /// the record's tombstone was in a corrupt batch that the load skipped.
     pub(super) fn current_classic(&self) -> Option<&ClassicGroupRecord> {
         self.classic.as_deref().filter(|_| !self.consumer_group.has_members())
     }

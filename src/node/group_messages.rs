@@ -124,7 +124,7 @@ pub(super) fn encode_new_offsets(offsets: NewOffsets, topic_ids: Vec<TopicId>) -
     let entries = offsets.into_iter().zip(topic_ids).map(|((name, value), id)| {
         let partition = OffsetCommitRequestPartition {
             partition_index: name.partition,
-            committed_offset: value.offset,
+            committed_offset: value.kafka_offset(),
             committed_leader_epoch: value.leader_epoch.filter(|epoch| epoch.0 >= 0),
             committed_metadata: Some(value.metadata),
         };
@@ -141,11 +141,11 @@ pub(super) fn decode_new_offsets(topics: Vec<OffsetCommitRequestTopic>) -> Resul
         check_topic_name(&topic.name).map_err(Error::invalid_request)?;
         let id = topic.topic_id.ok_or_else(|| Error::invalid_request("an offset commit must have topic ids"))?;
         for partition in topic.partitions {
-            let value = OffsetAndMetadata {
-                offset: partition.committed_offset,
-                leader_epoch: partition.committed_leader_epoch,
-                metadata: partition.committed_metadata.unwrap_or_default(),
-            };
+            let value = OffsetAndMetadata::from_kafka(
+                partition.committed_offset,
+                partition.committed_leader_epoch,
+                partition.committed_metadata.unwrap_or_default(),
+            );
             offsets.push(((&*topic.name, partition.partition_index).into(), value));
             topic_ids.push(id);
         }
@@ -177,7 +177,12 @@ pub(super) fn decode_committed_offsets(topics: Vec<OffsetFetchResponseTopic>) ->
         for partition in partitions {
             let Some(offset) = partition.committed_offset else { continue };
             let metadata = partition.metadata.unwrap_or_default();
-            let value = OffsetAndMetadata { offset, leader_epoch: partition.committed_leader_epoch, metadata };
+            let value = OffsetAndMetadata {
+                offset,
+                leader_epoch: partition.committed_leader_epoch,
+                metadata,
+                is_cleared: false,
+            };
             let committed =
                 OffsetCommit { value, commit_timestamp: partition.commit_timestamp, expire_timestamp: None, topic_id };
             offsets.push(((&*name, partition.partition_index).into(), committed));

@@ -214,6 +214,15 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
         confirmed_at().map(drop)
     }
 
+    /// Returns whether the controller's current metadata makes this node the leader of a partition of the state topic.
+    /// Returns `false` if that cannot be confirmed within `timeout`.
+    #[cfg(feature = "wire")]
+    pub(super) async fn is_elected(&self, index: u32, timeout: Duration) -> bool {
+        let deadline = self.scheduler.executor().now().after(timeout);
+        let leader = || self.topics.get(K::TOPIC).ok()?.route(index).ok()?.state.leader;
+        Box::pin(self.controller.sync_metadata(deadline)).await.is_ok() && leader() == Some(self.env.node_id())
+    }
+
     /// Calls [`Self::drive_until_complete`] and then schedules the context's remaining work.
     pub(super) fn drive_and_schedule<T>(&self, context: &Mutex<K>, completion: &Completion<T>) {
         self.drive_until_complete(context, completion);

@@ -17,7 +17,7 @@ use crate::protocol::{
     FetchableTopicResponse,
 };
 use crate::sync::NotifyGuard;
-use crate::types::IsolationLevel;
+use crate::types::{IsolationLevel, Offset};
 
 /// The size limit of the records in a response, which a single batch can exceed. Kafka: `fetch.max.bytes`.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
@@ -91,13 +91,14 @@ fn read(request: &FetchRequest, sources: &[Source<'_>]) -> Read {
     let mut read_source = |Source { query, replica }: &Source<'_>| {
         let replica = replica.as_ref().map_err(Clone::clone)?;
         replica.check_leader(query.current_leader_epoch)?;
+        let offset = Offset::from_i64(query.fetch_offset).ok_or(codes::OFFSET_OUT_OF_RANGE)?;
         let partition = replica.partition();
         if remaining == 0 {
             return Ok(without_records(partition));
         }
         let max_bytes = remaining.min(query.partition_max_bytes as usize);
         let options = ReadOptions::new().isolation_level(isolation).max_bytes(max_bytes);
-        let fetched = partition.read_raw(query.fetch_offset, None, options);
+        let fetched = partition.read_raw(offset, None, options);
         // A replica that has just resigned may have truncated its log.
         let fetched =
             fetched.map_err(|error| replica.check_leader(query.current_leader_epoch).err().unwrap_or(error))?;

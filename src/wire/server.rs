@@ -56,6 +56,16 @@ impl Server {
     }
 }
 
+#[cfg(test)]
+impl Server {
+    /// Returns the context for calling a handler directly.
+    pub(super) fn context(&self, version: i16) -> super::context::RequestContext {
+        let (node, config) = (Arc::clone(&self.node), Arc::clone(&self.config));
+        let session = Arc::new(Session { node, config, principal: String::new(), host: String::new() });
+        super::context::RequestContext { session, version, client_id: "test".to_owned() }
+    }
+}
+
 impl fmt::Debug for Server {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Server").field("node", &self.node).finish_non_exhaustive()

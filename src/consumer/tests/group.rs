@@ -66,8 +66,12 @@ impl GroupFixture {
     }
 
     fn commit(&self, offset: u64, producer: Option<ProducerIdentity>) {
-        let position =
-            OffsetAndMetadata { offset: Offset(offset), leader_epoch: Some(LeaderEpoch(0)), metadata: String::new() };
+        let position = OffsetAndMetadata {
+            offset: Offset(offset),
+            leader_epoch: Some(LeaderEpoch(0)),
+            metadata: String::new(),
+            is_cleared: false,
+        };
         self.node.groups().commit_offsets("g", None, (vec![(("t", 0).into(), position)], &[]), producer).unwrap();
     }
 

@@ -386,6 +386,25 @@ fn only_an_empty_group_changes_its_protocol() {
 }
 
 #[test]
+fn a_stale_classic_record_does_not_take_over_a_group() {
+    let (mut harness, a, b) = stable_pair(Client::new("a"), Client::new("b"));
+    let stale = harness.log.last().unwrap().clone();
+    a.leave(&mut harness);
+    b.leave(&mut harness);
+    let mut member = TestMember::new("m", details(&["orders"]));
+    member.send(&mut harness, HeartbeatIntent::Join).unwrap();
+    let before = harness.describe();
+
+    harness.log.push(stale);
+    harness.coordinator = replay(&harness.log);
+    assert_eq!(harness.coordinator.group(GROUP).unwrap().classic.as_ref().unwrap().members.len(), 2);
+    assert_eq!(harness.describe(), before);
+    harness.restart();
+    assert_eq!(harness.describe(), before);
+    assert!(a.heartbeat(&mut harness).is_err());
+}
+
+#[test]
 fn offsets_expire_unless_a_member_may_use_them() {
     for (protocol_type, unsubscribed) in [("consumer", None), ("connect", Some(2))] {
         let (mut harness, mut a) = (new_harness(), Client::new("a"));

@@ -39,14 +39,20 @@ fn decode_offset_commit(value: &str) -> OffsetCommit {
 #[test]
 fn offset_records_match_kafka() {
     let time = Timestamp(0x018b_cfe5_6800);
-    let value = OffsetAndMetadata { offset: Offset(42), leader_epoch: Some(LeaderEpoch(7)), metadata: "m".to_owned() };
+    let value = OffsetAndMetadata {
+        offset: Offset(42),
+        leader_epoch: Some(LeaderEpoch(7)),
+        metadata: "m".to_owned(),
+        is_cleared: false,
+    };
     let expected = OffsetCommit { value, topic_id: None, commit_timestamp: time, expire_timestamp: None };
     let plain = "0003 000000000000002a 00000007 00016d 0000018bcfe56800";
     assert_eq!(decode_offset_commit(plain), expected);
     round_trip(OFFSET_KEY, Some(plain));
     assert_eq!(decode_offset_commit("0004 000000000000002a 00000007 026d 0000018bcfe56800 00"), expected);
     let expiring = "0001 000000000000002a 0000 0000018bcfe56800 0000018bcfee8fc0";
-    let value = OffsetAndMetadata { offset: Offset(42), leader_epoch: None, metadata: String::new() };
+    let value =
+        OffsetAndMetadata { offset: Offset(42), leader_epoch: None, metadata: String::new(), is_cleared: false };
     let expected = OffsetCommit {
         value,
         topic_id: None,
@@ -182,8 +188,6 @@ fn malformed_records_report_reason() {
     assert_eq!(reason("0003 0003677270", "0000 ffffffff 00"), "the epoch is negative: -1");
     assert_eq!(reason("0003 0003677270", "0001 00000005 00"), "unsupported record version 1");
     assert_eq!(reason("0008 0003677270 00026d31", "0000 00000001 00000000 03 01 01 00"), "unknown member state 3");
-    let negative = "0003 ffffffffffffffff 00000007 00016d 0000018bcfe56800";
-    assert_eq!(reason(OFFSET_KEY, negative), "the offset is negative: -1");
     assert_eq!(reason("0001 0003677270 00066f7264657273 ffffffff", "0000"), "the partition is negative: -1");
     assert_eq!(reason("0003 0003677270 00", "0000 00000005 00"), "unexpected trailing bytes: 1");
     assert_eq!(
@@ -243,6 +247,7 @@ fn any_offset_commit() -> impl Strategy<Value = OffsetCommit> {
                 offset: Offset(offset),
                 leader_epoch: leader_epoch.filter(|_| expires.is_none()),
                 metadata,
+                is_cleared: false,
             },
             topic_id: None,
             commit_timestamp: Timestamp(time),

@@ -171,7 +171,12 @@ fn partition(topic: &str) -> TopicPartition {
 }
 
 fn offset_and_metadata(offset: u64) -> OffsetAndMetadata {
-    OffsetAndMetadata { offset: Offset(offset), leader_epoch: Some(LeaderEpoch(3)), metadata: "m".to_owned() }
+    OffsetAndMetadata {
+        offset: Offset(offset),
+        leader_epoch: Some(LeaderEpoch(3)),
+        metadata: "m".to_owned(),
+        is_cleared: false,
+    }
 }
 
 fn producer(id: i64) -> ProducerIdentity {

@@ -83,7 +83,7 @@ fn decode_offset_commit(mut value: Bytes) -> OffsetCommit {
     });
     assert!(!value.has_remaining());
     let leader_epoch = (leader_epoch >= 0).then_some(LeaderEpoch(leader_epoch));
-    let offset_and_metadata = OffsetAndMetadata { offset: Offset(offset), leader_epoch, metadata };
+    let offset_and_metadata = OffsetAndMetadata { offset: Offset(offset), leader_epoch, metadata, is_cleared: false };
     OffsetCommit {
         value: offset_and_metadata,
         topic_id,

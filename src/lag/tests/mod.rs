@@ -82,7 +82,12 @@ impl Fixture {
     }
 
     fn commit(&self, group: &str, topic: &str, partition: u32, offset: u64) {
-        let committed = OffsetAndMetadata { offset: Offset(offset), leader_epoch: None, metadata: String::new() };
+        let committed = OffsetAndMetadata {
+            offset: Offset(offset),
+            leader_epoch: None,
+            metadata: String::new(),
+            is_cleared: false,
+        };
         self.node
             .groups()
             .commit_offsets(group, None, (vec![(topic_partition(topic, partition), committed)], &[]), None)
@@ -90,8 +95,12 @@ impl Fixture {
     }
 
     fn commit_with_epoch(&self, group: &str, topic: &str, partition: u32, offset: u64, epoch: LeaderEpoch) {
-        let committed =
-            OffsetAndMetadata { offset: Offset(offset), leader_epoch: Some(epoch), metadata: String::new() };
+        let committed = OffsetAndMetadata {
+            offset: Offset(offset),
+            leader_epoch: Some(epoch),
+            metadata: String::new(),
+            is_cleared: false,
+        };
         self.node
             .groups()
             .commit_offsets(group, None, (vec![(topic_partition(topic, partition), committed)], &[]), None)
@@ -109,7 +118,8 @@ impl Fixture {
         self.storage.fail_when(move |operation| {
             (operation.kind == OperationKind::Sync && is_offsets_topic(&operation.path)).then_some(Fault::SyncFailure)
         });
-        let committed = OffsetAndMetadata { offset: Offset(0), leader_epoch: None, metadata: String::new() };
+        let committed =
+            OffsetAndMetadata { offset: Offset(0), leader_epoch: None, metadata: String::new(), is_cleared: false };
         let result = self.node.groups().commit_offsets(
             group,
             None,

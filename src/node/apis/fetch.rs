@@ -13,7 +13,7 @@ use crate::protocol::{
     LATEST_TIMESTAMP, ListOffsetsPartition, ListOffsetsPartitionResponse, ListOffsetsRequest, ListOffsetsResponse,
     ListOffsetsTopicResponse, PartitionStatsData, PartitionStatsRequest, PartitionStatsResponse,
 };
-use crate::types::{NodeId, Timestamp};
+use crate::types::{NodeId, Offset, Timestamp};
 
 pub(crate) fn register(router: &Router, reads: &Arc<ReadService>) {
     let service = Arc::clone(reads);
@@ -36,7 +36,7 @@ async fn fetch(reads: Arc<ReadService>, client: NodeId, request: FetchRequest) -
             partition: partition.partition,
             leader_epoch: partition.current_leader_epoch,
             spec: FetchSpec {
-                offset: partition.fetch_offset,
+                offset: Offset::from_i64(partition.fetch_offset).unwrap_or(Offset::MAX),
                 last_epoch: partition.last_fetched_epoch,
                 from_follower: partition.from_follower,
                 max_bytes: partition.partition_max_bytes as usize,

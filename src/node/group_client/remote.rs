@@ -14,7 +14,7 @@ use crate::protocol::{
 use crate::types::{NodeId, TopicPartition};
 
 pub(super) async fn call(router: &Router, to: NodeId, request: GroupRequest, deadline: MonotonicTime) -> Result<Reply> {
-    // Validate before sending, because encoding would silently clamp an offset that is out of range.
+    // Validate before sending, because an offset that is out of range would be encoded as a negative one.
     check_offsets(request.group(), request.new_offsets())?;
     let GroupRequest { command, topic_ids, transactional_id, coordinator_epoch, .. } = request;
     match command {

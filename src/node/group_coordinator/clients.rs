@@ -2,6 +2,7 @@
 //! retried here.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::{GroupCoordinator, GroupRequest};
 use crate::error::{Error, Result};
@@ -9,15 +10,29 @@ use crate::group::{ClassicReply, ClassicRequest, Command, GroupSummary, OFFSETS_
 use crate::node::local_topics::{LocalTopics, Target};
 use crate::types::{ProducerId, TopicId};
 
+/// How long a node waits for the controller before it tells a client that it is not the coordinator.
+const METADATA_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Handles the requests of Kafka clients for the groups that this node coordinates.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClientRequests<'a>(pub(super) &'a GroupCoordinator);
 
 impl ClientRequests<'_> {
     /// Runs a command that writes no offsets.
+    ///
+    /// A client can learn of this node's election before the node starts to load the shard. It then gets
+    /// [`Error::CoordinatorLoading`], because librdkafka does not retry an offset fetch after `NOT_COORDINATOR`.
     pub(crate) async fn execute(self, command: Command) -> Result<Reply> {
         self.0.env.check_open()?;
-        self.0.handle(command.into()).await
+        let request = GroupRequest::from(command);
+        let group = request.group().to_owned();
+        let result = self.0.handle(request).await;
+        if let Err(Error::NotCoordinator { partition }) = &result
+            && self.0.runtime.is_elected(partition.partition, METADATA_TIMEOUT).await
+        {
+            return Err(Error::CoordinatorLoading { group });
+        }
+        result
     }
 
     /// Submits a non-transactional commit whose offsets belong to the topics `topic_ids`. The returned future waits for

@@ -396,6 +396,7 @@ impl GroupRequest {
             Command::ClientHeartbeat(heartbeat) => &heartbeat.group,
             Command::Classic { group, .. }
             | Command::PendingOffsets { group }
+            | Command::CheckFetcher { group, .. }
             | Command::CommitOffsets { group, .. }
             | Command::FetchOffsets { group, .. }
             | Command::ResetOffsets { group, .. }

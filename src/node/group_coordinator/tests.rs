@@ -100,7 +100,12 @@ fn topic_partition(topic: &str, partition: u32) -> TopicPartition {
 }
 
 fn offset_entry(offset: u64) -> OffsetAndMetadata {
-    OffsetAndMetadata { offset: Offset(offset), leader_epoch: Some(LeaderEpoch(0)), metadata: "here".to_owned() }
+    OffsetAndMetadata {
+        offset: Offset(offset),
+        leader_epoch: Some(LeaderEpoch(0)),
+        metadata: "here".to_owned(),
+        is_cleared: false,
+    }
 }
 
 #[test]

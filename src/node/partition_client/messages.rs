@@ -17,7 +17,7 @@ pub(super) fn fetch_request(queries: &[PartitionQuery<FetchSpec>], limits: Fetch
     let topics = by_topic(queries, |query| FetchPartition {
         partition: query.partition,
         current_leader_epoch: query.leader_epoch,
-        fetch_offset: query.spec.offset,
+        fetch_offset: query.spec.offset.min(Offset::MAX).to_i64(),
         last_fetched_epoch: query.spec.last_epoch,
         from_follower: query.spec.from_follower,
         partition_max_bytes: saturate(query.spec.max_bytes),

@@ -4,6 +4,7 @@ use crate::error::{Error, Result};
 use crate::node::replica::{PartitionFetch, PartitionResponse};
 use crate::protocol::{EpochEndOffset, FetchPartition, FetchPartitionData};
 use crate::replication::{FetchDecision, FetchPosition, FetchResponse};
+use crate::types::Offset;
 
 /// Returns the epoch of a session's next request. It wraps around to 1, because 0 creates a session.
 pub(super) fn next_session_epoch(epoch: i32) -> i32 {
@@ -14,7 +15,7 @@ pub(super) fn encode_fetch(partition: u32, fetch: &PartitionFetch) -> FetchParti
     FetchPartition {
         partition,
         current_leader_epoch: Some(fetch.leader_epoch),
-        fetch_offset: fetch.position.offset,
+        fetch_offset: fetch.position.offset.to_i64(),
         last_fetched_epoch: fetch.position.last_fetched_epoch,
         log_start_offset: Some(fetch.position.log_start_offset),
         partition_max_bytes: fetch.max_bytes,
@@ -25,10 +26,11 @@ pub(super) fn encode_fetch(partition: u32, fetch: &PartitionFetch) -> FetchParti
 }
 
 pub(super) fn decode_fetch(fetch: &FetchPartition) -> Result<PartitionFetch> {
+    let offset = require(Offset::from_i64(fetch.fetch_offset), "fetch offset")?;
     let position = FetchPosition {
-        offset: fetch.fetch_offset,
+        offset,
         last_fetched_epoch: fetch.last_fetched_epoch,
-        durable_offset: require(fetch.durable_offset.filter(|offset| *offset <= fetch.fetch_offset), "durable offset")?,
+        durable_offset: require(fetch.durable_offset.filter(|durable| *durable <= offset), "durable offset")?,
         log_start_offset: require(fetch.log_start_offset, "log start offset")?,
     };
     let leader_epoch = require(fetch.current_leader_epoch, "leader epoch")?;

@@ -2,7 +2,7 @@
 
 use crate::error::Error;
 use crate::protocol::structs;
-use crate::types::{LeaderEpoch, Offset, TopicId};
+use crate::types::{LeaderEpoch, TopicId};
 
 structs! {
     struct TopicErrors {
@@ -23,7 +23,8 @@ structs! {
 
     struct OffsetCommitRequestPartition {
         partition_index: u32,
-        committed_offset: Offset,
+        /// Negative to leave the partition without an offset.
+        committed_offset: i64,
         committed_leader_epoch: Option<LeaderEpoch> [versions 6..=i16::MAX],
         committed_metadata: Option<String>,
     }

@@ -81,7 +81,8 @@ structs! {
     struct FetchPartition {
         partition: u32,
         current_leader_epoch: Option<LeaderEpoch> [versions 9..=18],
-        fetch_offset: Offset,
+        /// This is not an `Offset`, because a negative value from a client has an error code of its own.
+        fetch_offset: i64,
         last_fetched_epoch: Option<LeaderEpoch> [versions 12..=18],
         log_start_offset: Option<Offset> [versions 5..=18],
         partition_max_bytes: u32,

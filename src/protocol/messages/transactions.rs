@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::common::{OffsetCommitRequestPartition, OffsetCommitRequestTopic, PartitionError, TopicErrors};
 use crate::error::Error;
 use crate::protocol::structs;
-use crate::types::{LeaderEpoch, Offset, ProducerEpoch, ProducerId, TopicId};
+use crate::types::{LeaderEpoch, ProducerEpoch, ProducerId, TopicId};
 
 structs! {
     struct InitProducerIdRequest {
@@ -86,7 +86,7 @@ structs! {
     /// Differs from `OffsetCommitRequestPartition` only in the first version that has the leader epoch.
     struct TxnOffsetCommitRequestPartition {
         partition_index: u32,
-        committed_offset: Offset,
+        committed_offset: i64,
         committed_leader_epoch: Option<LeaderEpoch> [versions 2..=5],
         committed_metadata: Option<String>,
     }

@@ -161,3 +161,50 @@ const fn identity(member_id: String, instance_id: Option<String>, generation: i3
 fn detach(bytes: &[u8]) -> Bytes {
     Bytes::copy_from_slice(bytes)
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::Log;
+    use crate::config::GroupConfig;
+    use crate::protocol::{JoinGroupRequestProtocol, SyncGroupRequestAssignment};
+    use crate::storage::MemoryStorage;
+    use crate::wire::Server;
+
+    #[test]
+    fn members_do_not_keep_their_requests_in_memory() {
+        let groups = GroupConfig::new().initial_rebalance_delay(Duration::ZERO);
+        let builder = Log::builder("/log").storage(MemoryStorage::new(1).shared()).groups(groups);
+        let log = builder.advertised_address("broker", 9092).open().unwrap();
+        let context = Server::builder(&log).build().unwrap().context(0);
+        let scheduler = log.node().scheduler();
+        scheduler.block_on(log.node().group_partition("g", context.deadline())).unwrap().unwrap();
+        let frame = Bytes::from(vec![0; 1024]);
+
+        let join = JoinGroupRequest {
+            group_id: "g".to_owned(),
+            session_timeout: Duration::from_secs(60),
+            protocol_type: "connect".to_owned(),
+            protocols: vec![JoinGroupRequestProtocol { name: "default".to_owned(), metadata: frame.slice(..4) }],
+            ..JoinGroupRequest::default()
+        };
+        let joined = scheduler.block_on(join_group(context.clone(), join)).unwrap();
+        assert_eq!(joined.members[0].metadata.len(), 4);
+        assert!(frame.is_unique());
+
+        let member_id = joined.member_id;
+        let assignments =
+            vec![SyncGroupRequestAssignment { member_id: member_id.clone(), assignment: frame.slice(..8) }];
+        let sync = SyncGroupRequest {
+            group_id: "g".to_owned(),
+            generation_id: 1,
+            member_id,
+            assignments,
+            ..SyncGroupRequest::default()
+        };
+        assert_eq!(scheduler.block_on(sync_group(context, sync)).unwrap().assignment.len(), 8);
+        assert!(frame.is_unique());
+    }
+}

@@ -45,7 +45,7 @@ impl Commit {
                     Ok(_) if metadata.len() > MAX_OFFSET_METADATA_BYTES => Some(codes::OFFSET_METADATA_TOO_LARGE),
                     Ok(topic_id) => {
                         let (offset, leader_epoch) = (partition.committed_offset, partition.committed_leader_epoch);
-                        let value = OffsetAndMetadata { offset, leader_epoch, metadata };
+                        let value = OffsetAndMetadata::from_kafka(offset, leader_epoch, metadata);
                         commit.offsets.push(((&*name, partition_index).into(), value));
                         commit.topic_ids.push(topic_id);
                         None
@@ -150,7 +150,7 @@ pub(in crate::wire) async fn offset_fetch(context: RequestContext, request: Offs
         groups = vec![OffsetFetchRequestGroup { group_id, topics, ..OffsetFetchRequestGroup::default() }];
     }
     let (mut response, mut seen, mut entries) = (OffsetFetchResponse::default(), BTreeSet::new(), 0);
-    for OffsetFetchRequestGroup { group_id, topics, .. } in groups {
+    for OffsetFetchRequestGroup { group_id, member_id, member_epoch, topics } in groups {
         if !seen.insert(group_id.clone()) {
             continue;
         }
@@ -158,7 +158,13 @@ pub(in crate::wire) async fn offset_fetch(context: RequestContext, request: Offs
         let result = if entries > MAX_ENTRIES {
             Err(codes::INVALID_REQUEST)
         } else {
-            fetch(&context, &group_id, topics.as_deref(), require_stable).await.map_err(|error| to_code(&error))
+            let member = member_id.zip(member_epoch);
+            let member =
+                member.map(|(member_id, epoch)| MemberIdentity { member_id, instance_id: None, epoch: Epoch(epoch) });
+            fetch(&context, &group_id, member, topics.as_deref(), require_stable).await.map_err(|error| match error {
+                Error::FencedMemberEpoch { .. } => codes::STALE_MEMBER_EPOCH,
+                other => to_code(&other),
+            })
         };
         let (topics, error) = match result {
             Ok(topics) => (topics, None),
@@ -184,10 +190,14 @@ pub(in crate::wire) async fn offset_fetch(context: RequestContext, request: Offs
 async fn fetch(
     context: &RequestContext,
     group: &str,
+    member: Option<MemberIdentity>,
     topics: Option<&[OffsetFetchRequestTopic]>,
     require_stable: bool,
 ) -> Result<Vec<OffsetFetchResponseTopic>> {
     check_group(context, Operation::Describe, group)?;
+    if let Some(member) = member {
+        execute(context, Command::CheckFetcher { group: group.to_owned(), member }).await?;
+    }
     let existing = topics.map(|topics| {
         let mut partitions = BTreeSet::new();
         for OffsetFetchRequestTopic { name, partition_indexes } in topics {

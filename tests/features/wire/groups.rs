@@ -6,8 +6,9 @@ use taffrail::admin::{GroupProtocol, GroupState};
 use taffrail::wire::{Access, Resource};
 use taffrail::{Error, Offset};
 
-use super::Broker;
 use super::client::{Client, Request, Response};
+use super::{Broker, Cluster};
+use crate::support::wait_until;
 
 /// A subscription to `orders`, and the assignment of its first partition.
 const SUBSCRIPTION: &[u8] = b"\0\0\0\0\0\x01\0\x06orders";
@@ -111,6 +112,75 @@ fn each_partition_of_a_commit_has_its_own_error() {
     response.skip(4).string();
     assert_eq!(response.array(|partition| partition.skip(4).i16()), [0, 3, 12]);
     assert_eq!(fetch_offset(&mut client), (4, 0));
+}
+
+#[test]
+fn a_negative_offset_clears_the_committed_one() {
+    let mut broker = Broker::new();
+    for negative in [-1, -2, i64::MIN] {
+        let mut client = connect(&broker);
+        for offset in [5, negative] {
+            assert_eq!(client.call(&commit_request(&(-1, String::new()), offset)).partition().i16(), 0);
+        }
+        assert_eq!(fetch_offset(&mut client), (-1, 0));
+        broker = broker.crash();
+        assert_eq!(fetch_offset(&mut connect(&broker)), (-1, 0));
+        assert!(broker.log.describe_group("g").unwrap().offsets.is_empty());
+    }
+}
+
+#[test]
+fn a_negative_offset_in_a_transaction_takes_effect_only_if_it_commits() {
+    let broker = Broker::new();
+    let mut client = connect(&broker);
+    client.call(&commit_request(&(-1, String::new()), 5));
+    for (commits, expected) in [(0, 5), (1, -1)] {
+        let mut response = client.call(&Request::new(22, 0).string("id").i32(60_000));
+        let (id, epoch) = (response.skip(6).i64(), response.i16());
+        let producer = |api_key| Request::new(api_key, 0).string("id").i64(id).i16(epoch);
+        assert_eq!(client.call(&producer(25).string("g")).skip(4).i16(), 0);
+        let commit = Request::new(28, 0).string("id").string("g").i64(id).i16(epoch).partition("orders", 0);
+        assert_eq!(client.call(&commit.i64(-1).string("")).skip(4).partition().i16(), 0);
+        assert_eq!(client.call(&producer(26).i8(commits)).skip(4).i16(), 0);
+        broker.log.tick();
+        assert_eq!(fetch_offset(&mut client), (expected, 0));
+    }
+}
+
+#[test]
+fn an_offset_fetch_checks_the_member_of_a_kip_848_group() {
+    let broker = Broker::new();
+    let mut client = connect(&broker);
+    // Returns the group's error, which comes before two tag counts.
+    let fetch = |client: &mut Client, member_id: &str, epoch: i32| {
+        let request = Request::new(9, 9).i8(0).i8(2).compact("g").compact(member_id).i32(epoch).raw(&[0; 4]);
+        let mut response = client.call(&request);
+        let length = response.0.len();
+        response.skip(length - 4).i16()
+    };
+    client.call(&commit_request(&(-1, String::new()), 5));
+    assert_eq!(fetch(&mut client, "m", 1), 0);
+    let join = Request::new(68, 0).i8(0).compact("g").compact("m").i32(0).i16(0).i32(30_000);
+    let mut response = client.call(&join.i8(2).compact("orders").i8(0).i8(1).i8(0));
+    assert_eq!(response.skip(5).i16(), 0);
+    let epoch = response.skip(3).i32();
+    let members = [("m", epoch), ("", -1), ("m", epoch - 1), ("m", epoch + 1), ("other", epoch)];
+    assert_eq!(members.map(|(member_id, epoch)| fetch(&mut client, member_id, epoch)), [0, 0, 113, 113, 25]);
+}
+
+#[test]
+fn a_new_coordinator_does_not_turn_clients_away() {
+    let cluster = Cluster::start(1);
+    let mut response = cluster.connect(0).call(&Request::new(10, 0).string("g"));
+    assert_eq!(response.i16(), 0);
+    let coordinator = response.i32();
+    let mut client = cluster.connect(coordinator);
+    wait_until("the coordinator has loaded", || {
+        let (_, error) = fetch_offset(&mut client);
+        assert!(matches!(error, 0 | 14), "{error}");
+        error == 0
+    });
+    assert_eq!(fetch_offset(&mut cluster.connect((coordinator + 1) % 3)).1, 16);
 }
 
 #[test]

@@ -12,12 +12,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use taffrail::clock::ManualClock;
+use taffrail::config::ClusterConfig;
 use taffrail::record::Batches;
 use taffrail::storage::MemoryStorage;
+use taffrail::transport::InProcessNetwork;
+use taffrail::types::NodeId;
 use taffrail::wire::{Server, ServerBuilder};
 use taffrail::{BatchBuilder, Log, Record, Timestamp, TopicConfig};
 
 use self::client::{Client, Request, Response};
+use crate::support::WATCHDOG;
 
 const NOW: Timestamp = Timestamp(1_700_000_000_000);
 
@@ -58,6 +62,37 @@ impl Broker {
 
     fn log_end_offset(&self) -> u64 {
         self.log.partition("orders", 0).unwrap().log_end_offset().0
+    }
+}
+
+/// Three nodes, with one transaction coordinator.
+struct Cluster {
+    network: InProcessNetwork,
+    logs: [Log; 3],
+    servers: [Server; 3],
+}
+
+impl Cluster {
+    fn start(voter_count: u32) -> Self {
+        let network = InProcessNetwork::new();
+        let config = ClusterConfig::new("test", (0..voter_count).map(NodeId)).transaction_topic_partitions(1);
+        let logs = [0, 1, 2].map(NodeId).map(|id| {
+            let storage = MemoryStorage::new(1);
+            if id.0 < voter_count {
+                Log::builder("/log").storage(storage.shared()).format(id, &config).unwrap();
+            }
+            let builder = Log::builder("/log").storage(storage.shared()).advertised_address(format!("node-{id}"), 9092);
+            builder.cluster(id, config.clone(), network.join(id)).open().unwrap()
+        });
+        let servers = logs.each_ref().map(|log| {
+            log.wait_for_nodes(3, WATCHDOG).unwrap();
+            Server::builder(log).build().unwrap()
+        });
+        Self { network, logs, servers }
+    }
+
+    fn connect(&self, node: i32) -> Client {
+        Client::connect(&self.servers[usize::try_from(node).unwrap()])
     }
 }
 

@@ -182,3 +182,10 @@ fn leader_epoch_of_a_recovered_partition_is_reported() {
     assert_eq!(response.skip(before_epoch).i32(), 1);
     assert_eq!(metadata(&mut client, None).topics, [(0, "orders".to_owned(), vec![0])]);
 }
+
+#[test]
+fn a_negative_fetch_offset_is_out_of_range() {
+    let broker = Broker::new();
+    let mut client = broker.connect();
+    assert_eq!([-1, -2].map(|offset| fetch(&mut client, "orders", offset).error), [1, 1]);
+}

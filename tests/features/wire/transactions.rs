@@ -2,19 +2,17 @@
 
 use std::time::Duration;
 
-use taffrail::config::{ClusterConfig, Durability};
+use taffrail::config::Durability;
 use taffrail::storage::MemoryStorage;
-use taffrail::transport::InProcessNetwork;
 use taffrail::types::{NodeId, ProducerEpoch, ProducerId, Sequence};
-use taffrail::wire::Server;
-use taffrail::{BatchBuilder, Log, TopicConfig};
+use taffrail::{BatchBuilder, Offset, TopicConfig};
 
 use super::client::{Client, Request};
 use super::{
-    Broker, Fetched, batch, batch_with, create_topic_request, fetch, metadata, produce, produce_request,
+    Broker, Cluster, Fetched, batch, batch_with, create_topic_request, fetch, metadata, produce, produce_request,
     produce_result, topic_error,
 };
-use crate::support::{WATCHDOG, wait_until};
+use crate::support::wait_until;
 
 /// A producer with the transactional id `id`, which writes to the first partition of `orders`.
 #[derive(Clone, Copy, Debug)]
@@ -159,48 +157,63 @@ fn newer_protocol_adds_partitions_implicitly_and_bumps_the_epoch() {
     assert_eq!(fetch(&mut client, "orders", 0).last_stable_offset, 2);
 }
 
+impl Cluster {
+    /// Returns the coordinator's node id and a new producer.
+    fn init_producer(&self) -> (i32, Producer) {
+        let mut response = self.connect(1).call(&Request::new(10, 1).string("id").i8(1));
+        assert_eq!((response.skip(4).i16(), response.string()), (0, String::new()));
+        let (coordinator, mut producer) = (response.i32(), Err(0));
+        wait_until("the coordinator has loaded", || {
+            producer = Producer::init(&mut self.connect(coordinator));
+            producer.is_ok()
+        });
+        (coordinator, producer.unwrap())
+    }
+
+    /// Creates `orders` with one partition, and elects the first replica.
+    fn create_topic(&self, [leader, second, third]: [i32; 3]) {
+        let request = Request::new(19, 2).i32(1).string("orders").i32(-1).i16(-1).i32(1).i32(0);
+        let request = request.i32(3).i32(leader).i32(second).i32(third).i32(0).i32(30_000).i8(0);
+        assert_eq!(topic_error(self.connect(second).call(&request)), 0);
+        let duplicate = create_topic_request("orders", 1, ("flush.ms", "1"), false);
+        assert_eq!(topic_error(self.connect(leader).call(&duplicate)), 36);
+        let elect = Request::new(43, 0).partition("orders", 0).i32(30_000);
+        assert!(matches!(self.connect(leader).call(&elect).skip(4).partition().i16(), 0 | 84));
+        assert_eq!(self.connect(leader).call(&elect).skip(4).partition().i16(), 84);
+        wait_until("all nodes know the leader", || {
+            (0..3).all(|node| metadata(&mut self.connect(node), Some("orders")).topics[0].2 == [leader])
+        });
+    }
+}
+
 #[test]
 fn clients_find_leaders_and_coordinators_in_a_cluster() {
-    let (network, ids) = (InProcessNetwork::new(), [0, 1, 2].map(NodeId));
-    let config = ClusterConfig::new("test", [ids[0]]).transaction_topic_partitions(1);
-    let logs = ids.map(|id| {
-        let storage = MemoryStorage::new(1);
-        if id == ids[0] {
-            Log::builder("/log").storage(storage.shared()).format(id, &config).unwrap();
-        }
-        let builder = Log::builder("/log").storage(storage.shared()).advertised_address(format!("node-{id}"), 9092);
-        builder.cluster(id, config.clone(), network.join(id)).open().unwrap()
-    });
-    let servers = logs.each_ref().map(|log| {
-        log.wait_for_nodes(3, WATCHDOG).unwrap();
-        Server::builder(log).build().unwrap()
-    });
-    let connect = |node: i32| Client::connect(&servers[usize::try_from(node).unwrap()]);
-    assert_eq!(metadata(&mut connect(2), None).brokers, [0, 1, 2].map(|id| (id, format!("node-{id}"), 9092)));
-
-    let mut response = connect(1).call(&Request::new(10, 1).string("id").i8(1));
-    assert_eq!((response.skip(4).i16(), response.string()), (0, String::new()));
-    let coordinator = response.i32();
+    let cluster = Cluster::start(1);
+    assert_eq!(metadata(&mut cluster.connect(2), None).brokers, [0, 1, 2].map(|id| (id, format!("node-{id}"), 9092)));
+    let (coordinator, producer) = cluster.init_producer();
     let (leader, follower) = ((coordinator + 1) % 3, (coordinator + 2) % 3);
-    assert_eq!(Producer::init(&mut connect(leader)).unwrap_err(), 16);
-    let mut producer = Err(0);
-    wait_until("the coordinator has loaded", || {
-        producer = Producer::init(&mut connect(coordinator));
-        producer.is_ok()
-    });
+    assert_eq!(Producer::init(&mut cluster.connect(leader)).unwrap_err(), 16);
 
     // Give the partition another leader than the coordinator, so that verification and markers cross the network.
-    let request = Request::new(19, 2).i32(1).string("orders").i32(-1).i16(-1).i32(1).i32(0);
-    let request = request.i32(3).i32(leader).i32(follower).i32(coordinator).i32(0).i32(30_000).i8(0);
-    assert_eq!(topic_error(connect(follower).call(&request)), 0);
-    assert_eq!(topic_error(connect(leader).call(&create_topic_request("orders", 1, ("flush.ms", "1"), false))), 36);
-    let elect = Request::new(43, 0).partition("orders", 0).i32(30_000);
-    assert!(matches!(connect(leader).call(&elect).skip(4).partition().i16(), 0 | 84));
-    assert_eq!(connect(leader).call(&elect).skip(4).partition().i16(), 84);
-    wait_until("all nodes know the leader", || {
-        (0..3).all(|node| metadata(&mut connect(node), Some("orders")).topics[0].2 == [leader])
-    });
-    assert_eq!(produce(&mut connect(follower), "orders", &batch("a")), Err(6));
-    assert_eq!(fetch(&mut connect(follower), "orders", 0).error, 6);
-    run_older_protocol(producer.unwrap(), &mut connect(coordinator), &mut connect(leader));
+    cluster.create_topic([leader, follower, coordinator]);
+    assert_eq!(produce(&mut cluster.connect(follower), "orders", &batch("a")), Err(6));
+    assert_eq!(fetch(&mut cluster.connect(follower), "orders", 0).error, 6);
+    run_older_protocol(producer, &mut cluster.connect(coordinator), &mut cluster.connect(leader));
+}
+
+/// The other nodes could have elected a new coordinator, which could have ended the transaction.
+#[test]
+fn an_isolated_coordinator_does_not_verify_a_transaction() {
+    let cluster = Cluster::start(3);
+    let (node, producer) = cluster.init_producer();
+    cluster.create_topic([node, (node + 1) % 3, (node + 2) % 3]);
+    let mut client = cluster.connect(node);
+    assert_eq!(producer.add_partition(&mut client), 0);
+
+    cluster.network.disconnect(NodeId(node.cast_unsigned()));
+    let request = Request::new(0, 3).string("id").i16(-1).i32(200).partition("orders", 0);
+    produce_result(client.call(&request.bytes(&producer.batch(0, "unverified")))).unwrap_err();
+    let log = &cluster.logs[usize::try_from(node).unwrap()];
+    assert_eq!(log.partition("orders", 0).unwrap().log_end_offset(), Offset::ZERO);
+    cluster.network.reconnect(NodeId(node.cast_unsigned()));
 }
