@@ -29,6 +29,10 @@ SOURCE = INSTALLED / f"{CRATE}-{CRATE_VERSION}"
 KAFKA_VERSION = "4.4.0"
 TIMEOUT = 1200
 SHORT = "0003 0005 0008 0012 0017 0019 0029 0031 0054 0073 0099 0118 0129 0130 0132".split()
+# This test takes ten minutes, so it starts first.
+LONGEST_TEST = "0113"
+# These tests saturate the cluster, or need it to respond quickly. They run one at a time, after the others.
+EXCLUSIVE_TESTS = "0005 0033 0038 0041 0045 0055 0082".split()
 # Each part of the admin test runs separately, so that those that are out of scope can be left out.
 SPLIT_TEST = "0081"
 
@@ -52,10 +56,11 @@ def install():
     run(["sh", "-c", f"cd {shlex.quote(str(SOURCE))} && {build}"], timeout=3600)
 
 
-def out_of_scope():
-    """Returns the reason for each test that is not run against taffrail."""
+def out_of_scope(protocol):
+    """Returns the reason for each test that is not run against taffrail with the given group protocol."""
     lines = Path(__file__).with_name("librdkafka-out-of-scope.txt").read_text().splitlines()
-    return dict(line.split(maxsplit=1) for line in lines if line and not line.startswith("#"))
+    entries = (line.split(maxsplit=1) for line in lines if line and not line.startswith("#"))
+    return {name.removesuffix(f"@{protocol}"): reason for name, reason in entries}
 
 
 def find_tests():
@@ -76,6 +81,8 @@ def new_cluster(server, scenario, directory):
     if server == "kafka":
         properties = {
             "auto.create.topics.enable": str(auto_create).lower(),
+            # The default of both servers. Test 0102 expects two members to join in the first rebalance.
+            "group.initial.rebalance.delay.ms": 3000,
             "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
             "allow.everyone.if.no.acl.found": "true",
         }
@@ -86,7 +93,7 @@ def new_cluster(server, scenario, directory):
             return [word for word in super().command(node) if auto_create or word != "--auto-create-topics"]
 
     # Some tests write records that are years old. Kafka takes minutes to apply retention, and taffrail one second.
-    arguments = ("--initial-rebalance-delay", "0s", "--set", "retention.ms=-1")
+    arguments = ("--set", "retention.ms=-1")
     return Configured(directory, nodes=3, partitions=4, arguments=arguments)
 
 
@@ -119,7 +126,7 @@ def run_test(name, directory, environment):
     # Never pass -Q: it skips parts of tests, and still reports them as passed.
     command = [SOURCE / "tests/test-runner", "-p1", "-L"]
     with log.open("w") as output:
-        options = dict(stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True)
+        options = dict(stdin=subprocess.DEVNULL, stdout=output, stderr=output, process_group=0)
         process = spawn(command, cwd=directory, env=environment, **options)
     try:
         process.wait(TIMEOUT)
@@ -141,13 +148,13 @@ def run_test(name, directory, environment):
 def run_suite(directory, server="taffrail", selection=(), protocol="classic", jobs=4):
     """Runs the tests whose names start with an entry of `selection`, or all. Returns the names by result."""
     install()
-    excluded = out_of_scope() if server == "taffrail" else {}
+    excluded = out_of_scope(protocol) if server == "taffrail" else {}
     tests = [test for test in find_tests() if not selection or test[1].startswith(tuple(selection))]
     results = collections.defaultdict(list)
 
     def report(name, result, detail):
         results[result].append(name)
-        print(f"{name:8} {result:12} {detail}", flush=True)
+        print(f"{name:8} {result:12} {detail}\n", end="", flush=True)
 
     for scenario in sorted({scenario for scenario, _ in tests}):
         names = [name for other, name in tests if other == scenario]
@@ -156,8 +163,13 @@ def run_suite(directory, server="taffrail", selection=(), protocol="classic", jo
         with new_cluster(server, scenario, directory / scenario) as cluster, ThreadPoolExecutor(jobs) as pool:
             cluster.start()
             environment = prepare(cluster.directory, cluster, scenario, protocol)
-            names = [name for name in names if name not in excluded]
-            list(pool.map(lambda name: report(name, *run_test(name, cluster.directory, environment)), names))
+            names = sorted(set(names) - set(excluded), key=lambda name: (name != LONGEST_TEST, name))
+
+            def run_and_report(name):
+                report(name, *run_test(name, cluster.directory, environment))
+
+            list(pool.map(run_and_report, [name for name in names if name not in EXCLUSIVE_TESTS]))
+            list(map(run_and_report, [name for name in names if name in EXCLUSIVE_TESTS]))
     counts = (f"{len(results[result])} {result}" for result in ("passed", "failed", "skipped", "out of scope"))
     print(f"{server}, group.protocol={protocol}: {', '.join(counts)}")
     return results

@@ -16,7 +16,9 @@ pipeline INPUT OUTPUT ID [HANG_AFTER]
     committed HANG_AFTER records, prints `hanging` instead of ending the next transaction.
 """
 
+import contextlib
 import itertools
+import signal
 import sys
 import threading
 import time
@@ -27,6 +29,7 @@ import kafka
 
 PADDING = " " * 200  # librdkafka sends a batch uncompressed if compression does not shrink it.
 BATCH_RECORDS = 50
+STALL_SECONDS = 10
 
 
 class Confluent:
@@ -78,7 +81,13 @@ class KafkaPython:
         return {"bootstrap_servers": self.bootstrap, **named}
 
     def producer(self, settings):
-        return kafka.KafkaProducer(**self.arguments(settings))
+        producer = kafka.KafkaProducer(**self.arguments(settings))
+        # Version 3.0.13 drops a transactional request if its coordinator refuses the connection, and then waits for
+        # the response forever (`Sender._maybe_send_pending_request`).
+        if "transactional.id" in settings:
+            for name in ("send_offsets_to_transaction", "commit_transaction", "abort_transaction", "flush"):
+                setattr(producer, name, with_timeout(getattr(producer, name)))
+        return producer
 
     def consumer(self, settings):
         return kafka.KafkaConsumer(**self.arguments(settings))
@@ -104,7 +113,27 @@ class KafkaPython:
         producer.send_offsets_to_transaction(offsets, consumer.group_metadata())
 
     def close(self, producer):
-        producer.close(timeout=5)
+        self.futures = []
+        # A stalled producer cannot flush. It is fenced by its successor.
+        with contextlib.suppress(kafka.errors.KafkaTimeoutError):
+            producer.close(timeout=1)
+
+
+def with_timeout(function):
+    """Returns a function that calls `function`, and raises `TimeoutError` if that stalls."""
+
+    def interrupt(*_):
+        raise TimeoutError(f"{function.__name__} has stalled")
+
+    def call(*arguments):
+        signal.signal(signal.SIGALRM, interrupt)
+        signal.alarm(STALL_SECONDS)
+        try:
+            return function(*arguments)
+        finally:
+            signal.alarm(0)
+
+    return call
 
 
 def produce(library, topic):
