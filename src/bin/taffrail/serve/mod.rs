@@ -9,7 +9,7 @@ use std::net::{SocketAddr, TcpListener, ToSocketAddrs as _};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mio::{Events, Interest, Poll, Token};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -28,6 +28,9 @@ use crate::settings::Settings;
 const DESCRIPTORS_PER_CLIENT: u64 = 3;
 /// For the listeners, the other nodes, lock files and directory syncs.
 const RESERVED_DESCRIPTORS: u64 = 64;
+
+/// The interval between checks of whether the log has failed.
+const FAILURE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Serve a log to Kafka clients
 ///
@@ -150,14 +153,15 @@ fn accept_clients(
     listener.set_nonblocking(true)?;
     let (mut listener, mut poll) = (mio::net::TcpListener::from_std(listener), Poll::new()?);
     poll.registry().register(&mut listener, Token(0), Interest::READABLE)?;
-    let mut events = Events::with_capacity(1);
+    let (mut events, mut checked_at) = (Events::with_capacity(1), Instant::now());
     while !interrupt.is_requested() {
         match listener.accept() {
             Ok((socket, peer)) => report(peer, start(socket, peer)),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                // A log that has stopped has no more work. The next call then returns the reason.
-                if log.next_tick().is_none() {
+                // This call fails if the log has stopped. Unlike `next_tick`, it never waits for a compaction.
+                if checked_at.elapsed() >= FAILURE_CHECK_INTERVAL {
                     log.describe_cluster()?;
+                    checked_at = Instant::now();
                 }
                 client::wait(&mut poll, &mut events, CHECK_INTERVAL)?;
             }
