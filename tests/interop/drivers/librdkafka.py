@@ -6,6 +6,8 @@
 
 The first run fetches the source from the crates registry and builds it in target/interop, which needs make, g++ and
 zlib. Against taffrail, the tests in librdkafka-out-of-scope.txt are not run. The exit status is 1 if a test fails.
+
+Some tests have tight time limits. For a full run, use an idle machine, and set TAFFRAIL_BIN to a release build.
 """
 
 import argparse
@@ -28,7 +30,10 @@ CRATE, CRATE_VERSION = "rdkafka-sys", "4.11.1"
 SOURCE = INSTALLED / f"{CRATE}-{CRATE_VERSION}"
 KAFKA_VERSION = "4.4.0"
 TIMEOUT = 1200
-SHORT = "0003 0005 0008 0012 0017 0019 0029 0031 0054 0073 0099 0118 0129 0130 0132".split()
+SHORT = (
+    "0003 0008 0012 0014 0017 0018 0019 0020 0029 0031 0044 0054 0073 0081:DeleteRecords 0081:DescribeTopics 0099 "
+    "0112 0118 0129 0130 0132 0140"
+).split()
 # This test takes ten minutes, so it starts first.
 LONGEST_TEST = "0113"
 # These tests saturate the cluster, or need it to respond quickly. They run one at a time, after the others.

@@ -119,10 +119,13 @@ def run_application(cluster, client):
         assert not pipeline.events("restarted")
 
 
-EVERY_CLIENT = [pytest.param(name, marks=[pytest.mark.soak] if "kip-848" in name else []) for name in CLIENTS]
+def every_client(always):
+    """Runs a test with the client `always`, and in a soak run with all of them."""
+    clients = [pytest.param(name, marks=[] if name == always else [pytest.mark.soak]) for name in CLIENTS]
+    return pytest.mark.parametrize("client", clients)
 
 
-@pytest.mark.parametrize("client", EVERY_CLIENT)
+@every_client(always="kafka-python")
 def test_application_on_one_node(single_node, client):
     run_application(single_node, client)
 
@@ -142,6 +145,7 @@ def test_kcat(single_node):
     assert [run(group), run(group)] == ["01234", ""]
 
 
+@pytest.mark.soak
 def test_topic_tool(single_node):
     topics = lambda *arguments: tool("TopicCommand", single_node, *arguments)
     topics("--create", "--topic", "managed", "--partitions", 2, "--config", "retention.ms=60000")
@@ -154,6 +158,7 @@ def test_topic_tool(single_node):
     assert set(listed) == {topic for topic, _ in partitions(single_node)} and "managed" not in listed
 
 
+@pytest.mark.soak
 def test_consumer_group_tool(single_node):
     groups = lambda *arguments: tool("consumer.group.ConsumerGroupCommand", single_node, *arguments)
     create_topics(single_node, ["lagging"])
@@ -195,11 +200,12 @@ def run_streams_count(cluster, directory):
                 assert is_counted(streams)
 
 
+@pytest.mark.soak
 def test_streams_count_on_one_node(single_node, tmp_path):
     run_streams_count(single_node, tmp_path)
 
 
-@pytest.mark.parametrize("client", EVERY_CLIENT)
+@every_client(always="java")
 def test_application_on_three_nodes_while_a_leader_is_killed(three_nodes, client):
     run_application(three_nodes, client)
 
