@@ -27,6 +27,16 @@ fn read_string(input: &mut Bytes) -> String {
     read_utf8(input, usize::try_from(length).unwrap())
 }
 
+fn read_nullable_string(input: &mut Bytes) -> Option<String> {
+    let length = usize::try_from(input.get_i16()).ok()?;
+    Some(read_utf8(input, length))
+}
+
+fn read_bytes(input: &mut Bytes) -> Bytes {
+    let length = input.get_i32();
+    input.split_to(usize::try_from(length).unwrap())
+}
+
 fn read_compact_nullable_string(input: &mut Bytes) -> Option<String> {
     let length = read_uvarint(input).checked_sub(1)?;
     Some(read_utf8(input, length))
@@ -50,7 +60,7 @@ fn decode_event(key: &[u8], value: Option<&[u8]>) -> Event {
             let partition = TopicPartition { topic, partition: unsigned(key.get_i32()) };
             Event::OffsetCommit { group, partition, committed: value.map(decode_offset_commit) }
         }
-        2 => Event::ClassicGroup { group, record: None },
+        2 => Event::ClassicGroup { group, record: value.map(decode_classic_group).map(Arc::new) },
         3 => Event::GroupEpoch { group, epoch: value.map(decode_epoch) },
         4 => Event::PartitionMetadataTombstone { group },
         6 => Event::TargetEpoch { group, epoch: value.map(decode_epoch) },
@@ -90,6 +100,28 @@ fn decode_offset_commit(mut value: Bytes) -> OffsetCommit {
         commit_timestamp: Timestamp(committed),
         expire_timestamp: (expires >= 0).then_some(Timestamp(expires)),
     }
+}
+
+/// Decodes version 3 of a `GroupMetadataValue`.
+fn decode_classic_group(mut value: Bytes) -> ClassicGroupRecord {
+    let value = &mut value;
+    assert_eq!(value.get_i16(), 3);
+    let (protocol_type, generation) = (read_string(value), Epoch(unsigned(value.get_i32())));
+    let (protocol, leader) = (read_nullable_string(value), read_nullable_string(value));
+    let (timestamp, member_count) = (Timestamp::from_i64(value.get_i64()), value.get_i32());
+    let read_member = |_| ClassicMemberRecord {
+        member_id: read_string(value),
+        instance_id: read_nullable_string(value),
+        client_id: read_string(value),
+        client_host: read_string(value),
+        rebalance_timeout: Duration::from_millis(unsigned(value.get_i32()).into()),
+        session_timeout: Duration::from_millis(unsigned(value.get_i32()).into()),
+        metadata: read_bytes(value),
+        assignment: read_bytes(value),
+    };
+    let members = (0..member_count).map(read_member).collect();
+    assert!(!value.has_remaining());
+    ClassicGroupRecord { protocol_type, generation, protocol, leader, timestamp, members }
 }
 
 /// Decodes a `ConsumerGroupMetadataValue` or `ConsumerGroupTargetAssignmentMetadataValue`.
