@@ -243,8 +243,8 @@ fn transaction_whose_marker_was_lost_is_left_out() {
     let (storage, log) = log_with_topic(TopicConfig::new());
     append_as(&log, 5, /* is_transactional */ true);
     append_numbers(&log, "t", 1..2);
-    // This marker ends a later transaction, so the one in epoch 0 counts as aborted.
-    let (producer_id, producer_epoch, result) = (ProducerId(5), ProducerEpoch(2), TransactionResult::Committed);
+    // This marker ends a later transaction, so the marker of the one in epoch 0 must have been lost.
+    let (producer_id, producer_epoch, result) = (ProducerId(5), ProducerEpoch(2), TransactionResult::Aborted);
     let marker = EndTxnMarker { result, producer_id, producer_epoch, coordinator_epoch: 0, timestamp: NOW };
     log.partition("t", 0).unwrap().append_marker(&marker, TransactionVersion::V2).unwrap().wait().unwrap();
     log.close().unwrap();
@@ -441,27 +441,32 @@ fn interrupted_export_cannot_start_and_can_be_repeated() {
 
 #[test]
 fn only_a_closed_node_with_all_records_is_accepted() {
-    let cluster = TestCluster::builder(3).voters([1, 2, 3]).start();
-    cluster.create_topic("t", TopicConfig::new().replication_factor(3));
-    append_numbers(&cluster.log(0), "t", 0..5);
-    let disk = |id| {
-        let storage = cluster.storage(id).snapshot();
+    let start = || {
+        let cluster = TestCluster::builder(3).voters([1]).start();
+        cluster.create_topic("t", TopicConfig::new().replication_factor(3));
+        append_numbers(&cluster.log(0), "t", 0..5);
+        cluster
+    };
+    let voter_disk = |cluster: &TestCluster| {
+        let storage = cluster.storage(1).snapshot();
         format_broker(&storage);
         storage
     };
-    let first = cluster.leader("t", 0);
-    let [second, last] = cluster.followers("t", 0)[..] else { panic!("expected two followers") };
-    cluster.stop(first);
-    assert_eq!(log_dir_problem(&disk(first)), LogDirProblem::IncompletePartition);
+    let closed_first = start();
+    closed_first.stop(1);
+    assert_eq!(log_dir_problem(&voter_disk(&closed_first)), LogDirProblem::IncompletePartition);
+
+    let cluster = start();
+    cluster.stop(2);
     append_numbers(&cluster.log(0), "t", 5..10);
-    assert_eq!(log_dir_problem(&disk(last)), LogDirProblem::NodeNotExportable);
+    assert_eq!(log_dir_problem(&voter_disk(&cluster)), LogDirProblem::NodeNotExportable);
     let epoch = cluster.state("t", 0).leader_epoch;
-    for id in [second, last] {
+    for id in [3, 1] {
         drop(cluster.log(id).close());
         cluster.kill(id);
     }
 
-    let storage = disk(last);
+    let storage = voter_disk(&cluster);
     let error = rejection(&storage, &ExportOptions::new());
     assert!(matches!(error, Error::InvalidConfig { setting: "min.insync.replicas", .. }), "{error}");
     try_export(&storage, &ExportOptions::new().followers([NodeId(2), NodeId(3)])).unwrap();
