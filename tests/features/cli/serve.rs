@@ -67,6 +67,21 @@ fn serves_until_a_signal_despite_stuck_clients() {
 }
 
 #[test]
+fn serves_although_nobody_reads_stderr() {
+    let workspace = Workspace::new();
+    let (mut server, address) = serve(&workspace, "");
+    // The notes about these connections are larger than the buffer of a pipe.
+    for _ in 0..1000 {
+        let mut invalid = connect(&address);
+        invalid.write_all(&[0xff; 4]).unwrap();
+        assert_eq!(invalid.read(&mut [0]).unwrap(), 0);
+    }
+    assert_eq!(call(&mut connect(&address), &Request::new(18, 0)).i16(), 0);
+    kill_process(Pid::from_child(&server.0), Signal::TERM).unwrap();
+    assert!(server.0.wait().unwrap().success());
+}
+
+#[test]
 fn serves_tls_with_passwords() {
     let workspace = Workspace::new();
     let file = |name| format!("{}/tests/data/tls/{name}", env!("CARGO_MANIFEST_DIR"));

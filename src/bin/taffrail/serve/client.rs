@@ -38,7 +38,8 @@ pub(super) fn serve(mut socket: TcpStream, mut connection: Connection, tls: Opti
                 None => is_readable = false,
             }
         }
-        if unsent.is_none() {
+        let was_writing = unsent.is_some();
+        if !was_writing {
             match connection.poll_output(context)? {
                 Poll::Ready(Some(output)) => unsent = Some(output),
                 // The client has left. Its requests have taken effect, so do not wait for a delayed response.
@@ -46,11 +47,14 @@ pub(super) fn serve(mut socket: TcpStream, mut connection: Connection, tls: Opti
                 _ => {}
             }
         }
-        if let Some(output) = &mut unsent
-            && unless_blocked(output.write_to(&mut stream).and_then(|()| stream.flush()))?.is_some()
-        {
-            unsent = None;
-            continue;
+        if let Some(output) = &mut unsent {
+            if unless_blocked(output.write_to(&mut stream).and_then(|()| stream.flush()))?.is_some() {
+                unsent = None;
+            }
+            // A new output lets the next request start. Starting it only after the wait would renew the idle timeout.
+            if unsent.is_none() || !was_writing {
+                continue;
+            }
         }
         wait(&mut poll, &mut events, connection.timeout())?;
         is_readable |= events.iter().any(|event| event.token() == SOCKET);

@@ -2,6 +2,7 @@
 
 mod client;
 mod cluster;
+mod reporter;
 mod security;
 
 use std::io;
@@ -15,13 +16,14 @@ use mio::{Events, Interest, Poll, Token};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::json;
 use taffrail::config::{Durability, GroupConfig};
-use taffrail::wire::{Disconnect, Server};
+use taffrail::wire::Server;
 use taffrail::{Log, TopicConfig};
 
+use self::reporter::Reporter;
 use crate::Result;
 use crate::directory;
 use crate::interrupt::{CHECK_INTERVAL, Interrupt};
-use crate::output::{Output, note};
+use crate::output::{Output, note, plural};
 use crate::settings::Settings;
 
 /// A socket, a poller and a waker.
@@ -60,6 +62,7 @@ pub(crate) struct Arguments {
     auto_create_topics: bool,
     /// The number of partitions
     #[arg(long, value_name = "COUNT", default_value_t = 1, help_heading = "New topics")]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     partitions: u32,
     /// The number of replicas [default: 3, or the number of nodes if that is lower]
     #[arg(long, value_name = "COUNT", help_heading = "New topics")]
@@ -97,7 +100,8 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
 
     let max_connections = arguments.max_connections.min(client_capacity(raise_open_file_limit()));
     if max_connections < arguments.max_connections {
-        note(format_args!("note: the limit on open files allows only {max_connections} clients; see `ulimit -Hn`"));
+        let clients = plural(max_connections, "client");
+        note(format_args!("note: the limit on open files allows only {clients}; see `ulimit -Hn`"));
     }
     let interrupt = Interrupt::register()?;
     let groups = GroupConfig::new().initial_rebalance_delay(arguments.initial_rebalance_delay);
@@ -116,10 +120,11 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         out.text(format_args!("listening on {address}"))?;
         out.json(&json!({"listening": address.to_string()}))?;
     }
+    let reporter = &Reporter::start()?;
     thread::scope(|scope| {
-        let result = accept_clients(listener, &log, &interrupt, |socket, peer| {
+        let result = accept_clients(listener, &log, &interrupt, reporter, |socket, peer| {
             let (connection, tls) = (server.accept(peer.ip().to_string())?, tls.as_ref());
-            let serve = move || report(peer, client::serve(socket, connection, tls));
+            let serve = move || reporter.connection_ended(peer, client::serve(socket, connection, tls));
             thread::Builder::new().name("taffrail-client".to_owned()).spawn_scoped(scope, serve)?;
             Ok(())
         });
@@ -148,6 +153,7 @@ fn accept_clients(
     listener: TcpListener,
     log: &Log,
     interrupt: &Interrupt,
+    reporter: &Reporter,
     mut start: impl FnMut(mio::net::TcpStream, SocketAddr) -> Result<()>,
 ) -> Result<()> {
     listener.set_nonblocking(true)?;
@@ -156,7 +162,7 @@ fn accept_clients(
     let (mut events, mut checked_at) = (Events::with_capacity(1), Instant::now());
     while !interrupt.is_requested() {
         match listener.accept() {
-            Ok((socket, peer)) => report(peer, start(socket, peer)),
+            Ok((socket, peer)) => reporter.connection_ended(peer, start(socket, peer)),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 // This call fails if the log has stopped. Unlike `next_tick`, it never waits for a compaction.
                 if checked_at.elapsed() >= FAILURE_CHECK_INTERVAL {
@@ -167,23 +173,12 @@ fn accept_clients(
             }
             // The process may have run out of file descriptors.
             Err(error) => {
-                note(format_args!("cannot accept a connection: {error}"));
+                reporter.note(format!("cannot accept a connection: {error}"));
                 thread::sleep(CHECK_INTERVAL);
             }
         }
     }
     Ok(())
-}
-
-/// Prints why a connection ended, unless that is routine.
-fn report(peer: SocketAddr, result: Result<()>) {
-    use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
-    let Err(error) = result else { return };
-    let is_routine = matches!(error.downcast_ref(), Some(Disconnect::TimedOut | Disconnect::LogStopped(_)))
-        || matches!(error.downcast_ref().map(io::Error::kind), Some(BrokenPipe | ConnectionReset | UnexpectedEof));
-    if !is_routine {
-        note(format_args!("closed the connection from {peer}: {error}"));
-    }
 }
 
 fn parse_address(text: &str) -> Result<(String, u16)> {
