@@ -89,6 +89,8 @@ def new_cluster(server, scenario, directory):
             # The default of both servers. Test 0102 expects two members to join in the first rebalance.
             "group.initial.rebalance.delay.ms": 3000,
             "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
+            # The controllers must reach each other before the authorizer has loaded.
+            "super.users": "User:ANONYMOUS",
             "allow.everyone.if.no.acl.found": "true",
         }
         return Kafka(directory, nodes=3, partitions=4, properties=properties)
