@@ -18,6 +18,7 @@ const RARE_EVENTS: &[&str] = &[
     "offsets topic bit flips",
     "offsets expired",
     "group size limit errors",
+    "revoked-before-commit errors",
 ];
 
 const COMMON_EVENTS: &[&str] = &[
@@ -55,7 +56,6 @@ const COMMON_EVENTS: &[&str] = &[
     "automatic commits",
     "transactional offset commits",
     "rejected commits",
-    "revoked-before-commit errors",
     "failed commits",
     "consumers dropped",
     "consumers closed",
