@@ -4,6 +4,7 @@
 use std::ops::Range;
 
 use super::Partition;
+use super::decompression_slots::DecompressionSlots;
 use super::log_validator::{LogValidator, ValidatedBatch};
 use super::producer_state::AppendOrigin;
 use super::producer_state_manager::ProducerCheck;
@@ -133,10 +134,11 @@ impl Partition {
         batch: &[u8],
         origin: AppendOrigin,
         leader_epoch: Option<LeaderEpoch>,
+        slots: &DecompressionSlots,
     ) -> Result<AppendInfo<'_>> {
         let inner = &*self.inner;
         inner.health.check_writable()?;
-        let validator = LogValidator { settings: &inner.settings, clock: &*inner.clock };
+        let validator = LogValidator { settings: &inner.settings, clock: &*inner.clock, slots };
         let ValidatedBatch { header, mut bytes, append_time } = validator.validate(batch)?;
         let expected = AppendPreconditions { log_end: None, leader_epoch };
         let info = self.append_bytes(ProducerCheck::Batch(origin), expected, header, &mut bytes)?;

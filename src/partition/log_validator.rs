@@ -5,17 +5,19 @@
 
 use bytes::Bytes;
 
+use super::decompression_slots::DecompressionSlots;
 use super::settings::AtomicSettings;
 use crate::clock::Clock;
 use crate::error::{Error, Result};
 use crate::record::batches::{Batch, Batches};
 use crate::record::header::{self, BatchHeader};
-use crate::types::Timestamp;
+use crate::types::{Compression, Timestamp};
 
 /// Checks client batches against the record format and a partition's settings.
 pub(super) struct LogValidator<'a> {
     pub(super) settings: &'a AtomicSettings,
     pub(super) clock: &'a dyn Clock,
+    pub(super) slots: &'a DecompressionSlots,
 }
 
 /// A copy of a client's batch that is ready to be appended.
@@ -33,8 +35,13 @@ impl LogValidator<'_> {
         check_header(&header, bytes.len())?;
         let append_time = self.settings.uses_log_append_time().then(|| self.clock.wall());
         let copy = Bytes::copy_from_slice(bytes);
-        for batch in &Batches::parse(copy.clone(), self.settings.max_decompressed_bytes())? {
-            self.check_records(batch, append_time)?;
+        let decode = |max_bytes| {
+            Batches::parse(copy.clone(), max_bytes)?.iter().try_for_each(|batch| self.check_records(batch, append_time))
+        };
+        let max_bytes = self.settings.max_decompressed_bytes();
+        match header.compression() {
+            Compression::None => decode(max_bytes)?,
+            _ => self.slots.run(bytes.len(), max_bytes, decode)?,
         }
         // All clones of `copy` have been dropped, so the conversion reuses the buffer.
         let mut bytes = Vec::from(copy);

@@ -10,16 +10,12 @@ use crate::error::{Error, Result};
 use crate::node::executor::{BoxFuture, Executor};
 use crate::node::replica::Replica;
 use crate::node::txn_coordinator::TransactionClient;
-use crate::partition::{AppendInfo, AppendOrigin, Partition};
+use crate::partition::{AppendInfo, AppendOrigin, DecompressionSlots, Partition};
 use crate::record::builder::BatchBuilder;
 use crate::record::control::TransactionVersion;
 use crate::record::header::BatchHeader;
 use crate::state_machine::ProducerIdentity;
-use crate::sync::Mutex;
-use crate::types::{Acks, Compression, LeaderEpoch, Offset, Sequence, Timestamp, TopicId};
-
-/// The number of untrusted batches that are decompressed at once, which bounds the memory for them.
-const MAX_DECOMPRESSIONS: usize = 8;
+use crate::types::{Acks, LeaderEpoch, Offset, Sequence, Timestamp, TopicId};
 
 /// Validates and appends batches, verifies their transactions, and waits for the required acknowledgement.
 ///
@@ -29,8 +25,7 @@ const MAX_DECOMPRESSIONS: usize = 8;
 pub(crate) struct LeaderAppender {
     executor: Arc<Executor>,
     transactions: Arc<TransactionClient>,
-    /// Locked while a compressed batch is validated and appended.
-    decompression_slots: Arc<[Mutex<()>; MAX_DECOMPRESSIONS]>,
+    decompression_slots: Arc<DecompressionSlots>,
 }
 
 /// The conditions of an append.
@@ -103,13 +98,8 @@ impl LeaderAppender {
     }
 
     fn append_untrusted(&self, replica: &Arc<Replica>, batch: &[u8], options: &AppendOptions) -> Result<Attempt> {
-        let is_compressed = BatchHeader::parse(batch).is_ok_and(|header| header.compression() != Compression::None);
-        let _slot = is_compressed.then(|| {
-            let slots = &*self.decompression_slots;
-            // If all slots are taken, the size spreads the waiting batches over them.
-            slots.iter().find_map(Mutex::try_lock).unwrap_or_else(|| slots[batch.len() % slots.len()].lock())
-        });
-        let appended = replica.partition().append_encoded(batch, AppendOrigin::VerifiedClient, options.leader_epoch)?;
+        let (origin, slots) = (AppendOrigin::VerifiedClient, &self.decompression_slots);
+        let appended = replica.partition().append_encoded(batch, origin, options.leader_epoch, slots)?;
         Ok(acknowledge(replica, &appended, options.acks))
     }
 

@@ -23,7 +23,9 @@ fn follower_rejects_appends_and_deletions() {
         partition.append(&mut batch(1)).map(drop),
         partition.append(&mut idempotent_batch(0)).map(drop),
         partition.append_sealed(&mut batch(1), AppendOrigin::Coordinator, None).map(drop),
-        partition.append_encoded(&encoded_at(batch(1), 0, 0), AppendOrigin::Client, None).map(drop),
+        partition
+            .append_encoded(&encoded_at(batch(1), 0, 0), AppendOrigin::Client, None, &DecompressionSlots::default())
+            .map(drop),
         end_transaction(&partition, TransactionResult::Aborted),
         partition.advance_log_start_offset(Offset(1)).map(drop),
         partition.delete_records(None).map(drop),

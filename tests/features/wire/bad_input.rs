@@ -75,6 +75,18 @@ fn invalid_batches_get_error_codes_and_are_not_stored() {
 }
 
 #[test]
+fn large_compressed_batch_is_accepted_up_to_the_topics_limit() {
+    let broker = Broker::new();
+    let limited = TopicConfig::new().set("taffrail.decompressed.bytes.max", "4000000").unwrap();
+    broker.log.set_topic_config("orders", limited).unwrap();
+    let results = [3 << 20, 4 << 20].map(|size| {
+        let batch = batch_with(BatchBuilder::new().compression(Compression::Zstd), &"0".repeat(size));
+        produce(&mut broker.connect(), "orders", &batch)
+    });
+    assert_eq!(results, [Ok(0), Err(10)]);
+}
+
+#[test]
 fn client_that_never_reads_is_throttled_and_then_disconnected() {
     let broker = Broker::new();
     for request in [fetch_request("orders", 0, 0), produce_request(None, 1, "orders", &batch("a"))] {
