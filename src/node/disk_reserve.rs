@@ -349,6 +349,10 @@ impl StorageFile for ReservingFile {
         self.inner.read(range)
     }
 
+    fn release_range(&self, range: Range<u64>) {
+        self.inner.release_range(range);
+    }
+
     fn truncate(&self, len: u64) -> io::Result<()> {
         self.inner.truncate(len)
     }

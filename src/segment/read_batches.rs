@@ -4,6 +4,7 @@
 //! or larger than the requested size. The pass stops at the first invalid batch and reports the reason.
 
 use std::hint::black_box;
+use std::ops::Range;
 
 use bytes::Bytes;
 
@@ -24,6 +25,10 @@ const READ_AHEAD_BYTES: u64 = 4096;
 const CACHE_LINE_BYTES: u64 = 64;
 /// For larger batches, only the expected positions of their headers are prefetched.
 const MAX_PREFETCHED_BATCH_BYTES: u64 = 512;
+/// The distance between two calls to `release_range`. It is the range of one page table on most systems.
+const RELEASE_INTERVAL_BYTES: u64 = 2 << 20;
+/// How far back each of these calls reaches. It covers the previous read, unless that was unusually large.
+const RELEASE_BYTES: u64 = 32 << 20;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ReadRequest<'a> {
@@ -110,8 +115,22 @@ pub(super) fn read_batches(
         StopReason::Rejected(error) => (false, Some((collector.position, error))),
         StopReason::Io(error) => return Err(error),
     };
+    if request.decoding == Decoding::ChecksumOnly {
+        release_earlier_bytes(log, position..collector.position);
+    }
     let fetched = SegmentBatches { batches: collector.batches, next_offset: collector.next_offset, end_of_segment };
     Ok(ReadOutput { fetched, rejected })
+}
+
+/// Releases the memory for the bytes before `read`, if it crosses a multiple of the release interval.
+///
+/// Batches that are not decoded are sent to another process or checked once. If their pages stayed mapped, the resident
+/// size of the process would grow with all the data that it has served.
+fn release_earlier_bytes(log: &LogFile, read: Range<u64>) {
+    let end = read.start - read.start % RELEASE_INTERVAL_BYTES;
+    if end > 0 && read.end >= end + RELEASE_INTERVAL_BYTES {
+        log.file().release_range(end.saturating_sub(RELEASE_BYTES)..end);
+    }
 }
 
 impl BatchCollector<'_> {

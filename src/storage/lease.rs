@@ -139,6 +139,10 @@ pub(super) enum LeaseResult<M> {
 }
 
 impl<M> Mapping<M> {
+    pub(super) fn map(&self) -> &M {
+        &self.map
+    }
+
     /// Leases the part of `range` that lies within the file.
     pub(super) fn lease(mapping: Arc<Self>, range: Range<u64>) -> LeaseResult<M> {
         let end = range.end.min(mapping.extent.length());

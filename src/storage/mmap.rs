@@ -33,7 +33,7 @@ use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 
 use bytes::Bytes;
-use memmap2::{MmapOptions, MmapRaw};
+use memmap2::{MmapOptions, MmapRaw, UncheckedAdvice};
 use rustix::process::{Resource, getrlimit};
 
 use super::lease::MmapLease;
@@ -60,6 +60,17 @@ impl FileMap {
             _count_guard: guard,
             _reservation: reservation,
         })
+    }
+
+    /// Removes the pages of `range` from the process's resident set. They stay in the page cache.
+    pub(super) fn release_pages(&self, range: Range<u64>) {
+        let clamp = |position| usize::try_from(position).unwrap_or(usize::MAX).min(self.raw.len());
+        let (start, end) = (clamp(range.start), clamp(range.end));
+        if start < end {
+            // SAFETY: the range is within the map. The map is shared and backed by a file, so the next access maps the
+            // same bytes again, and leases see no change.
+            drop(unsafe { self.raw.unchecked_advise_range(UncheckedAdvice::DontNeed, start, end - start) });
+        }
     }
 }
 

@@ -249,6 +249,12 @@ pub trait StorageFile: Send + Sync + fmt::Debug {
     /// Fails on an I/O error. May return [`io::ErrorKind::NotFound`] if the file was removed.
     fn read(&self, range: Range<u64>) -> io::Result<Bytes>;
 
+    /// Indicates that `range` is unlikely to be read again soon. It may extend past the end of the file.
+    ///
+    /// An implementation may release the memory that it uses for the range, but the results of earlier reads must stay
+    /// valid. The default does nothing.
+    fn release_range(&self, _range: Range<u64>) {}
+
     /// Truncates the file to `len` bytes. Has no effect on a shorter file.
     ///
     /// # Errors

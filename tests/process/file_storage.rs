@@ -64,6 +64,18 @@ fn descriptors_and_mappings_are_bounded() {
     });
 }
 
+#[test]
+fn released_range_stays_readable() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let content: Vec<_> = (0..=250).cycle().take(300_000).collect();
+    let file = create(&mapped_storage(), &temp_dir.path().join("file"), &content);
+    let read = file.read(0..300_000).unwrap();
+    for range in [0..0, 5..70_000, 0..u64::MAX, u64::MAX - 1..u64::MAX] {
+        file.release_range(range);
+        assert!(read == content && file.read(0..300_000).unwrap() == content);
+    }
+}
+
 /// If only unsynced files remain, the least recently used one is synced and then closed.
 #[test]
 #[cfg(target_os = "linux")]

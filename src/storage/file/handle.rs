@@ -442,6 +442,12 @@ impl StorageFile for FileHandle {
         result
     }
 
+    fn release_range(&self, range: Range<u64>) {
+        if let Some(mapping) = self.mmap_slot.map() {
+            mapping.map().release_pages(range);
+        }
+    }
+
     fn release(&self) {
         if self.try_close() == CloseResult::Closed {
             self.pool.record_close();

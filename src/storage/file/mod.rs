@@ -42,6 +42,9 @@ use pool::DescriptorPool;
 /// A map takes at most twice the size of its file or 64 KiB, whichever is larger. All storages together keep at most
 /// 32,768 maps, which take at most a quarter of the process's address space (`ulimit -v`). Beyond that, reads are
 /// buffered.
+///
+/// The mapped pages that the application has read count towards its resident memory, although they belong to the page
+/// cache. Pages that were read for other nodes or for Kafka clients are released as those readers advance.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ReadMode {
