@@ -1,6 +1,7 @@
-//! The steps that the requests for topics and their settings share.
+//! The steps that the requests for topics, their settings and groups share.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use super::codes;
 use super::context::RequestContext;
@@ -8,7 +9,36 @@ use super::security::{Operation, Resource};
 use crate::config::TopicConfig;
 use crate::controller::{Command, MetadataImage};
 use crate::error::{Error, Result};
+use crate::node::executor::join_all;
 use crate::state_machine::StateMachine as _;
+
+/// The number of a request's entries that are handled at once.
+const MAX_CONCURRENT_ENTRIES: usize = 64;
+
+/// Handles the entries of a request, and returns the results in order. The entries start in order too, but wait for
+/// other nodes at the same time, so that their commands share replication rounds and syncs.
+pub(super) async fn concurrently<'a, T, F: Future>(entries: &'a [T], handle: impl Fn(&'a T) -> F) -> Vec<F::Output> {
+    let mut results = Vec::with_capacity(entries.len());
+    for chunk in entries.chunks(MAX_CONCURRENT_ENTRIES) {
+        let futures = chunk.iter().map(&handle).collect();
+        results.extend(join_all(futures).await);
+    }
+    results
+}
+
+/// An amount that the entries of one request share.
+pub(super) struct Budget(AtomicU32);
+
+impl Budget {
+    pub(super) const fn new(amount: u32) -> Self {
+        Self(AtomicU32::new(amount))
+    }
+
+    /// Subtracts `amount`, or returns `false` if less than that remains.
+    pub(super) fn try_take(&self, amount: u32) -> bool {
+        self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, |remaining| remaining.checked_sub(amount)).is_ok()
+    }
+}
 
 /// Runs a controller command for `topic`, and waits until this node has applied it.
 pub(super) async fn execute(context: &RequestContext, topic: &str, command: Command) -> Result<()> {

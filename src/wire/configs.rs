@@ -145,8 +145,8 @@ async fn alter_all(
     let duplicates =
         admin::duplicates(request.resources.iter().map(|resource| (resource.resource_type, &resource.resource_name)));
     admin::sync_metadata(context).await;
-    let mut responses = Vec::new();
-    for IncrementalAlterConfigsResource { resource_type, resource_name: name, configs } in &request.resources {
+    let responses = admin::concurrently(&request.resources, |resource| async {
+        let IncrementalAlterConfigsResource { resource_type, resource_name: name, configs } = &*resource;
         let altered = async {
             if *resource_type != TOPIC {
                 context.authorize(Operation::AlterConfigs, Resource::Cluster)?;
@@ -165,14 +165,14 @@ async fn alter_all(
             }
         };
         let (error, error_message) = codes::fields(&altered.await);
-        responses.push(AlterConfigsResourceResponse {
+        AlterConfigsResourceResponse {
             error,
             error_message,
             resource_type: *resource_type,
             resource_name: name.clone(),
-        });
-    }
-    responses
+        }
+    });
+    responses.await
 }
 
 /// Returns the settings of `base` with the changes applied. A deleted setting gets its value from `defaults`.

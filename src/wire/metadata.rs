@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use super::admin::{self, Budget};
 use super::context::RequestContext;
 use super::security::{Operation, Resource};
 use super::{codes, topics};
@@ -17,29 +18,26 @@ use crate::protocol::{
 use crate::types::NodeId;
 
 /// The number of topics that one request creates automatically. The client's retries create the others.
-const MAX_AUTO_CREATED_TOPICS: usize = 100;
+const MAX_AUTO_CREATED_TOPICS: u32 = 100;
 
 pub(super) async fn metadata(context: RequestContext, request: MetadataRequest) -> MetadataResponse {
     let mut found = Vec::new();
     if let Some(topics) = request.topics.filter(|topics| context.version > 0 || !topics.is_empty()) {
         let may_create = request.allow_auto_topic_creation && context.config().auto_create_topics;
-        let mut remaining_creations = may_create.then_some(MAX_AUTO_CREATED_TOPICS);
+        let creations = may_create.then_some(Budget::new(MAX_AUTO_CREATED_TOPICS));
         // Remove duplicates, so that a small request cannot cause a huge response.
         let keys = topics.into_iter().map(|topic| (topic.topic_id, topic.name.filter(|_| topic.topic_id.is_none())));
         let mut seen = BTreeSet::new();
-        for (topic_id, name) in keys.collect::<Vec<_>>() {
-            if seen.insert((topic_id, name.clone())) {
-                let topic = match topic_id {
-                    Some(id) => context.topic_by_id(Operation::Describe, id),
-                    None => {
-                        find_or_create(&context, name.as_deref().unwrap_or_default(), &mut remaining_creations).await
-                    }
-                };
-                // The name can be null only since version 12.
-                let name = name.or_else(|| (context.version < 12).then(String::new));
-                found.push(topic.map_err(|error| (error, name, topic_id)));
-            }
-        }
+        let keys: Vec<_> = keys.filter(|key| seen.insert(key.clone())).collect();
+        let results = admin::concurrently(&keys, |(topic_id, name)| async {
+            let topic = match *topic_id {
+                Some(id) => context.topic_by_id(Operation::Describe, id),
+                None => find_or_create(&context, name.as_deref().unwrap_or_default(), creations.as_ref()).await,
+            };
+            // The name can be null only since version 12.
+            topic.map_err(|error| (error, name.clone().or_else(|| (context.version < 12).then(String::new)), *topic_id))
+        });
+        found = results.await;
     } else {
         let topics = context.node().local_topics().snapshot();
         let visible =
@@ -77,23 +75,21 @@ pub(super) async fn metadata(context: RequestContext, request: MetadataRequest) 
     }
 }
 
-/// Returns a topic. Creates it if it is unknown and `remaining_creations` is above zero.
-async fn find_or_create(
-    context: &RequestContext,
-    name: &str,
-    remaining_creations: &mut Option<usize>,
-) -> Result<Arc<Topic>> {
+/// Returns a topic. Creates it if it is unknown and `creations` allows that.
+async fn find_or_create(context: &RequestContext, name: &str, creations: Option<&Budget>) -> Result<Arc<Topic>> {
     context.authorize(Operation::Describe, Resource::Topic(name))?;
     let find = || context.node().local_topics().get(name).ok();
     if let Some(topic) = find() {
         return Ok(topic);
     }
     check_allowed_topic_name(name).map_err(|_| codes::INVALID_TOPIC_EXCEPTION)?;
-    let Some(remaining) = remaining_creations.as_mut().filter(|_| !is_internal(name)) else {
+    let Some(creations) = creations.filter(|_| !is_internal(name)) else {
         return Err(codes::UNKNOWN_TOPIC_OR_PARTITION);
     };
     topics::authorize_creation(context, name)?;
-    *remaining = remaining.checked_sub(1).ok_or(codes::LEADER_NOT_AVAILABLE)?;
+    if !creations.try_take(1) {
+        return Err(codes::LEADER_NOT_AVAILABLE);
+    }
     match topics::create(context, name, context.config().topic_defaults.clone()).await {
         Err(error @ (Error::TopicNameCollision { .. } | Error::InvalidReplicationFactor { .. })) => {
             Err(codes::bare(&error))

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::admin::Budget;
 use super::context::RequestContext;
 use super::security::{Operation, Resource};
 use super::{admin, codes, configs};
@@ -33,45 +34,51 @@ pub(super) async fn create(context: &RequestContext, name: &str, config: TopicCo
 
 pub(super) async fn create_topics(context: RequestContext, request: CreateTopicsRequest) -> CreateTopicsResponse {
     let duplicates = admin::duplicates(request.topics.iter().map(|topic| &topic.name));
-    let (mut topics, mut remaining_partitions) = (Vec::new(), MAX_NEW_PARTITIONS);
-    for topic in &request.topics {
-        let created = async {
-            authorize_creation(&context, &topic.name)?;
-            admin::reject_duplicate(&duplicates, &&topic.name)?;
-            let (config, assignments) = new_config(&context, topic)?;
-            take_partitions(&mut remaining_partitions, config.partitions)?;
-            if request.validate_only {
-                let (name, id) = (topic.name.clone(), context.node().env().new_topic_id());
-                admin::validate(&context, Command::CreateTopic { name, id, config: config.clone() })?;
-                return Ok((None, config));
-            }
-            let id = create(&context, &topic.name, config.clone()).await?;
-            assign(&context, &topic.name, 0, assignments).await?;
-            // The controller fills in the default replication factor.
-            let created = context.node().local_topics().get_by_id(id);
-            Ok((Some(id), created.map_or(config, |topic| topic.config.clone())))
-        };
-        let created: Result<_> = created.await;
-        let (error, error_message) = codes::fields(&created);
-        let mut result = CreatableTopicResult { name: topic.name.clone(), error, error_message, ..Default::default() };
-        if let Ok((topic_id, config)) = created {
-            result.topic_id = topic_id;
-            if context.is_allowed(Operation::DescribeConfigs, Resource::Topic(&topic.name)) {
-                result.num_partitions = Some(config.partitions);
-                result.replication_factor = config.replication_factor.unwrap_or(1).try_into().unwrap_or(i16::MAX);
-                let entries = configs::describe_topic(&config).into_iter().map(|entry| CreatableTopicConfigs {
-                    name: entry.name,
-                    value: entry.value,
-                    config_source: entry.config_source,
-                    ..Default::default()
-                });
-                result.configs = Some(entries.collect());
-            }
+    let partitions = Budget::new(MAX_NEW_PARTITIONS);
+    let created = admin::concurrently(&request.topics, |topic| async {
+        authorize_creation(&context, &topic.name)?;
+        admin::reject_duplicate(&duplicates, &&topic.name)?;
+        let (config, assignments) = new_config(&context, topic)?;
+        take_partitions(&partitions, config.partitions)?;
+        if request.validate_only {
+            let (name, id) = (topic.name.clone(), context.node().env().new_topic_id());
+            admin::validate(&context, Command::CreateTopic { name, id, config: config.clone() })?;
+            return Ok((None, config));
         }
-        result.configs.get_or_insert_default();
-        topics.push(result);
+        let id = create(&context, &topic.name, config.clone()).await?;
+        assign(&context, &topic.name, 0, assignments).await?;
+        // The controller fills in the default replication factor.
+        let created = context.node().local_topics().get_by_id(id);
+        Ok((Some(id), created.map_or(config, |topic| topic.config.clone())))
+    });
+    let created = created.await;
+    let topics = request.topics.iter().zip(created).map(|(topic, created)| describe_created(&context, topic, created));
+    CreateTopicsResponse { topics: topics.collect(), ..CreateTopicsResponse::default() }
+}
+
+fn describe_created(
+    context: &RequestContext,
+    topic: &CreatableTopic,
+    created: Result<(Option<TopicId>, TopicConfig)>,
+) -> CreatableTopicResult {
+    let (error, error_message) = codes::fields(&created);
+    let mut result = CreatableTopicResult { name: topic.name.clone(), error, error_message, ..Default::default() };
+    if let Ok((topic_id, config)) = created {
+        result.topic_id = topic_id;
+        if context.is_allowed(Operation::DescribeConfigs, Resource::Topic(&topic.name)) {
+            result.num_partitions = Some(config.partitions);
+            result.replication_factor = config.replication_factor.unwrap_or(1).try_into().unwrap_or(i16::MAX);
+            let entries = configs::describe_topic(&config).into_iter().map(|entry| CreatableTopicConfigs {
+                name: entry.name,
+                value: entry.value,
+                config_source: entry.config_source,
+                ..Default::default()
+            });
+            result.configs = Some(entries.collect());
+        }
     }
-    CreateTopicsResponse { topics, ..CreateTopicsResponse::default() }
+    result.configs.get_or_insert_default();
+    result
 }
 
 /// Returns the configuration of a new topic, and the replicas of each partition if the client chose them.
@@ -115,10 +122,11 @@ fn new_config(context: &RequestContext, topic: &CreatableTopic) -> Result<(Topic
     Ok((configs::reset_unused(config), assignments))
 }
 
-fn take_partitions(remaining: &mut u32, count: u32) -> Result<()> {
-    let too_many = Error::PolicyViolation("one request can create at most 10,000 partitions");
-    *remaining = remaining.checked_sub(count).ok_or(too_many)?;
-    Ok(())
+fn take_partitions(budget: &Budget, count: u32) -> Result<()> {
+    budget
+        .try_take(count)
+        .then_some(())
+        .ok_or(Error::PolicyViolation("one request can create at most 10,000 partitions"))
 }
 
 fn check_assignments(context: &RequestContext, assignments: &[Vec<NodeId>], factor: usize) -> Result<()> {
@@ -152,8 +160,8 @@ async fn assign(context: &RequestContext, name: &str, first: u32, assignments: V
 pub(super) async fn delete_topics(context: RequestContext, request: DeleteTopicsRequest) -> DeleteTopicsResponse {
     let by_name = request.topic_names.into_iter().map(|name| DeleteTopicState { name: Some(name), topic_id: None });
     let topics: Vec<_> = request.topics.into_iter().chain(by_name).collect();
-    let mut responses = Vec::new();
-    for DeleteTopicState { mut name, topic_id } in topics {
+    let responses = admin::concurrently(&topics, |topic| async {
+        let DeleteTopicState { mut name, topic_id } = DeleteTopicState::clone(topic);
         let deleted = async {
             let name = match (&name, topic_id) {
                 (Some(name), None) => {
@@ -165,9 +173,9 @@ pub(super) async fn delete_topics(context: RequestContext, request: DeleteTopics
             admin::execute(&context, &name, Command::DeleteTopic { name: name.clone() }).await
         };
         let (error, error_message) = codes::fields(&deleted.await);
-        responses.push(DeletableTopicResult { name, topic_id, error, error_message });
-    }
-    DeleteTopicsResponse { responses, ..DeleteTopicsResponse::default() }
+        DeletableTopicResult { name, topic_id, error, error_message }
+    });
+    DeleteTopicsResponse { responses: responses.await, ..DeleteTopicsResponse::default() }
 }
 
 pub(super) async fn create_partitions(
@@ -176,14 +184,14 @@ pub(super) async fn create_partitions(
 ) -> CreatePartitionsResponse {
     let duplicates = admin::duplicates(request.topics.iter().map(|topic| &topic.name));
     admin::sync_metadata(&context).await;
-    let (mut results, mut remaining_partitions) = (Vec::new(), MAX_NEW_PARTITIONS);
-    for CreatePartitionsTopic { name, count, assignments } in &request.topics {
+    let partitions = Budget::new(MAX_NEW_PARTITIONS);
+    let results = admin::concurrently(&request.topics, |CreatePartitionsTopic { name, count, assignments }| async {
         let added = async {
             let config = admin::topic_config(&context, Operation::Alter, name)?;
-            admin::reject_duplicate(&duplicates, &name)?;
+            admin::reject_duplicate(&duplicates, &&*name)?;
             let command = Command::AddPartitions { name: name.clone(), total: *count };
             let added = count.saturating_sub(config.partitions);
-            take_partitions(&mut remaining_partitions, added)?;
+            take_partitions(&partitions, added)?;
             let replicas: Vec<_> = assignments.iter().flatten().map(|entry| entry.broker_ids.clone()).collect();
             if added > 0 && assignments.is_some() && replicas.len() != added as usize {
                 return Err(invalid_assignment("there must be one assignment for each new partition"));
@@ -196,9 +204,9 @@ pub(super) async fn create_partitions(
             assign(&context, name, config.partitions, replicas).await
         };
         let (error, error_message) = codes::fields(&added.await);
-        results.push(CreatePartitionsTopicResult { name: name.clone(), error, error_message });
-    }
-    CreatePartitionsResponse { results, ..CreatePartitionsResponse::default() }
+        CreatePartitionsTopicResult { name: name.clone(), error, error_message }
+    });
+    CreatePartitionsResponse { results: results.await, ..CreatePartitionsResponse::default() }
 }
 
 pub(super) async fn elect_leaders(context: RequestContext, request: ElectLeadersRequest) -> ElectLeadersResponse {
@@ -225,8 +233,9 @@ pub(super) async fn elect_leaders(context: RequestContext, request: ElectLeaders
         });
         all.filter(|topic| !topic.partitions.is_empty()).collect()
     });
-    let (mut results, deadline) = (Vec::new(), context.deadline());
-    for ElectLeadersTopic { topic, partitions } in wanted {
+    let deadline = context.deadline();
+    let results = admin::concurrently(&wanted, |wanted| async {
+        let ElectLeadersTopic { topic, partitions } = ElectLeadersTopic::clone(wanted);
         let needed: Vec<_> = partitions.iter().map(|index| check(&topic, *index)).collect();
         let indexes: BTreeSet<_> =
             partitions.iter().zip(&needed).filter_map(|(index, id)| id.is_ok().then_some(*index)).collect();
@@ -250,7 +259,8 @@ pub(super) async fn elect_leaders(context: RequestContext, request: ElectLeaders
             let (error, error_message) = codes::fields(&result);
             partition_result.push(PartitionElectionResult { partition_id, error, error_message });
         }
-        results.push(ReplicaElectionResult { topic, partition_result });
-    }
+        ReplicaElectionResult { topic, partition_result }
+    });
+    let results = results.await;
     ElectLeadersResponse { error: checked.err(), replica_election_results: results, ..ElectLeadersResponse::default() }
 }

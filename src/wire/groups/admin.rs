@@ -15,6 +15,7 @@ use crate::protocol::{
     DeleteGroupsResponse, DescribeGroupsRequest, DescribeGroupsResponse, DescribedClassicGroup, DescribedClassicMember,
     DescribedGroup, ListGroupsRequest, ListGroupsResponse,
 };
+use crate::wire::admin::concurrently;
 use crate::wire::codes;
 use crate::wire::context::RequestContext;
 use crate::wire::security::{Operation, Resource};
@@ -147,13 +148,13 @@ pub(in crate::wire) async fn delete_groups(
     context: RequestContext,
     request: DeleteGroupsRequest,
 ) -> DeleteGroupsResponse {
-    let mut results = Vec::new();
-    for group_id in distinct(request.groups_names) {
-        let result = match check_group(&context, Operation::Delete, &group_id) {
+    let groups = distinct(request.groups_names);
+    let results = concurrently(&groups, |group_id| async {
+        let result = match check_group(&context, Operation::Delete, group_id) {
             Ok(()) => execute(&context, Command::DeleteGroup { group: group_id.clone() }).await,
             Err(error) => Err(error),
         };
-        results.push(DeletableGroupResult { group_id, error: result.err().as_ref().map(to_code) });
-    }
-    DeleteGroupsResponse { results, ..DeleteGroupsResponse::default() }
+        DeletableGroupResult { group_id: group_id.clone(), error: result.err().as_ref().map(to_code) }
+    });
+    DeleteGroupsResponse { results: results.await, ..DeleteGroupsResponse::default() }
 }

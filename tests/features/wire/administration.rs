@@ -5,7 +5,7 @@ use taffrail::wire::Server;
 use taffrail::{Error, Log, TopicConfig};
 
 use super::client::Request;
-use super::{Broker, create_topic_request, metadata, topic_error};
+use super::{Broker, Cluster, create_topic_request, metadata, topic_error};
 
 #[test]
 fn server_needs_an_advertised_address() {
@@ -53,6 +53,30 @@ fn topics_are_created_grown_and_deleted() {
     assert_eq!((config.partitions, config.settings()), (3, vec![("retention.ms", "5000".to_owned())]));
     let delete = Request::new(20, 1).i32(1).string("new").i32(0);
     assert_eq!([(); 2].map(|()| topic_error(client.call(&delete))), [0, 3]);
+}
+
+#[test]
+fn request_with_many_topics_reports_each_in_order() {
+    let cluster = Cluster::start(1);
+    let mut client = cluster.connect(1);
+    let mut names: Vec<_> = (0..100).map(|index| format!("topic-{index}")).collect();
+    names[70] = "no/slash".to_owned();
+    let mut call = |request: Request, add_topic: fn(Request) -> Request, suffix: &[u8], has_message: bool| {
+        let request = names.iter().fold(request.i32(100), |request, name| add_topic(request.string(name)));
+        let results = client.call(&request.i32(30_000).raw(suffix)).skip(4).array(|topic| {
+            let result = (topic.string(), topic.i16());
+            drop(has_message.then(|| topic.string()));
+            result
+        });
+        assert!(results.iter().map(|(name, _)| name).eq(&names));
+        (0..).zip(results).filter_map(|(index, (_, code))| (code != 0).then_some((index, code))).collect::<Vec<_>>()
+    };
+    assert_eq!(call(Request::new(19, 2), |topic| topic.i32(1).i16(1).i32(0).i32(0), &[0], true), [(70, 17)]);
+    assert_eq!(call(Request::new(37, 0), |topic| topic.i32(2).i32(-1), &[0], true), [(70, 3)]);
+    assert_eq!(cluster.logs[1].list_topics().len(), 99);
+    assert_eq!(cluster.logs[1].describe_topic("topic-99").unwrap().config.partitions, 2);
+    assert_eq!(call(Request::new(20, 1), |topic| topic, &[], false), [(70, 3)]);
+    assert!(cluster.logs[1].list_topics().is_empty());
 }
 
 #[test]
