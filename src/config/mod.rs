@@ -483,7 +483,7 @@ impl PartitionConfig {
             }
             () if !self.cleanup_policy.deletes() && self.retention != Retention::forever() => invalid(
                 "retention",
-                "has no effect with CleanupPolicy::Compact; use CompactAndDelete or Retention::forever()".to_owned(),
+                "has no effect with cleanup.policy=compact; use compact,delete or unlimited retention".to_owned(),
             ),
             () if self.producer_id_expiration < Duration::from_millis(1) => {
                 invalid("producer_id_expiration", "must be at least 1 ms".to_owned())

@@ -171,14 +171,18 @@ impl TopicConfig {
         self.max_unsynced_age.map(|_| "flush.ms").or(self.max_unsynced_records.map(|_| "flush.messages"))
     }
 
-    /// Rejects settings that are out of range or conflict with each other. Durations must be whole milliseconds, so
-    /// that they can be persisted exactly.
-    pub(crate) fn validate(&self) -> Result<()> {
+    /// Checks the settings without a log. Creating or reconfiguring a topic runs the same checks.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidConfig`] if settings are out of range or conflict with each other. Durations must be
+    /// whole milliseconds, so that they can be persisted exactly.
+    pub fn validate(&self) -> Result<()> {
         self.validate_counts().map_err(|(setting, reason)| Error::InvalidConfig { setting, reason })?;
         self.validate_representable().map_err(|(setting, reason)| Error::InvalidConfig { setting, reason })?;
         if let Some(setting) = self.flush_limit_key().filter(|_| self.partition.durability == Durability::Os) {
-            let reason = "conflicts with Durability::Os (taffrail.durability=os), which does not limit the unsynced \
-                          records; remove one of the two";
+            let reason = "conflicts with taffrail.durability=os, which does not limit the unsynced records; \
+                          remove one of the two";
             return Err(Error::InvalidConfig { setting, reason: reason.to_owned() });
         }
         self.partition_config().validate()

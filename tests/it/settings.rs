@@ -132,7 +132,7 @@ fn flush_limits_never_weaken_durability() {
 
     let log = memory_log();
     for settings in ["flush.ms=1 taffrail.durability=os", "taffrail.durability=os flush.messages=1"] {
-        assert!(message(log.create_topic("orders", topic(settings))).contains("conflicts with Durability::Os"));
+        assert!(message(log.create_topic("orders", topic(settings))).contains("conflicts with taffrail.durability=os"));
     }
 }
 

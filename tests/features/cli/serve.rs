@@ -1,7 +1,8 @@
 //! Tests of `taffrail serve`.
 
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -17,7 +18,11 @@ use crate::wire::{fetch_request, produce_request, produce_result};
 
 /// Starts a server on a free port, and returns its address once it is ready.
 fn serve(workspace: &Workspace, options: &str) -> (Running, String) {
-    let mut server = Running(workspace.command(&format!("serve data --listen 127.0.0.1:0 {options}")).spawn().unwrap());
+    start(&mut workspace.command(&format!("serve data --listen 127.0.0.1:0 {options}")))
+}
+
+fn start(command: &mut Command) -> (Running, String) {
+    let mut server = Running(command.spawn().unwrap());
     let address = server.lines().next().unwrap().strip_prefix("listening on ").unwrap().to_owned();
     (server, address)
 }
@@ -82,6 +87,53 @@ fn serves_although_nobody_reads_stderr() {
 }
 
 #[test]
+fn client_that_never_reads_is_disconnected() {
+    let workspace = Workspace::with_orders(1000);
+    let (_server, address) = serve(&workspace, "--idle-timeout 200ms");
+    let (mut socket, requests) = (connect(&address), fetch_request("orders", 0, 0).frame().repeat(1000));
+    socket.set_write_timeout(Some(WATCHDOG)).unwrap();
+    let error = std::iter::repeat_with(|| socket.write_all(&requests)).find_map(Result::err).unwrap();
+    assert!(matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset), "{error}");
+}
+
+#[test]
+fn clients_cannot_take_the_descriptors_of_the_log() {
+    let workspace = Workspace::new();
+    let script = "ulimit -n 200 && exec \"$0\" serve data --listen 127.0.0.1:0 --auto-create-topics --partitions 50";
+    let mut command = Command::new("sh");
+    command.args(["-c", script, env!("CARGO_BIN_EXE_taffrail")]).current_dir(workspace.path(""));
+    let (_server, address) = start(command.stdout(Stdio::piped()).stderr(Stdio::null()));
+    let mut clients: Vec<_> = (0..100).map(|_| connect(&address)).collect();
+    // Half of the limit, without the 64 reserved descriptors, is enough for 12 clients.
+    for refused in &mut clients[12..] {
+        assert_eq!(refused.read(&mut [0]).unwrap(), 0);
+    }
+    round_trip(&mut clients[11]);
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn fetched_records_do_not_stay_resident() {
+    let workspace = Workspace::new();
+    let (server, address) = serve(&workspace, "--auto-create-topics --durability os");
+    let (mut socket, mut builder) = (connect(&address), BatchBuilder::new());
+    round_trip(&mut socket);
+    let mapped_kib = || -> u64 {
+        let maps = std::fs::read_to_string(format!("/proc/{}/smaps", server.0.id())).unwrap();
+        let sizes =
+            maps.split(".log\n").skip(1).filter_map(|map| map.split_once("\nRss:")?.1.split_whitespace().next());
+        sizes.map(|size| size.parse::<u64>().unwrap()).sum()
+    };
+    builder.push(&Record::new(&"v".repeat(900_000))).unwrap();
+    let produce = produce_request(None, -1, "orders", builder.encode().unwrap());
+    for _ in 0..40 {
+        let offset = produce_result(call(&mut socket, &produce)).unwrap();
+        assert!(call(&mut socket, &fetch_request("orders", offset, 0)).0.len() > 900_000);
+    }
+    assert!(mapped_kib() < 8 << 10, "{} KiB", mapped_kib());
+}
+
+#[test]
 fn serves_tls_with_passwords() {
     let workspace = Workspace::new();
     let file = |name| format!("{}/tests/data/tls/{name}", env!("CARGO_MANIFEST_DIR"));
@@ -117,6 +169,35 @@ fn refuses_unsafe_addresses_and_foreign_directories() {
     let before = workspace.snapshot();
     assert_eq!(workspace.run("serve . --listen 127.0.0.1:0").code, Some(1));
     assert_eq!(workspace.snapshot(), before);
+}
+
+#[test]
+fn invalid_options_create_no_log() {
+    let workspace = Workspace::new();
+    let serve = "serve data --listen 127.0.0.1:0";
+    for option in ["--idle-timeout 0s", "--advertise host:0", "--advertise :9092", "--max-connections 0"] {
+        assert_eq!(workspace.run(&format!("{serve} {option}")).code, Some(2), "{option}");
+    }
+    for (options, message) in [
+        ("--replication-factor 3", "needs at least that many nodes"),
+        ("--set cleanup.policy=compact --retention 1h", "retention"),
+        ("--group-session-timeout 2d", "at most 24 hours"),
+        ("--node-id 1 --format --peers 1=127.0.0.1:0,2=192.0.2.1:7400", "add --peer-tls, or --insecure"),
+        ("--node-id 1 --format --peers 1=127.0.0.1:0 --voters 1,2", "--peers lacks node 2"),
+    ] {
+        workspace.fails(&format!("{serve} {options}"), message);
+    }
+    assert!(!workspace.path("data").exists());
+}
+
+#[test]
+fn errors_about_the_kind_of_directory_name_options() {
+    let (command, node) = ("serve data --listen 127.0.0.1:0", "--node-id 1 --peers 1=127.0.0.1:0");
+    Workspace::with_orders(1).fails(&format!("{command} {node}"), "omit --node-id");
+    Workspace::new().fails(&format!("{command} {node}"), "add --format");
+    let workspace = Workspace::new();
+    drop(serve(&workspace, &format!("{node} --format")));
+    workspace.fails(command, "add its --node-id and --peers");
 }
 
 #[test]

@@ -28,6 +28,14 @@ pub(crate) fn describe_error(error: &(dyn std::error::Error + 'static)) -> Strin
                 LogDirProblem::KafkaBroker => {
                     "it belongs to a Kafka broker; copy it into a new log with `taffrail import`"
                 }
+                LogDirProblem::NotFormatted => {
+                    "this node is the only voter, but the directory is not formatted; add --format to create a new \
+                     cluster, or list the current --voters to rejoin one"
+                }
+                LogDirProblem::Standalone => {
+                    "it contains a standalone log, which cannot join a cluster; omit --node-id, or use an empty \
+                     directory"
+                }
                 _ => return error.to_string(),
             };
             format!("cannot use {}: {reason}", path.display())

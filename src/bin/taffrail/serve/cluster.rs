@@ -1,5 +1,6 @@
 //! Opens the log that is served, either standalone or as a node of a cluster.
 
+use std::net::ToSocketAddrs as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -39,7 +40,7 @@ pub(super) struct ClusterArguments {
     #[arg(long, requires = "node_id")]
     rack: Option<String>,
     /// Replace a node's leaderships after it has been silent for this long
-    #[arg(long, value_name = "TIME", default_value = "9s", value_parser = humantime::parse_duration, requires = "node_id")]
+    #[arg(long, value_name = "TIME", default_value = "9s", value_parser = super::parse_timeout, requires = "node_id")]
     session_timeout: Duration,
     /// Use mutual TLS between nodes, with ca.pem, node-ID.pem and node-ID.key in this directory
     #[arg(long, value_name = "DIR", requires = "node_id")]
@@ -47,6 +48,10 @@ pub(super) struct ClusterArguments {
 }
 
 impl ClusterArguments {
+    pub(super) fn node_count(&self) -> usize {
+        self.peers.len().max(1)
+    }
+
     /// Opens the log. In a cluster, waits until the node can serve clients or the process is interrupted.
     pub(super) fn open(
         &self,
@@ -59,6 +64,9 @@ impl ClusterArguments {
         let is_new = directory::is_unused(dir);
         let Some(id) = self.node_id.map(NodeId) else {
             if !is_new {
+                if Log::open_read_only(dir)?.is_cluster_node() {
+                    return Err(format!("{} belongs to a cluster; add its --node-id and --peers", dir.display()).into());
+                }
                 directory::preview(dir)?;
             }
             return Ok(builder.open()?);
@@ -72,6 +80,9 @@ impl ClusterArguments {
             .session_timeout(self.session_timeout)
             .heartbeat_interval(self.session_timeout * 2 / 9)
             .internal_topic_durability(durability);
+        if let Some(voter) = self.voters.iter().find(|voter| self.peers.iter().all(|(peer, _)| peer.0 != **voter)) {
+            return Err(format!("--peers lacks node {voter}, which is a voter").into());
+        }
         let transport = Arc::new(self.listen(id, is_insecure)?);
         if is_founder {
             Log::format(dir, id, &config)?;
@@ -102,9 +113,19 @@ impl ClusterArguments {
         let builder = TcpTransport::builder(id).peers(self.peers.iter().map(|(id, address)| (*id, address.as_str())));
         let builder = match &self.peer_tls {
             Some(dir) => with_tls(builder, dir, id)?,
-            None => builder.allow_plaintext(is_insecure),
+            None if is_insecure => builder.allow_plaintext(true),
+            None => self.check_loopback().map(|()| builder)?,
         };
         Ok(builder.bind(address.as_str()).map_err(|error| format!("cannot listen for peers on {address}: {error}"))?)
+    }
+
+    /// Fails if a peer is on another machine. The transport repeats this check for names that do not resolve yet.
+    fn check_loopback(&self) -> Result<()> {
+        let mut addresses = self.peers.iter().filter_map(|(_, address)| address.to_socket_addrs().ok()).flatten();
+        match addresses.find(|address| !address.ip().to_canonical().is_loopback()) {
+            Some(address) => Err(format!("{address} is not a loopback address; add --peer-tls, or --insecure").into()),
+            None => Ok(()),
+        }
     }
 }
 

@@ -7,6 +7,7 @@ mod security;
 
 use std::io;
 use std::net::{SocketAddr, TcpListener, ToSocketAddrs as _};
+use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::thread;
@@ -49,14 +50,17 @@ pub(crate) struct Arguments {
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_address)]
     advertise: Option<(String, u16)>,
     /// The maximum number of clients; reduced if the limit on open files is too low for it
-    #[arg(long, value_name = "COUNT", default_value_t = 1024)]
-    max_connections: usize,
+    #[arg(long, value_name = "COUNT", default_value = "1024")]
+    max_connections: NonZeroUsize,
     /// Disconnect a client that is idle for this long
-    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = parse_timeout)]
     idle_timeout: Duration,
     /// How long an empty group of the classic protocol waits for more members before its first rebalance
     #[arg(long, value_name = "TIME", default_value = "3s", value_parser = humantime::parse_duration)]
     initial_rebalance_delay: Duration,
+    /// Remove a member of a KIP-848 group after it has been silent for this long; classic members choose their own
+    #[arg(long, value_name = "TIME", default_value = "45s", value_parser = parse_timeout)]
+    group_session_timeout: Duration,
     /// Create a topic when a client first asks for it
     #[arg(long, help_heading = "New topics")]
     auto_create_topics: bool,
@@ -66,6 +70,7 @@ pub(crate) struct Arguments {
     partitions: u32,
     /// The number of replicas [default: 3, or the number of nodes if that is lower]
     #[arg(long, value_name = "COUNT", help_heading = "New topics")]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     replication_factor: Option<u32>,
     /// When records are acknowledged: after an fsync (sync), without one (os), or after one unless they are replicated
     /// (auto)
@@ -84,6 +89,10 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let mut defaults = TopicConfig::new().partitions(arguments.partitions).durability(arguments.durability);
     defaults.replication_factor = arguments.replication_factor;
     let defaults = arguments.settings.apply(defaults)?;
+    defaults.validate()?;
+    if let Some(factor) = defaults.replication_factor.filter(|factor| *factor as usize > cluster.node_count()) {
+        return Err(format!("a replication factor of {factor} needs at least that many nodes in --peers").into());
+    }
     let (tls, users) = (security.tls()?, security.users()?);
     let cannot_listen = |error| format!("cannot listen on {listen}: {error}");
     let addresses: Vec<_> = listen.to_socket_addrs().map_err(cannot_listen)?.collect();
@@ -95,16 +104,19 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         None if address.ip().is_unspecified() => {
             return Err(format!("clients cannot connect to {address}; specify their address with --advertise").into());
         }
-        None => (parse_address(listen)?.0, address.port()),
+        None => (split_address(listen)?.0.to_owned(), address.port()),
     };
 
-    let max_connections = arguments.max_connections.min(client_capacity(raise_open_file_limit()));
-    if max_connections < arguments.max_connections {
+    let max_connections = arguments.max_connections.get().min(client_capacity(raise_open_file_limit()));
+    if max_connections < arguments.max_connections.get() {
         let clients = plural(max_connections, "client");
         note(format_args!("note: the limit on open files allows only {clients}; see `ulimit -Hn`"));
     }
     let interrupt = Interrupt::register()?;
-    let groups = GroupConfig::new().initial_rebalance_delay(arguments.initial_rebalance_delay);
+    let groups = GroupConfig::new()
+        .initial_rebalance_delay(arguments.initial_rebalance_delay)
+        .session_timeout(arguments.group_session_timeout)
+        .heartbeat_interval(GroupConfig::new().heartbeat_interval.min(arguments.group_session_timeout / 3));
     let builder = directory::builder(dir)?.groups(groups).advertised_address(host, port);
     let log = cluster.open(dir, builder, arguments.durability, security.insecure, &interrupt)?;
     let mut server = Server::builder(&log)
@@ -181,7 +193,20 @@ fn accept_clients(
     Ok(())
 }
 
-fn parse_address(text: &str) -> Result<(String, u16)> {
+fn split_address(text: &str) -> Result<(&str, &str)> {
     let (host, port) = text.rsplit_once(':').ok_or("expected HOST:PORT")?;
-    Ok((host.trim_matches(['[', ']']).to_owned(), port.parse()?))
+    Ok((host.trim_matches(['[', ']']), port))
+}
+
+fn parse_address(text: &str) -> Result<(String, u16)> {
+    let (host, port) = split_address(text)?;
+    match port.parse() {
+        Ok(port @ 1..) if (1..=255).contains(&host.len()) => Ok((host.to_owned(), port)),
+        _ => Err("expected a host of 1 to 255 bytes, and a port from 1 to 65535".into()),
+    }
+}
+
+fn parse_timeout(text: &str) -> Result<Duration> {
+    let timeout = humantime::parse_duration(text)?;
+    if timeout < Duration::from_millis(1) { Err("expected at least 1ms".into()) } else { Ok(timeout) }
 }
