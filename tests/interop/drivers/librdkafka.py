@@ -176,7 +176,10 @@ def run_suite(directory, server="taffrail", selection=(), protocol="classic", jo
                 report(name, *run_test(name, cluster.directory, environment))
 
             list(pool.map(run_and_report, [name for name in names if name not in EXCLUSIVE_TESTS]))
-            list(map(run_and_report, [name for name in names if name in EXCLUSIVE_TESTS]))
+            for name in filter(EXCLUSIVE_TESTS.__contains__, names):
+                # Writing back the data of earlier tests can delay an fsync by seconds.
+                os.sync()
+                run_and_report(name)
     counts = (f"{len(results[result])} {result}" for result in ("passed", "failed", "skipped", "out of scope"))
     print(f"{server}, group.protocol={protocol}: {', '.join(counts)}")
     return results

@@ -18,11 +18,11 @@ pipeline INPUT OUTPUT ID [HANG_AFTER]
 
 import contextlib
 import itertools
-import signal
 import sys
 import threading
 import time
 import traceback
+from concurrent.futures import Future
 
 import confluent_kafka
 import kafka
@@ -64,7 +64,9 @@ class Confluent:
 
     def send_offsets(self, producer, consumer, offsets):
         offsets = [confluent_kafka.TopicPartition(*partition, offset) for partition, offset in offsets.items()]
-        producer.send_offsets_to_transaction(offsets, consumer.consumer_group_metadata())
+        # If the group's coordinator has left the cluster's metadata since the previous call, librdkafka 2.16 can wait
+        # for it forever, even with a timeout (`rd_kafka_coord_req_fsm`).
+        with_timeout(producer.send_offsets_to_transaction)(offsets, consumer.consumer_group_metadata())
 
     def close(self, producer):
         producer.purge()
@@ -120,18 +122,18 @@ class KafkaPython:
 
 
 def with_timeout(function):
-    """Returns a function that calls `function`, and raises `TimeoutError` if that stalls."""
+    """Returns a function that calls `function` on a new thread, and raises `TimeoutError` if that stalls."""
 
-    def interrupt(*_):
-        raise TimeoutError(f"{function.__name__} has stalled")
+    def run(future, arguments):
+        try:
+            future.set_result(function(*arguments))
+        except Exception as error:
+            future.set_exception(error)
 
     def call(*arguments):
-        signal.signal(signal.SIGALRM, interrupt)
-        signal.alarm(STALL_SECONDS)
-        try:
-            return function(*arguments)
-        finally:
-            signal.alarm(0)
+        # Unlike those of an executor, a daemon thread does not keep the process alive.
+        threading.Thread(target=run, args=(future := Future(), arguments), daemon=True).start()
+        return future.result(STALL_SECONDS)
 
     return call
 
