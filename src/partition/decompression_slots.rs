@@ -21,7 +21,7 @@ pub(crate) struct DecompressionSlots {
 impl DecompressionSlots {
     /// Calls `decode` once or twice, with a limit on the decompressed size of at most `max_bytes`. Blocks while no slot
     /// is free. If all are taken, `hash` selects the one to wait for.
-    pub(super) fn run(&self, hash: usize, max_bytes: usize, decode: impl Fn(usize) -> Result<()>) -> Result<()> {
+    pub(super) fn run<T>(&self, hash: usize, max_bytes: usize, decode: impl Fn(usize) -> Result<T>) -> Result<T> {
         let slot = acquire(&self.small, hash);
         match decode(max_bytes.min(SMALL_BATCH_BYTES)) {
             Err(Error::DecompressedSizeExceeded { .. }) if max_bytes > SMALL_BATCH_BYTES => drop(slot),

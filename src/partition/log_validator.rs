@@ -9,7 +9,7 @@ use super::decompression_slots::DecompressionSlots;
 use super::settings::AtomicSettings;
 use crate::clock::Clock;
 use crate::error::{Error, Result};
-use crate::record::batches::{Batch, Batches};
+use crate::record::batches::Batches;
 use crate::record::header::{self, BatchHeader};
 use crate::types::{Compression, Timestamp};
 
@@ -35,27 +35,32 @@ impl LogValidator<'_> {
         check_header(&header, bytes.len())?;
         let append_time = self.settings.uses_log_append_time().then(|| self.clock.wall());
         let copy = Bytes::copy_from_slice(bytes);
-        let decode = |max_bytes| {
-            Batches::parse(copy.clone(), max_bytes)?.iter().try_for_each(|batch| self.check_records(batch, append_time))
-        };
+        let decode = |max_bytes| self.check_records(&Batches::parse(copy.clone(), max_bytes)?);
         let max_bytes = self.settings.max_decompressed_bytes();
-        match header.compression() {
+        let timestamps = match header.compression() {
             Compression::None => decode(max_bytes)?,
             _ => self.slots.run(bytes.len(), max_bytes, decode)?,
-        }
+        };
         // All clones of `copy` have been dropped, so the conversion reuses the buffer.
         let mut bytes = Vec::from(copy);
         if let Some(time) = append_time {
             header::set_log_append_time(&mut bytes, &mut header, time);
+        } else {
+            timestamps.map_or(Ok(()), |(min, max)| self.settings.check_timestamps(min, max, self.clock))?;
+            // Retention and the time index rely on this field. Some clients leave it for the server to fill in.
+            let max_timestamp = timestamps.map(|(_, max)| max);
+            if header.max_timestamp() != max_timestamp {
+                header::set_max_timestamp(&mut bytes, &mut header, max_timestamp);
+            }
         }
         Ok(ValidatedBatch { header, bytes, append_time })
     }
 
-    /// Checks the keys and, unless `append_time` replaces them, the timestamps.
-    fn check_records(&self, batch: Batch<'_>, append_time: Option<Timestamp>) -> Result<()> {
+    /// Checks the keys. Returns the smallest and the largest timestamp, or `None` if no record has one.
+    fn check_records(&self, batches: &Batches) -> Result<Option<(Timestamp, Timestamp)>> {
         let requires_keys = self.settings.is_compacted();
         let mut range: Option<(Timestamp, Timestamp)> = None;
-        for (index, record) in (0..).zip(batch.records()) {
+        for (index, record) in (0..).zip(batches.iter().flat_map(|batch| batch.records())) {
             if requires_keys && record.key().is_none() {
                 return Err(Error::NullKey { index });
             }
@@ -63,14 +68,7 @@ impl LogValidator<'_> {
                 range = Some(range.map_or((time, time), |(min, max)| (min.min(time), max.max(time))));
             }
         }
-        if append_time.is_some() {
-            return Ok(());
-        }
-        // Retention and the time index rely on the max timestamp in the header.
-        if batch.header().max_timestamp() != range.map(|(_, max)| max) {
-            return Err(Error::InvalidRecord("the max timestamp of the batch does not match its records"));
-        }
-        range.map_or(Ok(()), |(min, max)| self.settings.check_timestamps(min, max, self.clock))
+        Ok(range)
     }
 }
 

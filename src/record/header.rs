@@ -496,9 +496,14 @@ pub fn set_leader_epoch(batch: &mut [u8], epoch: LeaderEpoch) {
 
 /// Gives all records of an encoded batch the timestamp `time`, and updates `header` and the checksum to match.
 pub(crate) fn set_log_append_time(batch: &mut [u8], header: &mut BatchHeader, time: Timestamp) {
-    let Some(header_bytes) = batch.first_chunk_mut() else { return };
     header.attributes |= LOG_APPEND_TIME;
-    header.max_timestamp = time.0;
+    set_max_timestamp(batch, header, Some(time));
+}
+
+/// Overwrites the max timestamp of an encoded batch, and updates `header` and the checksum to match.
+pub(crate) fn set_max_timestamp(batch: &mut [u8], header: &mut BatchHeader, time: Option<Timestamp>) {
+    let Some(header_bytes) = batch.first_chunk_mut() else { return };
+    header.max_timestamp = time.map_or(-1, |time| time.0);
     header.write(header_bytes);
     header.checksum = crc32c(&batch[CRC_DATA_START..]);
     batch[17..CRC_DATA_START].copy_from_slice(&header.checksum.to_be_bytes());

@@ -30,7 +30,6 @@ fn invalid_client_batches_are_rejected() {
         ("control batch", 22, &[0x20]),
         ("delete horizon", 22, &[0x40]),
         ("offset gap", 26, &[1]),
-        ("max timestamp", 35, &[1]),
         ("no sequence", 53, &[0xff; 4]),
         ("no records", 60, &[0]),
     ] {
