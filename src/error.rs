@@ -837,8 +837,8 @@ pub enum Error {
     },
     /// The requested partition count conflicts with the topic's current count, which can only increase.
     #[error(
-        "cannot set the partition count of topic {topic:?} to {requested}: it is {partitions}, and only changes by \
-         passing a larger total to `add_partitions`"
+        "cannot set the partition count of topic {topic:?} to {requested}: it is {partitions}, and only changes when \
+         partitions are added"
     )]
     InvalidPartitions {
         /// The topic name.

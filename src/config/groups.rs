@@ -104,7 +104,12 @@ impl GroupConfig {
         self
     }
 
-    pub(crate) fn validate(&self) -> Result<()> {
+    /// Checks the settings without a log. Opening a log runs the same checks.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidConfig`] if settings are out of range or conflict with each other.
+    pub fn validate(&self) -> Result<()> {
         let invalid = |setting, reason: &str| Err(Error::InvalidConfig { setting, reason: reason.to_owned() });
         match () {
             () if self.heartbeat_interval.is_zero() => invalid("heartbeat_interval", "must be greater than zero"),

@@ -36,7 +36,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let corrupt: Vec<_> = report.recovery_problems.iter().map(|(name, _)| name.to_string()).collect();
 
     let (topics, size) = (plural(report.topics.len(), "topic"), ByteSize(report.copied_bytes));
-    out.text(format_args!("imported {topics} ({size}) to {}", arguments.dir.display()))?;
+    out.text(format_args!("imported {topics} ({size}), including internal topics, to {}", arguments.dir.display()))?;
     if !report.clean_shutdown {
         out.text("the broker was not shut down cleanly, so the copy was recovered as after a crash")?;
     }

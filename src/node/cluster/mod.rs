@@ -277,7 +277,7 @@ impl ClusterMember {
         let active: Vec<_> = image.active_nodes().iter().map(|id| id.0).collect();
         if !self.quorum().is_active || image.log_id().is_none() {
             "an active controller; check that a majority of the voters (all, in a new cluster) is reachable, and \
-             that each was formatted with `Log::format` and the same list of voters"
+             that each was formatted with the same list of voters"
                 .to_owned()
         } else if active.contains(&node_id.0) {
             format!(

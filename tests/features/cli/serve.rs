@@ -174,14 +174,26 @@ fn refuses_unsafe_addresses_and_foreign_directories() {
 #[test]
 fn invalid_options_create_no_log() {
     let workspace = Workspace::new();
+    std::fs::write(workspace.path("empty"), "").unwrap();
+    std::fs::write(workspace.path("repeated"), "ann:a\nann:b\n").unwrap();
     let serve = "serve data --listen 127.0.0.1:0";
-    for option in ["--idle-timeout 0s", "--advertise host:0", "--advertise :9092", "--max-connections 0"] {
+    for option in [
+        "--idle-timeout 0s",
+        "--advertise host:0",
+        "--advertise :9092",
+        "--advertise 0.0.0.0:9092",
+        "--max-connections 0",
+    ] {
         assert_eq!(workspace.run(&format!("{serve} {option}")).code, Some(2), "{option}");
     }
     for (options, message) in [
-        ("--replication-factor 3", "needs at least that many nodes"),
+        ("--users empty", "has no users"),
+        ("--users repeated", "line 2 of repeated repeats the user ann"),
+        ("--node-id 1 --format --peers 1=127.0.0.1:0,2=127.0.0.1:0", "repeats an id or an address"),
+        ("--replication-factor 3", "need 3 replicas"),
+        ("--set min.insync.replicas=2", "need 2 replicas"),
         ("--set cleanup.policy=compact --retention 1h", "retention"),
-        ("--group-session-timeout 2d", "at most 24 hours"),
+        ("--node-id 1 --format --peers 1=127.0.0.1:0 --group-session-timeout 2d", "at most 24 hours"),
         ("--node-id 1 --format --peers 1=127.0.0.1:0,2=192.0.2.1:7400", "add --peer-tls, or --insecure"),
         ("--node-id 1 --format --peers 1=127.0.0.1:0 --voters 1,2", "--peers lacks node 2"),
     ] {

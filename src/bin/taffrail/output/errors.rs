@@ -43,7 +43,7 @@ pub(crate) fn describe_error(error: &(dyn std::error::Error + 'static)) -> Strin
         Error::Locked { path, owner } => {
             let owner = owner.map_or("another process".to_owned(), |id| format!("process {id}"));
             let directory = path.parent().unwrap_or(path).display();
-            format!("{directory} is in use by {owner}; stop that process first, because this command writes")
+            format!("{directory} is in use by {owner}; stop that process first, because this command locks the log")
         }
         Error::CorruptMetadataLog { path, offset, reason } => {
             format!("metadata log in {} is corrupt at offset {offset}: {reason}; run `taffrail repair`", path.display())

@@ -1,5 +1,6 @@
 //! Opens the log that is served, either standalone or as a node of a cluster.
 
+use std::collections::BTreeSet;
 use std::net::ToSocketAddrs as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -80,9 +81,7 @@ impl ClusterArguments {
             .session_timeout(self.session_timeout)
             .heartbeat_interval(self.session_timeout * 2 / 9)
             .internal_topic_durability(durability);
-        if let Some(voter) = self.voters.iter().find(|voter| self.peers.iter().all(|(peer, _)| peer.0 != **voter)) {
-            return Err(format!("--peers lacks node {voter}, which is a voter").into());
-        }
+        self.check_peers()?;
         let transport = Arc::new(self.listen(id, is_insecure)?);
         if is_founder {
             Log::format(dir, id, &config)?;
@@ -106,6 +105,19 @@ impl ClusterArguments {
             }
         }
         Ok(log)
+    }
+
+    fn check_peers(&self) -> Result<()> {
+        let (mut ids, mut addresses) = (BTreeSet::new(), BTreeSet::new());
+        if let Some((id, address)) =
+            self.peers.iter().find(|(id, address)| !ids.insert(id.0) || !addresses.insert(address))
+        {
+            return Err(format!("{id}={address} repeats an id or an address in --peers").into());
+        }
+        match self.voters.iter().find(|voter| !ids.contains(voter)) {
+            Some(voter) => Err(format!("--peers lacks node {voter}, which is a voter").into()),
+            None => Ok(()),
+        }
     }
 
     fn listen(&self, id: NodeId, is_insecure: bool) -> Result<TcpTransport> {

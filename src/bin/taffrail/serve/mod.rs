@@ -6,7 +6,7 @@ mod reporter;
 mod security;
 
 use std::io;
-use std::net::{SocketAddr, TcpListener, ToSocketAddrs as _};
+use std::net::{IpAddr, SocketAddr, TcpListener, ToSocketAddrs as _};
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -90,9 +90,15 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     defaults.replication_factor = arguments.replication_factor;
     let defaults = arguments.settings.apply(defaults)?;
     defaults.validate()?;
-    if let Some(factor) = defaults.replication_factor.filter(|factor| *factor as usize > cluster.node_count()) {
-        return Err(format!("a replication factor of {factor} needs at least that many nodes in --peers").into());
+    let replicas = defaults.replication_factor.max(defaults.min_insync_replicas);
+    if let Some(count) = replicas.filter(|count| *count as usize > cluster.node_count()) {
+        return Err(format!("new topics need {count} replicas; list at least that many nodes in --peers").into());
     }
+    let groups = GroupConfig::new()
+        .initial_rebalance_delay(arguments.initial_rebalance_delay)
+        .session_timeout(arguments.group_session_timeout)
+        .heartbeat_interval(GroupConfig::new().heartbeat_interval.min(arguments.group_session_timeout / 3));
+    groups.validate()?;
     let (tls, users) = (security.tls()?, security.users()?);
     let cannot_listen = |error| format!("cannot listen on {listen}: {error}");
     let addresses: Vec<_> = listen.to_socket_addrs().map_err(cannot_listen)?.collect();
@@ -113,10 +119,6 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         note(format_args!("note: the limit on open files allows only {clients}; see `ulimit -Hn`"));
     }
     let interrupt = Interrupt::register()?;
-    let groups = GroupConfig::new()
-        .initial_rebalance_delay(arguments.initial_rebalance_delay)
-        .session_timeout(arguments.group_session_timeout)
-        .heartbeat_interval(GroupConfig::new().heartbeat_interval.min(arguments.group_session_timeout / 3));
     let builder = directory::builder(dir)?.groups(groups).advertised_address(host, port);
     let log = cluster.open(dir, builder, arguments.durability, security.insecure, &interrupt)?;
     let mut server = Server::builder(&log)
@@ -201,6 +203,9 @@ fn split_address(text: &str) -> Result<(&str, &str)> {
 fn parse_address(text: &str) -> Result<(String, u16)> {
     let (host, port) = split_address(text)?;
     match port.parse() {
+        _ if host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()) => {
+            Err("clients cannot connect to this host".into())
+        }
         Ok(port @ 1..) if (1..=255).contains(&host.len()) => Ok((host.to_owned(), port)),
         _ => Err("expected a host of 1 to 255 bytes, and a port from 1 to 65535".into()),
     }

@@ -48,7 +48,12 @@ impl SecurityArguments {
             let entry = line.split_once(':').filter(|(name, password)| !name.is_empty() && !password.is_empty());
             let (name, password) =
                 entry.ok_or_else(|| format!("line {number} of {} is not NAME:PASSWORD", path.display()))?;
-            users.digests.insert(name.to_owned(), users.digest(password));
+            if users.digests.insert(name.to_owned(), users.digest(password)).is_some() {
+                return Err(format!("line {number} of {} repeats the user {name}", path.display()).into());
+            }
+        }
+        if users.digests.is_empty() {
+            return Err(format!("{} has no users; add lines of the form NAME:PASSWORD", path.display()).into());
         }
         Ok(Some(users))
     }
