@@ -40,6 +40,9 @@ pub(crate) enum Command {
     /// Replaces a topic's configuration. The partition count must not change. In a cluster, the replication factor must
     /// not change either, and an unset replication factor or minimum ISR size keeps its current value.
     SetTopicConfig { name: String, config: TopicConfig },
+    /// Like `SetTopicConfig`, for a configuration that was derived from the one with this
+    /// [fingerprint](TopicConfig::fingerprint). Replies with [`Reply::Conflict`] if the topic now has another one.
+    UpdateTopicConfig { name: String, fingerprint: String, config: TopicConfig },
     /// Adds a topic whose partitions were found in the log directory, but are missing from the metadata. The topic
     /// retains all records until its configuration is set.
     ImportTopic { name: String, id: TopicId, partitions: u32 },
@@ -116,6 +119,8 @@ pub(crate) enum Reply {
     LeadersElected { count: usize },
     /// The command succeeded and has no result.
     Done,
+    /// Nothing was changed, because the command was based on outdated metadata.
+    Conflict,
 }
 
 /// A node's description of itself, like Kafka's `BrokerRegistration`.

@@ -49,6 +49,10 @@ pub(super) fn decide(image: &mut MetadataImage, now: MonotonicTime, command: Com
             add_partitions(image, topic, total)
         }
         Command::SetTopicConfig { name, config } => set_topic_config(image, existing_topic(image, &name)?, config),
+        Command::UpdateTopicConfig { name, fingerprint, config } => match existing_topic(image, &name)? {
+            topic if topic.config.fingerprint() == fingerprint => set_topic_config(image, topic, config),
+            _ => Ok((Vec::new(), Reply::Conflict)),
+        },
         Command::ImportTopic { name, id, partitions } => import_topic(image, name, id, partitions),
         Command::CompleteDeletion { id } => {
             let event = image.pending_deletions().contains_key(&id).then_some(Event::DeletionCompleted { id });

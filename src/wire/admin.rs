@@ -7,13 +7,13 @@ use super::codes;
 use super::context::RequestContext;
 use super::security::{Operation, Resource};
 use crate::config::TopicConfig;
-use crate::controller::{Command, MetadataImage};
+use crate::controller::{Command, MetadataImage, Reply};
 use crate::error::{Error, Result};
 use crate::node::executor::join_all;
 use crate::state_machine::StateMachine as _;
 
 /// The number of a request's entries that are handled at once.
-const MAX_CONCURRENT_ENTRIES: usize = 64;
+const MAX_CONCURRENT_ENTRIES: usize = 32;
 
 /// Handles the entries of a request, and returns the results in order. The entries start in order too, but wait for
 /// other nodes at the same time, so that their commands share replication rounds and syncs.
@@ -42,9 +42,14 @@ impl Budget {
 
 /// Runs a controller command for `topic`, and waits until this node has applied it.
 pub(super) async fn execute(context: &RequestContext, topic: &str, command: Command) -> Result<()> {
+    call(context, topic, command).await.map(drop)
+}
+
+/// Like [`execute`], but returns the controller's reply.
+pub(super) async fn call(context: &RequestContext, topic: &str, command: Command) -> Result<Reply> {
     match context.node().admin().execute_async(topic, command, context.deadline()).await {
         Err(error @ Error::NodeUnavailable { .. }) => Err(codes::with_message(&codes::REQUEST_TIMED_OUT, error)),
-        result => result.map(drop),
+        result => result,
     }
 }
 

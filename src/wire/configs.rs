@@ -9,7 +9,7 @@ use super::context::RequestContext;
 use super::security::{Operation, Resource};
 use super::{admin, codes};
 use crate::config::{Retention, TimestampType, TopicConfig};
-use crate::controller::Command;
+use crate::controller::{Command, Reply};
 use crate::error::{Error, Result};
 use crate::protocol::{
     AlterConfigsRequest, AlterConfigsResourceResponse, AlterConfigsResponse, AlterableConfig, ConfigSynonym,
@@ -152,16 +152,21 @@ async fn alter_all(
                 context.authorize(Operation::AlterConfigs, Resource::Cluster)?;
                 return Err(Error::invalid_request("only the settings of topics can be changed"));
             }
-            let current = admin::topic_config(context, Operation::AlterConfigs, name)?;
-            admin::reject_duplicate(&duplicates, &(TOPIC, name))?;
-            let defaults = &context.config().topic_defaults;
-            let mut config = apply_changes(if keeps_others { &current } else { defaults }, defaults, configs)?;
-            (config.partitions, config.replication_factor) = (current.partitions, current.replication_factor);
-            let command = Command::SetTopicConfig { name: name.clone(), config };
-            if request.validate_only {
-                admin::validate(context, command)
-            } else {
-                admin::execute(context, name, command).await
+            // After a conflict with another change, this node's metadata includes that change.
+            loop {
+                let current = admin::topic_config(context, Operation::AlterConfigs, name)?;
+                admin::reject_duplicate(&duplicates, &(TOPIC, name))?;
+                let defaults = &context.config().topic_defaults;
+                let mut config = apply_changes(if keeps_others { &current } else { defaults }, defaults, configs)?;
+                (config.partitions, config.replication_factor) = (current.partitions, current.replication_factor);
+                let command =
+                    Command::UpdateTopicConfig { name: name.clone(), fingerprint: current.fingerprint(), config };
+                if request.validate_only {
+                    return admin::validate(context, command);
+                }
+                if admin::call(context, name, command).await? != Reply::Conflict {
+                    return Ok(());
+                }
             }
         };
         let (error, error_message) = codes::fields(&altered.await);
@@ -170,6 +175,7 @@ async fn alter_all(
             error_message,
             resource_type: *resource_type,
             resource_name: name.clone(),
+            has_conflict: false,
         }
     });
     responses.await

@@ -268,7 +268,7 @@ impl Connection {
         let state = match &api.handler {
             Some(_) if self.sasl != SaslState::Complete => return Err(Disconnect::Unauthenticated),
             Some(handler) => State::Running(handler(
-                RequestContext { session: Arc::clone(&self.session), version, client_id },
+                RequestContext { session: Arc::clone(&self.session), version, client_id, started_at: self.now() },
                 frame,
             )?),
             None if api_key == SaslHandshakeRequest::API_KEY => {

@@ -4,12 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::codes;
+use super::rejected_batches::RejectedBatches;
 use super::security::{Access, Authenticator, Authorizer, Operation, Resource};
 use crate::clock::MonotonicTime;
 use crate::config::TopicConfig;
 use crate::error::Result;
 use crate::node::executor::Executor;
+use crate::node::produce::LeaderAppender;
 use crate::node::{Node, Topic};
+use crate::sync::Mutex;
 use crate::types::TopicId;
 
 /// How long a request waits for other nodes. It is below the 30 s after which clients give up by default.
@@ -34,8 +37,10 @@ pub(super) struct ServerConfig {
 pub(super) struct Session {
     pub(super) node: Arc<Node>,
     pub(super) config: Arc<ServerConfig>,
+    pub(super) appender: LeaderAppender,
     pub(super) principal: String,
     pub(super) host: String,
+    pub(super) rejected_batches: Arc<Mutex<RejectedBatches>>,
 }
 
 /// The first argument of every handler.
@@ -44,6 +49,7 @@ pub(super) struct RequestContext {
     pub(super) session: Arc<Session>,
     pub(super) version: i16,
     pub(super) client_id: String,
+    pub(super) started_at: MonotonicTime,
 }
 
 impl RequestContext {
@@ -67,9 +73,9 @@ impl RequestContext {
         &self.session.host
     }
 
-    /// Returns the deadline for a call to another node that starts now.
+    /// Returns the deadline for all calls to other nodes on behalf of this request.
     pub(super) fn deadline(&self) -> MonotonicTime {
-        self.executor().now().after(CALL_TIMEOUT)
+        self.started_at.after(CALL_TIMEOUT)
     }
 
     pub(super) fn is_allowed(&self, operation: Operation, resource: Resource<'_>) -> bool {

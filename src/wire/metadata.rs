@@ -91,9 +91,11 @@ async fn find_or_create(context: &RequestContext, name: &str, creations: Option<
         return Err(codes::LEADER_NOT_AVAILABLE);
     }
     match topics::create(context, name, context.config().topic_defaults.clone()).await {
-        Err(error @ (Error::TopicNameCollision { .. } | Error::InvalidReplicationFactor { .. })) => {
-            Err(codes::bare(&error))
-        }
+        Err(
+            error @ (Error::TopicNameCollision { .. }
+            | Error::InvalidReplicationFactor { .. }
+            | Error::InvalidConfig { .. }),
+        ) => Err(codes::bare(&error)),
         // Another client may have created the topic. After any other failure, the client should retry.
         _ => find().ok_or(codes::LEADER_NOT_AVAILABLE),
     }

@@ -44,6 +44,7 @@ mod offsets;
 mod outcome;
 mod output;
 mod produce;
+mod rejected_batches;
 mod sasl;
 mod security;
 mod server;

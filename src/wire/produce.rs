@@ -16,15 +16,16 @@ use super::security::{Operation, Resource};
 use crate::clock::MonotonicTime;
 use crate::controller::is_internal;
 use crate::error::{Error, Result};
-use crate::node::Topic;
 use crate::node::produce::{AppendOptions, Attempt};
+use crate::node::{Replica, Topic};
 use crate::protocol::{
     BatchIndexAndErrorMessage, PartitionProduceResponse, ProduceRequest, ProduceResponse, TopicProduceData,
     TopicProduceResponse, decode_acks,
 };
 use crate::record::batches::Batches;
 use crate::record::control::TransactionVersion;
-use crate::types::Acks;
+use crate::record::header::BatchHeader;
+use crate::types::{Acks, TopicId};
 
 /// Earlier versions carry message sets, which record batches replaced in Kafka 0.11. They are advertised nevertheless,
 /// because librdkafka does not compress unless version 0 is.
@@ -36,40 +37,50 @@ const FIRST_VERSION_WITH_TOPIC_IDS: i16 = 13;
 const MAX_LISTED_BATCH_BYTES: usize = 1 << 20;
 const MAX_RECORD_ERRORS: usize = 10_000;
 
+/// A partition as a request identifies it: the topic's name or id, and the index.
+type PartitionKey<'a> = (&'a str, TopicId, u32);
+
 pub(super) async fn produce(context: RequestContext, request: ProduceRequest) -> Outcome {
-    let deadline = context.executor().now().after(request.timeout);
+    let deadline = context.started_at.after(request.timeout);
     let acks = decode_acks(request.acks);
     let checked = check_request(&context, &request).and(acks.ok_or(codes::INVALID_REQUIRED_ACKS));
     let transactional_id: Option<Arc<str>> = request.transactional_id.map(Arc::from);
-    let (mut response, mut batches) = (ProduceResponse::default(), Vec::new());
-    for data in request.topic_data {
-        let target = checked.clone().and_then(|acks| Ok((find_topic(&context, &data)?, acks)));
-        let partitions = data.partition_data.into_iter().map(|batch| {
+    let (mut response, mut batches, mut submitted) = (ProduceResponse::default(), Vec::new(), Vec::new());
+    for data in &request.topic_data {
+        let target = checked.clone().and_then(|acks| Ok((find_topic(&context, data)?, acks)));
+        let partitions = data.partition_data.iter().map(|batch| {
+            let key = (data.name.as_str(), data.topic_id, batch.index);
             let mut response = PartitionProduceResponse { index: batch.index, ..PartitionProduceResponse::default() };
-            match target
-                .as_ref()
-                .map_err(Clone::clone)
-                .and_then(|(topic, acks)| Ok((topic.replica(batch.index)?, topic.id, *acks)))
-            {
+            let found = target.as_ref().map_err(Clone::clone).and_then(|(topic, acks)| {
+                let replica = topic.replica(batch.index)?;
+                check_order(&context, key, replica, &batch.records).map(|()| (replica, topic.id, *acks))
+            });
+            match found {
                 Ok((replica, topic_id, acks)) => {
                     response.log_start_offset = Some(replica.partition().log_start_offset());
                     let transactional_id = transactional_id.clone();
                     let options = AppendOptions { acks, transactional_id, topic_id, leader_epoch: None, deadline };
-                    batches.push((Arc::clone(replica), batch.records, options));
+                    batches.push((Arc::clone(replica), batch.records.clone(), options));
+                    submitted.push((key, &batch.records));
                 }
-                Err(error) => response.error = Some(codes::for_partition(&error)),
+                Err(error) => {
+                    record_rejection(&context, key, &batch.records);
+                    response.error = Some(codes::for_partition(&error));
+                }
             }
             response
         });
-        let partition_responses = partitions.collect();
-        response.responses.push(TopicProduceResponse { name: data.name, topic_id: data.topic_id, partition_responses });
+        let (name, partition_responses) = (data.name.clone(), partitions.collect());
+        response.responses.push(TopicProduceResponse { name, topic_id: data.topic_id, partition_responses });
     }
     let version =
         if context.version < FIRST_VERSION_WITH_IMPLICIT_ADD { TransactionVersion::V1 } else { TransactionVersion::V2 };
-    let records: Vec<_> = batches.iter().map(|(_, records, _)| records.clone()).collect();
-    let attempts = context.node().appender().append_request(batches, version).await;
+    let attempts = context.session.appender.append_request(batches, version).await;
+    for ((key, records), _) in submitted.iter().zip(&attempts).filter(|(_, attempt)| attempt.is_err()) {
+        record_rejection(&context, *key, records);
+    }
     if acks != Some(Acks::None) {
-        list_invalid_records(&mut response, &attempts, records);
+        list_invalid_records(&mut response, &attempts, submitted.iter().map(|(_, records)| *records));
         return Outcome::Appended(Box::pin(acknowledge(context, response, attempts, deadline)));
     }
     let mut partitions = response.responses.iter().flat_map(|topic| &topic.partition_responses);
@@ -77,6 +88,24 @@ pub(super) async fn produce(context: RequestContext, request: ProduceRequest) ->
         Outcome::Close(Disconnect::ProduceFailed)
     } else {
         Outcome::NoResponse
+    }
+}
+
+/// Fails if the batch would overtake a rejected one, and the partition could not tell from its producer state.
+fn check_order(context: &RequestContext, key: PartitionKey<'_>, replica: &Replica, batch: &[u8]) -> Result<()> {
+    if let Ok(header) = BatchHeader::parse(batch)
+        && context.session.rejected_batches.lock().has_predecessor(key, &header, context.started_at)
+        && header.producer_id().is_some_and(|id| !replica.partition().has_producer(id))
+    {
+        // Every client retries after this error, and keeps the order of its batches.
+        return replica.check_leader(None).and(Err(codes::NOT_ENOUGH_REPLICAS));
+    }
+    Ok(())
+}
+
+fn record_rejection(context: &RequestContext, key: PartitionKey<'_>, batch: &[u8]) {
+    if let Ok(header) = BatchHeader::parse(batch) {
+        context.session.rejected_batches.lock().insert(key, &header, context.executor().now());
     }
 }
 
@@ -100,12 +129,16 @@ fn find_topic(context: &RequestContext, data: &TopicProduceData) -> Result<Arc<T
 
 /// Lists the records that lack the key that a compacted topic requires (KIP-467), so that the client can tell them
 /// from the rest of their batch. The attempts belong to the partitions of `response` that have no error yet.
-fn list_invalid_records(response: &mut ProduceResponse, attempts: &[Result<Attempt>], records: Vec<Bytes>) {
+fn list_invalid_records<'a>(
+    response: &mut ProduceResponse,
+    attempts: &[Result<Attempt>],
+    records: impl Iterator<Item = &'a Bytes>,
+) {
     let partitions = response.responses.iter_mut().flat_map(|topic| &mut topic.partition_responses);
     let mut budget = MAX_RECORD_ERRORS;
     for ((partition, attempt), records) in partitions.filter(|entry| entry.error.is_none()).zip(attempts).zip(records) {
         if matches!(attempt, Err(Error::NullKey { .. }))
-            && let Ok(batches) = Batches::parse(records, MAX_LISTED_BATCH_BYTES)
+            && let Ok(batches) = Batches::parse(records.clone(), MAX_LISTED_BATCH_BYTES)
         {
             let records = (0..).zip(batches.iter().flat_map(|batch| batch.records()));
             let invalid = records.filter(|(_, record)| record.key().is_none()).take(budget);

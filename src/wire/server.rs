@@ -12,6 +12,7 @@ use crate::config::TopicConfig;
 use crate::error::{Error, Result};
 use crate::log::Log;
 use crate::node::Node;
+use crate::node::produce::LeaderAppender;
 
 /// Serves a [`Log`] to Kafka clients, like a broker without its sockets. Clones share their limits.
 ///
@@ -20,6 +21,7 @@ use crate::node::Node;
 pub struct Server {
     node: Arc<Node>,
     config: Arc<ServerConfig>,
+    appender: LeaderAppender,
     shared: Arc<Shared>,
 }
 
@@ -51,8 +53,12 @@ impl Server {
     /// Returns [`Disconnect::TooManyConnections`] or [`Disconnect::LogStopped`].
     pub fn accept(&self, host: impl Into<String>) -> std::result::Result<Connection, Disconnect> {
         self.node.check_open().map_err(Disconnect::LogStopped)?;
-        let (node, config) = (Arc::clone(&self.node), Arc::clone(&self.config));
-        Connection::new(&self.shared, Session { node, config, principal: "ANONYMOUS".to_owned(), host: host.into() })
+        Connection::new(&self.shared, self.session(host.into()))
+    }
+
+    fn session(&self, host: String) -> Session {
+        let (node, config, appender) = (Arc::clone(&self.node), Arc::clone(&self.config), self.appender.clone());
+        Session { node, config, appender, principal: "ANONYMOUS".to_owned(), host, rejected_batches: Arc::default() }
     }
 }
 
@@ -60,9 +66,8 @@ impl Server {
 impl Server {
     /// Returns the context for calling a handler directly.
     pub(super) fn context(&self, version: i16) -> super::context::RequestContext {
-        let (node, config) = (Arc::clone(&self.node), Arc::clone(&self.config));
-        let session = Arc::new(Session { node, config, principal: String::new(), host: String::new() });
-        super::context::RequestContext { session, version, client_id: "test".to_owned() }
+        let (session, started_at) = (Arc::new(self.session(String::new())), self.node.clock().monotonic());
+        super::context::RequestContext { session, version, client_id: "test".to_owned(), started_at }
     }
 }
 
@@ -158,7 +163,8 @@ impl ServerBuilder {
             return invalid("idle_timeout", "must not be zero");
         }
         config.topic_defaults.validate()?;
-        Ok(Server { node, shared: Arc::new(Shared::new(&config)), config: Arc::new(config) })
+        let appender = node.appender().with_own_decompression_slots();
+        Ok(Server { node, appender, shared: Arc::new(Shared::new(&config)), config: Arc::new(config) })
     }
 }
 

@@ -163,14 +163,18 @@ pub(super) async fn delete_topics(context: RequestContext, request: DeleteTopics
     let responses = admin::concurrently(&topics, |topic| async {
         let DeleteTopicState { mut name, topic_id } = DeleteTopicState::clone(topic);
         let deleted = async {
-            let name = match (&name, topic_id) {
+            match (&name, topic_id) {
                 (Some(name), None) => {
-                    context.authorize(Operation::Delete, Resource::Topic(name)).map(|()| name.clone())?
+                    context.authorize(Operation::Delete, Resource::Topic(name))?;
+                    admin::execute(&context, name, Command::DeleteTopic { name: name.clone() }).await
                 }
-                (None, Some(id)) => name.insert(context.topic_by_id(Operation::Delete, id)?.name.to_string()).clone(),
-                _ => return Err(Error::invalid_request("specify either the name or the id of a topic")),
-            };
-            admin::execute(&context, &name, Command::DeleteTopic { name: name.clone() }).await
+                // This node's metadata may be stale, so the name may already belong to another topic.
+                (None, Some(id)) => {
+                    let name = name.insert(context.topic_by_id(Operation::Delete, id)?.name.to_string());
+                    admin::execute(&context, name, Command::DeleteTopicById { id }).await
+                }
+                _ => Err(Error::invalid_request("specify either the name or the id of a topic")),
+            }
         };
         let (error, error_message) = codes::fields(&deleted.await);
         DeletableTopicResult { name, topic_id, error, error_message }

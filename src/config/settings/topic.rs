@@ -276,6 +276,12 @@ impl TopicConfig {
         differing.filter_map(|setting| Some((setting.name, (setting.format)(self)?))).collect()
     }
 
+    /// Returns text that differs between two configurations if their partition counts or any of their settings do.
+    pub(crate) fn fingerprint(&self) -> String {
+        let settings = self.settings().into_iter().flat_map(|(name, value)| [name.to_owned(), value]);
+        settings.chain([self.partitions.to_string()]).collect::<Vec<_>>().join("\n")
+    }
+
     /// Returns every stored setting, with `None` for those that are unset.
     pub(crate) fn all_settings(&self) -> impl Iterator<Item = (&'static str, Option<String>)> {
         SETTINGS.iter().map(|setting| (setting.name, (setting.format)(self)))

@@ -114,6 +114,22 @@ fn internal_topic_is_created_once_and_protected() {
 }
 
 #[test]
+fn update_of_an_outdated_config_is_a_conflict() {
+    let old = TopicConfig::new();
+    let config = old.clone().segment_bytes(1 << 20);
+    let update = Command::UpdateTopicConfig { name: "t".to_owned(), fingerprint: old.fingerprint(), config };
+    for (current, reply) in [
+        (old.clone(), Reply::Done),
+        (old.clone().partitions(2), Reply::Conflict),
+        (old.clone().set("retention.ms", "-1").unwrap(), Reply::Conflict),
+    ] {
+        let mut image = image_after([create("t", 1, current.clone())]);
+        assert_eq!(run(&mut image, update.clone()).unwrap(), reply);
+        assert_eq!(image.topic("t").unwrap().config == current, reply == Reply::Conflict);
+    }
+}
+
+#[test]
 fn single_node_rejects_multiple_replicas() {
     let image = image_after([create("existing", 1, TopicConfig::new())]);
     for config in

@@ -281,10 +281,16 @@ impl Handler {
             let (resource_type, resource_name) = (resource.resource_type, resource.resource_name);
             let command = reject_if(resource_type != TOPIC_RESOURCE, "this resource type")
                 .and_then(|()| decode_config(resource.num_partitions, resource.replication_factor, &resource.configs))
-                .map(|config| Command::SetTopicConfig { name: resource_name.clone(), config });
-            let error = self.try_execute(command).await?.err();
+                .map(|config| match resource.fingerprint {
+                    Some(fingerprint) => {
+                        Command::UpdateTopicConfig { name: resource_name.clone(), fingerprint, config }
+                    }
+                    None => Command::SetTopicConfig { name: resource_name.clone(), config },
+                });
+            let reply = self.try_execute(command).await?;
             response.responses.push(AlterConfigsResourceResponse {
-                error,
+                has_conflict: matches!(reply, Ok(Reply::Conflict)),
+                error: reply.err(),
                 error_message: None,
                 resource_type,
                 resource_name,

@@ -53,9 +53,13 @@ impl TopicAdmin<'_> {
                 self.create(name, id, &config, /* is internal */ true).await
             }
             Command::EnsureTopic { name, id, config } => self.ensure(name, id, config).await,
-            Command::DeleteTopic { name } => self.delete(&name).await,
+            Command::DeleteTopic { name } => self.delete(self.look_up(&name).await?.0).await,
+            Command::DeleteTopicById { id } => self.delete(id).await,
             Command::AddPartitions { name, total } => self.add_partitions(name, total).await,
-            Command::SetTopicConfig { name, config } => self.set_config(name, &config).await,
+            Command::SetTopicConfig { name, config } => self.set_config(name, None, &config).await,
+            Command::UpdateTopicConfig { name, fingerprint, config } => {
+                self.set_config(name, Some(fingerprint), &config).await
+            }
             Command::AlterReassignments { targets, throttle } => self.alter_reassignments(targets, throttle).await,
             Command::CordonNode { node, is_cordoned } => {
                 let request = CordonNodeRequest { node_id: node, is_cordoned };
@@ -112,8 +116,7 @@ impl TopicAdmin<'_> {
         }
     }
 
-    async fn delete(&self, name: &str) -> Result<Reply> {
-        let (id, _) = self.look_up(name).await?;
+    async fn delete(&self, id: TopicId) -> Result<Reply> {
         let topics = vec![DeleteTopicState { name: None, topic_id: Some(id) }];
         let response =
             self.connection.call(&DeleteTopicsRequest { topics, ..Default::default() }, self.deadline).await?;
@@ -151,17 +154,18 @@ impl TopicAdmin<'_> {
         check_error_field(self.connection.call(&request, self.deadline).await?.error).map(|()| Reply::Done)
     }
 
-    async fn set_config(&self, name: String, config: &TopicConfig) -> Result<Reply> {
+    async fn set_config(&self, name: String, fingerprint: Option<String>, config: &TopicConfig) -> Result<Reply> {
         let resource = AlterConfigsResource {
             resource_type: TOPIC_RESOURCE,
             resource_name: name,
             configs: encode_config(config)?,
             num_partitions: config.partitions,
             replication_factor: config.replication_factor,
+            fingerprint,
         };
         let request = AlterConfigsRequest { resources: vec![resource], validate_only: false };
-        check_error_field(single_result(self.connection.call(&request, self.deadline).await?.responses)?.error)
-            .map(|()| Reply::Done)
+        let result = single_result(self.connection.call(&request, self.deadline).await?.responses)?;
+        check_error_field(result.error).map(|()| if result.has_conflict { Reply::Conflict } else { Reply::Done })
     }
 
     /// Returns a topic's current id and partition count.

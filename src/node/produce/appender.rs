@@ -55,6 +55,13 @@ impl LeaderAppender {
         Self { executor, transactions, decompression_slots: Arc::default() }
     }
 
+    /// Returns an appender whose batches never make those of this one wait. A node validates the batches of its peers
+    /// on its executor, which must not block behind Kafka clients.
+    #[cfg(feature = "wire")]
+    pub(crate) fn with_own_decompression_slots(&self) -> Self {
+        Self { decompression_slots: Arc::default(), ..self.clone() }
+    }
+
     /// Appends a batch from a producer on this node. It is copied only if it must wait for the coordinator.
     pub(super) fn append(
         &self,

@@ -121,6 +121,8 @@ structs! {
         /// The topic's partition count. It is part of a topic's configuration in this crate, but must not change here.
         num_partitions: u32 [tag 10000],
         replication_factor: Option<u32> [tag 10001],
+        /// If set, the change applies only if the topic's configuration still has this fingerprint.
+        fingerprint: Option<String> [tag 10002],
     }
 
     struct AlterConfigsResponse {
@@ -133,6 +135,8 @@ structs! {
         error_message: Option<String>,
         resource_type: i8,
         resource_name: String,
+        /// Whether the fingerprint did not match.
+        has_conflict: bool [tag 10000],
     }
 
     struct ElectLeadersRequest {

@@ -44,7 +44,8 @@ use pool::DescriptorPool;
 /// buffered.
 ///
 /// The mapped pages that the application has read count towards its resident memory, although they belong to the page
-/// cache. Pages that were read for other nodes or for Kafka clients are released as those readers advance.
+/// cache. Pages that were read for other nodes or for Kafka clients are released as those readers advance, except
+/// for the last few MiB that they read from each segment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ReadMode {

@@ -77,6 +77,8 @@ pub(in crate::wire) async fn sync_group(context: RequestContext, request: SyncGr
             return SyncGroupResponse { protocol_type, protocol_name, assignment, ..SyncGroupResponse::default() };
         }
         Ok(_) => UNEXPECTED_REPLY,
+        // The assignment exceeds a memory limit, so the group has started a new rebalance.
+        Err(Error::RecordTooLarge { .. }) => codes::REBALANCE_IN_PROGRESS,
         Err(error) => to_code(&error),
     };
     SyncGroupResponse { error: Some(error), ..SyncGroupResponse::default() }

@@ -1,11 +1,13 @@
 //! Tests of metadata, and of the administration of topics and their settings.
 
 use taffrail::storage::MemoryStorage;
+use taffrail::types::NodeId;
 use taffrail::wire::Server;
 use taffrail::{Error, Log, TopicConfig};
 
 use super::client::Request;
 use super::{Broker, Cluster, create_topic_request, metadata, topic_error};
+use crate::support::wait_until;
 
 #[test]
 fn server_needs_an_advertised_address() {
@@ -77,6 +79,47 @@ fn request_with_many_topics_reports_each_in_order() {
     assert_eq!(cluster.logs[1].describe_topic("topic-99").unwrap().config.partitions, 2);
     assert_eq!(call(Request::new(20, 1), |topic| topic, &[], false), [(70, 3)]);
     assert!(cluster.logs[1].list_topics().is_empty());
+}
+
+#[test]
+fn deletion_by_id_spares_a_newer_topic_with_the_same_name() {
+    let cluster = Cluster::start(1);
+    let (controller, mut client) = (&cluster.logs[0], cluster.connect(1));
+    cluster.logs[1].create_topic("orders", TopicConfig::new().replication_factor(1)).unwrap();
+    let old_id = cluster.logs[1].describe_topic("orders").unwrap().id;
+    cluster.network.disconnect(NodeId(1));
+    controller.delete_topic("orders").unwrap();
+    controller.create_topic("orders", TopicConfig::new().replication_factor(1)).unwrap();
+    // The isolated node starts the request with its stale metadata.
+    client.send(&Request::new(20, 6).i8(0).i8(2).i8(0).raw(&old_id.0).i8(0).i32(30_000).i8(0));
+    assert_eq!(client.try_read_frame().unwrap(), None);
+    cluster.network.reconnect(NodeId(1));
+    client.receive().unwrap();
+    assert_eq!(controller.list_topics(), ["orders"]);
+}
+
+#[test]
+fn concurrent_changes_to_a_topic_all_take_effect() {
+    let cluster = Cluster::start(1);
+    cluster.logs[0].create_topic("orders", TopicConfig::new()).unwrap();
+    let set =
+        |name, value| Request::new(44, 0).i32(1).i8(2).string("orders").i32(1).string(name).i8(0).string(value).i8(0);
+    let grow = Request::new(37, 0).i32(1).string("orders").i32(2).i32(-1).i32(0).i8(0);
+    let requests = [set("retention.ms", "-1"), set("max.message.bytes", "99999"), grow];
+    let (mut clients, mut responses) = ([0, 1, 2].map(|node| cluster.connect(node)), [None, None, None]);
+    clients.iter_mut().zip(&requests).for_each(|(client, request)| client.send(request));
+    // A request advances only while it is polled, so polling them in turn interleaves their steps.
+    wait_until("all requests have finished", || {
+        for (client, response) in clients.iter_mut().zip(&mut responses).filter(|(_, response)| response.is_none()) {
+            *response = client.try_read_frame().unwrap();
+        }
+        responses.iter().all(Option::is_some)
+    });
+    let configs = || cluster.logs.each_ref().map(|log| log.describe_topic("orders").unwrap().config);
+    wait_until("the nodes agree", || configs().windows(2).all(|pair| pair[0] == pair[1]));
+    let [config, ..] = configs();
+    assert_eq!((config.partitions, config.partition.max_message_bytes), (2, 99_999));
+    assert!(config.settings().contains(&("retention.ms", "-1".to_owned())));
 }
 
 #[test]

@@ -84,6 +84,17 @@ fn a_join_is_delayed_until_the_other_members_rejoin() {
 }
 
 #[test]
+fn an_oversized_assignment_starts_a_rebalance() {
+    let broker = Broker::new();
+    let mut client = connect(&broker);
+    let (_, id) = join_alone(&broker, &mut client);
+    let member = joined(client.call(&join_request(&id)));
+    // Together with the subscription, this exceeds 16 MiB.
+    let assignment = vec![0; 16 << 20];
+    assert_eq!(client.call(&member_request(14, &member).i32(1).string(&id).bytes(&assignment)).i16(), 27);
+}
+
+#[test]
 fn an_embedded_consumer_takes_over_a_classic_group_once_it_is_empty() {
     let broker = Broker::new();
     let mut client = connect(&broker);

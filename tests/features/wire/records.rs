@@ -5,13 +5,53 @@ use std::time::Duration;
 use taffrail::storage::OperationKind;
 use taffrail::types::{Compression, ProducerEpoch, ProducerId, Sequence};
 use taffrail::wire::Disconnect;
-use taffrail::{BatchBuilder, Record, Timestamp};
+use taffrail::{BatchBuilder, Record, Timestamp, TopicConfig};
 
 use super::client::Request;
 use super::{
     Broker, Fetched, NOW, batch, batch_with, fetch, fetch_request, metadata, produce, produce_request, produce_result,
     values,
 };
+
+#[test]
+fn wrong_max_timestamp_is_corrected() {
+    let broker = Broker::new();
+    let mut client = broker.connect();
+    for codec in [Compression::None, Compression::Gzip] {
+        for max_timestamp in [-1, NOW.0 - 1, i64::MAX] {
+            let valid = batch_with(BatchBuilder::new().compression(codec), &"a".repeat(1000));
+            let mut sent = valid.clone();
+            sent[35..43].copy_from_slice(&max_timestamp.to_be_bytes());
+            let checksum = crc_fast::crc32_iscsi(&sent[21..]);
+            sent[17..21].copy_from_slice(&checksum.to_be_bytes());
+            let offset = produce(&mut client, "orders", &sent).unwrap();
+            let stored = client.call(&fetch_request("orders", offset, 0)).skip(4).partition().skip(22).bytes();
+            // The first 16 bytes hold the offset and the leader epoch.
+            assert_eq!(stored[16..], valid[16..], "{codec} with {max_timestamp}");
+        }
+    }
+}
+
+#[test]
+fn batch_of_a_new_producer_cannot_overtake_a_rejected_one() {
+    let broker = Broker::new();
+    let mut client = broker.connect();
+    let mut send = |id, sequence| {
+        let mut builder = BatchBuilder::new();
+        builder.producer(ProducerId(id), ProducerEpoch(0), Sequence(sequence));
+        produce(&mut client, "new", &batch_with(builder, "a"))
+    };
+    assert_eq!([(1, 0), (1, 1), (2, 7), (3, 7)].map(|(id, sequence)| send(id, sequence)), [Err(3); 4]);
+    broker.log.create_topic("new", TopicConfig::new()).unwrap();
+    assert_eq!([send(1, 1), send(1, 0), send(1, 1)], [Err(19), Ok(0), Ok(1)]);
+    // A producer whose state has expired still continues with its own sequence.
+    assert_eq!([send(2, 8), send(2, 7), send(4, 9)], [Err(19), Ok(2), Ok(3)]);
+    // This producer has given up on its rejected batch.
+    broker.clock.advance(Duration::from_secs(29));
+    assert_eq!(send(3, 8), Err(19));
+    broker.clock.advance(Duration::from_secs(1));
+    assert_eq!(send(3, 8), Ok(4));
+}
 
 #[test]
 fn too_new_api_versions_request_gets_the_oldest_layout() {

@@ -68,6 +68,7 @@ fn retry(mut request: impl FnMut() -> i16) -> i16 {
 fn run_older_protocol(producer: Producer, coordinator: &mut Client, leader: &mut Client) {
     assert_eq!(producer.produce(leader, 0, "not added"), Err(48));
     assert_eq!(producer.add_partition(coordinator), 0);
+    assert_eq!(producer.produce(leader, 1, "overtaking"), Err(19));
     assert_eq!(producer.produce(leader, 0, "aborted"), Ok(0));
     assert_eq!([false, false, true].map(|commits| retry(|| producer.end(coordinator, commits))), [0, 0, 48]);
     assert_eq!(producer.produce(leader, 1, "late"), Err(48));
