@@ -106,7 +106,7 @@ fn concurrent_changes_to_a_topic_all_take_effect() {
         |name, value| Request::new(44, 0).i32(1).i8(2).string("orders").i32(1).string(name).i8(0).string(value).i8(0);
     let grow = Request::new(37, 0).i32(1).string("orders").i32(2).i32(-1).i32(0).i8(0);
     let requests = [set("retention.ms", "-1"), set("max.message.bytes", "99999"), grow];
-    let (mut clients, mut responses) = ([0, 1, 2].map(|node| cluster.connect(node)), [None, None, None]);
+    let (mut clients, mut responses) = ([1, 1, 2].map(|node| cluster.connect(node)), [None, None, None]);
     clients.iter_mut().zip(&requests).for_each(|(client, request)| client.send(request));
     // A request advances only while it is polled, so polling them in turn interleaves their steps.
     wait_until("all requests have finished", || {
