@@ -770,9 +770,10 @@ impl Log {
 
     /// Replaces a topic's entire configuration.
     ///
-    /// To change one setting, start with the configuration from [`Log::describe_topic`]. Segment and index settings
-    /// apply from the next segment. A topic that was imported from existing directories retains all records until this
-    /// call configures it.
+    /// To change one setting, start with the configuration from [`Log::describe_topic`]. This overwrites any change
+    /// that another thread, node or Kafka client makes between the two calls. Segment and index settings apply from the
+    /// next segment. A topic that was imported from existing directories retains all records until this call configures
+    /// it.
     ///
     /// # Examples
     ///

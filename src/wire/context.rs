@@ -73,7 +73,7 @@ impl RequestContext {
         &self.session.host
     }
 
-    /// Returns the deadline for all calls to other nodes on behalf of this request.
+    /// Returns the deadline that this request's calls to the controller and the coordinators share.
     pub(super) fn deadline(&self) -> MonotonicTime {
         self.started_at.after(CALL_TIMEOUT)
     }

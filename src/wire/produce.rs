@@ -64,7 +64,7 @@ pub(super) async fn produce(context: RequestContext, request: ProduceRequest) ->
                     submitted.push((key, &batch.records));
                 }
                 Err(error) => {
-                    record_rejection(&context, key, &batch.records);
+                    record_outcome(&context, key, &batch.records, /* is appended */ false);
                     response.error = Some(codes::for_partition(&error));
                 }
             }
@@ -76,8 +76,8 @@ pub(super) async fn produce(context: RequestContext, request: ProduceRequest) ->
     let version =
         if context.version < FIRST_VERSION_WITH_IMPLICIT_ADD { TransactionVersion::V1 } else { TransactionVersion::V2 };
     let attempts = context.session.appender.append_request(batches, version).await;
-    for ((key, records), _) in submitted.iter().zip(&attempts).filter(|(_, attempt)| attempt.is_err()) {
-        record_rejection(&context, *key, records);
+    for ((key, records), attempt) in submitted.iter().zip(&attempts) {
+        record_outcome(&context, *key, records, attempt.is_ok());
     }
     if acks != Some(Acks::None) {
         list_invalid_records(&mut response, &attempts, submitted.iter().map(|(_, records)| *records));
@@ -103,10 +103,10 @@ fn check_order(context: &RequestContext, key: PartitionKey<'_>, replica: &Replic
     Ok(())
 }
 
-fn record_rejection(context: &RequestContext, key: PartitionKey<'_>, batch: &[u8]) {
-    if let Ok(header) = BatchHeader::parse(batch) {
-        context.session.rejected_batches.lock().insert(key, &header, context.executor().now());
-    }
+fn record_outcome(context: &RequestContext, key: PartitionKey<'_>, batch: &[u8], is_appended: bool) {
+    let Ok(header) = BatchHeader::parse(batch) else { return };
+    let mut rejected = context.session.rejected_batches.lock();
+    if is_appended { rejected.remove(key, &header) } else { rejected.insert(key, &header, context.executor().now()) }
 }
 
 fn check_request(context: &RequestContext, request: &ProduceRequest) -> Result<()> {

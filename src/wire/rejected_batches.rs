@@ -26,11 +26,22 @@ pub(super) struct RejectedBatches {
 impl RejectedBatches {
     pub(super) fn insert(&mut self, partition: impl Hash, batch: &BatchHeader, now: MonotonicTime) {
         let Some(sequence) = batch.base_sequence() else { return };
+        if self.has_predecessor(&partition, batch, now) {
+            return;
+        }
+        self.remove(&partition, batch);
         if self.lowest.len() == MAX_ENTRIES {
             self.lowest.retain(|_, (_, time)| now.since(*time) < RETENTION);
         }
-        if self.lowest.len() < MAX_ENTRIES && !self.has_predecessor(&partition, batch, now) {
+        if self.lowest.len() < MAX_ENTRIES {
             self.lowest.insert(self.key(&partition, batch), (sequence, now));
+        }
+    }
+
+    /// Forgets the rejections of this batch's producer.
+    pub(super) fn remove(&mut self, partition: impl Hash, batch: &BatchHeader) {
+        if !self.lowest.is_empty() {
+            self.lowest.remove(&self.key(partition, batch));
         }
     }
 

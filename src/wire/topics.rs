@@ -7,7 +7,7 @@ use super::context::RequestContext;
 use super::security::{Operation, Resource};
 use super::{admin, codes, configs};
 use crate::config::TopicConfig;
-use crate::controller::Command;
+use crate::controller::{Command, Reply};
 use crate::error::{Error, Result};
 use crate::protocol::{
     CreatableTopic, CreatableTopicConfigs, CreatableTopicResult, CreatePartitionsRequest, CreatePartitionsResponse,
@@ -160,9 +160,14 @@ async fn assign(context: &RequestContext, name: &str, first: u32, assignments: V
 pub(super) async fn delete_topics(context: RequestContext, request: DeleteTopicsRequest) -> DeleteTopicsResponse {
     let by_name = request.topic_names.into_iter().map(|name| DeleteTopicState { name: Some(name), topic_id: None });
     let topics: Vec<_> = request.topics.into_iter().chain(by_name).collect();
+    let duplicates = admin::duplicates(topics.iter().map(|topic| (topic.name.as_deref(), topic.topic_id)));
+    if topics.iter().filter_map(|topic| topic.topic_id).any(|id| context.node().local_topics().get_by_id(id).is_err()) {
+        admin::sync_metadata(&context).await;
+    }
     let responses = admin::concurrently(&topics, |topic| async {
         let DeleteTopicState { mut name, topic_id } = DeleteTopicState::clone(topic);
         let deleted = async {
+            admin::reject_duplicate(&duplicates, &(topic.name.as_deref(), topic_id))?;
             match (&name, topic_id) {
                 (Some(name), None) => {
                     context.authorize(Operation::Delete, Resource::Topic(name))?;
@@ -204,7 +209,13 @@ pub(super) async fn create_partitions(
             if request.validate_only {
                 return admin::validate(&context, command);
             }
-            admin::execute(&context, name, command).await?;
+            let reply = admin::call(&context, name, command).await?;
+            if !replicas.is_empty() && reply != (Reply::PartitionsAdded { previous_count: config.partitions }) {
+                return Err(invalid_assignment(
+                    "the partitions were added without their assignments, because another \
+                     request changed their number",
+                ));
+            }
             assign(&context, name, config.partitions, replicas).await
         };
         let (error, error_message) = codes::fields(&added.await);

@@ -276,10 +276,10 @@ impl TopicConfig {
         differing.filter_map(|setting| Some((setting.name, (setting.format)(self)?))).collect()
     }
 
-    /// Returns text that differs between two configurations if their partition counts or any of their settings do.
+    /// Returns text that differs between two configurations if any of their counts or settings do.
     pub(crate) fn fingerprint(&self) -> String {
-        let settings = self.settings().into_iter().flat_map(|(name, value)| [name.to_owned(), value]);
-        settings.chain([self.partitions.to_string()]).collect::<Vec<_>>().join("\n")
+        let counts = format!("{} {}", self.partitions, self.replication_factor.unwrap_or(0));
+        self.settings().into_iter().fold(counts, |text, (name, value)| text + "\n" + name + "=" + &value)
     }
 
     /// Returns every stored setting, with `None` for those that are unset.

@@ -53,6 +53,7 @@ fn topics_are_created_grown_and_deleted() {
     assert_eq!([3, 3].map(|count| topic_error(client.call(&grow(count)))), [0, 37]);
     let config = broker.log.describe_topic("new").unwrap().config;
     assert_eq!((config.partitions, config.settings()), (3, vec![("retention.ms", "5000".to_owned())]));
+    assert_eq!(topic_error(client.call(&Request::new(20, 1).i32(2).string("new").string("new").i32(0))), 42);
     let delete = Request::new(20, 1).i32(1).string("new").i32(0);
     assert_eq!([(); 2].map(|()| topic_error(client.call(&delete))), [0, 3]);
 }

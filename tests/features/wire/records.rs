@@ -46,11 +46,15 @@ fn batch_of_a_new_producer_cannot_overtake_a_rejected_one() {
     assert_eq!([send(1, 1), send(1, 0), send(1, 1)], [Err(19), Ok(0), Ok(1)]);
     // A producer whose state has expired still continues with its own sequence.
     assert_eq!([send(2, 8), send(2, 7), send(4, 9)], [Err(19), Ok(2), Ok(3)]);
+    // A rejection is forgotten once the retry has succeeded.
+    broker.log.delete_topic("new").unwrap();
+    broker.log.create_topic("new", TopicConfig::new()).unwrap();
+    assert_eq!(send(1, 2), Ok(0));
     // This producer has given up on its rejected batch.
     broker.clock.advance(Duration::from_secs(29));
     assert_eq!(send(3, 8), Err(19));
     broker.clock.advance(Duration::from_secs(1));
-    assert_eq!(send(3, 8), Ok(4));
+    assert_eq!(send(3, 8), Ok(1));
 }
 
 #[test]
