@@ -30,6 +30,8 @@ CRATE, CRATE_VERSION = "rdkafka-sys", "4.11.1"
 SOURCE = INSTALLED / f"{CRATE}-{CRATE_VERSION}"
 KAFKA_VERSION = "4.4.0"
 TIMEOUT = 1200
+# For KIP-848 groups. Test 0113 waits for a session to expire, and sets this timeout with the classic protocol.
+GROUP_SESSION_TIMEOUT_MS = 6000
 SHORT = (
     "0003 0008 0012 0014 0017 0018 0019 0020 0029 0031 0044 0054 0073 0081:DeleteRecords 0081:DescribeTopics 0099 "
     "0112 0118 0129 0130 0132 0140"
@@ -88,6 +90,10 @@ def new_cluster(server, scenario, directory):
             "auto.create.topics.enable": str(auto_create).lower(),
             # The default of both servers. Test 0102 expects two members to join in the first rebalance.
             "group.initial.rebalance.delay.ms": 3000,
+            "group.consumer.min.session.timeout.ms": GROUP_SESSION_TIMEOUT_MS,
+            "group.consumer.session.timeout.ms": GROUP_SESSION_TIMEOUT_MS,
+            "group.consumer.min.heartbeat.interval.ms": GROUP_SESSION_TIMEOUT_MS // 3,
+            "group.consumer.heartbeat.interval.ms": GROUP_SESSION_TIMEOUT_MS // 3,
             "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
             # The controllers must reach each other before the authorizer has loaded.
             "super.users": "User:ANONYMOUS",
@@ -100,7 +106,7 @@ def new_cluster(server, scenario, directory):
             return [word for word in super().command(node) if auto_create or word != "--auto-create-topics"]
 
     # Some tests write records that are years old. Kafka takes minutes to apply retention, and taffrail one second.
-    arguments = ("--set", "retention.ms=-1")
+    arguments = ("--set", "retention.ms=-1", "--group-session-timeout", f"{GROUP_SESSION_TIMEOUT_MS}ms")
     return Configured(directory, nodes=3, partitions=4, arguments=arguments)
 
 
