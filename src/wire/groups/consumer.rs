@@ -62,6 +62,11 @@ fn decode(context: &RequestContext, request: ConsumerGroupHeartbeatRequest) -> R
         -2 => HeartbeatIntent::LeaveTemporarily,
         epoch => HeartbeatIntent::KeepAlive(Epoch(epoch.try_into().map_err(|_| codes::INVALID_REQUEST)?)),
     };
+    // librdkafka 2.16 sends such a join if it subscribes just after leaving. Kafka's `INVALID_REQUEST` is fatal for the
+    // consumer, whereas this error makes it join again with all fields.
+    if intent == HeartbeatIntent::Join && request.rebalance_timeout.is_none() {
+        return Err(codes::with_message(&codes::UNKNOWN_MEMBER_ID, "a join requires a rebalance timeout"));
+    }
     let has_subscription = request.subscribed_topic_names.is_some() || request.subscribed_topic_regex.is_some();
     if intent == HeartbeatIntent::Join && !has_subscription {
         return Err(codes::INVALID_REQUEST);

@@ -180,6 +180,17 @@ fn an_offset_fetch_checks_the_member_of_a_kip_848_group() {
 }
 
 #[test]
+fn an_incomplete_kip_848_join_is_not_fatal() {
+    let broker = Broker::new();
+    let mut client = connect(&broker);
+    let errors = [-1, 30_000].map(|rebalance_timeout| {
+        let join = Request::new(68, 0).i8(0).compact("g").compact("m").i32(0).i16(0).i32(rebalance_timeout);
+        client.call(&join.i8(2).compact("orders").i8(0).i8(1).i8(0)).skip(5).i16()
+    });
+    assert_eq!(errors, [25, 0]);
+}
+
+#[test]
 fn a_new_coordinator_does_not_turn_clients_away() {
     let cluster = Cluster::start(1);
     let mut response = cluster.connect(0).call(&Request::new(10, 0).string("g"));
