@@ -1,7 +1,7 @@
 //! Keeps a producer's pipelined batches from overtaking one that was rejected.
 
-use std::collections::HashMap;
-use std::hash::{BuildHasher as _, Hash};
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
 use std::time::Duration;
 
 use crate::clock::MonotonicTime;
@@ -20,7 +20,7 @@ const MAX_ENTRIES: usize = 1024;
 #[derive(Default)]
 pub(super) struct RejectedBatches {
     /// The lowest rejected sequence and the time of its rejection, by a hash of the partition and the producer.
-    lowest: HashMap<u64, (Sequence, MonotonicTime)>,
+    lowest: BTreeMap<u64, (Sequence, MonotonicTime)>,
 }
 
 impl RejectedBatches {
@@ -34,26 +34,27 @@ impl RejectedBatches {
             self.lowest.retain(|_, (_, time)| now.since(*time) < RETENTION);
         }
         if self.lowest.len() < MAX_ENTRIES {
-            self.lowest.insert(self.key(&partition, batch), (sequence, now));
+            self.lowest.insert(key(&partition, batch), (sequence, now));
         }
     }
 
     /// Forgets the rejections of this batch's producer.
     pub(super) fn remove(&mut self, partition: impl Hash, batch: &BatchHeader) {
         if !self.lowest.is_empty() {
-            self.lowest.remove(&self.key(partition, batch));
+            self.lowest.remove(&key(partition, batch));
         }
     }
 
     /// Returns whether the same producer sent `partition` an earlier batch that was recently rejected.
     pub(super) fn has_predecessor(&self, partition: impl Hash, batch: &BatchHeader, now: MonotonicTime) -> bool {
         !self.lowest.is_empty()
-            && self.lowest.get(&self.key(partition, batch)).is_some_and(|(rejected, time)| {
+            && self.lowest.get(&key(partition, batch)).is_some_and(|(rejected, time)| {
                 now.since(*time) < RETENTION && batch.base_sequence().is_some_and(|sequence| sequence.0 > rejected.0)
             })
     }
+}
 
-    fn key(&self, partition: impl Hash, batch: &BatchHeader) -> u64 {
-        self.lowest.hasher().hash_one((partition, batch.producer_id(), batch.producer_epoch()))
-    }
+/// A hash bounds the size of an entry. A collision could only delay a batch on the same connection.
+fn key(partition: impl Hash, batch: &BatchHeader) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::new().hash_one((partition, batch.producer_id(), batch.producer_epoch()))
 }
