@@ -97,7 +97,7 @@ fn check_order(context: &RequestContext, key: PartitionKey<'_>, replica: &Replic
         && context.session.rejected_batches.lock().has_predecessor(key, &header, context.started_at)
         && header.producer_id().is_some_and(|id| !replica.partition().has_producer(id))
     {
-        // Every client retries after this error, and keeps the order of its batches.
+        // This error is retriable, and an idempotent producer retries its batches in order.
         return replica.check_leader(None).and(Err(codes::NOT_ENOUGH_REPLICAS));
     }
     Ok(())
