@@ -5,7 +5,7 @@
 //! 2. Verify every batch from the recovery point onwards. After a clean shutdown, check only the active segment from
 //!    its last index entry.
 //! 3. Truncate any incomplete write at the end of the active segment, and delete segments below the log start offset.
-//! 4. If the partition requires syncs, rewrite and sync the data above the recovery point.
+//! 4. Rewrite the data above the recovery point, and sync it if the partition requires syncs.
 //! 5. After an unclean shutdown, start a new leader epoch unless the application manages epochs.
 //!
 //! # Invariants
@@ -525,13 +525,11 @@ impl LogLoader<'_> {
             return Ok(end);
         }
         let requires_sync = self.config.durability != Durability::Os;
-        // After a failed fsync, later fsyncs only cover data that is written again.
         let had_failed_sync = self.dir.has_failed_sync();
-        let needs_rewrite = requires_sync || had_failed_sync || !self.open_segments.is_empty();
+        // After a failed fsync, later fsyncs only cover data that is written again. Always assume such a failure,
+        // because the previous process may have been unable to record it.
         for (index, segment) in state.segments.iter_mut().enumerate().skip(from.0) {
-            if needs_rewrite {
-                segment.rewrite(if index == from.0 { from.1 } else { 0 })?;
-            }
+            segment.rewrite(if index == from.0 { from.1 } else { 0 })?;
             if requires_sync {
                 segment.sync()?;
             }

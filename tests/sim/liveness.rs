@@ -129,7 +129,6 @@ impl World {
     /// Checks that a cleanly closed log reopens without recovery and loses nothing in a power loss.
     fn check_clean_shutdown(&mut self) {
         assert!(self.close_log(), "close failed without an injected fault");
-        let may_need_recovery = self.model.partitions_with_unrecorded_sync_failure();
         if self.rng.one_in(2) {
             self.storage = self.storage.crash(self.rng.next_seed());
             self.model.on_power_loss();
@@ -141,8 +140,7 @@ impl World {
             let Some(topic) = self.observe_topic(name) else { continue };
             for index in (0..).take(topic.partitions.len()) {
                 let recovery = self.log().partition(name, index).unwrap().recovery();
-                let is_clean = recovery.clean_shutdown || may_need_recovery.contains(&(topic.id, index));
-                assert!(is_clean, "{name}-{index} needed recovery after a clean shutdown: {recovery:?}");
+                assert!(recovery.clean_shutdown, "{name}-{index} needed recovery after a clean shutdown: {recovery:?}");
             }
         }
         self.lose_power();

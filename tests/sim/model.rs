@@ -83,13 +83,6 @@ pub(super) struct PartitionModel {
     /// Whether a power loss since the last check may have dropped the newest records. The partition may then be below
     /// its size limit although size-based retention correctly deleted older records.
     pub(super) may_be_truncated: bool,
-    /// Whether existing records may remain non-durable even after a later fsync succeeds.
-    ///
-    /// The flag is set if the process exits without recording a possible fsync failure on disk, while the topic may use
-    /// `Durability::Os`. A failed fsync can discard the dirty pages, so only rewriting the data makes it durable. The
-    /// next process does not know that it must rewrite, even if the topic later switches to `Durability::Sync`. A power
-    /// loss clears the flag.
-    may_hide_sync_failure: bool,
 }
 
 impl PartitionModel {
@@ -115,24 +108,17 @@ impl PartitionModel {
 
     fn on_power_loss(&mut self, syncs_before_ack: bool) {
         self.records.retain(|_, record| record.durable);
-        self.may_be_truncated = !syncs_before_ack || self.may_hide_sync_failure;
+        self.may_be_truncated = !syncs_before_ack;
         if self.may_be_truncated {
             self.scanned_up_to = 0;
         }
         self.may_be_torn |= self.may_be_truncated;
-        if self.may_hide_sync_failure {
-            self.superseded.clear();
-        }
-        self.may_hide_sync_failure = false;
         self.high_watermark = self.durable_high_watermark;
         self.last_stable_offset = self.durable_last_stable_offset;
     }
 
     /// Marks all known records below `end` as fsynced.
     fn mark_durable(&mut self, end: u64) {
-        if self.may_hide_sync_failure {
-            return;
-        }
         self.records.range_mut(..end).for_each(|(_, record)| record.durable = true);
         self.durable_high_watermark = self.high_watermark;
         self.durable_last_stable_offset = self.last_stable_offset;
@@ -295,9 +281,7 @@ impl Model {
 
     /// Returns whether records acknowledged by or read from the partition must survive a power loss.
     pub(super) fn survives_power_loss(&self, partition_id: PartitionId) -> bool {
-        let may_hide_sync_failure =
-            self.partitions.get(&partition_id).is_some_and(|partition| partition.may_hide_sync_failure);
-        self.syncs_before_ack(partition_id.0) && !may_hide_sync_failure
+        self.syncs_before_ack(partition_id.0)
     }
 
     /// Asserts that an injected fault explains why `offsets` is unreadable.
@@ -317,28 +301,6 @@ impl Model {
     /// Returns whether the topic fsyncs records before exposing them.
     pub(super) fn syncs_before_ack(&self, id: TopicId) -> bool {
         self.topic_by_id(id).is_some_and(TopicModel::syncs_before_ack)
-    }
-
-    /// Records that the process exited after an fsync may have failed. `has_sync_failed_file(topic, index)` returns
-    /// whether that partition recorded such a failure on disk.
-    pub(super) fn on_unclean_exit(&mut self, has_sync_failed_file: impl Fn(&str, u32) -> bool) {
-        let synced: BTreeSet<_> =
-            self.live_topic_ids().into_iter().filter(|topic| self.syncs_before_ack(*topic)).collect();
-        let topics = &self.topics;
-        let name_of = |id| topics.iter().find(|(_, topic)| topic.id == Some(id)).map(|(name, _)| name);
-        for ((topic, index), partition) in &mut self.partitions {
-            let has_sync_failed_file = name_of(*topic).is_some_and(|name| has_sync_failed_file(name, *index));
-            partition.may_hide_sync_failure |= !synced.contains(topic) && !has_sync_failed_file;
-        }
-    }
-
-    /// Returns the partitions for which a clean close does not guarantee durability.
-    pub(super) fn partitions_with_unrecorded_sync_failure(&self) -> BTreeSet<PartitionId> {
-        self.partitions
-            .iter()
-            .filter(|(_, partition)| partition.may_hide_sync_failure)
-            .map(|(partition_id, _)| *partition_id)
-            .collect()
     }
 
     pub(super) fn may_use_append_time(&self, id: TopicId) -> bool {

@@ -62,19 +62,6 @@ impl World {
         self.storage = next_storage;
         self.stop_readers(/* lost power */ false);
         self.stop_groups(/* lost power */ false);
-        if self.errors_allowed {
-            self.on_unclean_exit();
-        }
-    }
-
-    /// Reports to the model that an fsync may have failed before the process exited, and which partitions recorded such
-    /// a failure in their `sync-failed.taffrail` file.
-    fn on_unclean_exit(&mut self) {
-        let paths: std::collections::BTreeSet<_> = self.storage.paths().into_iter().collect();
-        let sync_failed_path = |name: &str, partition| format!("{DIRECTORY}/{name}-{partition}/sync-failed.taffrail");
-        self.model.on_unclean_exit(|name, partition| {
-            paths.contains(std::path::Path::new(&sync_failed_path(name, partition)))
-        });
     }
 
     /// Discards a log whose storage has crashed.
@@ -109,10 +96,7 @@ impl World {
         self.stop_groups(/* lost power */ false);
         match &result {
             Ok(()) => self.model.mark_durable(&self.model.live_topic_ids()),
-            Err(error) => {
-                self.assert_error_allowed(error, "failed to close the log");
-                self.on_unclean_exit();
-            }
+            Err(error) => self.assert_error_allowed(error, "failed to close the log"),
         }
         result.is_ok()
     }
@@ -139,7 +123,6 @@ impl World {
             } else if log.is_some() {
                 break log;
             } else {
-                self.on_unclean_exit();
                 self.storage = if self.rng.one_in(2) { self.storage.kill() } else { self.storage.clone() };
             }
             attempt += 1;

@@ -1,8 +1,8 @@
-//! Tests that a failed sync is recorded for the next process.
+//! Tests that the next process repairs a failed sync.
 //!
-//! After a failed sync, a later sync does not cover the earlier writes, so that data must be written again. With
-//! `Durability::Os`, recovery does so only if it finds the file `sync-failed.taffrail`, which records the failure.
-//! Without that file, the next sync or clean shutdown would wrongly report the data as synced.
+//! After a failed sync, a later sync does not cover the earlier writes, so recovery must write that data again.
+//! Otherwise, the next sync or clean shutdown would wrongly report the data as synced. The file `sync-failed.taffrail`
+//! records the failure, but a broken disk may not accept that file.
 //!
 //! `storage.kill()` simulates a process crash, and `storage.crash(seed)` a power loss. Both return the storage as the
 //! next process finds it.
@@ -84,6 +84,27 @@ fn close_after_restart_repairs_failed_sync() {
 #[test]
 fn open_with_sync_durability_repairs_failed_sync() {
     assert_survives_power_loss(std::mem::forget, &config().durability(Durability::Sync));
+}
+
+#[test]
+fn close_after_restart_repairs_failed_sync_that_could_not_be_recorded() {
+    for seed in 0..32 {
+        let storage = MemoryStorage::new(seed);
+        let partition = open(&storage, os_config());
+        append(&partition, 3, "v");
+        storage.fail_from(storage.operation_count(), Fault::Io);
+        fail_sync_then_crash(partition);
+        storage.clear_faults();
+        assert!(storage.contents(SYNC_FAILED_FILE).is_none());
+
+        let storage = storage.kill();
+        let partition = open(&storage, os_config());
+        append(&partition, 2, "w");
+        partition.close().unwrap();
+
+        let partition = open(&storage.crash(seed), os_config());
+        assert_eq!(offsets(&partition).unwrap(), [0, 1, 2, 3, 4], "seed {seed}");
+    }
 }
 
 /// `sync-failed.taffrail` must remain until a recovery has rewritten the data successfully.
