@@ -209,10 +209,16 @@ impl OffsetCheckpoints {
     /// Writes all files that have unsaved changes.
     pub(crate) fn save(&self) -> Result<()> {
         for kind in CheckpointKind::ALL {
-            let mut state = self.state(kind).lock();
-            if state.is_dirty {
-                self.write_file(kind, &mut state)?;
-            }
+            self.save_file(kind)?;
+        }
+        Ok(())
+    }
+
+    /// Writes one file if it has unsaved changes.
+    pub(super) fn save_file(&self, kind: CheckpointKind) -> Result<()> {
+        let mut state = self.state(kind).lock();
+        if state.is_dirty {
+            self.write_file(kind, &mut state)?;
         }
         Ok(())
     }

@@ -419,7 +419,7 @@ impl PartitionDir {
         }
     }
 
-    /// Creates the marker file that makes the next recovery rewrite unsynced data. If the file cannot be created,
+    /// Creates the file that tells the next recovery that unsynced data may be lost. If the file cannot be created,
     /// closing the partition tries again.
     pub(super) fn mark_failed_sync(&self) {
         match self.storage.create(&self.join(SYNC_FAILED_FILE), 0) {
@@ -544,6 +544,14 @@ impl PartitionDir {
                 checkpoints.stage(kind, &self.name, offset);
                 Ok(())
             }
+        }
+    }
+
+    /// Makes a checkpoint durable if it was only staged.
+    pub(super) fn save_staged_checkpoint(&self, kind: CheckpointKind) -> Result<()> {
+        match &self.store {
+            CheckpointStore::Standalone(_) => Ok(()),
+            CheckpointStore::Log { checkpoints } => checkpoints.save_file(kind),
         }
     }
 

@@ -24,6 +24,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::batch_split::BatchSplit;
+use super::corruption_tracker::CorruptionHandling;
 use super::flush_state::{FlushState, PendingSync};
 use super::handles::Handles;
 use super::health::Health;
@@ -512,9 +513,16 @@ impl Writer {
     /// Updates the quota and the manifest after a change to the list of segments.
     fn record_segments(&mut self) {
         self.update_quota();
-        if let Some(manifest) = &self.dir.manifest {
-            manifest.record_segments(self.published.view().segments.sizes(), self.flush.recovery_point(), None);
+        let Some(manifest) = &self.dir.manifest else { return };
+        // A replica reports missing first segments as lost, unless the checkpoint or the manifest shows that they were
+        // deleted. After a deletion on a full disk only the manifest does, and a power loss could tear this update.
+        if self.dir.corruption.handling() == CorruptionHandling::Repair
+            && let Err(error) = self.dir.save_staged_checkpoint(CheckpointKind::LogStart)
+        {
+            trace::warn(&self.dir.path, || format!("failed to record the list of segments: {error}"));
+            return;
         }
+        manifest.record_segments(self.published.view().segments.sizes(), self.flush.recovery_point(), None);
     }
 
     /// Syncs all segments, so that they are durable before the next one receives a record.
@@ -887,9 +895,9 @@ impl Writer {
         self.publish_log_start(1, start);
         drop(view); // unlinks the files
         self.producers.prune_snapshots();
-        self.record_segments();
         // The deletion is already durable, so the checkpoint is optional.
         drop(self.dir.stage_checkpoint(CheckpointKind::LogStart, start));
+        self.record_segments();
         Ok(true)
     }
 

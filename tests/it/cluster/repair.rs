@@ -386,3 +386,29 @@ fn flipped_bit_outside_the_log_files_loses_nothing_even_without_another_replica(
     }
     assert!(cluster.log(0).describe_cluster().unwrap().possible_loss.is_empty());
 }
+
+/// On a full disk, only `segments.taffrail` records that the first segments were deleted on purpose.
+#[test]
+fn segments_deleted_on_full_disk_are_not_reported_as_lost_after_power_loss() {
+    for seed in 0..12 {
+        let cluster = TestCluster::builder(1).seed(seed).start();
+        cluster.create_topic("t", topic().replication_factor(1));
+        let producer = cluster.log(0).producer().open().unwrap();
+        let write = || {
+            for value in values() {
+                producer.send("t", Record::new(&value).key(&value)).unwrap().wait().unwrap();
+            }
+        };
+        write();
+        cluster.storage(1).set_disk_full();
+        assert_eq!(replica(&cluster, 1).delete_segments_while(|segment| segment.end_offset.0 <= 8).unwrap().len(), 2);
+        cluster.storage(1).clear_disk_full();
+        write();
+
+        cluster.power_loss(1);
+        cluster.restart(1);
+        cluster.run_until("the replica is open", || cluster.log(1).partition("t", 0).is_ok());
+        assert_eq!(replica(&cluster, 1).recovery().corrupt_ranges, [], "seed {seed}");
+        assert_eq!(replica(&cluster, 1).log_start_offset(), Offset(8), "seed {seed}");
+    }
+}
