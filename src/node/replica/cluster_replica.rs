@@ -62,6 +62,8 @@ pub(crate) struct Assignment {
     pub(crate) state: PartitionState,
     pub(crate) min_isr: u32,
     pub(crate) reassignment: Option<Arc<Reassignment>>,
+    /// Whether the controller lists this replica as offline, which keeps it out of the ISR.
+    pub(crate) is_offline: bool,
     /// The node epochs of the nodes that are neither fenced nor shutting down.
     pub(crate) active_nodes: Arc<BTreeMap<NodeId, u64>>,
 }
@@ -213,6 +215,11 @@ impl ClusterReplica {
         if !matches!(&state.role, Role::Follower(follower) if follower.epoch() == epoch) {
             state.set_role(fetcher.map_or(Role::Inactive, |fetcher| Role::Follower(Follower::new(epoch, fetcher))));
         }
+        // The controller lists a working replica as offline if a report about an earlier copy or failure arrived late.
+        // Only another report clears that.
+        if assignment.is_offline && !matches!(state.role, Role::Failed) {
+            self.controller.failures.push(self.id);
+        }
         state.assign(assignment, self.executor.now());
         drop(state);
         self.publish_role();
@@ -244,6 +251,12 @@ impl ClusterReplica {
             self.controller.failures.push(self.id);
             self.wake();
         }
+    }
+
+    /// Returns `true` if the replica has failed, or if the controller lists it as offline.
+    pub(crate) fn is_offline(&self) -> bool {
+        let state = self.state.lock();
+        matches!(state.role, Role::Failed) || state.assignment.as_ref().is_some_and(|assignment| assignment.is_offline)
     }
 
     /// Reopens a failed replica, which takes a role again with the next metadata. This node must already have applied
@@ -514,7 +527,8 @@ impl State {
 
     fn assign(&mut self, assignment: &Assignment, now: MonotonicTime) {
         self.assignment = Some(assignment.clone());
-        let (Assignment { state, min_isr, reassignment, active_nodes }, partition) = (assignment, &self.log.partition);
+        let (Assignment { state, min_isr, reassignment, active_nodes, .. }, partition) =
+            (assignment, &self.log.partition);
         match &mut self.role {
             Role::Leader(leader) => leader.set_state(state, *min_isr),
             Role::Inactive | Role::Follower(_) => {}

@@ -161,6 +161,7 @@ impl ReplicaManager {
                 state: partition.state.clone(),
                 min_isr: topic.min_insync_replicas().min(topic.replication_factor()),
                 reassignment: partition.reassignment.clone(),
+                is_offline: partition.offline_replicas.contains(&self.env.node_id()),
                 active_nodes: Arc::clone(&active_nodes),
             };
             match assignment.state.leader {

@@ -87,7 +87,9 @@ impl Reporter {
             if offline.is_empty() {
                 self.queues.failures.ready().await;
             }
-            let failed: Vec<_> = self.queues.failures.drain().collect();
+            let mut failed: Vec<_> = self.queues.failures.drain().collect();
+            // A replica may have been removed or have recovered since it was queued.
+            failed.retain(|id| self.registry.get(*id).is_some_and(|replica| replica.is_offline()));
             self.report(&failed, ReplicaCondition::Offline).await;
             offline.extend(&failed);
             let mut recovered = Vec::new();

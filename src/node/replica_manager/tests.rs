@@ -100,6 +100,7 @@ fn assignment(change: impl FnOnce(&mut PartitionState)) -> Assignment {
         state,
         min_isr: 2,
         reassignment: None,
+        is_offline: false,
         active_nodes: Arc::new([(LEADER, NODE_EPOCH), (FOLLOWER, NODE_EPOCH)].into()),
     }
 }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use taffrail::admin::ReassignmentPlan;
-use taffrail::storage::Storage;
+use taffrail::storage::{Fault, Storage};
 use taffrail::types::NodeId;
 use taffrail::{Error, Log, Offset, Record, Result, TopicConfig};
 
@@ -121,6 +121,32 @@ fn replica_moved_away_and_back_while_its_node_is_unreachable_starts_empty() {
         finish_reassignments(&cluster);
         assert_eq!(cluster.values(2, "t", 0), cluster.values(1, "t", 0));
     }
+}
+
+/// A node pauses between its reports of failed replicas. A report can therefore be due after its replica is gone.
+#[test]
+fn failed_replica_that_is_moved_away_and_back_before_it_is_reported_rejoins_the_isr() {
+    let cluster = cluster_with_records(4, 3);
+    cluster.create_topic("other", TopicConfig::new().replication_factor(4));
+    assert_eq!(replicas(&cluster), [1, 2, 3]);
+    let storage = cluster.storage(3);
+    storage.fail_from(storage.operation_count(), Fault::Io);
+    let producer = cluster.log(0).producer().linger(Duration::ZERO).open().unwrap();
+    producer.send("other", Record::new("fails first")).unwrap();
+    cluster.run_until("the first failure is reported", || !cluster.isr("other", 0).contains(&3));
+    producer.send("t", Record::new("fails second")).unwrap();
+    cluster.run_for(SECOND / 10);
+
+    cluster.log(0).reassign(&plan(&[1, 2, 4])).unwrap();
+    cluster.run_until("the replica has moved away", || replicas(&cluster) == [1, 2, 4]);
+    cluster.run_for(SECOND / 10);
+    cluster.log(0).reassign(&plan(&[1, 2, 3])).unwrap();
+    cluster.run_for(5 * SECOND);
+
+    storage.clear_faults();
+    finish_reassignments(&cluster);
+    assert_eq!(cluster.isr("t", 0), [1, 2, 3]);
+    assert_eq!(cluster.values(3, "t", 0).len(), 21);
 }
 
 #[test]
