@@ -30,6 +30,9 @@ use crate::{groups, observer, quorum_observer, transactions};
 /// The time within which everything must recover after the faults.
 const RECOVERY_TIME: Duration = Duration::from_secs(12);
 
+/// The index of the fault injector among the actors.
+const FAULT_INJECTOR: usize = 0;
+
 /// An actor, and the time at which it acts next.
 struct Scheduled {
     name: &'static str,
@@ -164,7 +167,13 @@ impl Simulation {
         world.model.lock().trace.step = now.0 / 1_000_000;
         world.model.lock().check();
         let mut next = now.after(RECOVERY_TIME);
+        let is_injector_blocked = self.actors[FAULT_INJECTOR].is_locked();
         for mut scheduled in self.actors.iter().filter_map(Mutex::try_lock) {
+            // The injector repairs nothing while it is in a blocking call, and that call cannot return before those
+            // that started later. Further calls would therefore keep the faults active during the recovery phase.
+            if is_injector_blocked && !world.is_fault_phase() {
+                return world.cluster.now().after(millis(1));
+            }
             let Scheduled { actor, rng, next_step, .. } = &mut *scheduled;
             if *next_step <= now {
                 let delay = actor.step(world, rng);

@@ -5,8 +5,9 @@ use taffrail::{Error, Offset, TopicPartition};
 
 use super::group_model::{CommitOutcome, CommitRequest, OffsetValue};
 use super::listener::MemberEvent;
-use super::members::{Commit, CommitMode, ExpectedPosition, InstanceFenced, RevokedUncommitted};
+use super::members::{Commit, CommitMode, ExpectedPosition, InstanceFenced, MemberActor, RevokedUncommitted};
 use super::model::PartitionId;
+use super::txn_model::TxnState;
 use super::world::World;
 
 impl World {
@@ -19,7 +20,8 @@ impl World {
         include_unchanged: bool,
     ) -> [Vec<(TopicPartition, Option<OffsetValue>)>; 2] {
         let (mut definite, mut optional) = (Vec::new(), Vec::new());
-        for ((topic, partition), assigned) in &self.groups[group_index].members[member_index].assignment {
+        let member = &self.groups[group_index].members[member_index];
+        for ((topic, partition), assigned) in &member.assignment {
             if self.describe_topic(topic).is_none_or(|description| description.id != assigned.topic) {
                 continue;
             }
@@ -35,13 +37,27 @@ impl World {
             let topic_partition = TopicPartition { topic: topic.clone(), partition: *partition };
             match assigned.position {
                 ExpectedPosition::Offset(offset) if include_unchanged || assigned.committed != Some(offset) => {
-                    definite.push((topic_partition, value(offset)));
+                    if !include_unchanged && self.was_committed_in_txn(member, (assigned.topic, *partition), offset) {
+                        optional.push((topic_partition, value(offset)));
+                    } else {
+                        definite.push((topic_partition, value(offset)));
+                    }
                 }
                 ExpectedPosition::LogStart(offset) => optional.push((topic_partition, value(offset))),
                 ExpectedPosition::Offset(_) | ExpectedPosition::Unknown => {}
             }
         }
         [definite, optional]
+    }
+
+    /// Returns whether a transaction has committed this offset for the member. The consumer leaves such an offset out
+    /// of its next commit if it has learned the outcome.
+    fn was_committed_in_txn(&self, member: &MemberActor, partition_id: PartitionId, offset: u64) -> bool {
+        member.txn_offsets.iter().any(|&(txn_index, sent_partition, sent_offset)| {
+            sent_partition == partition_id
+                && sent_offset == offset
+                && self.model.transactions[txn_index].state == TxnState::Committed
+        })
     }
 
     /// Registers an in-flight commit of the member's positions in the model. If `include_unchanged` is set, the commit
@@ -268,6 +284,12 @@ impl World {
                 // An empty commit never reaches the coordinator, so it is not validated.
                 if !commit.definite.offsets.is_empty() {
                     self.check_commit_ownership(group_index, member_index, &commit);
+                }
+                let member = &mut self.groups[group_index].members[member_index];
+                for (topic_partition, value) in commit.definite.offsets.iter().chain(&commit.optional.offsets) {
+                    if let Some(value) = value {
+                        member.txn_offsets.push((txn_index, (value.topic, topic_partition.partition), value.offset));
+                    }
                 }
                 self.trace.count("transactional offset commits");
                 CommitOutcome::InTxn(txn_index)

@@ -45,6 +45,8 @@ pub(super) struct MemberActor {
     pub(super) revoked_uncommitted: RevokedUncommitted,
     /// Asynchronous commits that have not completed, oldest first.
     pub(super) pending_commits: Vec<Commit>,
+    /// The offsets that transactions have accepted from this member, each with the index of its transaction.
+    pub(super) txn_offsets: Vec<(usize, PartitionId, u64)>,
 }
 
 /// An in-flight offset commit.
@@ -225,6 +227,7 @@ impl World {
             initial_partition_counts,
             revoked_uncommitted: RevokedUncommitted::default(),
             pending_commits,
+            txn_offsets: Vec::new(),
         };
         self.trace.log(format_args!(
             "{member} opens with instance id {instance_id:?}, {commit_mode:?}, {max_poll_interval:?}"
