@@ -140,10 +140,8 @@ fn run(plan: Plan) -> (Trace, Option<String>) {
     #[cfg(feature = "tracing")]
     let _guard = node_events::print();
     let model = SharedModel::new(plan);
-    let violation = catch_unwind(AssertUnwindSafe(|| simulation::run(plan, &model))).err().map(|panic| {
-        let message = panic.downcast_ref::<String>().map(String::as_str);
-        message.or_else(|| panic.downcast_ref().copied()).unwrap_or_default().to_owned()
-    });
+    let result = catch_unwind(AssertUnwindSafe(|| simulation::run(plan, &model)));
+    let violation = result.err().map(|panic| trace::panic_message(&*panic));
     (model.lock().take_trace(), violation)
 }
 
@@ -159,7 +157,7 @@ fn invariants_hold_under_faults() {
         counters.merge(&trace.counters);
         if let Some(violation) = violation {
             assert!(env_count("SIM_KEEP_GOING", 0) != 0, "{}", trace.failure_report(seed));
-            failures.push(format!("seed {seed} fails at step {}: {violation}", trace.step));
+            failures.push(trace.failure_summary(seed, &violation));
         }
     }
     println!("{count} seeds in {:.1} s\n{counters}", start.elapsed().as_secs_f64());

@@ -7,6 +7,7 @@
 //! - `SIM_SEEDS=2000` runs that many seeds, starting at `SIM_FIRST` (default 0).
 //! - `SIM_SEED=17` runs only that seed.
 //! - `SIM_TRACE=1` prints the trace during the run.
+//! - `SIM_KEEP_GOING=1` continues after a failure, and lists all failures at the end.
 //! - With `RUSTFLAGS="--cfg mutants"`, `MUTANT` enables one of the bugs in `src/mutants.rs`, which the simulator must
 //!   detect.
 //!
@@ -55,7 +56,7 @@ mod txn_model;
 mod txn_offsets;
 mod world;
 
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
 
 use coverage::{MIN_SEEDS_FOR_COMMON_EVENTS, REQUIRED_EVENTS};
@@ -69,20 +70,26 @@ struct RunReport {
     counters: Counters,
 }
 
+/// A violated invariant.
+#[derive(Debug)]
+struct Failure {
+    /// One line with the seed, the step and the violation.
+    summary: String,
+    /// The end of the trace, and the command that reproduces the failure.
+    details: String,
+}
+
 /// Runs the simulation for one seed.
-///
-/// # Panics
-///
-/// Panics if an invariant is violated.
-fn run(seed: u64) -> RunReport {
+fn run(seed: u64) -> Result<RunReport, Failure> {
     let mut world = World::new(seed);
     let result = catch_unwind(AssertUnwindSafe(|| world.run()));
-    if let Err(panic) = result {
-        eprintln!("{}", world.trace.failure_report(seed));
-        std::mem::forget(world);
-        resume_unwind(panic);
-    }
-    world.take_report()
+    let Err(panic) = result else { return Ok(world.take_report()) };
+    let violation = trace::panic_message(&*panic);
+    let failure =
+        Failure { summary: world.trace.failure_summary(seed, &violation), details: world.trace.failure_report(seed) };
+    // Dropping a client could panic again.
+    std::mem::forget(world);
+    Err(failure)
 }
 
 fn env_u64(name: &str) -> Option<u64> {
@@ -98,13 +105,20 @@ fn invariants_hold_under_faults() {
         Some(seed) => (seed, 1),
         None => (env_u64("SIM_FIRST").unwrap_or(0), env_u64("SIM_SEEDS").unwrap_or(DEFAULT_SEED_COUNT)),
     };
-    let seeds = first..first + count;
-    let (start, mut counters) = (Instant::now(), Counters::default());
-    for seed in seeds {
-        counters.merge(&run(seed).counters);
+    let keeps_going = env_u64("SIM_KEEP_GOING").unwrap_or(0) != 0;
+    let start = Instant::now();
+    let mut counters = Counters::default();
+    let mut failures = Vec::new();
+    for seed in first..first + count {
+        match run(seed) {
+            Ok(report) => counters.merge(&report.counters),
+            Err(failure) if keeps_going => failures.push(failure.summary),
+            Err(failure) => panic!("{}", failure.details),
+        }
     }
     let seconds = start.elapsed().as_secs_f64();
     println!("{count} seeds in {seconds:.1} s\n{counters}");
+    assert!(failures.is_empty(), "{} seeds failed:\n{}", failures.len(), failures.join("\n"));
     counters.assert_coverage(count, REQUIRED_EVENTS);
 }
 
@@ -114,7 +128,8 @@ fn same_seed_produces_same_trace() {
         return;
     }
     for seed in 1_000_000..1_000_004 {
-        let (first, second) = (run(seed), run(seed));
+        let first = run(seed).unwrap();
+        let second = run(seed).unwrap();
         let divergence = first.lines.iter().zip(&second.lines).find(|(first, second)| first != second);
         assert!(divergence.is_none(), "seed {seed} is not deterministic: {divergence:#?}");
         assert_eq!(first.lines.len(), second.lines.len(), "seed {seed} is not deterministic");

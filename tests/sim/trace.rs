@@ -1,5 +1,6 @@
 //! The event trace and coverage counters of a run. The cluster simulator uses them too.
 
+use std::any::Any;
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -35,6 +36,11 @@ impl Trace {
         *self.counters.0.entry(event).or_default() += 1;
     }
 
+    /// Describes a failure in one line, which `.ci/run` collects.
+    pub(super) fn failure_summary(&self, seed: u64, violation: &str) -> String {
+        format!("seed {seed} fails at step {}: {}", self.step, violation.replace('\n', " "))
+    }
+
     /// Returns the end of the trace and the command that reproduces the failure.
     pub(super) fn failure_report(&self, seed: u64) -> String {
         let recent = &self.lines[self.lines.len().saturating_sub(FAILURE_CONTEXT_LINES)..];
@@ -47,6 +53,14 @@ impl Trace {
             if cfg!(feature = "raft") { " --features raft" } else { "" }
         )
     }
+}
+
+/// Returns the message of a caught panic.
+pub(super) fn panic_message(panic: &(dyn Any + Send)) -> String {
+    if let Some(message) = panic.downcast_ref::<String>() {
+        return message.clone();
+    }
+    panic.downcast_ref::<&str>().copied().unwrap_or_default().to_owned()
 }
 
 /// The number of occurrences of each event.
