@@ -161,8 +161,8 @@ pub enum LogDirProblem {
     InCluster,
     /// The directory of a standalone log was used for a node in a cluster.
     #[error(
-        "it contains a standalone log, which cannot join a cluster; use an empty directory, or make the log the first \
-         node of a new cluster with `Log::convert_to_cluster`"
+        "it contains a standalone log, which cannot join a cluster; give the node another directory, or make the log \
+         the first node of a new cluster with `Log::convert_to_cluster`"
     )]
     Standalone,
     /// The directory belongs to another node.
@@ -176,14 +176,14 @@ pub enum LogDirProblem {
     /// The controller lost its metadata or was formatted again, so it does not know the topics in this directory.
     #[error(
         "the cluster's metadata log was replaced, or belongs to another cluster with the same id; restore the voter's \
-         directory, or use an empty directory"
+         directory, and keep this one, which may hold the last copy of its records"
     )]
     MetadataLogReplaced,
     /// The controller lacks metadata that this node has applied, for example because the voter was restored from a
     /// backup. Using the controller's metadata could delete topics and reuse leader epochs and producer ids.
     #[error(
         "the cluster's metadata log lacks changes that this node has applied; restore the voter's latest directory, \
-         or use an empty directory"
+         and keep this one, which may hold the last copy of its records"
     )]
     MetadataLogRolledBack,
     /// [`Log::convert_to_cluster`](crate::Log::convert_to_cluster) was interrupted.
@@ -229,7 +229,9 @@ pub enum LogDirProblem {
     #[error("it contains no log; check the path")]
     NotALog,
     /// The target of a backup has other contents. A backup that was opened for writing is no longer a backup.
-    #[error("it is neither empty nor a backup, or it is a backup that was opened for writing; use an empty directory")]
+    #[error(
+        "it is neither empty nor a backup, or it is a backup that was opened for writing; choose another directory"
+    )]
     NotABackup,
     /// The first backup to the directory was interrupted, or is still running.
     #[error("it contains an unfinished backup and no earlier one; run the backup again")]

@@ -80,6 +80,12 @@ pub(crate) const CLUSTER_REPLICA_DROPPED_EARLY: &str = "cluster-replica-dropped-
 pub(crate) const CLUSTER_STALE_ISR_CHANGE: &str = "cluster-stale-isr-change";
 /// The controller elects a replica that is neither in sync nor an eligible leader.
 pub(crate) const CLUSTER_INELIGIBLE_LEADER: &str = "cluster-ineligible-leader";
+/// The controller trusts a directory that was shut down cleanly, even if its node has registered again since.
+pub(crate) const CLUSTER_TRUSTS_STALE_EPOCH: &str = "cluster-trusts-stale-epoch";
+/// The controller elects the first untrusted replica that describes its log.
+pub(crate) const CLUSTER_ELECTS_FIRST_REPORT: &str = "cluster-elects-first-report";
+/// A follower truncates committed records to match a leader that has lost them.
+pub(crate) const CLUSTER_TRUNCATES_COMMITTED: &str = "cluster-truncates-committed";
 
 /// Returns `true` if a coordinator should treat its records as committed before they are synced.
 pub(crate) fn commits_before_sync(is_group_coordinator: bool) -> bool {
@@ -140,4 +146,7 @@ const ALL: &[&str] = &[
     CLUSTER_STALE_ISR_CHANGE,
     CLUSTER_COORDINATOR_ACKS_EARLY,
     CLUSTER_INELIGIBLE_LEADER,
+    CLUSTER_TRUSTS_STALE_EPOCH,
+    CLUSTER_ELECTS_FIRST_REPORT,
+    CLUSTER_TRUNCATES_COMMITTED,
 ];

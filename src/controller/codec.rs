@@ -25,6 +25,7 @@
 //!  51 NodeUnregistered      4 node id, 16 directory id
 //!  60 LossReportChanged     16 topic id, 4 index, 4 acknowledged epoch, 8 first offset, 8 end offset
 //!                           (each of the last three is -1 if absent)
+//!  61 LossReportChanged     the same, followed by 4 leader epoch in which a follower detected the loss
 //!
 //!  registration   4  node id
 //!                 16 incarnation id
@@ -38,7 +39,8 @@
 //!              4  partition epoch
 //!              4  epoch of the latest unclean election, or -1
 //!              4  last known leader, which is the leader unless the ISR is empty
-//!              4  replica count; for each: 4 node id, 1 state (0 out of sync, 1 in sync, 2 eligible, 3 offline)
+//!              4  replica count; for each: 4 node id, 1 state (0 out of sync, 1 in sync, 2 eligible, 3 offline;
+//!                 plus 4 if untrusted, or plus 12 if also suspect)
 //!              .. reassignment, if the highest bit of the replica count is set
 //!
 //!  reassignment   8  throttle in bytes per second, or 0
@@ -85,6 +87,7 @@ const PARTITIONS_CHANGED: u8 = 19;
 const NODE_CORDONED: u8 = 50;
 const NODE_UNREGISTERED: u8 = 51;
 const LOSS_REPORT_CHANGED: u8 = 60;
+const LOSS_DETECTED: u8 = 61;
 
 const CLIENT_ONLY: u8 = 1;
 const HAS_CLIENT_ADDRESS: u8 = 2;
@@ -93,6 +96,9 @@ const OUT_OF_SYNC: u8 = 0;
 const IN_SYNC: u8 = 1;
 const ELIGIBLE: u8 = 2;
 const OFFLINE: u8 = 3;
+/// The bits that are added to the state of an untrusted replica, and to that of a suspect one.
+const UNTRUSTED: u8 = 4;
+const SUSPECT: u8 = 8;
 /// The bit that is set in a partition's encoded replica count if a reassignment follows the replicas.
 const HAS_REASSIGNMENT: u32 = 1 << 31;
 
@@ -162,11 +168,15 @@ pub(super) fn encode(event: &Event, into: &mut Vec<u8>) {
             into.push(*status as u8);
         }
         Event::LossReportChanged { id, index, report } => {
-            put_kind_and_id(LOSS_REPORT_CHANGED, *id, into);
+            let kind = if report.detected_epoch.is_some() { LOSS_DETECTED } else { LOSS_REPORT_CHANGED };
+            put_kind_and_id(kind, *id, into);
             into.extend_from_slice(&index.to_be_bytes());
             into.extend_from_slice(&report.acknowledged_epoch.map_or(-1, |epoch| epoch.0).to_be_bytes());
             for offset in [report.first_offset, report.end_offset] {
                 into.extend_from_slice(&offset.map_or(-1, Offset::to_i64).to_be_bytes());
+            }
+            if let Some(epoch) = report.detected_epoch {
+                into.extend_from_slice(&epoch.0.to_be_bytes());
             }
         }
         Event::PartitionsChanged { id, partitions } => {
@@ -219,16 +229,13 @@ fn decode_body(reader: &mut FieldReader<'_>) -> DecodeResult<Event> {
             directory_id: reader.array("the directory id")?,
         }),
         NODE_STATUS_CHANGED => {
-            Ok(Event::NodeStatusChanged { node: NodeId(reader.u32("the node id")?), status: read_node_status(reader)? })
+            let node = NodeId(reader.u32("the node id")?);
+            Ok(Event::NodeStatusChanged { node, status: decode_node_status(reader.u8("the node status")?)? })
         }
-        LOSS_REPORT_CHANGED => Ok(Event::LossReportChanged {
+        kind @ (LOSS_REPORT_CHANGED | LOSS_DETECTED) => Ok(Event::LossReportChanged {
             id: read_topic_id(reader)?,
             index: reader.u32("the partition index")?,
-            report: LossReport {
-                acknowledged_epoch: LeaderEpoch::from_i32(reader.i32("the acknowledged epoch")?),
-                first_offset: Offset::from_i64(reader.i64("the first lost offset")?),
-                end_offset: Offset::from_i64(reader.i64("the end of the lost offsets")?),
-            },
+            report: read_loss_report(reader, kind)?,
         }),
         PARTITIONS_CHANGED => Ok(Event::PartitionsChanged {
             id: read_topic_id(reader)?,
@@ -238,6 +245,19 @@ fn decode_body(reader: &mut FieldReader<'_>) -> DecodeResult<Event> {
         }),
         other => Err(format!("unknown event kind {other}")),
     }
+}
+
+fn read_loss_report(reader: &mut FieldReader<'_>, kind: u8) -> DecodeResult<LossReport> {
+    let mut report = LossReport {
+        acknowledged_epoch: LeaderEpoch::from_i32(reader.i32("the acknowledged epoch")?),
+        first_offset: Offset::from_i64(reader.i64("the first lost offset")?),
+        end_offset: Offset::from_i64(reader.i64("the end of the lost offsets")?),
+        detected_epoch: None,
+    };
+    if kind == LOSS_DETECTED {
+        report.detected_epoch = LeaderEpoch::from_i32(reader.i32("the epoch of the detected loss")?);
+    }
+    Ok(report)
 }
 
 fn put_kind_and_id(kind: u8, id: TopicId, into: &mut Vec<u8>) {
@@ -353,8 +373,7 @@ pub(super) fn read_registration(reader: &mut FieldReader<'_>) -> DecodeResult<Re
     Ok(Registration { id, incarnation_id, directory_id, rack, client_only, session_timeout, client_address })
 }
 
-pub(super) fn read_node_status(reader: &mut FieldReader<'_>) -> DecodeResult<NodeStatus> {
-    let code = reader.u8("the node status")?;
+pub(super) fn decode_node_status(code: u8) -> DecodeResult<NodeStatus> {
     let mut statuses = [NodeStatus::Fenced, NodeStatus::Active, NodeStatus::ShutDown].into_iter();
     statuses.find(|status| *status as u8 == code).ok_or_else(|| format!("unknown node status {code}"))
 }
@@ -370,7 +389,14 @@ pub(super) fn put_partition(partition: &PartitionImage, into: &mut Vec<u8>) {
     let sets = [(IN_SYNC, &state.isr), (ELIGIBLE, &state.eligible_leaders), (OFFLINE, &partition.offline_replicas)];
     for node in &state.replicas {
         into.extend_from_slice(&node.0.to_be_bytes());
-        into.push(sets.iter().find(|(_, members)| members.contains(node)).map_or(OUT_OF_SYNC, |(code, _)| *code));
+        let mut code = sets.iter().find(|(_, members)| members.contains(node)).map_or(OUT_OF_SYNC, |(code, _)| *code);
+        if partition.untrusted_replicas.contains(node) {
+            code |= UNTRUSTED;
+        }
+        if partition.suspect_replicas.contains(node) {
+            code |= SUSPECT;
+        }
+        into.push(code);
     }
     if let Some(Reassignment { target, added, throttle }) = partition.reassignment.as_deref() {
         into.extend_from_slice(&throttle.map_or(0, NonZeroU64::get).to_be_bytes());
@@ -406,6 +432,8 @@ pub(super) fn read_partition(reader: &mut FieldReader<'_>) -> DecodeResult<Parti
     let unclean_leader_epoch = LeaderEpoch::from_i32(reader.i32("the unclean leader epoch")?);
     let last_known_leader = NodeId(reader.u32("the last known leader")?);
     let [mut replicas, mut isr, mut eligible_leaders, mut offline_replicas] = [const { Vec::new() }; 4];
+    let mut untrusted_replicas = Vec::new();
+    let mut suspect_replicas = Vec::new();
     let mut seen = BTreeSet::new();
     let count = reader.u32("the replica count")?;
     for _ in 0..count & !HAS_REASSIGNMENT {
@@ -414,13 +442,25 @@ pub(super) fn read_partition(reader: &mut FieldReader<'_>) -> DecodeResult<Parti
             return Err(format!("duplicate replica {node}"));
         }
         replicas.push(node);
-        match reader.u8("the replica state")? {
-            OUT_OF_SYNC => {}
-            IN_SYNC => isr.push(node),
-            ELIGIBLE => eligible_leaders.push(node),
-            OFFLINE => offline_replicas.push(node),
-            other => return Err(format!("unknown replica state {other}")),
+        let code = reader.u8("the replica state")?;
+        match (code & !(UNTRUSTED | SUSPECT), code & UNTRUSTED != 0, code & SUSPECT != 0) {
+            (IN_SYNC, false, false) => isr.push(node),
+            (ELIGIBLE, false, false) => eligible_leaders.push(node),
+            (OUT_OF_SYNC, false, false) | (OUT_OF_SYNC, true, _) => {}
+            (OFFLINE, false, false) | (OFFLINE, true, _) => offline_replicas.push(node),
+            _ => return Err(format!("unknown replica state {code}")),
         }
+        if code & UNTRUSTED != 0 {
+            untrusted_replicas.push(node);
+        }
+        if code & SUSPECT != 0 {
+            suspect_replicas.push(node);
+        }
+    }
+    // Earlier releases recorded only the last known leader of a partition whose replicas may all have lost data.
+    if isr.is_empty() && eligible_leaders.is_empty() && untrusted_replicas.is_empty() {
+        untrusted_replicas.push(last_known_leader);
+        suspect_replicas.push(last_known_leader);
     }
     let (leader, candidates) = if isr.is_empty() { (None, &replicas) } else { (Some(last_known_leader), &isr) };
     if !candidates.contains(&last_known_leader) {
@@ -428,5 +468,13 @@ pub(super) fn read_partition(reader: &mut FieldReader<'_>) -> DecodeResult<Parti
     }
     let reassignment = (count & HAS_REASSIGNMENT != 0).then(|| read_reassignment(reader, &replicas)).transpose()?;
     let state = PartitionState { replicas, isr, eligible_leaders, leader, leader_epoch, partition_epoch };
-    Ok(PartitionImage { state, last_known_leader, offline_replicas, unclean_leader_epoch, reassignment })
+    Ok(PartitionImage {
+        state,
+        last_known_leader,
+        untrusted_replicas,
+        suspect_replicas,
+        offline_replicas,
+        unclean_leader_epoch,
+        reassignment,
+    })
 }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
+use std::ops::Range;
 use std::time::Duration;
 
 use crate::config::{ConfigDifference, TopicConfig};
@@ -55,10 +56,9 @@ pub(crate) enum Command {
     /// Registers a node, which stays fenced until it has applied its own registration. A retry returns the same node
     /// epoch.
     ///
-    /// `may_have_lost_data` means that the node may have lost unsynced writes. A directory id that differs from the
-    /// previous registration means that the node has lost all of its records. In both cases, the affected replicas
-    /// cannot be elected cleanly until they have rejoined the ISR.
-    RegisterNode { registration: Registration, may_have_lost_data: bool },
+    /// Unless `previous_run` shows that the node's latest registration ended in a clean shutdown, its replicas become
+    /// untrusted.
+    RegisterNode { registration: Registration, previous_run: PreviousRun },
     /// Extends a node's session. `metadata_version` is the version of the image that the node has applied.
     ///
     /// If `shutting_down` is set, the controller moves the node's leaderships to other nodes, and fences the node until
@@ -78,12 +78,15 @@ pub(crate) enum Command {
     AlterPartition { node: NodeId, node_epoch: u64, changes: Vec<IsrChange> },
     /// Reports replicas on `node` that may have lost data. Unknown replicas are ignored.
     ReportReplicas { node: NodeId, node_epoch: u64, reports: Vec<ReplicaReport> },
-    /// Gives an offline partition a leader that may lack committed records. An outdated command is ignored.
-    ElectUncleanLeader(UncleanElection),
+    /// Elects leaders for offline partitions by comparing their replicas' logs. An outdated comparison is ignored. If
+    /// `accepts_loss` is set, the best log is elected even if it may lack committed records.
+    ElectByLogs { comparisons: Vec<LogComparison>, accepts_loss: bool },
+    /// Reports that the leader of `leader_epoch` lacks committed `offsets` that `follower` has.
+    ReportDivergence { partition: (TopicId, u32), follower: NodeId, leader_epoch: LeaderEpoch, offsets: Range<Offset> },
     /// Records offsets that were lost in the unclean election that started the leader epoch `epoch`. `partition` is the
     /// topic id and the partition index.
     ReportLoss { partition: (TopicId, u32), epoch: LeaderEpoch, first_offset: Offset, end_offset: Option<Offset> },
-    /// Clears a partition's loss report, provided that its latest unclean election started the leader epoch `epoch`.
+    /// Clears a partition's loss report, provided that its latest loss started the leader epoch `epoch`.
     AcknowledgeLoss { partition: (TopicId, u32), epoch: LeaderEpoch },
     /// Moves the leadership of every partition to its first replica, if that replica is in sync.
     ElectPreferredLeaders,
@@ -140,20 +143,38 @@ pub(crate) struct Registration {
     pub(crate) client_address: Option<(String, u16)>,
 }
 
-/// The replica that was chosen to lead an offline partition.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct UncleanElection {
+/// What a node's directory says about the last run that used it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct PreviousRun {
+    /// The node epoch of that run, if it stopped cleanly (KIP-966).
+    pub(crate) clean_node_epoch: Option<u64>,
+    /// The version of the last metadata image that the directory reflects.
+    pub(crate) metadata_version: u64,
+    /// Whether the operating system may have restarted before the run's writes were synced.
+    pub(crate) may_have_lost_unsynced_writes: bool,
+}
+
+/// The logs of an offline partition's running replicas.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct LogComparison {
     pub(crate) topic_id: TopicId,
     pub(crate) partition: u32,
-    /// The leader epoch in which the replicas' logs were compared.
+    /// The leader epoch in which the replicas described their logs.
     pub(crate) leader_epoch: LeaderEpoch,
+    pub(crate) logs: Vec<ReplicaLog>,
+}
+
+/// A replica's description of its log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ReplicaLog {
     pub(crate) node: NodeId,
     pub(crate) node_epoch: u64,
-    /// The log end offset of the chosen replica.
-    pub(crate) log_end_offset: Offset,
-    /// `false` if an operator requested the election. An automatic election requires the topic setting
-    /// `unclean.leader.election.enable`.
-    pub(crate) is_automatic: bool,
+    /// The latest leader epoch for which the log has every record that was committed in earlier epochs.
+    pub(crate) caught_up_epoch: Option<LeaderEpoch>,
+    pub(crate) end_offset: Offset,
+    pub(crate) high_watermark: Offset,
+    /// Whether a part of the log is waiting to be repaired from other replicas.
+    pub(crate) is_corrupt: bool,
 }
 
 /// A leader's proposal for a new ISR. Both epochs identify the partition state on which the proposal is based.
@@ -218,13 +239,11 @@ pub(crate) struct ReplicaReport {
 /// eligible leader replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReplicaCondition {
-    /// The replica is unusable. It can neither lead nor join the ISR until it is reported as `Incomplete` or `Empty`,
-    /// or its node registers again.
+    /// The replica is unusable. It can neither lead nor join the ISR until it is reported as `Incomplete`, or its node
+    /// registers again.
     Offline,
     /// The replica may lack records at the end of its log.
     Incomplete,
-    /// The replica has lost all records, so any other replica is a better leader.
-    Empty,
     /// The replica is repairing a corrupt range of its log. If it is the leader, another replica takes over if
     /// possible.
     Corrupt,

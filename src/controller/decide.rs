@@ -2,8 +2,8 @@
 
 use super::names::{check_allowed_topic_name, check_cluster_id, check_topic_id, is_internal, names_collide};
 use super::{
-    Command, ControllerResult, Event, MetadataImage, PRODUCER_ID_BLOCK_SIZE, Reply, TopicImage, leadership, membership,
-    reassignment, replicated_topics, unclean,
+    Command, ControllerResult, Event, MetadataImage, PRODUCER_ID_BLOCK_SIZE, Reply, TopicImage, election, leadership,
+    loss, membership, reassignment, replicated_topics,
 };
 use crate::clock::MonotonicTime;
 use crate::config::{CleanupPolicy, TopicConfig};
@@ -63,8 +63,8 @@ pub(super) fn decide(image: &mut MetadataImage, now: MonotonicTime, command: Com
             let count = image.topic(&name).map_or(0, |topic| topic.config.partitions);
             Ok((Vec::new(), Reply::PartitionCount { count }))
         }
-        Command::RegisterNode { registration, may_have_lost_data } => {
-            membership::register(image, now, registration, may_have_lost_data)
+        Command::RegisterNode { registration, previous_run } => {
+            membership::register(image, now, registration, previous_run)
         }
         Command::Heartbeat { node, node_epoch, metadata_version, shutting_down } => {
             membership::heartbeat(image, now, node, node_epoch, metadata_version, shutting_down)
@@ -79,14 +79,18 @@ pub(super) fn decide(image: &mut MetadataImage, now: MonotonicTime, command: Com
         Command::ReportReplicas { node, node_epoch, reports } => {
             leadership::report_replicas(image, node, node_epoch, &reports)
         }
-        Command::ElectUncleanLeader(election) => {
-            Ok((unclean::elect(image, &election).unwrap_or_default(), Reply::Done))
+        Command::ElectByLogs { comparisons, accepts_loss } => {
+            Ok((election::elect_by_logs(image, &comparisons, accepts_loss), Reply::Done))
+        }
+        Command::ReportDivergence { partition, follower, leader_epoch, offsets } => {
+            let events = loss::report_divergence(image, partition, follower, leader_epoch, &offsets);
+            Ok((events.unwrap_or_default(), Reply::Done))
         }
         Command::ReportLoss { partition, epoch, first_offset, end_offset } => {
-            Ok((Vec::from_iter(unclean::report_loss(image, partition, epoch, first_offset, end_offset)), Reply::Done))
+            Ok((Vec::from_iter(loss::report_loss(image, partition, epoch, first_offset, end_offset)), Reply::Done))
         }
         Command::AcknowledgeLoss { partition, epoch } => {
-            Ok((Vec::from_iter(unclean::acknowledge_loss(image, partition, epoch)), Reply::Done))
+            Ok((Vec::from_iter(loss::acknowledge_loss(image, partition, epoch)), Reply::Done))
         }
         Command::ElectPreferredLeaders => Ok(leadership::elect_preferred_leaders(image, |_, _| true)),
         Command::ElectPreferredLeadersOf { partitions } => {

@@ -58,7 +58,7 @@ pub(crate) struct TopicImage {
     /// Whether the topic's replicas have always synced records to disk before committing them. If so, a replica that
     /// loses its unsynced writes still has all committed records. Always `false` in a standalone log.
     pub(super) always_synced: bool,
-    /// The loss reports of the partitions that have had an unclean election, by partition index.
+    /// The loss reports of the partitions that may have lost committed records, by partition index.
     loss_reports: BTreeMap<u32, LossReport>,
 }
 
@@ -80,11 +80,19 @@ impl TopicImage {
         self.loss_reports.get(&index).copied().unwrap_or_default()
     }
 
-    /// Returns the leader epoch and the loss report of a partition's latest unclean election. Returns `None` if there
-    /// was no such election, or if the operator has acknowledged the loss.
+    /// Returns the leader epoch and the report of a partition's latest loss. Returns `None` if there was no loss, or if
+    /// the operator has acknowledged it.
     pub(crate) fn unacknowledged_loss(&self, index: u32) -> Option<(LeaderEpoch, LossReport)> {
-        let (epoch, report) = (self.partitions.get(index as usize)?.unclean_leader_epoch?, self.loss_report(index));
+        let report = self.loss_report(index);
+        let epoch = self.partitions.get(index as usize)?.unclean_leader_epoch.max(report.detected_epoch)?;
         (Some(epoch) > report.acknowledged_epoch).then_some((epoch, report))
+    }
+
+    /// Returns the leader epoch of the latest unclean election or acknowledged loss. Records that were committed before
+    /// that epoch may have been given up.
+    pub(crate) fn accepted_loss_epoch(&self, index: u32) -> Option<LeaderEpoch> {
+        let unclean_epoch = self.partitions.get(index as usize)?.unclean_leader_epoch;
+        unclean_epoch.max(self.loss_report(index).acknowledged_epoch)
     }
 
     /// Returns the events that restore the loss reports from a snapshot.
@@ -323,7 +331,9 @@ impl MetadataImage {
             Event::ProducerIdsAllocated { next } => self.next_producer_id = self.next_producer_id.max(next.0),
             Event::ClusterEnabled { log_id } => self.enable_cluster(*log_id),
             Event::NodeRegistered { registration, epoch } => {
-                let node = NodeImage { registration: registration.clone(), epoch: *epoch, status: NodeStatus::Fenced };
+                let last_active_epoch = self.node(registration.id).map_or(0, |node| node.last_active_epoch);
+                let status = NodeStatus::Fenced;
+                let node = NodeImage { registration: registration.clone(), epoch: *epoch, last_active_epoch, status };
                 self.nodes.insert(registration.id, node);
                 self.unregistered_nodes.remove(&registration.id);
                 let incarnation_id = registration.incarnation_id;
@@ -332,9 +342,7 @@ impl MetadataImage {
             Event::NodeCordoned { node, is_cordoned: true } => _ = self.cordoned_nodes.insert(*node),
             Event::NodeCordoned { node, is_cordoned: false } => _ = self.cordoned_nodes.remove(node),
             Event::NodeUnregistered { node, directory_id } => self.unregister(*node, *directory_id),
-            Event::NodeStatusChanged { node, status } => {
-                self.nodes.entry(*node).and_modify(|node| node.status = *status);
-            }
+            Event::NodeStatusChanged { node, status } => self.set_node_status(*node, *status),
             Event::LossReportChanged { id, index, report } => self.update(*id, |topic| {
                 topic.loss_reports.insert(*index, *report);
             }),
@@ -360,6 +368,14 @@ impl MetadataImage {
             topic.config.replication_factor = Some(1);
             topic.config.min_insync_replicas = Some(1);
             topic.always_synced = topic.syncs_before_commit();
+        }
+    }
+
+    fn set_node_status(&mut self, id: NodeId, status: NodeStatus) {
+        let Some(node) = self.nodes.get_mut(&id) else { return };
+        node.status = status;
+        if status == NodeStatus::Active {
+            node.last_active_epoch = node.epoch;
         }
     }
 

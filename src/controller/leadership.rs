@@ -113,7 +113,6 @@ pub(super) fn report_replicas(
             changes.change(topic_id, partition, &|change| {
                 match condition {
                     ReplicaCondition::Corrupt => return change.hand_over_leadership(node),
-                    ReplicaCondition::Empty => change.disqualify_empty(node),
                     ReplicaCondition::Offline | ReplicaCondition::Incomplete => change.disqualify(node),
                 }
                 change.set_offline(node, condition == ReplicaCondition::Offline);

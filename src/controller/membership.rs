@@ -9,14 +9,18 @@
 //!
 //! A node has caught up once it has applied the metadata that contains its own registration. Only active nodes lead
 //! partitions or are members of ISRs.
+//!
+//! A returning node is *trusted* only if the run that made its latest registration stopped cleanly (KIP-966). The node
+//! cannot judge that itself: a volume can drop unsynced writes without a reboot, and a directory can be an old copy.
 
 use std::time::Duration;
 
 use super::leadership::change_partitions;
 use super::reassignment::grow_internal_topics;
-use super::{ControllerResult, Event, MetadataImage, NodeStatus, Registration, Reply};
+use super::{ControllerResult, Event, MetadataImage, NodeStatus, PreviousRun, Registration, Reply};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
+use crate::mutants;
 use crate::types::NodeId;
 
 /// The maximum number of registered nodes.
@@ -30,7 +34,7 @@ pub(super) fn register(
     image: &mut MetadataImage,
     now: MonotonicTime,
     mut registration: Registration,
-    may_have_lost_data: bool,
+    previous_run: PreviousRun,
 ) -> ControllerResult {
     check_registration(image, &registration)?;
     registration.session_timeout = registration.session_timeout.min(MAX_SESSION_TIMEOUT);
@@ -40,11 +44,18 @@ pub(super) fn register(
     if let Some(previous) = previous.filter(|previous| previous.registration == registration) {
         return Ok((Vec::new(), Reply::Registered { node_epoch: previous.epoch }));
     }
+    let is_new_directory = previous.is_some_and(|node| node.registration.directory_id != registration.directory_id);
+    // A node stores its registration before it becomes active, so a directory without it is an old copy.
+    let is_old_copy = previous.is_some_and(|node| previous_run.metadata_version < node.last_active_epoch);
+    let mut is_trusted = previous.is_none_or(|node| previous_run.clean_node_epoch == Some(node.epoch));
+    if mutants::is_enabled(mutants::CLUSTER_TRUSTS_STALE_EPOCH) {
+        is_trusted |= previous_run.clean_node_epoch.is_some();
+    }
+    let has_other_directory = is_new_directory || (is_old_copy && !is_trusted);
     // Detect a second process that uses the same node id. Such a process must have a different directory: a directory
     // is locked while in use, so a registration from the same directory proves that the previous incarnation has
     // stopped.
-    let is_new_directory = previous.is_some_and(|node| node.registration.directory_id != registration.directory_id);
-    if is_new_directory && image.sessions.is_live(node, now) {
+    if has_other_directory && image.sessions.is_live(node, now) {
         // `DuplicateNodeId` makes the new node stop if the error persists, so return it only if the previous
         // incarnation has contacted this controller. Otherwise the previous incarnation is only presumed to be running,
         // so the new node should retry.
@@ -59,10 +70,11 @@ pub(super) fn register(
     let mut events = vec![Event::NodeRegistered { registration, epoch: node_epoch }];
     events.extend(change_partitions(image, &active_nodes, &|topic, change| {
         change.set_offline(node, /* is_offline */ false);
-        if is_new_directory {
-            change.disqualify_empty(node);
-        } else if may_have_lost_data && !topic.always_synced {
+        let may_have_lost_records = previous_run.may_have_lost_unsynced_writes && !topic.always_synced;
+        if has_other_directory || may_have_lost_records {
             change.disqualify(node);
+        } else if !is_trusted {
+            change.distrust(node);
         }
     }));
     Ok((events, Reply::Registered { node_epoch }))
@@ -77,7 +89,7 @@ fn check_registration(image: &MetadataImage, registration: &Registration) -> Res
             ("node_id", format!("the cluster already has the maximum of {MAX_NODES} nodes"))
         }
         () if image.unregistered_nodes().get(&id) == Some(&registration.directory_id) => {
-            ("node_id", format!("node {id} was unregistered; use an empty directory to add it to the cluster again"))
+            ("node_id", format!("node {id} was unregistered; give it a new directory to add it to the cluster again"))
         }
         () if registration.rack.as_ref().is_some_and(|rack| rack.len() > MAX_RACK_BYTES) => {
             ("rack", format!("must be at most {MAX_RACK_BYTES} bytes long"))

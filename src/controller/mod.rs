@@ -28,9 +28,11 @@
 mod codec;
 mod command;
 mod decide;
+mod election;
 mod history;
 mod image;
 mod leadership;
+mod loss;
 mod loss_report;
 mod membership;
 mod names;
@@ -41,7 +43,6 @@ mod planner;
 mod reassignment;
 mod replicated_topics;
 mod snapshot;
-mod unclean;
 
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::TopicConfig;
@@ -50,7 +51,8 @@ use crate::state_machine::{Decision, EventContext, RaftStateMachine, StateMachin
 use crate::types::{NodeId, ProducerId, TopicId};
 
 pub(crate) use command::{
-    Command, IsrChange, IsrRejection, Registration, ReplicaCondition, ReplicaReport, Reply, UncleanElection,
+    Command, IsrChange, IsrRejection, LogComparison, PreviousRun, Registration, ReplicaCondition, ReplicaLog,
+    ReplicaReport, Reply,
 };
 pub(crate) use history::MetadataPosition;
 pub(crate) use image::{MetadataImage, PendingDeletion, TopicImage};
@@ -118,7 +120,7 @@ pub(crate) enum Event {
         node: NodeId,
         directory_id: [u8; 16],
     },
-    /// Replaces the range of offsets that partition `index` may have lost in unclean elections.
+    /// Replaces the range of offsets that partition `index` may have lost.
     LossReportChanged {
         id: TopicId,
         index: u32,

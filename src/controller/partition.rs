@@ -5,11 +5,15 @@
 //! committed without that replica. Until the leader learns of the ISR change, it still waits for the replica.
 //! Afterwards, its ISR is too small to advance the high watermark.
 //!
+//! A member of the ISR or the ELR that may have lost data becomes an *untrusted* replica. If no member is left, or
+//! none is running, the untrusted replicas' logs are compared (see the `election` module).
+//!
 //! Invariants:
 //!
 //! - The ISR, the ELR and the offline replicas are disjoint subsets of the replicas, in assignment order.
 //! - The leader is in the ISR. There is no leader only if the ISR is empty.
-//! - The ELR is empty unless the ISR is smaller than the minimum.
+//! - The untrusted replicas are in neither the ISR nor the ELR. The suspect replicas are a subset of them.
+//! - There are no eligible or untrusted replicas unless the ISR is smaller than the minimum.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
@@ -22,13 +26,16 @@ use crate::types::{LeaderEpoch, NodeId, PartitionState};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PartitionImage {
     pub(crate) state: PartitionState,
-    /// The replica to elect if the ISR and the ELR are empty: normally the latest leader. If that replica loses all of
-    /// its records, or is removed by a reassignment, another replica takes its place here.
+    /// The latest leader, or another replica if a reassignment has removed that one.
     pub(crate) last_known_leader: NodeId,
+    /// The replicas that were in the ISR or the ELR since the ISR last had its minimum size, and that may have lost
+    /// data since. Kafka calls them the last known ELR.
+    pub(crate) untrusted_replicas: Vec<NodeId>,
+    /// The untrusted replicas that show signs of a loss. The others merely did not shut down cleanly.
+    pub(crate) suspect_replicas: Vec<NodeId>,
     /// The replicas that their nodes reported as unusable.
     pub(crate) offline_replicas: Vec<NodeId>,
-    /// The epoch of the latest leader that was in neither the ISR nor the ELR when it was elected. Records that were
-    /// committed in earlier epochs may have been lost.
+    /// The epoch of the latest leader that may have lacked committed records when it was elected.
     pub(crate) unclean_leader_epoch: Option<LeaderEpoch>,
     pub(crate) reassignment: Option<Arc<Reassignment>>,
 }
@@ -50,6 +57,8 @@ impl PartitionImage {
         Self {
             state,
             last_known_leader: leader,
+            untrusted_replicas: Vec::new(),
+            suspect_replicas: Vec::new(),
             offline_replicas: Vec::new(),
             unclean_leader_epoch: None,
             reassignment: None,
@@ -72,9 +81,23 @@ impl PartitionImage {
         self.reassignment.as_ref().is_some_and(|reassignment| reassignment.added.get(&node) > Some(&version))
     }
 
-    /// Returns `true` if `node` is in the ISR or the ELR, or is the last known leader.
+    /// Returns `true` if `node` is in the ISR or the ELR, or is an untrusted replica.
     fn is_electable(&self, node: NodeId) -> bool {
-        self.state.isr.contains(&node) || self.state.eligible_leaders.contains(&node) || self.last_known_leader == node
+        self.is_trusted(node) || self.untrusted_replicas.contains(&node)
+    }
+
+    /// Returns `true` if `node` is in the ISR or the ELR, and so has all committed records.
+    pub(crate) fn is_trusted(&self, node: NodeId) -> bool {
+        self.state.isr.contains(&node) || self.state.eligible_leaders.contains(&node)
+    }
+
+    pub(super) fn is_suspect(&self, node: NodeId) -> bool {
+        self.suspect_replicas.contains(&node)
+    }
+
+    /// Returns the replicas that have all committed records, unless they have lost data.
+    pub(crate) fn candidates(&self) -> Vec<NodeId> {
+        self.filter_replicas(|node| self.is_electable(*node))
     }
 
     /// Returns `true` if the ISR is smaller than the replica count, not counting replicas that are being added.
@@ -102,7 +125,7 @@ impl<'a> PartitionChange<'a> {
         Self { current, next: current.clone(), min_isr: min_isr as usize, active_nodes }
     }
 
-    /// Replaces the ISR and updates the ELR to match.
+    /// Replaces the ISR, and updates the ELR and the untrusted replicas to match.
     pub(super) fn set_isr(&mut self, is_member: impl Fn(&NodeId) -> bool) {
         let isr = self.next.filter_replicas(is_member);
         let state = &self.next.state;
@@ -110,6 +133,9 @@ impl<'a> PartitionChange<'a> {
         self.next.state.eligible_leaders = self
             .next
             .filter_replicas(|node| isr.len() < self.min_isr && has_committed_records(node) && !isr.contains(node));
+        let can_commit = isr.len() >= self.min_isr;
+        self.next.untrusted_replicas.retain(|node| !can_commit && !isr.contains(node));
+        self.next.suspect_replicas.retain(|node| !can_commit && !isr.contains(node));
         self.next.state.isr = isr;
     }
 
@@ -167,8 +193,11 @@ impl<'a> PartitionChange<'a> {
         if replicas == self.next.state.replicas {
             return;
         }
-        let PartitionImage { state, offline_replicas, last_known_leader, .. } = &mut self.next;
-        for subset in [&mut state.isr, &mut state.eligible_leaders, offline_replicas] {
+        let PartitionImage { state, untrusted_replicas, suspect_replicas, offline_replicas, last_known_leader, .. } =
+            &mut self.next;
+        let subsets =
+            [&mut state.isr, &mut state.eligible_leaders, untrusted_replicas, suspect_replicas, offline_replicas];
+        for subset in subsets {
             *subset = replicas.iter().copied().filter(|node| subset.contains(node)).collect();
         }
         if !replicas.contains(last_known_leader) {
@@ -178,23 +207,33 @@ impl<'a> PartitionChange<'a> {
         self.bump_leader_epoch();
     }
 
-    /// Removes a replica that may lack committed records from the ISR and the ELR.
-    pub(super) fn disqualify(&mut self, node: NodeId) {
+    /// Makes a member of the ISR or the ELR an untrusted replica. Does nothing to any other replica.
+    pub(super) fn distrust(&mut self, node: NodeId) {
+        if !self.next.is_trusted(node) {
+            return;
+        }
         self.next.state.isr.retain(|member| *member != node);
         self.next.state.eligible_leaders.retain(|member| *member != node);
+        let untrusted = &self.next.untrusted_replicas;
+        self.next.untrusted_replicas = self.next.filter_replicas(|other| *other == node || untrusted.contains(other));
     }
 
-    /// Disqualifies a replica that lost all of its records. If it was the last known leader, another replica takes that
-    /// place, because electing the empty one would truncate the others.
-    pub(super) fn disqualify_empty(&mut self, node: NodeId) {
-        self.disqualify(node);
-        if self.next.last_known_leader == node {
-            let state = &self.next.state;
-            // Prefer eligible leader replicas, then available replicas.
-            let rank = |other: &NodeId| (!state.eligible_leaders.contains(other), !self.is_available(*other));
-            let successor = state.replicas.iter().copied().filter(|other| *other != node).min_by_key(rank);
-            self.next.last_known_leader = successor.unwrap_or(node);
+    /// Like [`Self::distrust`], for a replica that shows signs of a loss.
+    pub(super) fn disqualify(&mut self, node: NodeId) {
+        self.distrust(node);
+        if self.next.untrusted_replicas.contains(&node) {
+            let suspects = &self.next.suspect_replicas;
+            self.next.suspect_replicas = self.next.filter_replicas(|other| *other == node || suspects.contains(other));
         }
+    }
+
+    /// Makes a replica an eligible leader, because its log is known to have all committed records.
+    pub(super) fn trust(&mut self, node: NodeId) {
+        self.next.untrusted_replicas.retain(|other| *other != node);
+        self.next.suspect_replicas.retain(|other| *other != node);
+        let eligible = &self.next.state.eligible_leaders;
+        self.next.state.eligible_leaders =
+            self.next.filter_replicas(|other| *other == node || eligible.contains(other));
     }
 
     /// Moves the leadership from `node` to an available member of the ISR or the ELR. Does nothing if `node` is not the
@@ -222,11 +261,14 @@ impl<'a> PartitionChange<'a> {
         state.leader = state.replicas.first().copied().filter(|node| state.isr.contains(node)).or(state.leader);
     }
 
-    /// Makes [`Self::finish`] elect `node` in a partition without a leader. The ELR is cleared, because its members
-    /// will lack the records that `node` commits.
+    /// Makes [`Self::finish`] elect `node` in a partition without a leader, although it may lack committed records. The
+    /// other replicas stop being candidates, because its log now defines what is committed.
     pub(super) fn elect_unclean(&mut self, node: NodeId) {
-        self.next.state.eligible_leaders.clear();
-        self.next.last_known_leader = node;
+        self.next.state.eligible_leaders = vec![node];
+        self.next.untrusted_replicas.clear();
+        self.next.suspect_replicas.clear();
+        self.bump_leader_epoch();
+        self.next.unclean_leader_epoch = Some(self.next.state.leader_epoch);
     }
 
     /// Invalidates the fetches and ISR changes that are based on the current state. Repeated calls increment the epoch
@@ -257,29 +299,37 @@ impl<'a> PartitionChange<'a> {
     fn update_leader(&mut self) {
         let isr = self.next.filter_replicas(|node| self.next.state.isr.contains(node) && self.is_available(*node));
         self.set_isr(|node| isr.contains(node));
+        self.restore_sole_replica();
         let leader = self.next.state.leader.filter(|leader| isr.contains(leader)).or_else(|| self.elect());
         self.next.state.leader = leader;
         self.next.last_known_leader = leader.unwrap_or(self.next.last_known_leader);
     }
 
-    /// Chooses a leader from the ISR, or else from the ELR. If both are empty, chooses the last known leader.
+    /// Makes an untrusted replica eligible again if it is the only replica, because there is no log to compare it with.
+    fn restore_sole_replica(&mut self) {
+        let [node] = self.next.state.replicas[..] else { return };
+        if self.next.is_trusted(node) || !self.is_available(node) {
+            return;
+        }
+        if self.next.is_suspect(node) {
+            self.elect_unclean(node);
+        } else {
+            self.trust(node);
+        }
+    }
+
+    /// Chooses a leader from the ISR, or else from the ELR.
     fn elect(&mut self) -> Option<NodeId> {
         let state = &self.next.state;
-        let is_unclean = state.isr.is_empty() && state.eligible_leaders.is_empty();
-        let candidates = match () {
-            () if mutants::is_enabled(mutants::CLUSTER_INELIGIBLE_LEADER) => &state.replicas[..],
-            () if is_unclean => std::slice::from_ref(&self.next.last_known_leader),
-            () if state.isr.is_empty() => &state.eligible_leaders[..],
-            () => &state.isr[..],
-        };
+        let mut candidates = if state.isr.is_empty() { &state.eligible_leaders } else { &state.isr };
+        if mutants::is_enabled(mutants::CLUSTER_INELIGIBLE_LEADER) {
+            candidates = &state.replicas;
+        }
         let leader = candidates.iter().copied().find(|node| self.is_available(*node))?;
         if !state.isr.contains(&leader) {
             self.set_isr(|node| *node == leader);
         }
         self.bump_leader_epoch();
-        if is_unclean {
-            self.next.unclean_leader_epoch = Some(self.next.state.leader_epoch);
-        }
         Some(leader)
     }
 

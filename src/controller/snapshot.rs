@@ -18,7 +18,8 @@
 //!  after each topic   1  always synced (0 or 1)
 //!                     .. a `partition` for each of the topic's partitions
 //!  at the end         16 metadata log id
-//!                     4  node count; for each, in id order: registration, 8 node epoch, 1 status
+//!                     4  node count; for each, in id order: registration, 8 node epoch, 1 status,
+//!                        and if the highest bit of the status is set, 8 epoch in which the node was last active
 //!                     4  count of recently deleted topics; for each, oldest first: 16 id
 //!                     4  count of recent registrations; for each, oldest first: 8 image version, 16 incarnation id
 //!                     .. events that restore cordoned nodes, unregistered nodes and loss reports;
@@ -32,8 +33,8 @@
 use bytes::Bytes;
 
 use super::codec::{
-    self, put_config, put_count, put_partition, put_registration, read_array, read_cluster_id, read_config,
-    read_node_status, read_partition, read_partition_count, read_producer_id, read_registration, read_topic_id,
+    self, decode_node_status, put_config, put_count, put_partition, put_registration, read_array, read_cluster_id,
+    read_config, read_partition, read_partition_count, read_producer_id, read_registration, read_topic_id,
     read_topic_name,
 };
 use super::{MetadataImage, MetadataPosition, NodeImage, PendingDeletion, TopicImage};
@@ -46,6 +47,8 @@ type DecodeResult<T> = Result<T, String>;
 const VERSION: u16 = 1;
 const VERSION_WITHOUT_PRODUCER_IDS: u16 = 0;
 const CLUSTER_VERSION: u16 = 2;
+/// The bit that is set in a node's encoded status if the node has not been active in its current epoch.
+const HAS_LAST_ACTIVE_EPOCH: u8 = 0x80;
 
 pub(super) fn encode(image: &MetadataImage) -> Vec<u8> {
     let mut content = image.version().to_be_bytes().to_vec();
@@ -152,7 +155,12 @@ fn put_cluster_topic(topic: &TopicImage, into: &mut Vec<u8>) {
 fn put_node(node: &NodeImage, into: &mut Vec<u8>) {
     put_registration(&node.registration, into);
     into.extend_from_slice(&node.epoch.to_be_bytes());
-    into.push(node.status as u8);
+    if node.last_active_epoch == node.epoch {
+        into.push(node.status as u8);
+    } else {
+        into.push(node.status as u8 | HAS_LAST_ACTIVE_EPOCH);
+        into.extend_from_slice(&node.last_active_epoch.to_be_bytes());
+    }
 }
 
 fn put_pending_deletion(id: TopicId, deletion: &PendingDeletion, into: &mut Vec<u8>) {
@@ -176,7 +184,12 @@ fn read_cluster_topic(reader: &mut FieldReader<'_>) -> DecodeResult<TopicImage> 
 
 fn read_node(reader: &mut FieldReader<'_>) -> DecodeResult<NodeImage> {
     let registration = read_registration(reader)?;
-    Ok(NodeImage { registration, epoch: reader.u64("the node epoch")?, status: read_node_status(reader)? })
+    let epoch = reader.u64("the node epoch")?;
+    let code = reader.u8("the node status")?;
+    let status = decode_node_status(code & !HAS_LAST_ACTIVE_EPOCH)?;
+    let last_active_epoch =
+        if code & HAS_LAST_ACTIVE_EPOCH == 0 { epoch } else { reader.u64("the last active epoch")? };
+    Ok(NodeImage { registration, epoch, last_active_epoch, status })
 }
 
 fn read_position(reader: &mut FieldReader<'_>) -> DecodeResult<MetadataPosition> {

@@ -64,6 +64,8 @@ pub(super) struct LogDir {
     pub(super) is_in_cluster: bool,
     /// An exclusive lock on this directory, and a shared lock on its parent if that is also a log.
     locks: Mutex<Vec<Box<dyn StorageLock>>>,
+    /// See [`Self::set_node_epoch`].
+    node_epoch: Mutex<Option<u64>>,
 }
 
 impl LogDir {
@@ -100,7 +102,14 @@ impl LogDir {
             sync_directory(&*storage, directory)?;
         }
         let locks = std::iter::once(lock).chain(parent_lock).collect();
-        Ok(Self { storage, directory: directory.to_owned(), has_metadata_log, is_in_cluster, locks: Mutex::new(locks) })
+        Ok(Self {
+            storage,
+            directory: directory.to_owned(),
+            has_metadata_log,
+            is_in_cluster,
+            locks: Mutex::new(locks),
+            node_epoch: Mutex::new(None),
+        })
     }
 
     /// Locks an existing directory whose contents an import will replace.
@@ -109,7 +118,14 @@ impl LogDir {
         sync_ancestors(&*storage, directory)?;
         let lock = acquire_lock(&*storage, &directory.join(LOCK_FILE_NAME), LockMode::Exclusive)?;
         let locks = Mutex::new(std::iter::once(lock).chain(parent_lock).collect());
-        Ok(Self { storage, directory: directory.to_owned(), has_metadata_log: false, is_in_cluster: false, locks })
+        Ok(Self {
+            storage,
+            directory: directory.to_owned(),
+            has_metadata_log: false,
+            is_in_cluster: false,
+            locks,
+            node_epoch: Mutex::new(None),
+        })
     }
 
     pub(super) fn path(&self, name: &str) -> PathBuf {
@@ -143,7 +159,19 @@ impl LogDir {
     }
 
     pub(super) fn write_clean_shutdown_file(&self) -> Result<()> {
-        clean_shutdown_file::write(&*self.storage, &self.path(clean_shutdown_file::NAME))
+        let node_epoch = *self.node_epoch.lock();
+        clean_shutdown_file::write_with_epoch(&*self.storage, &self.path(clean_shutdown_file::NAME), node_epoch)
+    }
+
+    /// Returns the node epoch in the clean-shutdown file, if there is one.
+    pub(super) fn read_clean_node_epoch(&self) -> Result<Option<u64>> {
+        clean_shutdown_file::read_epoch(&*self.storage, &self.path(clean_shutdown_file::NAME))
+    }
+
+    /// Sets the node epoch that the clean-shutdown file will hold. The controller trusts the node's replicas only if
+    /// that is the epoch of its latest registration.
+    pub(super) fn set_node_epoch(&self, node_epoch: Option<u64>) {
+        *self.node_epoch.lock() = node_epoch;
     }
 
     /// Writes the clean-shutdown file back after a failed startup, if the last shutdown was clean. This avoids an

@@ -87,6 +87,7 @@ impl MetadataStore {
     fn publish_flags(&self) {
         self.flush.set_dirty_flags(false);
         self.high_watermark.set_has_transactions(self.current.flags.has_transactions);
+        self.published.set_replica_history(self.current.flags.replica);
     }
 
     /// Sets `has_producers`, leaving it to [`Self::flush_flags`] to persist.

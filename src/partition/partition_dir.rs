@@ -38,7 +38,10 @@
 //!                 bit 1: the log has had a transactional batch
 //!                 bit 2: the log has had a batch with a producer id
 //!        1     4  highest leader epoch ever started, big-endian (optional;
-//!                 defaults to the last entry of the epoch checkpoint)
+//!                 defaults to the last entry of the epoch checkpoint, as does -1)
+//!        5     4  leader epoch in which a replica caught up, or -1 (this and the next two fields are optional)
+//!        9     8  offset that the log must reach for that epoch to count
+//!       17     8  offset below which a replica may have removed tombstones and transaction markers
 //! ```
 //!
 //! Bits 0 and 1 are synced before the first such batch is written. Bit 2 is synced before the recovery point passes the
@@ -65,6 +68,7 @@ use super::corruption_tracker::{CorruptionHandling, CorruptionTracker};
 use super::findings::{FINDINGS_FILE, Findings};
 use super::manifest::ManifestWriter;
 use super::offset_checkpoints::{CheckpointKind, OffsetCheckpoints};
+use super::replica_history::ReplicaHistory;
 use crate::config::CorruptionPolicy;
 use crate::error::{Error, LogDirProblem, Result};
 use crate::storage::checkpoint::{
@@ -100,15 +104,26 @@ pub(super) struct PartitionFlags {
     pub(super) has_producers: bool,
     /// The highest leader epoch ever started, if the epoch checkpoint may lack it.
     pub(super) highest_epoch: Option<LeaderEpoch>,
+    pub(super) replica: ReplicaHistory,
 }
 
 impl PartitionFlags {
     /// Flags for a new, empty partition.
-    pub(super) const NONE: Self =
-        Self { has_gaps: false, has_transactions: false, has_producers: false, highest_epoch: None };
+    pub(super) const NONE: Self = Self {
+        has_gaps: false,
+        has_transactions: false,
+        has_producers: false,
+        highest_epoch: None,
+        replica: ReplicaHistory::NONE,
+    };
     /// Conservative flags for a partition with unknown contents.
-    pub(super) const UNKNOWN: Self =
-        Self { has_gaps: true, has_transactions: true, has_producers: true, highest_epoch: None };
+    pub(super) const UNKNOWN: Self = Self {
+        has_gaps: true,
+        has_transactions: true,
+        has_producers: true,
+        highest_epoch: None,
+        replica: ReplicaHistory::NONE,
+    };
 }
 
 impl PartitionFlags {
@@ -127,13 +142,20 @@ impl PartitionFlags {
         let highest_epoch = rest.first_chunk().and_then(|bytes| LeaderEpoch::from_i32(i32::from_be_bytes(*bytes)));
         // Transactions imply producers, even if bit 2 is clear.
         let (has_gaps, has_transactions, has_producers) = (flags & 1 != 0, flags & 2 != 0, flags & 6 != 0);
-        Self { has_gaps, has_transactions, has_producers, highest_epoch }
+        let replica = rest.get(4..).and_then(ReplicaHistory::decode).unwrap_or(ReplicaHistory::NONE);
+        Self { has_gaps, has_transactions, has_producers, highest_epoch, replica }
     }
 
     fn to_bytes(self) -> Vec<u8> {
         let flags = u8::from(self.has_gaps) | u8::from(self.has_transactions) << 1 | u8::from(self.has_producers) << 2;
         let mut bytes = vec![flags];
-        bytes.extend(self.highest_epoch.iter().flat_map(|epoch| epoch.0.to_be_bytes()));
+        let has_replica_history = self.replica != ReplicaHistory::NONE;
+        if self.highest_epoch.is_some() || has_replica_history {
+            bytes.extend(self.highest_epoch.map_or(-1, |epoch| epoch.0).to_be_bytes());
+        }
+        if has_replica_history {
+            self.replica.encode(&mut bytes);
+        }
         bytes
     }
 }

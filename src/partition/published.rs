@@ -16,11 +16,12 @@ use std::fmt;
 use std::sync::OnceLock;
 
 use super::partition_dir::PartitionDir;
+use super::replica_history::ReplicaHistory;
 use super::segment_list::SegmentList;
 use crate::error::{Error, Result};
 use crate::segment::ReadBounds;
 use crate::sync::atomic::{AtomicU64, Ordering};
-use crate::sync::{self, ArcCell, Event};
+use crate::sync::{self, ArcCell, Event, Mutex};
 use crate::types::{LeaderEpoch, Offset, Timestamp, TopicPartition};
 
 /// An immutable view of a partition's segments, log start offset and leader epochs.
@@ -145,6 +146,7 @@ pub(super) struct PublishedState<V = LogSegments> {
     log_end: AtomicU64,
     high_watermark: AtomicU64,
     last_stable: AtomicU64,
+    replica_history: Mutex<ReplicaHistory>,
     changed: Event,
     observer: OnceLock<Observer>,
 }
@@ -165,9 +167,18 @@ impl<V> PublishedState<V> {
             log_end: AtomicU64::new(offsets.log_end.0),
             high_watermark: AtomicU64::new(offsets.high_watermark.0),
             last_stable: AtomicU64::new(offsets.last_stable.0),
+            replica_history: Mutex::new(ReplicaHistory::NONE),
             changed: Event::new(),
             observer: OnceLock::new(),
         }
+    }
+
+    pub(super) fn replica_history(&self) -> ReplicaHistory {
+        *self.replica_history.lock()
+    }
+
+    pub(super) fn set_replica_history(&self, history: ReplicaHistory) {
+        *self.replica_history.lock() = history;
     }
 
     /// Returns the event that fires when records become readable or the partition's health changes.

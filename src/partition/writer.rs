@@ -40,6 +40,7 @@ use super::published::{LogOffsets, LogSegments, PublishedState};
 use super::quota::QuotaShare;
 use super::recovery::LogLoader;
 use super::recovery_report::RecoveryReport;
+use super::replica_history::ReplicaHistory;
 use super::role::{LeadershipId, Role};
 use super::settings::AtomicSettings;
 use super::snapshot_files::RemovedMarker;
@@ -240,6 +241,17 @@ impl Writer {
             role.become_follower();
             self.producers.clear_verification_guards();
         }
+    }
+
+    /// Durably changes the history of a replica.
+    pub(super) fn update_replica_history(&mut self, change: impl FnOnce(&mut ReplicaHistory)) -> Result<()> {
+        let mut flags = self.metadata.flags();
+        change(&mut flags.replica);
+        self.metadata.update_flags(flags)
+    }
+
+    pub(super) fn raise_tombstone_horizon(&mut self, offset: Offset) -> Result<()> {
+        self.update_replica_history(|history| history.tombstone_horizon = history.tombstone_horizon.max(offset))
     }
 
     pub(super) fn is_follower(&self) -> bool {

@@ -88,12 +88,13 @@ apis! {
     #[cfg(feature = "wire")] 44: IncrementalAlterConfigsRequest => IncrementalAlterConfigsResponse, 0..=1, flexible 1;
     #[cfg(feature = "wire")] 60: DescribeClusterRequest => DescribeClusterResponse, 0..=2, flexible 0;
 
-    // Unclean elections
-    10310: ReplicaLogInfoRequest => ReplicaLogInfoResponse, 0..=0, flexible 0;
-    10311: ElectUncleanLeaderRequest => ElectUncleanLeaderResponse, 0..=0, flexible 0;
+    // Elections that compare logs, and lost records
+    10310: ReplicaLogInfoRequest => ReplicaLogInfoResponse, 1..=1, flexible 0;
+    10311: ElectByLogsRequest => ElectByLogsResponse, 1..=1, flexible 0;
     10312: ReportLossRequest => ReportLossResponse, 0..=0, flexible 0;
     10313: AcknowledgeLossRequest => AcknowledgeLossResponse, 0..=0, flexible 0;
     10314: ResolveTransactionRequest => ResolveTransactionResponse, 0..=0, flexible 0;
+    10315: ReportDivergenceRequest => ReportDivergenceResponse, 0..=0, flexible 0;
 
     // Topic administration
     19: CreateTopicsRequest => CreateTopicsResponse, 2..=7, flexible 5;

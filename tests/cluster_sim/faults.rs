@@ -17,10 +17,11 @@ use taffrail::storage::{Fault, MemoryStorage};
 use taffrail::types::NodeId;
 
 use crate::corruption::{corrupt_segment, corrupt_voter_identity};
-use crate::model::{Damage, Process};
+use crate::model::{Damage, Model, Process};
 use crate::plan::millis;
 use crate::protection;
 use crate::rng::Rng;
+use crate::rollback::DiskCopies;
 use crate::support::cluster::{DIRECTORY, Faults, active_nodes};
 use crate::world::{Actor, World};
 
@@ -38,6 +39,8 @@ enum Kind {
     CleanShutdown,
     /// Several or all nodes lose power at the same time.
     CorrelatedPowerLoss,
+    /// All nodes are killed or shut down at the same time.
+    Outage,
     /// The next node that votes in a controller election loses power, and restarts at once.
     PowerLossAfterVote,
     DiskFull,
@@ -45,7 +48,7 @@ enum Kind {
 }
 
 /// The relative frequency of each kind of fault.
-const WEIGHTS: [(u64, Kind); 12] = [
+const WEIGHTS: [(u64, Kind); 13] = [
     (2, Kind::LossyNetwork),
     (5, Kind::NetworkPartition),
     (3, Kind::Clog),
@@ -55,6 +58,7 @@ const WEIGHTS: [(u64, Kind); 12] = [
     (4, Kind::KillAtOperation),
     (2, Kind::CleanShutdown),
     (2, Kind::CorrelatedPowerLoss),
+    (2, Kind::Outage),
     (2, Kind::PowerLossAfterVote),
     (1, Kind::DiskFull),
     (2, Kind::IoErrors),
@@ -65,6 +69,10 @@ const WEIGHTS: [(u64, Kind); 12] = [
 enum Loss {
     Nothing,
     Power,
+    /// The unsynced writes, although the machine keeps running.
+    UnsyncedWrites,
+    /// Everything since an earlier copy of the disk.
+    Rollback,
     Disk,
     /// A segment, or one bit of it.
     Segment,
@@ -93,6 +101,10 @@ pub(crate) struct FaultInjector {
     repairs: BTreeMap<u32, (MonotonicTime, Repair)>,
     /// The time at which each blocked link, as (sender, destination), is unblocked.
     blocked_until: BTreeMap<(u32, u32), MonotonicTime>,
+    copies: DiskCopies,
+    /// A member of the quorum that was rolled back and has not caught up yet. No faults are injected in the meantime,
+    /// because the quorum tolerates a rollback only while the other voters are reachable.
+    rolled_back_voter: Option<u32>,
 }
 
 impl Actor for FaultInjector {
@@ -117,7 +129,8 @@ impl Actor for FaultInjector {
             }
         }
         let voter = world.model.lock().metadata.last_node_to_vote.take();
-        if !world.is_fault_phase() {
+        self.rolled_back_voter.take_if(|node| world.model.lock().metadata.has_caught_up(*node));
+        if !world.is_fault_phase() || self.rolled_back_voter.is_some() {
             cluster.set_faults(Faults::NONE);
             world.plan.nodes().for_each(|node| cluster.storage(node).clear_faults());
         } else if let Some(node) = voter.filter(|_| std::mem::take(&mut self.awaits_vote)) {
@@ -141,12 +154,21 @@ impl Actor for FaultInjector {
 impl FaultInjector {
     pub(crate) fn new(rng: &mut Rng) -> Self {
         let weights = WEIGHTS.map(|(weight, kind)| (weight * rng.pick(&[0, 1, 1, 3]), kind));
-        let (next_fault, awaits_vote, repairs, blocked_until) = Default::default();
-        Self { weights, max_interval_ms: rng.pick(&[250, 550, 900]), next_fault, awaits_vote, repairs, blocked_until }
+        Self {
+            weights,
+            max_interval_ms: rng.pick(&[250, 550, 900]),
+            next_fault: MonotonicTime::default(),
+            awaits_vote: false,
+            repairs: BTreeMap::new(),
+            blocked_until: BTreeMap::new(),
+            copies: DiskCopies::default(),
+            rolled_back_voter: None,
+        }
     }
 
     fn inject(&mut self, world: &World, rng: &mut Rng) {
         let (cluster, kind) = (&world.cluster, rng.weighted(&self.weights));
+        self.copies.take(world, world.plan.random_node(rng));
         let controller = world.model.lock().metadata.controller();
         let node = controller.filter(|_| rng.one_in(6)).unwrap_or_else(|| world.plan.random_node(rng));
         if self.repairs.contains_key(&node) || cluster.storage(node).is_killed() {
@@ -191,12 +213,8 @@ impl FaultInjector {
                 self.kill(world, rng, node, None);
             }
             Kind::KillAtOperation => storage.kill_at(storage.operation_count() + rng.below(200)),
-            Kind::CleanShutdown => {
-                world.count("clean shutdowns");
-                let result = cluster.log(node).close();
-                world.log(format_args!("node {node} closes: {result:?}"));
-                self.kill(world, rng, node, None);
-            }
+            Kind::CleanShutdown => self.shut_down(world, rng, node),
+            Kind::Outage => self.stop_all_nodes(world, rng),
             Kind::CorrelatedPowerLoss => {
                 let is_total = rng.one_in(2);
                 if is_total && world.plan.durability == Durability::Sync {
@@ -219,14 +237,40 @@ impl FaultInjector {
         }
     }
 
+    fn shut_down(&mut self, world: &World, rng: &mut Rng, node: u32) {
+        world.count("clean shutdowns");
+        let result = world.cluster.log(node).close();
+        world.log(format_args!("node {node} closes: {result:?}"));
+        self.kill(world, rng, node, None);
+    }
+
+    fn stop_all_nodes(&mut self, world: &World, rng: &mut Rng) {
+        world.count("outages");
+        let is_clean = rng.one_in(2);
+        for node in world.plan.nodes() {
+            match self.repairs.get(&node) {
+                Some((_, Repair::Restart(_))) => {}
+                None if is_clean && !world.cluster.storage(node).is_killed() => self.shut_down(world, rng, node),
+                _ => self.kill(world, rng, node, None),
+            }
+        }
+    }
+
     /// Kills a node and schedules its restart. If `loss` is `None`, it is chosen at random.
     fn kill(&mut self, world: &World, rng: &mut Rng, node: u32, loss: Option<Loss>) {
         world.log(format_args!("node {node} dies"));
         let process = world.model.lock().remove_process(node);
         drop(process);
         world.cluster.kill(node);
-        let losses =
-            [(3, Loss::Nothing), (3, Loss::Power), (2, Loss::Disk), (2, Loss::Segment), (1, Loss::VoterIdentity)];
+        let losses = [
+            (3, Loss::Nothing),
+            (3, Loss::Power),
+            (2, Loss::UnsyncedWrites),
+            (5, Loss::Rollback),
+            (2, Loss::Disk),
+            (2, Loss::Segment),
+            (1, Loss::VoterIdentity),
+        ];
         let loss = loss.unwrap_or_else(|| rng.weighted(&losses));
         self.repairs.insert(node, (world.cluster.now().after(random_duration(rng)), Repair::Restart(loss)));
     }
@@ -234,7 +278,7 @@ impl FaultInjector {
     fn repair(&mut self, world: &World, rng: &mut Rng, node: u32, repair: Repair) {
         self.repairs.remove(&node);
         match repair {
-            Repair::Restart(loss) => return restart(world, rng, node, loss),
+            Repair::Restart(loss) => return self.restart(world, rng, node, loss),
             Repair::Resume => world.cluster.resume(node),
             Repair::FixDisk => {
                 world.cluster.storage(node).clear_faults();
@@ -245,37 +289,102 @@ impl FaultInjector {
         }
         world.log(format_args!("repair: {repair:?} on node {node}"));
     }
+
+    /// Restarts a node. Applies `loss` first, unless that would put committed records or the quorum at risk.
+    fn restart(&mut self, world: &World, rng: &mut Rng, node: u32, loss: Loss) {
+        let loss = if self.mark_damaged_if_safe(world, node, loss) { loss } else { Loss::Nothing };
+        world.log(format_args!("node {node} restarts and has lost: {loss:?}"));
+        if matches!(loss, Loss::Power | Loss::UnsyncedWrites | Loss::Rollback) {
+            protection::mark_replicas_until_reopened(&mut world.model.lock(), node, Damage::LostData);
+        }
+        match loss {
+            Loss::Nothing => self.copies.take(world, node),
+            Loss::Power => {
+                world.count("power losses");
+                world.cluster.power_loss(node);
+            }
+            Loss::UnsyncedWrites => {
+                world.count("lost writes without a reboot");
+                world.cluster.lose_unsynced_writes(node);
+            }
+            Loss::Rollback => self.roll_back(world, rng, node),
+            Loss::Segment => corrupt_segment(world, rng, node),
+            Loss::VoterIdentity => {
+                self.copies.discard(node);
+                corrupt_voter_identity(world, rng, node);
+            }
+            Loss::Disk => {
+                self.copies.discard(node);
+                wipe(world, rng, node);
+            }
+        }
+        if world.is_fault_phase() && self.rolled_back_voter.is_none() && rng.one_in(6) {
+            world.cluster.storage(node).kill_at(rng.below(400));
+        }
+        start(world, node);
+    }
+
+    /// Returns `true` if the cluster must survive `loss` on `node`, and marks the node as damaged if necessary.
+    fn mark_damaged_if_safe(&self, world: &World, node: u32, loss: Loss) -> bool {
+        let model = &mut *world.model.lock();
+        let would_hide_corruption = protection::has_unseen_corruption(model, node);
+        let damage = match loss {
+            Loss::Nothing => return true,
+            Loss::Power | Loss::UnsyncedWrites if would_hide_corruption => return false,
+            Loss::Power if world.plan.durability == Durability::Sync => return true,
+            Loss::Disk | Loss::VoterIdentity | Loss::Rollback if self.rolled_back_voter.is_some() => return false,
+            Loss::VoterIdentity => return true,
+            Loss::Disk if !model.metadata.keeps_majority(Some(node)) => return false,
+            Loss::Rollback if !self.can_roll_back(model, node) => return false,
+            Loss::Power | Loss::UnsyncedWrites | Loss::Disk => Damage::LostData,
+            Loss::Rollback => Damage::Rollback,
+            Loss::Segment => Damage::Corruption,
+        };
+        protection::mark_damaged_if_safe(model, &world.plan, node, damage)
+    }
+
+    fn can_roll_back(&self, model: &Model, node: u32) -> bool {
+        let metadata = &model.metadata;
+        let has_working_disks = model.damaged.values().all(|damage| *damage != Damage::DiskErrors);
+        let is_safe_for_quorum = has_working_disks
+            && metadata.is_fully_committed()
+            && metadata.keeps_majority(Some(node))
+            && !metadata.was_sole_voter(node);
+        self.copies.has_copy(node) && (metadata.identities(node).is_empty() || is_safe_for_quorum)
+    }
+
+    /// Puts an earlier copy of a node's disk back. If the node is in the quorum, also makes all other nodes reachable.
+    fn roll_back(&mut self, world: &World, rng: &mut Rng, node: u32) {
+        self.copies.restore(world, rng, node);
+        if world.model.lock().metadata.identities(node).is_empty() {
+            return;
+        }
+        self.rolled_back_voter = Some(node);
+        self.blocked_until.clear();
+        world.cluster.heal();
+        world.cluster.set_faults(Faults::NONE);
+        for other in world.plan.nodes().filter(|other| *other != node) {
+            world.cluster.storage(other).clear_faults();
+            if world.cluster.storage(other).is_killed() {
+                self.kill(world, rng, other, None);
+            }
+            if let Some(&(_, repair)) = self.repairs.get(&other) {
+                self.repair(world, rng, other, repair);
+            }
+            for to in world.plan.nodes() {
+                world.cluster.clog(other, to, Duration::ZERO);
+                world.cluster.clog(to, other, Duration::ZERO);
+            }
+        }
+    }
 }
 
-/// Restarts a node. Applies `loss` first, unless that would put committed records or the quorum at risk.
-fn restart(world: &World, rng: &mut Rng, node: u32, loss: Loss) {
-    let would_hide_corruption = loss == Loss::Power && protection::has_unseen_corruption(&world.model.lock(), node);
-    let loss = if would_hide_corruption { Loss::Nothing } else { loss };
-    let is_harmless = matches!(loss, Loss::Nothing | Loss::VoterIdentity)
-        || (loss == Loss::Power && world.plan.durability == Durability::Sync);
-    let keeps_quorum = loss != Loss::Disk || world.model.lock().metadata.keeps_majority(Some(node));
-    let damage = if loss == Loss::Segment { Damage::Corruption } else { Damage::LostData };
-    let is_allowed = is_harmless
-        || (keeps_quorum && protection::mark_damaged_if_safe(&mut world.model.lock(), &world.plan, node, damage));
-    let (cluster, loss) = (&world.cluster, if is_allowed { loss } else { Loss::Nothing });
-    world.log(format_args!("node {node} restarts and has lost: {loss:?}"));
-    match loss {
-        Loss::Nothing => {}
-        Loss::Power => {
-            world.count("power losses");
-            protection::mark_replicas_until_reopened(&mut world.model.lock(), node, Damage::LostData);
-            cluster.power_loss(node);
-        }
-        Loss::Segment => corrupt_segment(world, rng, node),
-        Loss::VoterIdentity => corrupt_voter_identity(world, rng, node),
-        Loss::Disk => wipe(world, rng, node),
-    }
+/// Starts a node that is not running.
+fn start(world: &World, node: u32) {
+    let cluster = &world.cluster;
     let storage = cluster.storage(node);
     if storage.contents(format!("{DIRECTORY}/journal-0.taffrail")).is_some() {
         world.count("journal replays");
-    }
-    if world.is_fault_phase() && rng.one_in(6) {
-        storage.kill_at(rng.below(400));
     }
     let mut config = cluster.config().clone();
     // If the node is configured as the only voter, give it the current voters instead. With an empty disk, it could

@@ -16,7 +16,8 @@
 //! `simulation` runs the main loop, and `world` holds the state that the actors share.
 //!
 //! - Actors: `producers`, `transactions`, `readers`, `groups`, `admin`, `reassignments` and `voters`.
-//! - Faults: `faults` and `corruption`. `protection` keeps them from destroying the last copy of a record.
+//! - Faults: `faults`, `corruption` and `rollback`. `protection` keeps them from destroying the last copy of a
+//!   record. `excess_faults` checks what happens beyond that limit.
 //! - Checks: `observer` and `replicas` build one `committed_log` per partition and compare all replicas with it.
 //!   `history` compares the committed logs with the clients' results, like Jepsen's Kafka workload. `quorum_observer`
 //!   and `metadata` check the metadata quorum. `model` holds all this state.
@@ -29,6 +30,7 @@
 mod admin;
 mod committed_log;
 mod corruption;
+mod excess_faults;
 mod faults;
 mod groups;
 mod history;
@@ -46,6 +48,7 @@ mod reassignments;
 mod replicas;
 #[path = "../sim/rng.rs"]
 mod rng;
+mod rollback;
 mod scale;
 mod simulation;
 #[path = "../support/mod.rs"]
@@ -104,6 +107,13 @@ const COMMON_EVENTS: &[&str] = &[
 /// Events that must occur if at least 500 seeds run.
 const RARE_EVENTS: &[&str] = &[
     "lost disks",
+    "lost writes without a reboot",
+    "rollbacks",
+    "rollbacks of two replicas",
+    "rollbacks of a sole voter",
+    "elections by comparing logs",
+    #[cfg(feature = "raft")]
+    "rolled-back voters",
     "power losses on all nodes",
     "full disks",
     "flipped bits",

@@ -20,6 +20,8 @@ struct Synced {
     votes: BTreeMap<LeaderEpoch, NodeId>,
     /// The epoch of each entry, by index. This includes the entries that a snapshot has replaced.
     log: Vec<LeaderEpoch>,
+    /// Whether the member's disk was rolled back. It may then have forgotten a vote, but must still not change it.
+    was_rolled_back: bool,
 }
 
 #[derive(Default)]
@@ -156,6 +158,23 @@ impl MetadataModel {
         self.wiped.extend(self.members.keys().filter(|key| key.node_id.0 == node));
     }
 
+    /// Records that a node's disk was replaced with a copy, from a time when the node had had the `kept` identities.
+    pub(crate) fn on_rollback(&mut self, node: u32, kept: &[ReplicaKey], trace: &mut Trace) {
+        if self.voters().contains(&node) {
+            trace.count("rolled-back voters");
+        }
+        for key in self.identities(node) {
+            if kept.contains(&key) {
+                let synced = self.members.get_mut(&key).unwrap();
+                synced.epoch = LeaderEpoch::default();
+                synced.log.clear();
+                synced.was_rolled_back = true;
+            } else {
+                self.wiped.insert(key);
+            }
+        }
+    }
+
     fn record_entries(&mut self, entries: &[Entry]) {
         for entry in entries {
             let known = self.written.entry(entry.id()).or_insert_with(|| entry.clone());
@@ -169,7 +188,11 @@ impl MetadataModel {
         assert!(epoch >= synced.epoch, "the quorum epoch of node {node} fell from {} to {epoch}", synced.epoch);
         synced.epoch = epoch;
         if let Some(&earlier) = synced.votes.get(&epoch) {
-            assert!(vote == Some(earlier), "node {node} changes its vote in epoch {epoch} from {earlier} to {vote:?}");
+            let is_forgotten = vote.is_none() && synced.was_rolled_back;
+            assert!(
+                vote == Some(earlier) || is_forgotten,
+                "node {node} changes its vote in epoch {epoch} from {earlier} to {vote:?}"
+            );
         } else if let Some(candidate) = vote {
             synced.votes.insert(epoch, candidate);
             let is_member =
@@ -200,6 +223,22 @@ impl MetadataModel {
     /// Returns `true` if no member has written an entry that is not committed yet but could become committed.
     pub(crate) fn is_fully_committed(&self) -> bool {
         self.written.last_key_value().is_some_and(|(id, _)| (id.index.0 as usize) < self.committed.len())
+    }
+
+    /// Returns every identity that a node has had in the quorum.
+    pub(crate) fn identities(&self, node: u32) -> Vec<ReplicaKey> {
+        self.members.keys().copied().filter(|key| key.node_id.0 == node).collect()
+    }
+
+    /// Returns `true` if the node is or was the only voter. An old copy of its disk could then form a quorum by itself.
+    pub(crate) fn was_sole_voter(&self, node: u32) -> bool {
+        self.voter_sets.values().chain([&self.initial_voter_set]).any(|set| ids(&set.voters) == [node])
+    }
+
+    /// Returns `true` unless the node is a voter that lacks committed entries.
+    pub(crate) fn has_caught_up(&self, node: u32) -> bool {
+        let voters = &self.voter_set_of(&self.committed).voters;
+        voters.iter().filter(|key| key.node_id.0 == node).all(|key| self.members[key].log.starts_with(&self.committed))
     }
 
     /// Returns the node ids of the committed voters.

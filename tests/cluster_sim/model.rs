@@ -36,8 +36,11 @@ impl Process {
 /// The reason why a node's replicas may lack committed records without the controller knowing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Damage {
-    /// The node lost its disk or unsynced writes. This state lasts until the node has registered again.
+    /// The node lost its disk or unsynced writes. This state lasts until the node has registered again, and each of its
+    /// replicas is either in sync or no candidate for an election.
     LostData,
+    /// The node's disk is an old copy. This state lasts until all of the node's replicas are in sync.
+    Rollback,
     /// The node's disk returns errors. This state lasts until the errors stop and all of the node's replicas are in
     /// sync.
     DiskErrors,

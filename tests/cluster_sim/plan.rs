@@ -66,8 +66,14 @@ impl Plan {
     pub(crate) fn new(seed: u64) -> Self {
         let mut rng = Rng::seeded(seed);
         let data_node_count = rng.pick(&[3, 3, 4, 4, 5]);
-        let (replication_factor, min_isr) =
-            rng.weighted(&[(6, (3, 2)), (1, (3, 1)), (1, (2, 1)), (1, (data_node_count, 3))]);
+        let (replication_factor, min_isr) = rng.weighted(&[
+            (14, (3, 2)),
+            (2, (3, 1)),
+            (1, (2, 2)),
+            (1, (2, 1)),
+            (1, (1, 1)),
+            (2, (data_node_count, 3)),
+        ]);
         let client_only_node = rng.pick(&[None, None, None, Some(0), Some(data_node_count)]);
         let has_five_nodes = data_node_count + u32::from(client_only_node.is_some()) >= 5;
         let voters = rng.weighted(&[(1, 1), (4, 3), (4 * u64::from(has_five_nodes), 5)]);

@@ -3,7 +3,7 @@
 //! A node is *damaged* while its replicas may lack committed records without the controller knowing (see [`Damage`]).
 //!
 //! One intact replica at the time of the fault is not enough, because it could leave the ISR before the controller
-//! learns of the damage. A replica that leaves the ISR stays electable until the ISR has `min.insync.replicas` members.
+//! learns of the damage. A replica that leaves the ISR stays a candidate until the ISR has `min.insync.replicas` members.
 //! The simulator therefore keeps the number of damaged replicas that can be in the ISR below `min.insync.replicas`. An
 //! ISR that reaches the minimum size then always contains an intact replica.
 //!
@@ -31,12 +31,11 @@ pub(crate) fn mark_damaged_if_safe(model: &mut Model, plan: &Plan, node: u32, da
             let is_replica = partition.state().replicas.contains(&NodeId(node));
             match damage {
                 _ if !is_replica && !plan.moves_replicas => false,
-                Damage::LostData => !is_fenced(NodeId(node)) || partition.electable().any(|other| other == node),
+                Damage::LostData | Damage::Rollback => !is_fenced(NodeId(node)) || partition.may_be_candidate(node),
                 Damage::DiskErrors | Damage::Corruption => true,
             }
         };
-        partition.electable().any(|node| !damaged.contains_key(&node))
-            && damaged.iter().filter(can_be_in_isr).count() < plan.min_isr_of(topic)
+        damaged.iter().filter(can_be_in_isr).count() < plan.min_isr_of(topic)
     });
     let is_allowed = is_safe || !plan.protects_replicas;
     if is_allowed {
@@ -65,18 +64,21 @@ pub(crate) fn clear_damage_if_recovered(model: &mut Model, node: u32) {
     if !process.is_alive() || process.log.list_topics().is_empty() {
         return;
     }
+    model.refresh_states();
     let mut assigned = model.partitions.values().filter(|partition| partition.state().replicas.contains(&NodeId(node)));
-    let has_recovered = damage == Damage::LostData
-        || assigned.all(|partition| {
-            partition.state().isr.contains(&NodeId(node))
-                && partition.applied_epochs.get(&node) == Some(&partition.state().partition_epoch)
-                && partition
-                    .replicas
-                    .get(&node)
-                    .is_some_and(|replica| replica.is_healthy() && (damage != Damage::Corruption || replica.verify()))
-        });
+    let has_recovered = assigned.all(|partition| {
+        let is_in_sync = partition.state().isr.contains(&NodeId(node));
+        if damage == Damage::LostData {
+            return is_in_sync || !partition.may_be_candidate(node);
+        }
+        is_in_sync
+            && partition.applied_epochs.get(&node) == Some(&partition.state().partition_epoch)
+            && partition
+                .replicas
+                .get(&node)
+                .is_some_and(|replica| replica.is_healthy() && (damage != Damage::Corruption || replica.verify()))
+    });
     if has_recovered {
-        model.refresh_states();
         model.damaged.remove(&node);
         model.trace.log(format_args!("node {node} no longer counts as damaged"));
     }

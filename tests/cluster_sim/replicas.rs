@@ -83,6 +83,11 @@ impl PartitionModel {
         self.state().isr.iter().chain(&self.state().eligible_leaders).map(|node| node.0)
     }
 
+    /// Returns `true` if the controller may rely on the replica, as an electable one or when it compares logs.
+    pub(crate) fn may_be_candidate(&self, node: u32) -> bool {
+        self.state().isr.contains(&NodeId(node)) || self.state().isr.len() < self.plan.min_isr_of(self.id.0)
+    }
+
     /// Returns a node that considers itself the leader, but whose high watermark is behind the committed log. The node
     /// has either been replaced or just been elected.
     pub(crate) fn lagging_leader(&self) -> Option<u32> {
@@ -121,6 +126,12 @@ impl PartitionModel {
                 (
                     "elections from the eligible leaders",
                     elected.is_some_and(|node| previous.eligible_leaders.contains(&node)),
+                ),
+                (
+                    "elections by comparing logs",
+                    elected.is_some_and(|node| {
+                        !previous.isr.contains(&node) && !previous.eligible_leaders.contains(&node)
+                    }) && previous.partition_epoch + 1 == state.partition_epoch,
                 ),
                 ("ISR shrinks", isr.len() < previous.isr.len()),
                 ("ISR expansions", isr.len() > previous.isr.len()),

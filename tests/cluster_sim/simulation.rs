@@ -25,7 +25,7 @@ use crate::support::cluster::TestCluster;
 use crate::transactions::TransactionActor;
 use crate::voters::VoterAdmin;
 use crate::world::{Actor, World};
-use crate::{groups, observer, quorum_observer, transactions};
+use crate::{excess_faults, groups, observer, quorum_observer, transactions};
 
 /// The time within which everything must recover after the faults.
 const RECOVERY_TIME: Duration = Duration::from_secs(12);
@@ -80,6 +80,7 @@ pub(crate) fn run(plan: Plan, model: &SharedModel) {
         world.log(format_args!("the files of node {node} have the hash {:x}", hasher.finish()));
     }
     drop(actors);
+    excess_faults::run(plan, model);
 }
 
 fn start(plan: Plan, model: &SharedModel) -> World {
@@ -152,7 +153,7 @@ fn check_partitions(world: &World) {
     for loss in world.cluster.log(0).describe_cluster().unwrap().possible_loss {
         let (name, epoch) = (loss.partition, loss.leader_epoch);
         let is_protected = world.plan.partitions().any(|(topic, _)| topic == name.topic);
-        assert!(!is_protected, "{name} had an unclean election in epoch {epoch}");
+        assert!(!is_protected, "{name} reports a possible loss in epoch {epoch}");
     }
 }
 

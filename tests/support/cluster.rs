@@ -249,6 +249,11 @@ impl TestCluster {
         self.terminate(id, self.storage(id).crash(self.random()));
     }
 
+    /// Like [`Self::power_loss`], but the boot id stays the same.
+    pub fn lose_unsynced_writes(&self, id: u32) {
+        self.terminate(id, self.storage(id).lose_unsynced_writes(self.random()));
+    }
+
     /// Like [`Self::kill`], but replaces the node's disk with an empty one.
     pub fn wipe(&self, id: u32) {
         self.terminate(id, MemoryStorage::new(self.random()));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::*;
-use crate::types::{LeaderEpoch, PartitionState};
+use crate::types::{LeaderEpoch, Offset, PartitionState};
 
 pub(super) const SESSION_TIMEOUT: Duration = Duration::from_secs(9);
 
@@ -83,7 +83,17 @@ impl Cluster {
     }
 
     pub(super) fn register(&mut self, registration: Registration) -> Result<Reply> {
-        self.run(Command::RegisterNode { registration, may_have_lost_data: false })
+        let previous_run = self.clean_run(registration.id.0);
+        self.run(Command::RegisterNode { registration, previous_run })
+    }
+
+    /// Returns the previous run of a node that has shut down cleanly.
+    pub(super) fn clean_run(&self, node: u32) -> PreviousRun {
+        PreviousRun {
+            clean_node_epoch: self.image.node(NodeId(node)).map(|node| node.epoch),
+            metadata_version: self.image.version(),
+            may_have_lost_unsynced_writes: false,
+        }
     }
 
     /// Registers a node and unfences it.
@@ -94,18 +104,23 @@ impl Cluster {
     }
 
     pub(super) fn restart(&mut self, node: u32) {
-        self.register_again(node, /* may_have_lost_data */ false);
+        self.register_again(node, self.clean_run(node));
+    }
+
+    pub(super) fn restart_after_crash(&mut self, node: u32) {
+        self.register_again(node, PreviousRun { clean_node_epoch: None, ..self.clean_run(node) });
     }
 
     pub(super) fn restart_after_power_loss(&mut self, node: u32) {
-        self.register_again(node, /* may_have_lost_data */ true);
+        let run = PreviousRun { clean_node_epoch: None, may_have_lost_unsynced_writes: true, ..self.clean_run(node) };
+        self.register_again(node, run);
     }
 
     /// Registers a new incarnation with the same directory, and unfences it.
-    fn register_again(&mut self, node: u32, may_have_lost_data: bool) {
+    pub(super) fn register_again(&mut self, node: u32, previous_run: PreviousRun) {
         let mut registration = self.node(node).registration.clone();
         registration.incarnation_id = u128::from(self.image.version()).to_be_bytes();
-        self.run(Command::RegisterNode { registration, may_have_lost_data }).unwrap();
+        self.run(Command::RegisterNode { registration, previous_run }).unwrap();
         self.heartbeat(node);
     }
 
@@ -181,6 +196,22 @@ impl Cluster {
 
     pub(super) fn set_isr(&mut self, isr: &[u32]) {
         self.alter(self.partition().state.leader.unwrap().0, self.proposal(isr)).unwrap();
+    }
+
+    /// Requests an election with the given logs. Each is `(node, caught-up epoch, end offset)`.
+    pub(super) fn compare_logs(&mut self, logs: &[(u32, i32, u64)]) {
+        let describe = |&(node, epoch, end): &(u32, i32, u64)| ReplicaLog {
+            node: NodeId(node),
+            node_epoch: self.node(node).epoch,
+            caught_up_epoch: LeaderEpoch::from_i32(epoch),
+            end_offset: Offset(end),
+            high_watermark: Offset::ZERO,
+            is_corrupt: false,
+        };
+        let leader_epoch = self.partition().state.leader_epoch;
+        let comparison =
+            LogComparison { topic_id: id(1), partition: 0, leader_epoch, logs: logs.iter().map(describe).collect() };
+        self.run(Command::ElectByLogs { comparisons: vec![comparison], accepts_loss: false }).unwrap();
     }
 
     pub(super) fn report(&mut self, node: u32, condition: ReplicaCondition) {

@@ -120,13 +120,48 @@ fn replicas_stay_eligible_until_the_isr_reaches_its_minimum() {
 }
 
 #[test]
-fn last_known_leader_is_elected_once_no_replica_is_eligible() {
+fn only_a_clean_shutdown_of_the_latest_registration_is_trusted() {
+    let mut cluster = Cluster::with_topic(TopicConfig::new());
+    let old_copy = cluster.clean_run(1);
+    cluster.fence(&[1, 2, 3]);
+    cluster.restart(1);
+    cluster.assert_leader_isr_elr(Some(1), &[1], &[2, 3]);
+    cluster.fence(&[1]);
+    cluster.register_again(1, old_copy);
+    cluster.restart_after_crash(2);
+    cluster.assert_leader_isr_elr(None, &[], &[3]);
+    assert_eq!(raw_ids(&cluster.partition().untrusted_replicas), [1, 2]);
+    assert_eq!(raw_ids(&cluster.partition().suspect_replicas), [1]);
+}
+
+#[test]
+fn election_waits_for_min_isr_candidates_and_ranks_by_epoch_before_offset() {
     let mut cluster = offline_partition();
-    cluster.restart_after_power_loss(2);
     cluster.restart(3);
-    cluster.assert_leader_isr_elr(None, &[], &[1]);
+    cluster.restart_after_crash(1);
+    // Node 3 is no candidate, because the ISR had its minimum size without it.
+    cluster.compare_logs(&[(1, 0, 9), (3, 0, 9)]);
+    cluster.assert_leader_isr_elr(None, &[], &[2]);
+    cluster.restart_after_crash(2);
+    cluster.compare_logs(&[(1, 0, 9), (2, 1, 5), (3, 0, 9)]);
+    cluster.assert_leader_isr_elr(Some(2), &[2], &[]);
+    assert_eq!(cluster.partition().unclean_leader_epoch, None);
+    assert_eq!(raw_ids(&cluster.partition().untrusted_replicas), [1]);
+    cluster.set_isr(&[2, 3]);
+    assert_eq!(cluster.partition().untrusted_replicas, []);
+}
+
+#[test]
+fn election_is_unclean_once_every_candidate_shows_signs_of_loss() {
+    let mut cluster = Cluster::with_topic(TopicConfig::new());
+    cluster.fence(&[1, 2, 3]);
     cluster.restart_after_power_loss(1);
-    cluster.assert_leader_isr_elr(Some(1), &[1], &[]);
+    cluster.restart_after_power_loss(2);
+    cluster.compare_logs(&[(1, 0, 4), (2, 0, 5)]);
+    cluster.assert_leader_isr_elr(None, &[], &[3]);
+    cluster.restart_after_power_loss(3);
+    cluster.compare_logs(&[(1, 0, 4), (2, 0, 5), (3, 0, 3)]);
+    cluster.assert_leader_isr_elr(Some(2), &[2], &[]);
     assert_eq!(cluster.partition().unclean_leader_epoch, Some(cluster.partition().state.leader_epoch));
 }
 
@@ -134,25 +169,28 @@ fn last_known_leader_is_elected_once_no_replica_is_eligible() {
 fn empty_directory_is_not_elected_over_replicas_with_data() {
     let mut cluster = offline_partition();
     cluster.replace_directory(1);
-    cluster.assert_leader_isr_elr(None, &[], &[2]);
-    cluster.restart_after_power_loss(2);
-    cluster.assert_leader_isr_elr(Some(2), &[2], &[]);
+    cluster.replace_directory(2);
+    cluster.compare_logs(&[(1, -1, 0), (2, -1, 0)]);
+    cluster.assert_leader_isr_elr(None, &[], &[]);
+    cluster.restart(3);
+    cluster.compare_logs(&[(1, -1, 0), (2, -1, 0), (3, 0, 1)]);
+    cluster.assert_leader_isr_elr(Some(3), &[3], &[]);
     assert!(cluster.partition().unclean_leader_epoch.is_some());
 }
 
 #[test]
-fn power_loss_keeps_replicas_eligible_if_the_topic_always_synced() {
+fn power_loss_is_no_sign_of_loss_if_the_topic_always_synced() {
     let synced = TopicConfig::new().durability(Durability::Sync);
     let mut cluster = Cluster::with_topic(synced.clone());
     cluster.fence(&[1, 2, 3]);
     cluster.restart_after_power_loss(2);
-    cluster.assert_leader_isr_elr(Some(2), &[2], &[1, 3]);
+    cluster.assert_leader_isr_elr(None, &[], &[1, 3]);
+    assert_eq!(cluster.partition().suspect_replicas, []);
     cluster.replace_directory(3);
-    cluster.assert_leader_isr_elr(Some(2), &[2], &[1]);
     cluster.configure(TopicConfig::new()).unwrap();
     cluster.configure(synced).unwrap();
     cluster.restart_after_power_loss(1);
-    cluster.assert_leader_isr_elr(Some(2), &[2], &[]);
+    assert_eq!(raw_ids(&cluster.partition().suspect_replicas), [1, 3]);
 }
 
 #[test]

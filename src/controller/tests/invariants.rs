@@ -32,7 +32,7 @@ impl Model {
         let node = u32::try_from(self.random.below(NODES.into())).unwrap() + 1;
         let leader = self.cluster.partition().last_known_leader.0;
         let view = (self.cluster.partition().state.clone(), self.cluster.topic().min_insync_replicas());
-        match self.random.below(28) {
+        match self.random.below(32) {
             0 => self.cluster.fence(&[node]),
             1 => self.cluster.shut_down(node),
             2 | 3 => self.cluster.restart(node),
@@ -51,8 +51,20 @@ impl Model {
             9..=11 => self.cluster.heartbeat(node),
             12..=16 => drop(self.views.insert(leader, view)),
             24..=27 => self.reassign(),
+            28 => {
+                self.views.remove(&node);
+                self.cluster.restart_after_crash(node);
+            }
+            29..=31 => self.compare_logs(),
             _ => self.change_isr(leader, node),
         }
+    }
+
+    /// Requests an election, in which the replicas that have every committed record report the longest logs.
+    fn compare_logs(&mut self) {
+        let describe = |node: u32| (node, 0, 1 + u64::from(self.complete_replicas.contains(&node)));
+        let logs: Vec<_> = (1..=NODES).map(describe).collect();
+        self.cluster.compare_logs(&logs);
     }
 
     /// Requests a random target, or a cancellation. The controller may reject either.

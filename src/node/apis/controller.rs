@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use crate::config::TopicConfig;
 use crate::controller::{
-    Command, IsrChange, PRODUCER_ID_BLOCK_SIZE, Registration, ReplicaCondition, ReplicaReport, Reply, UncleanElection,
-    is_internal,
+    Command, IsrChange, LogComparison, PRODUCER_ID_BLOCK_SIZE, PreviousRun, Registration, ReplicaCondition, ReplicaLog,
+    ReplicaReport, Reply, is_internal,
 };
 use crate::error::{Error, Result};
 use crate::node::cluster::{ControllerService, TOPIC_RESOURCE, is_unavailable};
@@ -23,12 +23,12 @@ use crate::protocol::{
     BrokerHeartbeatResponse, BrokerRegistrationRequest, BrokerRegistrationResponse, ChangeVotersRequest,
     ChangeVotersResponse, ConfigEntry, CordonNodeRequest, CordonNodeResponse, CreatableTopic, CreatableTopicResult,
     CreatePartitionsRequest, CreatePartitionsResponse, CreatePartitionsTopicResult, CreateTopicsRequest,
-    CreateTopicsResponse, DeletableTopicResult, DeleteTopicsRequest, DeleteTopicsResponse, ElectLeadersRequest,
-    ElectLeadersResponse, ElectUncleanLeaderRequest, ElectUncleanLeaderResponse, FetchMetadataRequest,
-    FetchMetadataResponse, FetchSnapshotPartitionResult, FetchSnapshotRequest, FetchSnapshotResponse,
-    FetchSnapshotTopicResult, FindControllerRequest, JoinQuorumRequest, JoinQuorumResponse, QuorumMessageRequest,
-    QuorumMessageResponse, ReportLossRequest, ReportLossResponse, ReportReplicasRequest, ReportReplicasResponse,
-    Request, UnregisterBrokerRequest, UnregisterBrokerResponse,
+    CreateTopicsResponse, DeletableTopicResult, DeleteTopicsRequest, DeleteTopicsResponse, ElectByLogsRequest,
+    ElectByLogsResponse, ElectLeadersRequest, ElectLeadersResponse, FetchMetadataRequest, FetchMetadataResponse,
+    FetchSnapshotPartitionResult, FetchSnapshotRequest, FetchSnapshotResponse, FetchSnapshotTopicResult,
+    FindControllerRequest, JoinQuorumRequest, JoinQuorumResponse, QuorumMessageRequest, QuorumMessageResponse,
+    ReportDivergenceRequest, ReportDivergenceResponse, ReportLossRequest, ReportLossResponse, ReportReplicasRequest,
+    ReportReplicasResponse, Request, UnregisterBrokerRequest, UnregisterBrokerResponse,
 };
 use crate::types::{NodeId, ProducerId, TopicId, check_topic_name};
 
@@ -39,7 +39,8 @@ pub(in crate::node) fn register(router: &Router, service: &Arc<ControllerService
     add(router, service, Handler::heartbeat);
     add(router, service, Handler::alter_partition);
     add(router, service, Handler::report_replicas);
-    add(router, service, Handler::elect_unclean_leader);
+    add(router, service, Handler::elect_by_logs);
+    add(router, service, Handler::report_divergence);
     add(router, service, Handler::report_loss);
     add(router, service, Handler::acknowledge_loss);
     add(router, service, Handler::allocate_producer_ids);
@@ -77,9 +78,12 @@ struct Handler {
 
 impl Handler {
     async fn register_node(self, request: BrokerRegistrationRequest) -> Result<BrokerRegistrationResponse> {
-        let BrokerRegistrationRequest {
-            incarnation_id, rack, client_only, session_timeout, may_have_lost_data, ..
-        } = request;
+        let BrokerRegistrationRequest { incarnation_id, rack, client_only, session_timeout, .. } = request;
+        let previous_run = PreviousRun {
+            clean_node_epoch: request.previous_broker_epoch,
+            metadata_version: request.metadata_version,
+            may_have_lost_unsynced_writes: request.may_have_lost_data,
+        };
         let id = self.check_sender(request.broker_id)?;
         let [directory_id] = request.log_dirs[..] else {
             return Err(Error::invalid_request("expected exactly one log directory"));
@@ -93,7 +97,7 @@ impl Handler {
         let client_address = request.listeners.into_iter().next().map(|listener| (listener.host, listener.port));
         let registration =
             Registration { id, incarnation_id, directory_id, rack, client_only, session_timeout, client_address };
-        let reply = self.service.execute(Command::RegisterNode { registration, may_have_lost_data }).await?;
+        let reply = self.service.execute(Command::RegisterNode { registration, previous_run }).await?;
         let Reply::Registered { node_epoch } = reply else { return Err(UNEXPECTED_REPLY) };
         Ok(BrokerRegistrationResponse { broker_epoch: Some(node_epoch), ..Default::default() })
     }
@@ -150,7 +154,6 @@ impl Handler {
                 partition: replica.partition,
                 condition: match () {
                     () if replica.is_offline => ReplicaCondition::Offline,
-                    () if replica.is_empty => ReplicaCondition::Empty,
                     () if replica.is_corrupt => ReplicaCondition::Corrupt,
                     () => ReplicaCondition::Incomplete,
                 },
@@ -164,19 +167,36 @@ impl Handler {
         Ok(ReportReplicasResponse { metadata_version })
     }
 
-    async fn elect_unclean_leader(self, request: ElectUncleanLeaderRequest) -> Result<ElectUncleanLeaderResponse> {
-        let ElectUncleanLeaderRequest {
-            topic_id,
-            partition,
-            leader_epoch,
-            node,
-            node_epoch,
-            log_end_offset,
-            is_automatic,
-        } = request;
-        let election =
-            UncleanElection { topic_id, partition, leader_epoch, node, node_epoch, log_end_offset, is_automatic };
-        self.service.execute(Command::ElectUncleanLeader(election)).await.map(|_| ElectUncleanLeaderResponse {})
+    async fn elect_by_logs(self, request: ElectByLogsRequest) -> Result<ElectByLogsResponse> {
+        let mut logs_by_partition: BTreeMap<_, Vec<ReplicaLog>> = BTreeMap::new();
+        for info in request.logs {
+            let log = ReplicaLog {
+                node: info.node,
+                node_epoch: info.node_epoch,
+                caught_up_epoch: info.caught_up_epoch,
+                end_offset: info.log_end_offset,
+                high_watermark: info.high_watermark,
+                is_corrupt: info.is_corrupt,
+            };
+            logs_by_partition.entry((info.topic_id, info.partition, info.leader_epoch)).or_default().push(log);
+        }
+        let mut comparisons = Vec::new();
+        for ((topic_id, partition, leader_epoch), logs) in logs_by_partition {
+            comparisons.push(LogComparison { topic_id, partition, leader_epoch, logs });
+        }
+        self.service.execute(Command::ElectByLogs { comparisons, accepts_loss: request.accepts_loss }).await?;
+        Ok(ElectByLogsResponse {})
+    }
+
+    async fn report_divergence(self, request: ReportDivergenceRequest) -> Result<ReportDivergenceResponse> {
+        let command = Command::ReportDivergence {
+            partition: (request.topic_id, request.partition),
+            follower: self.from,
+            leader_epoch: request.leader_epoch,
+            offsets: request.first_offset..request.end_offset,
+        };
+        self.service.execute(command).await?;
+        Ok(ReportDivergenceResponse {})
     }
 
     async fn report_loss(self, request: ReportLossRequest) -> Result<ReportLossResponse> {

@@ -7,7 +7,7 @@ use super::node_state::NodeState;
 use super::voter_storage::{LocalVoter, QuorumProtocol, VoterIdentity, VoterStorage, bootstrap_commands};
 use crate::clock::Clock;
 use crate::config::ClusterConfig;
-use crate::controller::MetadataImage;
+use crate::controller::{MetadataImage, PreviousRun};
 use crate::error::{CloseReason, Error, ErrorKind, LogDirProblem, Result};
 use crate::node::controller::QuorumController;
 use crate::node::environment::mix_seed;
@@ -22,6 +22,8 @@ use crate::types::{NodeId, TopicId};
 #[derive(Clone)]
 pub(in crate::node) struct ClusterDirectory {
     pub(super) state: NodeState,
+    /// The node epoch of the previous run, if it stopped cleanly.
+    clean_node_epoch: Option<u64>,
     random: Random,
 }
 
@@ -46,7 +48,19 @@ impl ClusterDirectory {
             return Err(log_dir.error(LogDirProblem::NotFormatted));
         }
         directory.state.record_start(log_dir, log_dir.has_clean_shutdown_file()?)?;
+        directory.clean_node_epoch = log_dir.read_clean_node_epoch()?;
+        // No replica changes until the node has registered again, so the epoch stays valid until then.
+        log_dir.set_node_epoch(directory.clean_node_epoch);
         Ok(directory)
+    }
+
+    /// Returns what the controller needs to decide whether it trusts this directory.
+    pub(super) const fn previous_run(&self) -> PreviousRun {
+        PreviousRun {
+            clean_node_epoch: self.clean_node_epoch,
+            metadata_version: self.state.applied.version,
+            may_have_lost_unsynced_writes: self.state.may_have_lost_data,
+        }
     }
 
     /// Opens the node's metadata log, if it has one. If that log is corrupt and there are other voters, moves the log
@@ -109,7 +123,7 @@ impl ClusterDirectory {
         clock: &Arc<dyn Clock>,
         seed: u64,
     ) -> Result<()> {
-        let Self { mut state, mut random } = Self::claim(log_dir, node_id, config, &**clock, seed)?;
+        let Self { mut state, mut random, .. } = Self::claim(log_dir, node_id, config, &**clock, seed)?;
         if state.log_id.is_some() || VoterIdentity::read(log_dir)?.is_some() {
             return Err(log_dir.error(LogDirProblem::AlreadyFormatted));
         }
@@ -150,7 +164,7 @@ impl ClusterDirectory {
             // has already rejected a used directory of another cluster.
             _ => log_dir.write_meta_properties(&config.id, node_id, &TopicId(state.directory_id).to_string())?,
         }
-        Ok(Self { state, random })
+        Ok(Self { state, clean_node_epoch: None, random })
     }
 
     /// Returns `true` if the directory was never formatted and has never joined a cluster.

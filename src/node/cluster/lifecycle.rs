@@ -7,10 +7,11 @@ use std::time::Duration;
 use super::connection::{ControllerConnection, check_error_field, invalid_response, is_unavailable};
 use super::publisher::MetadataPublisher;
 use crate::clock::MonotonicTime;
-use crate::controller::Registration;
+use crate::controller::{PreviousRun, Registration};
 use crate::error::{Error, Result};
 use crate::node::environment::Environment;
 use crate::node::executor::{Executor, Task};
+use crate::node::log_manager::LogManager;
 use crate::protocol::{BrokerHeartbeatRequest, BrokerRegistrationRequest, FindControllerRequest, Listener};
 use crate::sync::Mutex;
 use crate::trace;
@@ -20,6 +21,7 @@ pub(super) struct Lifecycle {
     env: Arc<Environment>,
     connection: Arc<ControllerConnection>,
     publisher: Arc<MetadataPublisher>,
+    log_manager: Arc<LogManager>,
     registration: Registration,
     node_epoch: Mutex<Option<u64>>,
     is_shutting_down: AtomicBool,
@@ -30,12 +32,14 @@ impl Lifecycle {
         env: Arc<Environment>,
         connection: Arc<ControllerConnection>,
         publisher: Arc<MetadataPublisher>,
+        log_manager: Arc<LogManager>,
         registration: Registration,
     ) -> Self {
         Self {
             env,
             connection,
             publisher,
+            log_manager,
             registration,
             node_epoch: Mutex::new(None),
             is_shutting_down: AtomicBool::new(false),
@@ -47,15 +51,18 @@ impl Lifecycle {
     }
 
     /// Registers the node and sends heartbeats. Returns only if the controller rejects a registration.
-    pub(super) async fn run(&self, metadata_log_id: Option<[u8; 16]>, mut may_have_lost_data: bool) -> Error {
+    pub(super) async fn run(&self, metadata_log_id: Option<[u8; 16]>, mut previous_run: PreviousRun) -> Error {
         loop {
-            let node_epoch = match self.register(metadata_log_id, std::mem::take(&mut may_have_lost_data)).await {
+            let node_epoch = match self.register(metadata_log_id, previous_run).await {
                 Ok(node_epoch) => node_epoch,
                 Err(error) => return error,
             };
             trace::info(self.env.directory(), || format!("registered with node epoch {node_epoch}"));
             *self.node_epoch.lock() = Some(node_epoch);
+            self.log_manager.log_dir().set_node_epoch(Some(node_epoch));
             self.send_heartbeats(node_epoch).await;
+            // The controller has replaced this registration, and the directory has been in use ever since.
+            previous_run = PreviousRun { metadata_version: node_epoch, ..PreviousRun::default() };
             self.connection.executor().sleep(self.connection.config().heartbeat_interval).await;
         }
     }
@@ -67,7 +74,7 @@ impl Lifecycle {
         self.heartbeat(node_epoch, deadline).await.map(drop)
     }
 
-    async fn register(&self, metadata_log_id: Option<[u8; 16]>, may_have_lost_data: bool) -> Result<u64> {
+    async fn register(&self, metadata_log_id: Option<[u8; 16]>, previous_run: PreviousRun) -> Result<u64> {
         let (config, executor) = (self.connection.config(), self.connection.executor());
         let Registration { id, incarnation_id, directory_id, rack, client_only, session_timeout, client_address } =
             self.registration.clone();
@@ -81,7 +88,9 @@ impl Lifecycle {
             log_dirs: vec![directory_id],
             session_timeout,
             client_only,
-            may_have_lost_data,
+            previous_broker_epoch: previous_run.clean_node_epoch,
+            may_have_lost_data: previous_run.may_have_lost_unsynced_writes,
+            metadata_version: previous_run.metadata_version,
             log_id: metadata_log_id,
             ..Default::default()
         };
@@ -91,7 +100,7 @@ impl Lifecycle {
             let response = self.connection.call_once(&request, self.connection.request_deadline()).await;
             match response.and_then(|response| check_error_field(response.error).map(|()| response.broker_epoch)) {
                 Ok(node_epoch) => return node_epoch.ok_or_else(|| invalid_response("the node epoch is missing")),
-                // If this node has lost its directory, the id may still be held by its previous run. Retry for two
+                // If the directory is new or an old copy, the id may still be held by its previous run. Retry for two
                 // session timeouts, so that the old session can expire.
                 Err(error @ Error::DuplicateNodeId { .. }) => {
                     let since = *duplicate_since.get_or_insert(executor.now());

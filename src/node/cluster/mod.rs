@@ -13,6 +13,7 @@
 
 mod connection;
 mod directory;
+mod elections;
 mod events;
 mod fetcher;
 mod lifecycle;
@@ -24,7 +25,6 @@ mod replica_loader;
 mod service;
 mod shutdown;
 mod topic_admin;
-mod unclean;
 mod voter_changes;
 mod voter_storage;
 
@@ -34,6 +34,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use self::connection::{ControllerConnection, check_error_field, invalid_response};
+use self::elections::Elections;
 use self::fetcher::MetadataFetcher;
 use self::lifecycle::Lifecycle;
 use self::locator::ControllerLocator;
@@ -41,12 +42,12 @@ use self::publisher::MetadataPublisher;
 use self::quorum_host::QuorumHost;
 use self::replica_loader::ReplicaLoader;
 use self::topic_admin::TopicAdmin;
-use self::unclean::UncleanElections;
 use self::voter_storage::{LocalVoter, VoterStorage};
 use super::environment::Environment;
 use super::executor::{BoxFuture, Task, race};
 use super::log_manager::LogManager;
 use super::metadata_cache::MetadataCache;
+use super::replica::Divergence;
 use super::replica_manager::{ControllerChannel, ReplicaManager, ReplicationFactory};
 use super::router::Router;
 use super::scheduler::Scheduler;
@@ -57,7 +58,7 @@ use crate::error::{CloseReason, Error, Result};
 use crate::partition::Partition;
 use crate::protocol::{
     AllocateProducerIdsRequest, AlterPartitionData, AlterPartitionRequest, AlterPartitionTopic, BrokerState,
-    ChangeVotersRequest, QuorumState, group_by_topic,
+    ChangeVotersRequest, QuorumState, ReportDivergenceRequest, group_by_topic,
 };
 use crate::trace;
 use crate::types::{LeaderEpoch, NodeId, TopicId};
@@ -115,7 +116,7 @@ pub(crate) struct ClusterMember {
     scheduler: Arc<Scheduler>,
     connection: Arc<ControllerConnection>,
     publisher: Arc<MetadataPublisher>,
-    unclean: Arc<UncleanElections>,
+    elections: Arc<Elections>,
     lifecycle: Lifecycle,
     service: Arc<ControllerService>,
 }
@@ -158,8 +159,14 @@ impl ClusterMember {
             incarnation_id,
             replica_loader,
         ));
-        let lifecycle = Lifecycle::new(Arc::clone(env), Arc::clone(&connection), Arc::clone(&publisher), registration);
-        let unclean = UncleanElections {
+        let lifecycle = Lifecycle::new(
+            Arc::clone(env),
+            Arc::clone(&connection),
+            Arc::clone(&publisher),
+            Arc::clone(log_manager),
+            registration,
+        );
+        let elections = Elections {
             node_id: id,
             connection: Arc::clone(&connection),
             publisher: Arc::clone(&publisher),
@@ -167,7 +174,7 @@ impl ClusterMember {
             topics: Arc::clone(log_manager.topics()),
         };
         let member = Arc::new(Self {
-            unclean: unclean.start(),
+            elections: elections.start(),
             env: Arc::clone(env),
             scheduler: Arc::clone(scheduler),
             connection,
@@ -196,7 +203,7 @@ impl ClusterMember {
             }
             pending().await
         };
-        let lifecycle = self.lifecycle.run(directory.state.log_id, directory.state.may_have_lost_data);
+        let lifecycle = self.lifecycle.run(directory.state.log_id, directory.previous_run());
         let error = race(fetcher.run(), race(lifecycle, publish)).await;
         trace::warn(self.env.directory(), || format!("this node cannot be part of the cluster: {error}"));
         self.env.fail(error);
@@ -341,7 +348,7 @@ impl ClusterMember {
     /// Elects a leader for an offline partition. Returns `false` if no unclean election was needed, because the
     /// partition already had a leader or got one in a clean election.
     pub(crate) fn elect_unclean_leader(&self, partition: (TopicId, u32)) -> Result<bool> {
-        self.block_on(|deadline| self.unclean.elect(partition, deadline))
+        self.block_on(|deadline| self.elections.elect(partition, deadline))
     }
 
     /// Like [`Self::elect_unclean_leader`], but does not block the thread.
@@ -351,13 +358,13 @@ impl ClusterMember {
         partition: (TopicId, u32),
         deadline: MonotonicTime,
     ) -> Result<bool> {
-        self.unclean.elect(partition, deadline).await
+        self.elections.elect(partition, deadline).await
     }
 
     /// Clears the report of the records that a partition may have lost, if `epoch` is the leader epoch of the
-    /// partition's latest unclean election.
+    /// partition's latest loss.
     pub(crate) fn acknowledge_loss(&self, partition: (TopicId, u32), epoch: LeaderEpoch) -> Result<()> {
-        self.block_on(|deadline| self.unclean.acknowledge(partition, epoch, deadline))
+        self.block_on(|deadline| self.elections.acknowledge(partition, epoch, deadline))
     }
 
     /// Waits until this node has applied the committed metadata. Fails early if the controller does not respond.
@@ -431,6 +438,21 @@ impl ControllerChannel for ClusterMember {
                 Err(invalid_response("expected one result per partition"))
             }
         })
+    }
+
+    fn report_divergence(
+        &self,
+        (topic_id, partition): (TopicId, u32),
+        divergence: Divergence,
+    ) -> BoxFuture<'_, Result<()>> {
+        let request = ReportDivergenceRequest {
+            topic_id,
+            partition,
+            leader_epoch: divergence.leader_epoch,
+            first_offset: divergence.offsets.start,
+            end_offset: divergence.offsets.end,
+        };
+        Box::pin(async move { self.connection.call(&request, self.connection.request_deadline()).await.map(drop) })
     }
 
     fn report_replicas(

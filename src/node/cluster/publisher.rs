@@ -118,7 +118,6 @@ impl MetadataPublisher {
             topic_id,
             partition,
             is_offline: condition == ReplicaCondition::Offline,
-            is_empty: condition == ReplicaCondition::Empty,
             is_corrupt: condition == ReplicaCondition::Corrupt,
         };
         let request =
@@ -165,7 +164,7 @@ impl MetadataPublisher {
     }
 
     /// Returns the node epoch if `image` has the registration of this process.
-    fn node_epoch(&self, image: &MetadataImage) -> Option<u64> {
+    pub(super) fn node_epoch(&self, image: &MetadataImage) -> Option<u64> {
         let node = image.node(self.env.node_id())?;
         (node.registration.incarnation_id == self.incarnation_id).then_some(node.epoch)
     }

@@ -102,9 +102,8 @@ impl ReplicaLoader {
             .map(|(&(topic_id, partition), replica)| ReplicaReport {
                 topic_id,
                 partition,
-                condition: match replica.opened.as_ref().map(Partition::log_state) {
+                condition: match replica.opened {
                     None => ReplicaCondition::Offline,
-                    Some(log) if log.log_end == Offset::ZERO && log.epochs().is_empty() => ReplicaCondition::Empty,
                     Some(_) => ReplicaCondition::Incomplete,
                 },
             })
@@ -327,7 +326,7 @@ impl ReplicaLoader {
             partition.discard_log()?;
         } else if has_lost_end && partition.stats().bytes == 0 && request.metadata.replication_factor() > 1 {
             partition.truncate_fully_and_start_at(Offset::ZERO)?;
-        } else if is_incomplete && self.has_better_replica(request) {
+        } else if is_incomplete && self.has_complete_replica(request) {
             // Recovery leaves gaps in place of lost and corrupt segments. Truncate the log so that this replica fetches
             // the missing records from the leader.
             if let Some(first) = report.first_corrupt_offset() {
@@ -339,13 +338,6 @@ impl ReplicaLoader {
         partition.repair_remaining_ranges();
         partition.stage_checkpoints()?;
         Ok(is_incomplete)
-    }
-
-    /// Returns `true` if another replica will lead the partition once this one has reported a loss.
-    fn has_better_replica(&self, request: &PartitionToOpen<'_>) -> bool {
-        let partition = request.metadata.partitions.get(request.index as usize);
-        self.has_complete_replica(request)
-            || partition.is_some_and(|partition| partition.last_known_leader != self.env.node_id())
     }
 
     /// Returns `true` if another replica has all committed records.

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use super::follower::Follower;
 use super::leader::{Leader, SessionLink};
-use super::replicated_log::{PartitionFetch, PartitionResponse, ReplicatedLog, view};
+use super::replicated_log::{Divergence, PartitionFetch, PartitionResponse, ReplicatedLog, view};
 use super::work_queue::{PartitionId, WorkQueue};
 use crate::clock::MonotonicTime;
 use crate::controller::Reassignment;
@@ -53,6 +53,7 @@ pub(crate) struct ControllerQueues {
     pub(crate) isr_changes: WorkQueue,
     pub(crate) failures: WorkQueue,
     pub(crate) corrupt_leaders: WorkQueue,
+    pub(crate) divergences: WorkQueue,
     pub(crate) repairs: WorkQueue,
 }
 
@@ -61,6 +62,9 @@ pub(crate) struct ControllerQueues {
 pub(crate) struct Assignment {
     pub(crate) state: PartitionState,
     pub(crate) min_isr: u32,
+    /// The leader epoch of the latest unclean election or acknowledged loss. A follower that has not caught up since
+    /// may truncate committed records.
+    pub(crate) accepted_loss_epoch: Option<LeaderEpoch>,
     pub(crate) reassignment: Option<Arc<Reassignment>>,
     /// Whether the controller lists this replica as offline, which keeps it out of the ISR.
     pub(crate) is_offline: bool,
@@ -102,7 +106,13 @@ impl ClusterReplica {
         executor: Arc<Executor>,
         controller: Arc<ControllerQueues>,
     ) -> Self {
-        let log = ReplicatedLog { id, partition: partition.clone(), replication, last_truncation: None };
+        let log = ReplicatedLog {
+            id,
+            partition: partition.clone(),
+            replication,
+            last_truncation: None,
+            accepted_loss_epoch: None,
+        };
         let state = Mutex::new(State {
             log,
             role: Role::Inactive,
@@ -162,7 +172,12 @@ impl ClusterReplica {
             Role::Leader(leader) => {
                 (leader.poll(&mut state.log, &self.controller.isr_changes, now), leader.has_violation())
             }
-            Role::Follower(follower) => (follower.poll(&state.log, now), false),
+            Role::Follower(follower) => {
+                if follower.has_unreported_divergence() {
+                    self.controller.divergences.push(self.id);
+                }
+                (follower.poll(&state.log, now), false)
+            }
             Role::Inactive | Role::Failed => (None, true),
         };
         let offsets = self.partition.log_state();
@@ -195,10 +210,10 @@ impl ClusterReplica {
         };
         if is_new_epoch {
             drop(state);
-            let result = self.partition.become_leader(epoch);
+            let result = Leader::begin_epoch(&self.partition, epoch, assignment.accepted_loss_epoch);
             state = self.state.lock();
             match result {
-                Ok(start_offset) => state.set_role(Role::Leader(Box::new(Leader::new(start_offset)))),
+                Ok(leader) => state.set_role(Role::Leader(Box::new(leader))),
                 Err(error) => self.fail(&mut state, &error),
             }
         }
@@ -452,6 +467,8 @@ impl ClusterReplica {
                 .max_bytes(max_bytes.min(fetch.max_bytes as usize));
             response.records = self.partition.read_raw(offset, None, options)?.records;
         }
+        // Read the horizon after the records, so that it covers every tombstone that is missing from them.
+        response.tombstone_horizon = self.partition.tombstone_horizon();
         if response.changes_position() {
             // Check the leader epoch again. If it has ended, the log may have been truncated and refilled before the
             // read.
@@ -487,6 +504,11 @@ impl ClusterReplica {
 
     pub(crate) fn on_fetch_response(&self, fetch: &PartitionFetch, response: Result<PartitionResponse>) {
         self.with_follower(|follower, log| follower.on_response(log, fetch, response, self.executor.now()));
+    }
+
+    /// Returns the committed records that this follower refuses to truncate, unless they were returned before.
+    pub(crate) fn take_divergence(&self) -> Option<Divergence> {
+        self.with_follower(|follower, _| follower.take_divergence())?
     }
 
     /// Returns the offsets that this replica stored before the election that began `epoch`, and later truncated to
@@ -527,8 +549,9 @@ impl State {
 
     fn assign(&mut self, assignment: &Assignment, now: MonotonicTime) {
         self.assignment = Some(assignment.clone());
-        let (Assignment { state, min_isr, reassignment, active_nodes, .. }, partition) =
-            (assignment, &self.log.partition);
+        self.log.accepted_loss_epoch = assignment.accepted_loss_epoch;
+        let Assignment { state, min_isr, reassignment, active_nodes, .. } = assignment;
+        let partition = &self.log.partition;
         match &mut self.role {
             Role::Leader(leader) => leader.set_state(state, *min_isr),
             Role::Inactive | Role::Follower(_) => {}

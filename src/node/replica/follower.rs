@@ -1,16 +1,21 @@
 //! A replica's state as a follower: reports its position, and applies the leader's responses to its log.
+//!
+//! A follower defends its data. A leader that lacks committed records has lost them, so the follower does not truncate
+//! below its high watermark. It stops instead, and reports the divergence. Only an unclean election or an operator's
+//! acknowledgement lets it continue, and it then keeps the segments that it truncates.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::replicated_log::{PartitionFetch, PartitionResponse, ReplicatedLog, view};
+use super::replicated_log::{Divergence, PartitionFetch, PartitionResponse, ReplicatedLog, view};
 use super::work_queue::{PartitionId, WorkQueue};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, ErrorKind, Result};
-use crate::partition::{LogState, Partition, TruncateMode};
+use crate::partition::{CatchUpPoint, LogState, Partition, TruncateMode};
 use crate::replication::{FetchDecision, FetchPosition, FollowerAction};
-use crate::trace;
 use crate::types::{LeaderEpoch, Offset};
+use crate::{mutants, trace};
 
 /// The maximum number of bytes to fetch per partition and request. Kafka: `replica.fetch.max.bytes`.
 const MAX_FETCH_BYTES: u32 = 1 << 20;
@@ -34,6 +39,11 @@ pub(super) struct Follower {
     /// The time of the next attempt to advance the log start offset. Set only if the previous attempt was blocked by a
     /// *retention pin*, which a reader holds to protect records from deletion.
     recheck_pins_at: Option<MonotonicTime>,
+    /// The point that the leader requires this follower to reach, until it has.
+    required: Option<CatchUpPoint>,
+    /// Whether the follower has refused to truncate committed records in this epoch.
+    has_diverged: bool,
+    unreported_divergence: Option<Divergence>,
     retry_at: Option<MonotonicTime>,
     backoff: Duration,
     has_logged_error: bool,
@@ -50,6 +60,9 @@ impl Follower {
             reported_synced_offset: Offset::ZERO,
             target_log_start: Offset::ZERO,
             recheck_pins_at: None,
+            required: None,
+            has_diverged: false,
+            unreported_divergence: None,
             retry_at: None,
             backoff: MIN_BACKOFF,
             has_logged_error: false,
@@ -68,6 +81,14 @@ impl Follower {
         self.awaiting_commit.is_some_and(|(_, since)| now.since(since) > MAX_HIGH_WATERMARK_DELAY)
     }
 
+    pub(super) const fn has_unreported_divergence(&self) -> bool {
+        self.unreported_divergence.is_some()
+    }
+
+    pub(super) const fn take_divergence(&mut self) -> Option<Divergence> {
+        self.unreported_divergence.take()
+    }
+
     /// Wakes the fetcher if the leader needs a new position. Returns the next time to poll.
     pub(super) fn poll(&mut self, log: &ReplicatedLog, now: MonotonicTime) -> Option<MonotonicTime> {
         self.retry_at.take_if(|time| *time <= now);
@@ -78,6 +99,7 @@ impl Follower {
             (offsets.high_watermark < offsets.log_end).then(|| unchanged.unwrap_or((offsets.high_watermark, now)));
         let has_changed = self.reported != Some(view(&offsets).fetch_position())
             || self.reported_synced_offset != log.partition.synced_offset()
+            || self.required.is_some_and(|point| point.offset <= offsets.durable)
             || self.can_advance_log_start(&offsets);
         if has_changed && self.retry_at.is_none() {
             self.fetcher.push(log.id);
@@ -98,7 +120,14 @@ impl Follower {
         let position = self.position(log, now).inspect_err(|error| self.on_error(log, error, now)).ok()?;
         let synced_offset = log.partition.synced_offset();
         self.reported_synced_offset = synced_offset;
-        Some(PartitionFetch { leader_epoch: self.epoch, position, synced_offset, max_bytes: MAX_FETCH_BYTES })
+        let caught_up_epoch = log.partition.caught_up_epoch(&log.partition.log_state(), position.durable_offset);
+        Some(PartitionFetch {
+            leader_epoch: self.epoch,
+            position,
+            synced_offset,
+            caught_up_epoch,
+            max_bytes: MAX_FETCH_BYTES,
+        })
     }
 
     fn position(&mut self, log: &mut ReplicatedLog, now: MonotonicTime) -> Result<FetchPosition> {
@@ -110,7 +139,7 @@ impl Follower {
         let mut offsets = log.partition.log_state();
         let mut position = log.replication.fetch_position(&view(&offsets));
         if position.offset < offsets.log_end {
-            truncate(&log.partition, position.offset)?;
+            self.truncate(log, position.offset)?;
             offsets = log.partition.log_state();
             position = log.replication.fetch_position(&view(&offsets));
         }
@@ -119,9 +148,88 @@ impl Follower {
                 "the `Replication` implementation returned a fetch position that does not match the log",
             ));
         }
+        self.record_catch_up(&log.partition, &offsets)?;
         log.partition.request_flush();
         self.reported = Some(view(&offsets).fetch_position());
         Ok(position)
+    }
+
+    /// Stores the epoch that the leader requires once the log has reached its offset, unless a record shows that epoch.
+    fn record_catch_up(&mut self, partition: &Partition, offsets: &LogState) -> Result<()> {
+        let Some(point) = self.required else { return Ok(()) };
+        if offsets.durable < point.offset {
+            return Ok(());
+        }
+        if partition.caught_up_epoch(offsets, offsets.durable) < Some(point.epoch) {
+            partition.record_catch_up(point)?;
+        }
+        self.required = None;
+        Ok(())
+    }
+
+    /// Removes the records at and after `offset`, which the leader lacks. Returns `false` if it must keep them.
+    fn truncate(&mut self, log: &ReplicatedLog, offset: Offset) -> Result<bool> {
+        if !self.give_up_records(log, offset)? {
+            return Ok(false);
+        }
+        let offsets = log.partition.log_state();
+        let rank = log.partition.caught_up_epoch(&offsets, offsets.log_end);
+        let removes_all_epochs = offset <= offsets.log_start;
+        if removes_all_epochs || log.partition.caught_up_epoch(&offsets, offset) < rank {
+            keep_rank(&log.partition, offset)?;
+        }
+        log.partition.truncate_whole_batches(offset, TruncateMode::Force)?;
+        Ok(true)
+    }
+
+    /// Continues with an empty log at `offset`. Returns `false` if the follower must keep records from there on.
+    fn restart(&mut self, log: &ReplicatedLog, offset: Offset) -> Result<bool> {
+        if !self.give_up_records(log, offset)? {
+            return Ok(false);
+        }
+        keep_rank(&log.partition, offset)?;
+        log.partition.truncate_fully_and_start_at(offset)?;
+        Ok(true)
+    }
+
+    /// Returns `true` if the records at and after `offset` may be removed. Saves them first if they may be committed.
+    fn give_up_records(&mut self, log: &ReplicatedLog, offset: Offset) -> Result<bool> {
+        let partition = &log.partition;
+        let offsets = partition.log_state();
+        if offset >= offsets.log_end {
+            return Ok(true);
+        }
+        let caught_up_epoch = partition.caught_up_epoch(&offsets, offsets.log_end);
+        if caught_up_epoch < log.accepted_loss_epoch {
+            // Records above the high watermark are kept too, because they may have been committed elsewhere.
+            partition.keep_segments_from(offset, self.epoch)?;
+            trace::warn(partition.path(), || {
+                format!(
+                    "removing the offsets {offset}..{}, which may have been committed, to match the leader's log; \
+                     their segments are kept as *.epoch-{}.kept",
+                    offsets.log_end, self.epoch
+                )
+            });
+        } else if offset < offsets.high_watermark && !mutants::is_enabled(mutants::CLUSTER_TRUNCATES_COMMITTED) {
+            self.refuse_truncation(partition, offset..offsets.high_watermark);
+            return Ok(false);
+        }
+        Ok(true)
+    }
+
+    fn refuse_truncation(&mut self, partition: &Partition, offsets: Range<Offset>) {
+        if self.has_diverged {
+            return;
+        }
+        self.has_diverged = true;
+        trace::warn(partition.path(), || {
+            format!(
+                "stopping this replica, because the leader of epoch {} lacks the committed offsets {offsets:?}; this \
+                 may be their last copy, so elect this replica or call `Log::acknowledge_data_loss`",
+                self.epoch
+            )
+        });
+        self.unreported_divergence = Some(Divergence { leader_epoch: self.epoch, offsets });
     }
 
     fn can_advance_log_start(&self, offsets: &LogState) -> bool {
@@ -158,6 +266,10 @@ impl Follower {
                     && high_watermark <= summary.high_watermark
                     && log_start_offset <= summary.log_start_offset =>
             {
+                if discard_if_tombstones_are_missed(partition, response.tombstone_horizon)? {
+                    return Ok(true);
+                }
+                self.required = response.required;
                 let appended = if response.records.is_empty() {
                     Ok(())
                 } else {
@@ -171,11 +283,16 @@ impl Follower {
                 appended?;
             }
             FollowerAction::Truncate(offset) => {
-                truncate(partition, offset)?;
+                if !self.truncate(log, offset)? {
+                    return Ok(false);
+                }
                 log.record_truncation(&before, self.epoch);
             }
             FollowerAction::Restart(offset) if offset <= summary.log_end_offset => {
-                partition.truncate_fully_and_start_at(offset)?;
+                if !self.restart(log, offset)? {
+                    return Ok(false);
+                }
+                partition.raise_tombstone_horizon(response.tombstone_horizon)?;
                 log.record_truncation(&before, self.epoch);
             }
             FollowerAction::Retry => return Ok(false),
@@ -212,13 +329,29 @@ impl Follower {
     }
 }
 
-fn truncate(partition: &Partition, offset: Offset) -> Result<()> {
-    let high_watermark = partition.high_watermark();
-    let end = partition.truncate_whole_batches(offset, TruncateMode::Force)?;
-    if end < high_watermark {
-        trace::warn(partition.path(), || {
-            format!("removed the committed offsets {end}..{high_watermark} to match the leader's log")
-        });
+/// Stores the epoch in which the replica has caught up, before the records from `offset` on are removed. A leader never
+/// makes a follower remove records that it needs, so the shorter log deserves the same rank in an election.
+fn keep_rank(partition: &Partition, offset: Offset) -> Result<()> {
+    let offsets = partition.log_state();
+    let Some(epoch) = partition.caught_up_epoch(&offsets, offsets.log_end) else { return Ok(()) };
+    partition.record_catch_up(CatchUpPoint { epoch, offset: offset.min(offsets.log_end) })
+}
+
+/// Adopts the leader's tombstone horizon. Every replica had synced the log up to there, so a log that ends earlier has
+/// lost data, such as a directory from an old copy. It may have records whose tombstones or transaction markers the
+/// leader no longer has, so it is discarded and copied again. Returns `true` in that case.
+fn discard_if_tombstones_are_missed(partition: &Partition, horizon: Offset) -> Result<bool> {
+    if horizon <= partition.tombstone_horizon() {
+        return Ok(false);
     }
-    Ok(())
+    let end = partition.log_end_offset();
+    let must_discard = Offset::ZERO < end && end < horizon;
+    if must_discard {
+        trace::warn(partition.path(), || {
+            format!("copying the log again, because the leader may have removed tombstones at offsets {end}..{horizon}")
+        });
+        partition.discard_log()?;
+    }
+    partition.raise_tombstone_horizon(horizon)?;
+    Ok(must_discard)
 }

@@ -10,7 +10,7 @@ use super::replicated_log::{PartitionFetch, PartitionResponse, ReplicatedLog, vi
 use super::work_queue::{PartitionId, WorkQueue};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
-use crate::partition::{LogState, Partition};
+use crate::partition::{CatchUpPoint, LogState, Partition};
 use crate::replication::{Fetch, FetchDecision, FetchResponse, IsrChange, IsrOutcome, LeaderOutput};
 use crate::sync::Mutex;
 use crate::trace;
@@ -22,6 +22,8 @@ pub(super) struct Leader {
     state: PartitionState,
     min_isr: u32,
     epoch_start_offset: Offset,
+    /// The latest epoch in which this replica had caught up when it began to lead.
+    caught_up_epoch: Option<LeaderEpoch>,
     /// The latest high watermark passed to the partition, which publishes it once the records below it are durable.
     high_watermark: Offset,
     /// Every assigned replica has synced the records below this offset.
@@ -35,11 +37,33 @@ pub(super) struct Leader {
 }
 
 impl Leader {
-    pub(super) fn new(epoch_start_offset: Offset) -> Self {
+    /// Durably starts `epoch` in the partition. Blocks on the disk.
+    pub(super) fn begin_epoch(
+        partition: &Partition,
+        epoch: LeaderEpoch,
+        accepted_loss_epoch: Option<LeaderEpoch>,
+    ) -> Result<Self> {
+        let start = partition.become_leader(epoch)?;
+        let log = partition.log_state();
+        let mut caught_up_epoch = partition.caught_up_epoch(&log, start);
+        // If this epoch changes which of the existing records are committed, no record shows that it did. Store the
+        // epoch, so that this log outranks an old copy of another replica. An idle partition needs no such write.
+        if log.high_watermark < start || caught_up_epoch < accepted_loss_epoch {
+            if log.durable < start {
+                partition.sync_to(start)?;
+            }
+            partition.record_catch_up(CatchUpPoint { epoch, offset: start })?;
+            caught_up_epoch = Some(epoch);
+        }
+        Ok(Self::new(start, caught_up_epoch))
+    }
+
+    fn new(epoch_start_offset: Offset, caught_up_epoch: Option<LeaderEpoch>) -> Self {
         Self {
             state: PartitionState::default(),
             min_isr: 1,
             epoch_start_offset,
+            caught_up_epoch,
             high_watermark: Offset::ZERO,
             fully_replicated_offset: Offset::ZERO,
             followers: BTreeMap::new(),
@@ -71,6 +95,14 @@ impl Leader {
 
     pub(super) const fn high_watermark(&self) -> Offset {
         self.high_watermark
+    }
+
+    /// Returns the point that a follower must have reached before it counts towards a commit or joins the ISR. Every
+    /// replica that can be elected then ranks above each log that lacks committed records.
+    fn required_catch_up(&self) -> Option<CatchUpPoint> {
+        let has_committed_own_records = self.high_watermark > self.epoch_start_offset;
+        let epoch = if has_committed_own_records { self.epoch() } else { self.caught_up_epoch? };
+        Some(CatchUpPoint { epoch, offset: self.epoch_start_offset })
     }
 
     fn isr_size(&self) -> u32 {
@@ -181,7 +213,11 @@ impl Leader {
         fetch: PartitionFetch,
         now: MonotonicTime,
     ) -> Result<()> {
-        let (node, position) = (session.follower, fetch.position);
+        let node = session.follower;
+        let mut position = fetch.position;
+        if fetch.caught_up_epoch < self.required_catch_up().map(|point| point.epoch) {
+            position.durable_offset = Offset::ZERO;
+        }
         let follower = self.followers.get_mut(&node).ok_or_else(|| Error::InvalidRequest {
             reason: format!("node {node} is not a follower of {}", log.partition.name()),
         })?;
@@ -211,6 +247,7 @@ impl Leader {
     ) -> Option<(PartitionFetch, PartitionResponse)> {
         let offsets = partition.log_state();
         let announcement = self.announcement(&offsets);
+        let required = self.required_catch_up();
         let entry = self.followers.get_mut(&follower)?.entry.as_mut()?;
         let summary = FetchResponse {
             decision: entry.decision.filter(|_| entry.needs_response(offsets.log_end, announcement))?,
@@ -219,8 +256,14 @@ impl Leader {
             high_watermark: offsets.high_watermark,
         };
         entry.announced = Some(announcement);
-        let fully_replicated_offset = self.fully_replicated_offset;
-        Some((entry.fetch, PartitionResponse { summary, fully_replicated_offset, records: Bytes::new() }))
+        let response = PartitionResponse {
+            summary,
+            fully_replicated_offset: self.fully_replicated_offset,
+            required: required.filter(|point| entry.fetch.caught_up_epoch < Some(point.epoch)),
+            tombstone_horizon: Offset::ZERO,
+            records: Bytes::new(),
+        };
+        Some((entry.fetch, response))
     }
 
     /// Marks the follower's fetch as served. The follower receives nothing more until it reports a new position.

@@ -16,7 +16,7 @@ use crate::types::LeaderEpoch;
 
 pub(super) use cluster_replica::{Assignment, ClusterReplica, ControllerQueues};
 pub(super) use leader::SessionLink;
-pub(super) use replicated_log::{PartitionFetch, PartitionResponse};
+pub(super) use replicated_log::{Divergence, PartitionFetch, PartitionResponse};
 pub(super) use work_queue::{PartitionId, WorkQueue};
 
 /// A local replica. In a standalone log it is always the leader, and a record is committed once it is durable.

@@ -5,7 +5,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::work_queue::PartitionId;
-use crate::partition::{LogState, Partition};
+use crate::partition::{CatchUpPoint, LogState, Partition};
 use crate::replication::{FetchDecision, FetchPosition, FetchResponse, LogView, Replication};
 use crate::types::{LeaderEpoch, Offset};
 
@@ -16,6 +16,8 @@ pub(super) struct ReplicatedLog {
     pub(super) partition: Partition,
     pub(super) replication: Box<dyn Replication>,
     pub(super) last_truncation: Option<Truncation>,
+    /// See [`Assignment::accepted_loss_epoch`](super::Assignment::accepted_loss_epoch).
+    pub(super) accepted_loss_epoch: Option<LeaderEpoch>,
 }
 
 impl ReplicatedLog {
@@ -40,12 +42,21 @@ pub(super) struct Truncation {
     pub(super) offsets: Range<Offset>,
 }
 
+/// Committed records that a follower has, and that the leader of `leader_epoch` lacks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Divergence {
+    pub(crate) leader_epoch: LeaderEpoch,
+    pub(crate) offsets: Range<Offset>,
+}
+
 /// One partition of a follower's fetch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PartitionFetch {
     pub(crate) leader_epoch: LeaderEpoch,
     pub(crate) position: FetchPosition,
     pub(crate) synced_offset: Offset,
+    /// The latest leader epoch in which the durable part of the follower's log has caught up.
+    pub(crate) caught_up_epoch: Option<LeaderEpoch>,
     pub(crate) max_bytes: u32,
 }
 
@@ -55,6 +66,10 @@ pub(crate) struct PartitionResponse {
     pub(crate) summary: FetchResponse,
     /// Every assigned replica has synced the records below this offset.
     pub(crate) fully_replicated_offset: Offset,
+    /// The follower counts towards a commit only once it has caught up in this epoch.
+    pub(crate) required: Option<CatchUpPoint>,
+    /// Tombstones and transaction markers below this offset may be missing from the records.
+    pub(crate) tombstone_horizon: Offset,
     pub(crate) records: Bytes,
 }
 

@@ -2,6 +2,7 @@
 
 use crate::error::{Error, Result};
 use crate::node::replica::{PartitionFetch, PartitionResponse};
+use crate::partition::CatchUpPoint;
 use crate::protocol::{EpochEndOffset, FetchPartition, FetchPartitionData};
 use crate::replication::{FetchDecision, FetchPosition, FetchResponse};
 use crate::types::Offset;
@@ -21,6 +22,7 @@ pub(super) fn encode_fetch(partition: u32, fetch: &PartitionFetch) -> FetchParti
         partition_max_bytes: fetch.max_bytes,
         durable_offset: Some(fetch.position.durable_offset),
         synced_offset: Some(fetch.synced_offset),
+        caught_up_epoch: fetch.caught_up_epoch,
         ..FetchPartition::default()
     }
 }
@@ -35,12 +37,18 @@ pub(super) fn decode_fetch(fetch: &FetchPartition) -> Result<PartitionFetch> {
     };
     let leader_epoch = require(fetch.current_leader_epoch, "leader epoch")?;
     let synced_offset = fetch.synced_offset.unwrap_or_default().min(position.durable_offset);
-    Ok(PartitionFetch { leader_epoch, position, synced_offset, max_bytes: fetch.partition_max_bytes })
+    Ok(PartitionFetch {
+        leader_epoch,
+        position,
+        synced_offset,
+        caught_up_epoch: fetch.caught_up_epoch,
+        max_bytes: fetch.partition_max_bytes,
+    })
 }
 
 pub(super) fn encode_response(partition_index: u32, response: Result<PartitionResponse>) -> FetchPartitionData {
     let empty = FetchPartitionData { partition_index, ..FetchPartitionData::default() };
-    let PartitionResponse { summary, fully_replicated_offset, records } = match response {
+    let PartitionResponse { summary, fully_replicated_offset, required, tombstone_horizon, records } = match response {
         Ok(response) => response,
         Err(error) => return FetchPartitionData { error: Some(error), ..empty },
     };
@@ -53,6 +61,8 @@ pub(super) fn encode_response(partition_index: u32, response: Result<PartitionRe
         log_start_offset: Some(summary.log_start_offset),
         log_end_offset: Some(summary.log_end_offset),
         fully_replicated_offset: Some(fully_replicated_offset),
+        required_epoch: required.map(|point| EpochEndOffset { epoch: Some(point.epoch), end_offset: point.offset }),
+        tombstone_horizon: (tombstone_horizon > Offset::ZERO).then_some(tombstone_horizon),
         is_out_of_range: summary.decision == FetchDecision::OutOfRange,
         diverging_epoch,
         records,
@@ -76,7 +86,12 @@ pub(super) fn decode_response(data: FetchPartitionData) -> Result<PartitionRespo
         high_watermark: require(data.high_watermark, "high watermark")?,
     };
     let fully_replicated_offset = data.fully_replicated_offset.unwrap_or_default();
-    Ok(PartitionResponse { summary, fully_replicated_offset, records: data.records })
+    let required = match data.required_epoch {
+        Some(EpochEndOffset { epoch: Some(epoch), end_offset }) => Some(CatchUpPoint { epoch, offset: end_offset }),
+        _ => None,
+    };
+    let tombstone_horizon = data.tombstone_horizon.unwrap_or_default();
+    Ok(PartitionResponse { summary, fully_replicated_offset, required, tombstone_horizon, records: data.records })
 }
 
 pub(super) fn require<T>(field: Option<T>, name: &str) -> Result<T> {

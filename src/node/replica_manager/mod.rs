@@ -160,6 +160,7 @@ impl ReplicaManager {
             let assignment = Assignment {
                 state: partition.state.clone(),
                 min_isr: topic.min_insync_replicas().min(topic.replication_factor()),
+                accepted_loss_epoch: topic.accepted_loss_epoch(index),
                 reassignment: partition.reassignment.clone(),
                 is_offline: partition.offline_replicas.contains(&self.env.node_id()),
                 active_nodes: Arc::clone(&active_nodes),

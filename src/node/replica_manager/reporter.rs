@@ -8,7 +8,7 @@ use super::registry::Registry;
 use crate::controller::{self, ReplicaCondition};
 use crate::error::{Error, Result};
 use crate::node::executor::{BoxFuture, Executor};
-use crate::node::replica::{ControllerQueues, PartitionId};
+use crate::node::replica::{ControllerQueues, Divergence, PartitionId};
 use crate::replication::{IsrChange, IsrOutcome};
 use crate::trace;
 
@@ -24,6 +24,9 @@ pub(crate) trait ControllerChannel: Send + Sync {
         node_epoch: u64,
         changes: Vec<controller::IsrChange>,
     ) -> BoxFuture<'_, Result<Vec<Result<()>>>>;
+
+    /// Reports that a partition's leader lacks committed records that the local replica has.
+    fn report_divergence(&self, partition: PartitionId, divergence: Divergence) -> BoxFuture<'_, Result<()>>;
 
     /// Reports replicas that may have lost records. Succeeds once this node has applied the resulting metadata.
     fn report_replicas(
@@ -49,6 +52,22 @@ impl Reporter {
         reporter.executor.spawn(Arc::clone(&reporter).send_isr_changes()).detach();
         reporter.executor.spawn(Arc::clone(&reporter).recover_replicas()).detach();
         reporter.executor.spawn(Arc::clone(&reporter).report_corrupt_leaders()).detach();
+        reporter.executor.spawn(Arc::clone(&reporter).report_divergences()).detach();
+    }
+
+    /// Retries each report until the controller has received it.
+    async fn report_divergences(self: Arc<Self>) {
+        loop {
+            self.queues.divergences.ready().await;
+            for id in self.queues.divergences.drain() {
+                let Some(divergence) = self.registry.get(id).and_then(|replica| replica.take_divergence()) else {
+                    continue;
+                };
+                while self.controller.report_divergence(id, divergence.clone()).await.is_err() {
+                    self.executor.sleep(self.retry_backoff).await;
+                }
+            }
+        }
     }
 
     async fn report_corrupt_leaders(self: Arc<Self>) {

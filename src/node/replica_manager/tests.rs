@@ -99,6 +99,7 @@ fn assignment(change: impl FnOnce(&mut PartitionState)) -> Assignment {
     Assignment {
         state,
         min_isr: 2,
+        accepted_loss_epoch: None,
         reassignment: None,
         is_offline: false,
         active_nodes: Arc::new([(LEADER, NODE_EPOCH), (FOLLOWER, NODE_EPOCH)].into()),
@@ -111,7 +112,13 @@ fn request(session_epoch: i32, offsets: &[(u32, u64)]) -> FetchRequest {
         let position = FetchPosition { offset: Offset(offset), durable_offset: Offset(offset), ..Default::default() };
         encode_fetch(
             index,
-            &PartitionFetch { leader_epoch: EPOCH, position, synced_offset: Offset::ZERO, max_bytes: 1 << 20 },
+            &PartitionFetch {
+                leader_epoch: EPOCH,
+                position,
+                synced_offset: Offset::ZERO,
+                caught_up_epoch: Some(EPOCH),
+                max_bytes: 1 << 20,
+            },
         )
     });
     FetchRequest {

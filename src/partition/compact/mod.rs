@@ -407,6 +407,13 @@ impl Cleaner {
             return Ok(None);
         };
         let Some(plan) = planner.plan(&self.producers, selection, wall)? else { return Ok(None) };
+        if plan.is_replicated {
+            // A replica that later returns from an old copy must learn that it may have missed tombstones.
+            let horizon = plan.fully_replicated_offset.min(plan.selection.first_uncleanable);
+            let mut writer = self.writer.lock();
+            self.health.check_writable()?;
+            writer.raise_tombstone_horizon(horizon)?;
+        }
         state.last_started_round += 1;
         let phase = Phase::Count(RecordCounter::new(&plan));
         let report = CompactionReport { rounds: 1, ..self.empty_report() };

@@ -40,7 +40,7 @@ pub(super) struct CompactionPlan {
     pub(super) delete_horizon: Timestamp,
     /// The offset below which every replica has synced the log. Tombstones and markers expire only below it.
     pub(super) fully_replicated_offset: Offset,
-    is_replicated: bool,
+    pub(super) is_replicated: bool,
     pub(super) aborted: AbortedTransactions,
     /// The last record of each active producer.
     pub(super) producers: BTreeMap<ProducerId, LastRecord>,

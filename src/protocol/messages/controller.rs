@@ -20,12 +20,15 @@ structs! {
         rack: Option<String>,
         is_migrating_zk_broker: bool,
         log_dirs: Vec<[u8; 16]>,
+        /// The node epoch of the previous run, if it stopped cleanly (KIP-966).
         previous_broker_epoch: Option<u64>,
         session_timeout: Duration [tag 10000],
         /// Whether the node acts only as a client, and is therefore never assigned replicas.
         client_only: bool [tag 10001],
         /// Whether the node may have lost unsynced writes, for example in a power failure.
         may_have_lost_data: bool [tag 10002],
+        /// The version of the last metadata image that the node's directory reflects.
+        metadata_version: u64 [tag 10003],
         /// The id of the metadata log that the node has followed so far, if any.
         log_id: Option<[u8; 16]> [tag 10030],
     }
@@ -134,8 +137,6 @@ structs! {
         topic_id: TopicId,
         partition: u32,
         is_offline: bool,
-        /// Whether the replica has lost all of its records.
-        is_empty: bool [tag 10000],
         is_corrupt: bool [tag 10001],
     }
 

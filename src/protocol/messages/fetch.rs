@@ -92,6 +92,8 @@ structs! {
         durable_offset: Option<Offset> [tag 10000],
         /// The offset below which the follower has synced its log.
         synced_offset: Option<Offset> [tag 10001],
+        /// The latest leader epoch in which the durable part of the follower's log has caught up.
+        caught_up_epoch: Option<LeaderEpoch> [tag 10002],
         /// Whether a consumer expects this node to be an in-sync follower rather than the leader (KIP-392).
         from_follower: bool [tag 10030],
     }
@@ -137,6 +139,10 @@ structs! {
         /// Whether a follower's position is outside the leader's log. This is not an error code, because the follower
         /// still needs the offsets in this response.
         is_out_of_range: bool [tag 10012],
+        /// The epoch in which a follower must have caught up to count towards a commit, and the offset at which it has.
+        required_epoch: Option<EpochEndOffset> [tag 10013],
+        /// Tombstones and transaction markers below this offset may have been removed.
+        tombstone_horizon: Option<Offset> [tag 10014],
     }
 
     struct AbortedTransaction {

@@ -1,35 +1,58 @@
-//! Messages for unclean elections and their consequences. Kafka has no equivalents.
+//! Messages for elections that compare logs, and for the consequences of unclean ones. Kafka has no equivalents.
 
 use crate::protocol::structs;
 use crate::types::{LeaderEpoch, NodeId, Offset, ProducerEpoch, ProducerId, TopicId};
 
 structs! {
-    /// Asks a replica of an offline partition where its log ends (KIP-966).
+    /// Asks a node to describe its replicas of offline partitions (KIP-966).
     struct ReplicaLogInfoRequest {
+        /// The node responds once it has applied this metadata, and has therefore stopped following the last leaders.
+        metadata_version: u64,
+        partitions: Vec<OfflinePartition>,
+    }
+
+    struct OfflinePartition {
         topic_id: TopicId,
         partition: u32,
-        current_leader_epoch: LeaderEpoch,
     }
 
     struct ReplicaLogInfoResponse {
-        /// The leader epoch of the last record, or `None` if the log is empty.
-        last_epoch: Option<LeaderEpoch>,
-        log_end_offset: Offset,
+        /// The logs of the requested partitions, except for those that the node cannot use.
+        logs: Vec<ReplicaLogInfo>,
     }
 
-    /// Asks the controller to make `node` the leader of an offline partition.
-    struct ElectUncleanLeaderRequest {
+    struct ReplicaLogInfo {
+        topic_id: TopicId,
+        partition: u32,
+        node: NodeId,
+        node_epoch: u64,
+        /// The leader epoch in which the partition is offline.
+        leader_epoch: LeaderEpoch,
+        caught_up_epoch: Option<LeaderEpoch>,
+        log_end_offset: Offset,
+        high_watermark: Offset,
+        is_corrupt: bool,
+    }
+
+    /// Asks the controller to compare the logs of offline partitions, and to elect their leaders.
+    struct ElectByLogsRequest {
+        logs: Vec<ReplicaLogInfo>,
+        /// Whether an operator has requested an unclean election.
+        accepts_loss: bool,
+    }
+
+    struct ElectByLogsResponse {}
+
+    /// Reports that the leader of `leader_epoch` lacks committed records that the sender has.
+    struct ReportDivergenceRequest {
         topic_id: TopicId,
         partition: u32,
         leader_epoch: LeaderEpoch,
-        node: NodeId,
-        node_epoch: u64,
-        log_end_offset: Offset,
-        /// `false` if an operator requested the election.
-        is_automatic: bool,
+        first_offset: Offset,
+        end_offset: Offset,
     }
 
-    struct ElectUncleanLeaderResponse {}
+    struct ReportDivergenceResponse {}
 
     /// Reports to the controller which offsets an unclean election may have lost.
     struct ReportLossRequest {

@@ -16,6 +16,7 @@ use super::outbox::{Announcement, Outbox};
 use super::storage::{
     LogStore, decode_voter_set, encode_voter_set, to_entry, to_entry_id, to_epoch, to_node_id, to_raft_id, to_term,
 };
+use super::vote_guard::LogEnd;
 use crate::mutants;
 use crate::quorum::record::RaftRecord;
 use crate::quorum::{Entry, EntryId, HardState, QuorumContext, RaftLog, ReplicaKey, Role, VoterSet};
@@ -98,6 +99,28 @@ impl Engine {
         self.node.raft.raft_log.commit_info()
     }
 
+    pub(super) fn term(&self) -> u64 {
+        self.node.raft.term
+    }
+
+    pub(super) fn log_end(&self) -> LogEnd {
+        let log = &self.node.raft.raft_log;
+        (log.last_term(), log.last_index())
+    }
+
+    /// Fails if another member's term is too far ahead to be genuine.
+    pub(super) fn check_term(&self, term: u64) -> Result<(), String> {
+        let is_empty = self.node.raft.raft_log.last_index() == 0;
+        require(is_empty || term <= self.term() + MAX_TERM_INCREASE, "the term is implausibly far ahead")
+    }
+
+    /// Moves to another member's term, if that is later.
+    pub(super) fn observe_term(&mut self, term: u64) {
+        if term > self.term() {
+            self.node.raft.become_follower(term, raft::INVALID_ID);
+        }
+    }
+
     pub(super) fn is_leader(&self) -> bool {
         self.node.raft.state == StateRole::Leader
     }
@@ -156,8 +179,9 @@ impl Engine {
         u32::try_from(ticks.max(1)).ok()
     }
 
-    /// Advances the timers by one tick. Returns `true` if the leader sent heartbeats.
-    pub(super) fn tick(&mut self) -> bool {
+    /// Advances the timers by one tick. Returns `true` if the leader sent heartbeats. Unless `may_lead` is set, a
+    /// timeout starts no election.
+    pub(super) fn tick(&mut self, may_lead: bool) -> bool {
         let was_resigning = self.node.raft.lead_transferee.is_some();
         let times_out = !self.is_leader() && self.node.raft.election_elapsed + 1 >= self.election_ticks;
         self.node.raft.set_randomized_election_timeout(self.election_ticks);
@@ -167,7 +191,8 @@ impl Engine {
         }
         // Step down in two cases that the `raft` crate ignores: a learner whose leader has timed out must forget that
         // leader, and a resigning leader must stop leading even if the leadership transfer failed.
-        if (times_out && !self.can_campaign()) || (was_resigning && self.node.raft.lead_transferee.is_none()) {
+        let may_campaign = may_lead && self.can_campaign();
+        if (times_out && !may_campaign) || (was_resigning && self.node.raft.lead_transferee.is_none()) {
             self.step_down();
         }
         self.is_leader() && self.node.raft.heartbeat_elapsed() == 0
@@ -178,7 +203,7 @@ impl Engine {
         let raft = &self.node.raft;
         (message.from, message.to) = (to_raft_id(from), raft.id);
         let last_index = raft.raft_log.last_index();
-        require(last_index == 0 || message.term <= raft.term + MAX_TERM_INCREASE, "the term is implausibly far ahead")?;
+        self.check_term(message.term)?;
         match message.msg_type {
             _ if message.term < raft.term => {}
             MessageType::MsgAppend | MessageType::MsgHeartbeat => {

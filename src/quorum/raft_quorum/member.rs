@@ -8,10 +8,13 @@ use raft::eraftpb::{Message, MessageType};
 use super::discovery::Discovery;
 use super::engine::{ELECTION_TICKS, Engine, HEARTBEAT_TICKS};
 use super::leader::LeaderState;
-use super::message::{Body, Chunk, HEADER_BYTES, Header, MAX_APPEND_BYTES, MESSAGE_OVERHEAD_BYTES, require};
+use super::message::{
+    Body, Chunk, HEADER_BYTES, Header, MAX_APPEND_BYTES, MESSAGE_OVERHEAD_BYTES, VoterState, require,
+};
 use super::outbox::Outbox;
 use super::storage::to_raft_id;
 use super::transfers::{IncomingTransfer, OutgoingTransfers};
+use super::vote_guard::VoteGuard;
 use crate::clock::MonotonicTime;
 use crate::mutants;
 use crate::quorum::{
@@ -29,6 +32,7 @@ pub(super) struct Member {
     discovery: Option<Discovery>,
     /// Set while this node is the leader.
     leader: Option<LeaderState>,
+    vote_guard: VoteGuard,
     outgoing: OutgoingTransfers,
     incoming: IncomingTransfer,
     /// The header of the message being processed. Responses are addressed with it, because the sender may be missing
@@ -49,9 +53,13 @@ impl Member {
         )?;
         require(context.election_timeout >= Duration::from_millis(1), "the election timeout must be at least 1 ms")?;
         let payload_bytes = (context.max_message_bytes - MESSAGE_OVERHEAD_BYTES).min(MAX_APPEND_BYTES);
+        let engine = Engine::new(context, payload_bytes)?;
+        let other_voters = engine.voter_set().voters.iter().copied().filter(|key| key.node_id != context.local.node_id);
+        let vote_guard = VoteGuard::new(other_voters, context.seed, context.election_timeout);
         Ok(Self {
             local: context.local,
-            engine: Engine::new(context, payload_bytes)?,
+            engine,
+            vote_guard,
             outbox: Outbox::new(context.log),
             discovery: Discovery::new(context),
             leader: None,
@@ -69,7 +77,8 @@ impl Member {
         let Some(last_tick) = self.last_tick else { return Some(self.now) };
         let timeout =
             self.engine.ticks_until_timeout().map(|ticks| last_tick.after(self.tick_interval.saturating_mul(ticks)));
-        timeout.into_iter().chain(self.discovery.as_ref().and_then(Discovery::deadline)).min()
+        let discovery_deadline = self.discovery.as_ref().and_then(Discovery::deadline);
+        [timeout, discovery_deadline, self.vote_guard.deadline()].into_iter().flatten().min()
     }
 
     pub(super) fn tick(&mut self, now: MonotonicTime) {
@@ -85,8 +94,12 @@ impl Member {
         let ticks = elapsed_ticks.min(self.engine.ticks_until_timeout().unwrap_or(0));
         self.last_tick =
             Some(if ticks < elapsed_ticks { now } else { last_tick.after(self.tick_interval.saturating_mul(ticks)) });
+        self.vote_guard.update(self.engine.log_end(), now);
+        for voter in self.vote_guard.due_requests(now, self.tick_interval * HEARTBEAT_TICKS.into()) {
+            self.send(voter, &Body::StateRequest { round: self.vote_guard.round() });
+        }
         for _ in 0..ticks {
-            if self.engine.tick() {
+            if self.engine.tick(!self.vote_guard.is_active()) {
                 self.on_heartbeat();
             }
         }
@@ -125,12 +138,26 @@ impl Member {
                 }
             }
             _ if !self.can_follow(header.quorum_id) => {
-                return Err("the sender's metadata log was created separately from this node's; a node can join a \
-                            quorum only with an empty directory"
+                return Err("the sender's metadata log was created separately from this node's; check that \
+                            each node has the right directory"
                     .to_owned());
             }
             Body::Raft(message) => self.step_raft(header, *message)?,
             Body::Removed { term, index } => self.engine.on_removed(term, index),
+            Body::StateRequest { round } => {
+                let (last_term, last_index) = self.engine.log_end();
+                self.send(
+                    from,
+                    &Body::StateResponse(VoterState { round, term: self.engine.term(), last_term, last_index }),
+                );
+            }
+            Body::StateResponse(state) => {
+                self.engine.check_term(state.term)?;
+                if self.vote_guard.on_response(from, state, self.now) {
+                    self.engine.observe_term(state.term);
+                    self.vote_guard.update(self.engine.log_end(), self.now);
+                }
+            }
             Body::EntriesLost => self.engine.reset_progress(from),
             Body::Chunk(chunk) => self.receive_chunk(header, &chunk)?,
             Body::ChunkResponse { transfer_id, position } => {
@@ -149,7 +176,11 @@ impl Member {
     }
 
     fn step_raft(&mut self, header: Header, message: Message) -> Result<(), String> {
-        let (kind, has_lost_entries) = (message.msg_type, self.engine.has_lost_entries(&message));
+        if self.must_abstain(&message) {
+            return Ok(());
+        }
+        let kind = message.msg_type;
+        let has_lost_entries = self.engine.has_lost_entries(&message);
         self.engine.step(header.from, message)?;
         self.current_header = Some(header);
         if has_lost_entries {
@@ -167,6 +198,17 @@ impl Member {
             _ => {}
         }
         Ok(())
+    }
+
+    /// Returns `true` if acting on the message could contradict a vote or an entry that this node has forgotten.
+    fn must_abstain(&self, message: &Message) -> bool {
+        match message.msg_type {
+            MessageType::MsgRequestVote => {
+                !self.vote_guard.allows_vote(message.term, (message.log_term, message.index))
+            }
+            MessageType::MsgTimeoutNow => self.vote_guard.is_active(),
+            _ => false,
+        }
     }
 
     fn receive_chunk(&mut self, header: Header, chunk: &Chunk) -> Result<(), String> {

@@ -47,6 +47,8 @@ const REMOVED: u8 = 3;
 const CHUNK: u8 = 4;
 const CHUNK_RESPONSE: u8 = 5;
 const ENTRIES_LOST: u8 = 6;
+const STATE_REQUEST: u8 = 7;
+const STATE_RESPONSE: u8 = 8;
 
 /// The Raft messages that a peer may send. A type is encoded as its position in this list.
 const RAFT_TYPES: [MessageType; 10] = [
@@ -114,6 +116,21 @@ pub(super) enum Body {
         transfer_id: u64,
         position: usize,
     },
+    /// Asks a voter for its term and the end of its log.
+    StateRequest {
+        round: u64,
+    },
+    StateResponse(VoterState),
+}
+
+/// A voter's response to [`Body::StateRequest`].
+#[derive(Clone, Copy)]
+pub(super) struct VoterState {
+    pub(super) round: u64,
+    pub(super) term: u64,
+    /// The term and the Raft index of the last entry.
+    pub(super) last_term: u64,
+    pub(super) last_index: u64,
 }
 
 /// Asks an initial voter for its directory id.
@@ -171,6 +188,16 @@ impl Body {
                 bytes.put_u64(*transfer_id);
                 put_size(*position, &mut bytes);
             }
+            Self::StateRequest { round } => {
+                bytes.push(STATE_REQUEST);
+                bytes.put_u64(*round);
+            }
+            Self::StateResponse(state) => {
+                bytes.push(STATE_RESPONSE);
+                for number in [state.round, state.term, state.last_term, state.last_index] {
+                    bytes.put_u64(number);
+                }
+            }
         }
         bytes
     }
@@ -197,10 +224,23 @@ impl Body {
                 transfer_id: reader.u64("the transfer id")?,
                 position: reader.u32("the position")? as usize,
             },
+            STATE_REQUEST => Self::StateRequest { round: reader.u64("the round")? },
+            STATE_RESPONSE => Self::StateResponse(read_voter_state(&mut reader)?),
             other => return Err(format!("unknown message kind {other}")),
         };
         reader.finish().map(|()| body)
     }
+}
+
+fn read_voter_state(reader: &mut FieldReader<'_>) -> Result<VoterState, String> {
+    let state = VoterState {
+        round: reader.u64("the round")?,
+        term: reader.u64("the term")?,
+        last_term: reader.u64("the term of the last entry")?,
+        last_index: reader.u64("the index of the last entry")?,
+    };
+    require(state.term <= MAX_TERM, "the term is too high")?;
+    Ok(state)
 }
 
 fn put_raft(message: &Message, into: &mut Vec<u8>) {

@@ -4,7 +4,8 @@
 //!  step ─► message ─► member ─► engine (the `raft` crate, over storage) ─► outbox ─► poll
 //!                       ├─ discovery   creates the first voter set
 //!                       ├─ leader      decides on voter changes
-//!                       └─ transfers   splits large messages into chunks
+//!                       ├─ transfers   splits large messages into chunks
+//!                       └─ vote_guard  limits the votes of a voter that may have been rolled back
 //! ```
 
 mod discovery;
@@ -17,6 +18,7 @@ mod storage;
 #[cfg(all(test, not(loom)))]
 mod tests;
 mod transfers;
+mod vote_guard;
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -45,6 +47,8 @@ use crate::types::{LeaderEpoch, NodeId, Offset};
 ///   majority steps down within two timeouts. A leader that resigns hands over without waiting for a timeout.
 /// - **Voter changes** happen one at a time, and a new voter first catches up as a learner (KIP-853). A removal is
 ///   rejected unless a majority of the remaining voters has responded within the election timeout.
+/// - **Rollbacks.** A voter that starts asks the others where their logs end, and elects no leader that lacks their
+///   entries. A directory that is an old copy therefore does no harm, provided that the other voters are reachable.
 /// - **Trust.** Malformed messages and messages from other quorums are rejected. Like any Raft implementation, this one
 ///   does not tolerate a member that sends well-formed but false messages.
 ///

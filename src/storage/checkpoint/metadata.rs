@@ -5,9 +5,13 @@
 //! topic_id: ASNFZ4mrze_-3LqYdlQyEA     16 bytes as 22 base64url characters, no final newline
 //! ```
 //!
-//! The existence of `.kafka_cleanshutdown` means that everything in the directory was synced and closed. This crate
-//! writes the same contents as a Kafka broker that has no broker epoch. The contents are never read, and older Kafka
-//! releases leave the file empty.
+//! The existence of `.kafka_cleanshutdown` means that everything in the directory was synced and closed. As in Kafka,
+//! the file holds the epoch of the node's latest registration (KIP-966), or -1 if there is none. Older Kafka releases
+//! leave the file empty.
+//!
+//! ```text
+//! {"version":0,"brokerEpoch":17}
+//! ```
 
 use std::io;
 use std::path::Path;
@@ -65,14 +69,38 @@ pub(crate) mod partition_metadata {
 
 /// The `.kafka_cleanshutdown` file.
 pub(crate) mod clean_shutdown_file {
-    use super::{Error, Path, Result, Storage, io, parent_directory, write_atomically};
+    use super::{Error, Path, Result, Storage, io, parent_directory, read_all, write_atomically};
 
     pub(crate) const NAME: &str = ".kafka_cleanshutdown";
-    const CONTENT: &[u8] = br#"{"version":0,"brokerEpoch":-1}"#;
+    const PREFIX: &str = r#"{"version":0,"brokerEpoch":"#;
+    const MAX_FILE_BYTES: u64 = 4096;
+
+    /// Durably creates the file, without a node epoch.
+    pub(crate) fn write(storage: &dyn Storage, path: &Path) -> Result<()> {
+        write_with_epoch(storage, path, None)
+    }
 
     /// Durably creates the file.
-    pub(crate) fn write(storage: &dyn Storage, path: &Path) -> Result<()> {
-        write_atomically(storage, path, CONTENT)
+    pub(crate) fn write_with_epoch(storage: &dyn Storage, path: &Path, node_epoch: Option<u64>) -> Result<()> {
+        let content = match node_epoch {
+            Some(epoch) => format!("{PREFIX}{epoch}}}"),
+            None => format!("{PREFIX}-1}}"),
+        };
+        write_atomically(storage, path, content.as_bytes())
+    }
+
+    /// Returns the node epoch, or `None` if the file is missing or holds no valid epoch.
+    pub(crate) fn read_epoch(storage: &dyn Storage, path: &Path) -> Result<Option<u64>> {
+        match read_all(storage, path, MAX_FILE_BYTES) {
+            Ok(Some(bytes)) => Ok(parse_epoch(&bytes)),
+            Ok(None) | Err(Error::CorruptFile { .. }) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn parse_epoch(bytes: &[u8]) -> Option<u64> {
+        let text = std::str::from_utf8(bytes).ok()?;
+        text.strip_prefix(PREFIX)?.strip_suffix('}')?.parse().ok()
     }
 
     pub(crate) fn is_present(storage: &dyn Storage, path: &Path) -> Result<bool> {

@@ -140,6 +140,11 @@ impl SimulatedMachine {
         }
     }
 
+    /// Like [`Self::crash`], but keeps the boot id.
+    pub(super) fn lose_unsynced_writes(&mut self, seed: u64) -> Self {
+        Self { boot_count: self.boot_count, ..self.crash(seed) }
+    }
+
     fn inodes_after_crash(&self, tree: &Tree, outcomes: &mut CrashOutcomes) -> BTreeMap<u64, Arc<Inode>> {
         let mut survivors = BTreeMap::new();
         for (_, number) in tree.files() {

@@ -96,6 +96,13 @@ impl MemoryStorage {
         Self::from_machine(self.machine.lock().crash(seed))
     }
 
+    /// Simulates a volume that fails and is mounted again while the operating system keeps running. This is like
+    /// [`Self::crash`], except that the boot id does not change.
+    #[must_use = "only the returned storage remains usable"]
+    pub fn lose_unsynced_writes(&self, seed: u64) -> Self {
+        Self::from_machine(self.machine.lock().lose_unsynced_writes(seed))
+    }
+
     /// Simulates killing the process and returns the storage as the next process finds it.
     ///
     /// The returned storage has all written data, synced or not, the same boot id, no locks, no faults and an operation

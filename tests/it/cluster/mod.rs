@@ -12,4 +12,5 @@ mod reassignment;
 mod repair;
 mod replication;
 mod transactions;
+mod trust;
 mod unclean;

@@ -112,11 +112,12 @@ fn loss_report_survives_restarts_until_the_latest_loss_is_acknowledged() {
 }
 
 #[test]
-fn election_of_the_last_known_leader_reports_the_lost_offsets() {
+fn automatic_election_after_a_lost_disk_reports_the_lost_offsets() {
     let cluster = with_unequal_replicas();
     cluster.wipe(3);
     for id in [3, 1, 2] {
         restart_and_join(&cluster, id);
+        cluster.run_for(SECOND);
     }
     assert_eq!(lost_offsets(&cluster, 0), [(Some(1), Some(2))]);
 }

@@ -1,0 +1,74 @@
+//! Handles the commands that report or acknowledge the loss of committed records.
+
+use std::ops::Range;
+
+use super::partition::PartitionChange;
+use super::{Event, LossReport, MetadataImage};
+use crate::types::{LeaderEpoch, NodeId, Offset, TopicId};
+
+/// Adds offsets to a partition's loss report. Does nothing if the election in `election_epoch` is already acknowledged.
+pub(super) fn report_loss(
+    image: &MetadataImage,
+    (id, index): (TopicId, u32),
+    election_epoch: LeaderEpoch,
+    first_offset: Offset,
+    end_offset: Option<Offset>,
+) -> Option<Event> {
+    let (_, current) = image.topic_by_id(id)?.unacknowledged_loss(index)?;
+    let report = current.including(first_offset, end_offset);
+    (report != current && Some(election_epoch) > current.acknowledged_epoch).then_some(Event::LossReportChanged {
+        id,
+        index,
+        report,
+    })
+}
+
+/// Records that the leader of `leader_epoch` lacks committed `offsets`, which the replica on `follower` has and refuses
+/// to truncate. Returns `None` if the report is outdated.
+pub(super) fn report_divergence(
+    image: &MetadataImage,
+    (id, index): (TopicId, u32),
+    follower: NodeId,
+    leader_epoch: LeaderEpoch,
+    offsets: &Range<Offset>,
+) -> Option<Vec<Event>> {
+    let topic = image.topic_by_id(id)?;
+    let current = image.partition(id, index)?;
+    let is_follower = current.state.replicas.contains(&follower) && current.state.leader != Some(follower);
+    if !is_follower || current.state.leader_epoch != leader_epoch {
+        return None;
+    }
+    let previous_report = topic.loss_report(index);
+    let mut report = previous_report.including(offsets.start, Some(offsets.end));
+    let active_nodes = image.active_nodes();
+    let mut change = PartitionChange::new(current, topic.min_insync_replicas(), &active_nodes);
+    change.set_isr(|node| *node != follower && current.state.isr.contains(node));
+
+    // The loss is identified by a new leader epoch, in which the follower cannot have caught up. Acknowledging that
+    // epoch then allows the follower to truncate.
+    let is_new_loss = report.detected_epoch <= report.acknowledged_epoch || report != previous_report;
+    if is_new_loss {
+        change.bump_leader_epoch();
+    }
+    let partition = change.finish();
+    let mut events = Vec::new();
+    if is_new_loss {
+        report.detected_epoch = Some(partition.state.leader_epoch);
+        events.push(Event::LossReportChanged { id, index, report });
+    }
+    if partition != *current {
+        events.push(Event::PartitionsChanged { id, partitions: vec![(index, partition)] });
+    }
+    Some(events)
+}
+
+/// Clears a partition's loss report, unless there was another loss after `epoch`.
+pub(super) fn acknowledge_loss(
+    image: &MetadataImage,
+    (id, index): (TopicId, u32),
+    epoch: LeaderEpoch,
+) -> Option<Event> {
+    let (latest, _) = image.topic_by_id(id)?.unacknowledged_loss(index)?;
+    let report = LossReport { acknowledged_epoch: Some(epoch), ..LossReport::default() };
+    (latest == epoch).then_some(Event::LossReportChanged { id, index, report })
+}

@@ -1,0 +1,111 @@
+//! Keeps a voter whose directory is an old copy from undoing what it has acknowledged.
+//!
+//! Raft assumes that a voter remembers its votes and entries. A voter that has forgotten them could vote twice in one
+//! term, or elect a leader that lacks committed entries. It cannot tell from its own files, so after every start it
+//! asks the other voters for their terms and the ends of their logs. It then votes as if it had the best of those logs,
+//! and only in later terms.
+//!
+//! A voter that does not respond is ignored after one election timeout, because the quorum must work without it. A
+//! rollback is therefore harmless only while the other voters are reachable.
+
+use std::time::Duration;
+
+use super::message::VoterState;
+use crate::clock::MonotonicTime;
+use crate::quorum::ReplicaKey;
+
+/// The number of election timeouts after which the guard ends in any case. The voter with the best log may be unable to
+/// win an election, for example because that log removes it from the quorum.
+const MAX_ELECTION_TIMEOUTS: u32 = 10;
+
+/// The term and the Raft index of a log's last entry. A greater value is a more up-to-date log.
+pub(super) type LogEnd = (u64, u64);
+
+/// What a voter has learned from the other voters since it started.
+pub(super) struct VoteGuard {
+    /// Identifies this start, so that responses to an earlier one are ignored.
+    round: u64,
+    election_timeout: Duration,
+    /// The voters that have not responded yet, or whose log is ahead of this node's.
+    peers: Vec<Peer>,
+    /// The highest term in which this node may have voted before it started.
+    highest_term: u64,
+    started_at: Option<MonotonicTime>,
+    next_request_at: MonotonicTime,
+}
+
+struct Peer {
+    key: ReplicaKey,
+    /// The end of the peer's log in its first response.
+    log_end: Option<LogEnd>,
+    last_response_at: Option<MonotonicTime>,
+}
+
+impl VoteGuard {
+    pub(super) fn new(other_voters: impl Iterator<Item = ReplicaKey>, round: u64, election_timeout: Duration) -> Self {
+        Self {
+            round,
+            election_timeout,
+            peers: other_voters.map(|key| Peer { key, log_end: None, last_response_at: None }).collect(),
+            highest_term: 0,
+            started_at: None,
+            next_request_at: MonotonicTime::default(),
+        }
+    }
+
+    pub(super) const fn round(&self) -> u64 {
+        self.round
+    }
+
+    /// Returns `true` while this node may lack entries that it has acknowledged, and so must not become the leader.
+    pub(super) const fn is_active(&self) -> bool {
+        !self.peers.is_empty()
+    }
+
+    /// Returns `true` if this node may vote in `term` for a candidate whose log ends at `log_end`.
+    pub(super) fn allows_vote(&self, term: u64, log_end: LogEnd) -> bool {
+        let is_covered = |peer: &Peer| peer.log_end.is_some_and(|end| end <= log_end);
+        term > self.highest_term && self.peers.iter().all(is_covered)
+    }
+
+    /// Records a response. Returns `false` if it was not expected.
+    pub(super) fn on_response(&mut self, from: ReplicaKey, state: VoterState, now: MonotonicTime) -> bool {
+        let Some(peer) = self.peers.iter_mut().find(|peer| peer.key == from) else { return false };
+        if state.round != self.round {
+            return false;
+        }
+        peer.last_response_at = Some(now);
+        if peer.log_end.is_none() {
+            peer.log_end = Some((state.last_term, state.last_index));
+            self.highest_term = self.highest_term.max(state.term);
+        }
+        true
+    }
+
+    /// Stops waiting for the peers that are silent, or that this node's log has caught up with.
+    pub(super) fn update(&mut self, own_log_end: LogEnd, now: MonotonicTime) {
+        let started_at = *self.started_at.get_or_insert(now);
+        if now.since(started_at) >= self.election_timeout.saturating_mul(MAX_ELECTION_TIMEOUTS) {
+            self.peers.clear();
+        }
+        self.peers.retain(|peer| {
+            let is_silent = now.since(peer.last_response_at.unwrap_or(started_at)) >= self.election_timeout;
+            let has_caught_up = peer.log_end.is_some_and(|end| end <= own_log_end);
+            !is_silent && !has_caught_up
+        });
+    }
+
+    /// Returns the voters to ask now, and schedules the next requests.
+    pub(super) fn due_requests(&mut self, now: MonotonicTime, interval: Duration) -> Vec<ReplicaKey> {
+        if now < self.next_request_at {
+            return Vec::new();
+        }
+        self.next_request_at = now.after(interval);
+        self.peers.iter().map(|peer| peer.key).collect()
+    }
+
+    /// Returns the time of the next requests, if there are any.
+    pub(super) fn deadline(&self) -> Option<MonotonicTime> {
+        self.is_active().then_some(self.next_request_at)
+    }
+}

@@ -1,0 +1,118 @@
+//! Injects more faults than a cluster tolerates, and checks that the nodes that still have the records keep them.
+//!
+//! The model of the main simulation assumes that nothing committed is ever lost, so these runs use a cluster of their
+//! own. Node 0 is its only voter.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use taffrail::config::Durability;
+use taffrail::error::LogDirProblem;
+use taffrail::{Error, Record, TopicConfig};
+
+use crate::model::SharedModel;
+use crate::plan::{EVENTS, Plan, millis};
+use crate::rng::Rng;
+use crate::support::cluster::{DIRECTORY, TestCluster};
+
+/// Long enough for a session to expire and an election to finish.
+const SETTLE_TIME: Duration = Duration::from_secs(3);
+
+/// Runs one of the scenarios for some seeds.
+pub(crate) fn run(plan: Plan, model: &SharedModel) {
+    let mut rng = Rng::seeded(plan.seed);
+    let (event, scenario): (_, fn(&TestCluster, &mut Rng)) = match rng.below(8) {
+        0 => ("rollbacks of two replicas", roll_back_two_replicas),
+        1 => ("rollbacks of a sole voter", roll_back_sole_voter),
+        _ => return,
+    };
+    model.lock().trace.count(event);
+    model.lock().trace.log(format_args!("a new cluster suffers one of the {event}"));
+    let cluster = TestCluster::builder(3).seed(plan.seed).config(|config| plan.configure_cluster(config)).start();
+    let durability = rng.pick(&[Durability::Os, Durability::Auto, Durability::Sync]);
+    cluster.create_topic(EVENTS, TopicConfig::new().durability(durability).segment_bytes(plan.segment_bytes));
+    scenario(&cluster, &mut rng);
+}
+
+fn roll_back_two_replicas(cluster: &TestCluster, rng: &mut Rng) {
+    let intact = rng.between(1, 3) as u32;
+    let damaged: Vec<u32> = (1..=3).filter(|node| *node != intact).collect();
+    let copied = rng.below(10);
+    send(cluster, 0..copied);
+    let mut copies = Vec::new();
+    for &node in &damaged {
+        if rng.one_in(3) {
+            cluster.stop(node);
+            copies.push(cluster.storage(node).snapshot());
+            cluster.restart(node);
+            cluster.run_for(SETTLE_TIME);
+        } else {
+            copies.push(cluster.storage(node).snapshot());
+        }
+    }
+    let acknowledged = copied + rng.between(1, 20);
+    send(cluster, copied..acknowledged);
+
+    for (&node, copy) in damaged.iter().zip(copies) {
+        cluster.restore(node, copy);
+    }
+    cluster.isolate(intact);
+    cluster.stop(intact);
+    cluster.heal();
+    cluster.run_for(SETTLE_TIME);
+    damaged.iter().for_each(|node| cluster.restart(*node));
+    cluster.run_for(SETTLE_TIME);
+    if cluster.isr(EVENTS, 0) == damaged {
+        send(cluster, 100..100 + rng.below(30));
+    }
+    cluster.restart(intact);
+    cluster.run_for(SETTLE_TIME);
+
+    let expected: Vec<_> = (0..acknowledged).map(value).collect();
+    let is_reported = !cluster.log(0).describe_cluster().unwrap().possible_loss.is_empty();
+    let leader_has_records = cluster.values(cluster.leader(EVENTS, 0), EVENTS, 0).starts_with(&expected);
+    assert!(leader_has_records || is_reported, "lost records: the leader lacks some, and no loss is reported");
+    let kept = cluster.values(intact, EVENTS, 0);
+    assert!(kept.starts_with(&expected), "lost records: the intact node {intact} has only {kept:?}");
+}
+
+fn roll_back_sole_voter(cluster: &TestCluster, rng: &mut Rng) {
+    send(cluster, 0..rng.below(10));
+    let copy = cluster.storage(0).snapshot();
+    cluster.create_topic("new", TopicConfig::new());
+    cluster.log(0).producer().open().unwrap().send("new", Record::new("new")).unwrap().wait().unwrap();
+    cluster.run_for(SETTLE_TIME);
+    let segments = |node: u32| {
+        let storage = cluster.storage(node);
+        [EVENTS, "new"].map(|topic| storage.contents(format!("{DIRECTORY}/{topic}-0/00000000000000000000.log")))
+    };
+    let before = [1, 2, 3].map(segments);
+
+    let restarted: Vec<u32> = (1..=3).filter(|_node| rng.one_in(2)).collect();
+    restarted.iter().for_each(|node| cluster.kill(*node));
+    cluster.restore(0, copy);
+    cluster.restart(0);
+    cluster.run_for(millis(rng.below(2_000)));
+    restarted.iter().for_each(|node| cluster.restart(*node));
+    cluster.run_for(SETTLE_TIME);
+    for node in 1..=3 {
+        let result = cluster.log(node).wait_for_nodes(1, SETTLE_TIME);
+        let has_refused =
+            matches!(result, Err(Error::InvalidLogDir { reason: LogDirProblem::MetadataLogRolledBack, .. }));
+        assert!(has_refused, "node {node} follows a rolled-back voter: {result:?}");
+    }
+    assert!([1, 2, 3].map(segments) == before, "lost records: a node has changed its log for a rolled-back voter");
+}
+
+fn value(number: u64) -> String {
+    format!("record {number}")
+}
+
+/// Sends the records, and waits until every replica knows that they are committed.
+fn send(cluster: &TestCluster, numbers: Range<u64>) {
+    let producer = cluster.log(0).producer().open().unwrap();
+    for number in numbers {
+        producer.send(EVENTS, Record::new(&value(number))).unwrap().wait().unwrap();
+    }
+    cluster.run_for(millis(500));
+}

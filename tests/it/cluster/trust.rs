@@ -1,0 +1,320 @@
+//! Replicas that cannot be trusted: volumes that lose unsynced writes without a reboot, and directories that return
+//! from an old copy.
+//!
+//! Node 0 is the controller and holds no replicas. The data nodes are numbered from 1.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use taffrail::admin::DataLoss;
+use taffrail::clock::Clock;
+use taffrail::config::{CleanupPolicy, Durability};
+use taffrail::storage::MemoryStorage;
+use taffrail::{BatchBuilder, Offset, Record, TopicConfig};
+
+use crate::support::cluster::TestCluster;
+
+const SECOND: Duration = Duration::from_secs(1);
+/// Longer than the session timeout.
+const OUTAGE: Duration = Duration::from_secs(15);
+
+fn start(config: TopicConfig) -> TestCluster {
+    let cluster = TestCluster::new(3);
+    cluster.create_topic("t", config);
+    assert_eq!(cluster.leader("t", 0), 1);
+    cluster
+}
+
+fn values(numbers: Range<u32>) -> Vec<String> {
+    numbers.map(|number| number.to_string()).collect()
+}
+
+/// Sends the numbers, and waits until they are acknowledged and every follower knows that they are committed.
+fn send(cluster: &TestCluster, numbers: Range<u32>) {
+    let producer = cluster.log(0).producer().open().unwrap();
+    for value in values(numbers) {
+        producer.send("t", Record::new(&value).key(&value)).unwrap().wait().unwrap();
+    }
+    cluster.run_for(SECOND);
+}
+
+/// Appends a record to the log of a node that considers itself the leader, without waiting for a commit.
+fn append(cluster: &TestCluster, node: u32, value: &str) {
+    let mut batch = BatchBuilder::new();
+    batch.push(&Record::new(value).timestamp(cluster.clock().wall())).unwrap();
+    let partition = cluster.log(node).partition("t", 0).unwrap();
+    let _uncommitted = partition.append(&mut batch).unwrap();
+}
+
+/// Starts the nodes one after the other, and gives the controller time to elect each of them.
+fn start_nodes(cluster: &TestCluster, nodes: &[u32]) {
+    for &node in nodes {
+        cluster.restart(node);
+        cluster.run_for(OUTAGE);
+    }
+}
+
+/// Stops a node, copies its directory, and starts it again.
+fn copy_directory(cluster: &TestCluster, node: u32) -> MemoryStorage {
+    cluster.stop(node);
+    let copy = cluster.storage(node).snapshot();
+    start_nodes(cluster, &[node]);
+    copy
+}
+
+fn losses(cluster: &TestCluster) -> Vec<DataLoss> {
+    cluster.log(0).describe_cluster().unwrap().possible_loss
+}
+
+/// Returns the contents of the segments that a node saved before it truncated them.
+fn saved_segments(cluster: &TestCluster, node: u32) -> Vec<u8> {
+    let storage = cluster.storage(node);
+    let mut bytes = Vec::new();
+    for path in storage.paths() {
+        if path.extension().is_some_and(|extension| extension == "kept") {
+            bytes.extend(storage.durable_contents(path).unwrap());
+        }
+    }
+    bytes
+}
+
+#[track_caller]
+fn assert_nothing_lost(cluster: &TestCluster, expected: &[String]) {
+    let replica_count = cluster.state("t", 0).replicas.len();
+    cluster.run_until("all replicas are in sync", || cluster.isr("t", 0).len() == replica_count);
+    cluster.run_for(SECOND);
+    for node in cluster.isr("t", 0) {
+        assert_eq!(cluster.values(node, "t", 0), expected, "node {node}");
+    }
+    assert_eq!(losses(cluster), []);
+}
+
+#[test]
+fn volume_that_loses_unsynced_writes_without_a_reboot_erases_nothing() {
+    let cluster = start(TopicConfig::new());
+    send(&cluster, 0..100);
+    cluster.stop(3);
+    send(&cluster, 100..200);
+    cluster.kill(2);
+    cluster.lose_unsynced_writes(1);
+    start_nodes(&cluster, &[1, 3]);
+    assert_eq!(cluster.state("t", 0).leader, None);
+    start_nodes(&cluster, &[2]);
+    assert_nothing_lost(&cluster, &values(0..200));
+}
+
+#[test]
+fn directory_restored_from_an_old_copy_erases_nothing() {
+    for durability in [Durability::Auto, Durability::Sync] {
+        let cluster = start(TopicConfig::new().durability(durability));
+        send(&cluster, 0..100);
+        let copy = copy_directory(&cluster, 3);
+        send(&cluster, 100..200);
+        (1..=3).for_each(|node| cluster.stop(node));
+        cluster.restore(3, copy);
+        start_nodes(&cluster, &[3, 2, 1]);
+        assert_nothing_lost(&cluster, &values(0..200));
+    }
+}
+
+#[test]
+fn snapshot_of_a_running_node_erases_nothing_in_any_start_order() {
+    for damaged in 1..=3 {
+        for order in [[1, 2, 3], [1, 3, 2], [2, 1, 3], [2, 3, 1], [3, 1, 2], [3, 2, 1]] {
+            let cluster = start(TopicConfig::new().durability(Durability::Sync));
+            send(&cluster, 0..3);
+            let snapshot = cluster.storage(damaged).snapshot();
+            send(&cluster, 3..6);
+            (1..=3).for_each(|node| cluster.kill(node));
+            cluster.restore(damaged, snapshot);
+            cluster.run_for(OUTAGE);
+            start_nodes(&cluster, &order);
+            assert_nothing_lost(&cluster, &values(0..6));
+        }
+    }
+}
+
+#[test]
+fn killing_all_nodes_needs_no_operator() {
+    for replication_factor in 1..=3 {
+        let cluster = start(TopicConfig::new().replication_factor(replication_factor).durability(Durability::Os));
+        send(&cluster, 0..3);
+        (0..=3).for_each(|node| cluster.kill(node));
+        (0..=3).for_each(|node| cluster.restart(node));
+        cluster.run_for(OUTAGE);
+        assert_nothing_lost(&cluster, &values(0..3));
+    }
+}
+
+#[test]
+fn two_of_three_killed_replicas_suffice_for_an_election() {
+    let cluster = start(TopicConfig::new());
+    send(&cluster, 0..3);
+    (1..=3).for_each(|node| cluster.kill(node));
+    cluster.run_for(OUTAGE);
+    start_nodes(&cluster, &[3]);
+    assert_eq!(cluster.state("t", 0).leader, None);
+    start_nodes(&cluster, &[2]);
+    send(&cluster, 3..6);
+    assert_eq!(cluster.values(3, "t", 0), values(0..6));
+    assert_eq!(losses(&cluster), []);
+}
+
+#[test]
+fn uncommitted_record_of_a_later_epoch_does_not_outrank_committed_records() {
+    let cluster = start(TopicConfig::new());
+    send(&cluster, 0..1);
+    // Only node 3 receives record 1. Node 2 then leads, and appends another record at the same offset.
+    cluster.block(1, 2);
+    cluster.block(2, 3);
+    append(&cluster, 1, "1");
+    cluster.run_for(SECOND);
+    cluster.stop(1);
+    cluster.run_for(SECOND);
+    append(&cluster, 2, "uncommitted");
+    cluster.stop(2);
+    let copy = cluster.storage(2).snapshot();
+    // Node 3 commits record 1 in a third epoch, in which nothing is appended.
+    cluster.heal();
+    start_nodes(&cluster, &[1, 2]);
+    assert_eq!(cluster.log(3).partition("t", 0).unwrap().high_watermark(), Offset(2));
+
+    (1..=3).for_each(|node| cluster.kill(node));
+    cluster.restore(2, copy);
+    cluster.run_for(OUTAGE);
+    start_nodes(&cluster, &[2, 1, 3]);
+    assert_nothing_lost(&cluster, &values(0..2));
+}
+
+#[test]
+fn old_copy_does_not_outrank_a_log_that_retention_has_emptied() {
+    let cluster = start(TopicConfig::new());
+    send(&cluster, 0..3);
+    let snapshot = cluster.storage(2).snapshot();
+    send(&cluster, 3..6);
+    cluster.log(1).partition("t", 0).unwrap().delete_records(None).unwrap();
+    cluster.run_for(OUTAGE);
+    (1..=3).for_each(|node| cluster.kill(node));
+    cluster.restore(2, snapshot);
+    cluster.run_for(OUTAGE);
+    start_nodes(&cluster, &[2, 3, 1]);
+    assert_nothing_lost(&cluster, &[]);
+    assert_eq!(cluster.log(2).partition("t", 0).unwrap().log_end_offset(), Offset(6));
+}
+
+#[test]
+fn old_copy_of_a_compacted_replica_does_not_revive_a_deleted_key() {
+    let config = TopicConfig::new().cleanup_policy(CleanupPolicy::Compact).delete_retention(SECOND);
+    let cluster = start(config.durability(Durability::Sync).segment_bytes(100));
+    send(&cluster, 0..2);
+    let snapshot = cluster.storage(3).snapshot();
+    let producer = cluster.log(0).producer().open().unwrap();
+    producer.send("t", Record::tombstone("0")).unwrap().wait().unwrap();
+    send(&cluster, 2..4);
+    // The first round sets the tombstone's expiry time, and the second one removes it.
+    for _ in 0..2 {
+        cluster.log(1).partition("t", 0).unwrap().compact_all(cluster.clock().now()).unwrap();
+        cluster.run_for(2 * SECOND);
+    }
+    assert_eq!(cluster.values(1, "t", 0), values(1..4));
+
+    cluster.restore(3, snapshot);
+    start_nodes(&cluster, &[3]);
+    assert_eq!(cluster.isr("t", 0), [1, 2, 3]);
+    assert_eq!(cluster.values(3, "t", 0), values(1..4));
+}
+
+#[test]
+fn stale_sole_replica_is_reported() {
+    let cluster = start(TopicConfig::new().replication_factor(1));
+    send(&cluster, 0..3);
+    let copy = copy_directory(&cluster, 1);
+    send(&cluster, 3..6);
+    cluster.restore(1, copy);
+    start_nodes(&cluster, &[1]);
+    assert_eq!(losses(&cluster)[0].first_offset, Some(Offset(3)));
+}
+
+#[test]
+fn election_waits_while_every_reporter_shows_signs_of_loss() {
+    let cluster = start(TopicConfig::new());
+    send(&cluster, 0..3);
+    let copies = [1, 2].map(|node| (node, copy_directory(&cluster, node)));
+    send(&cluster, 3..6);
+    (1..=3).for_each(|node| cluster.kill(node));
+    cluster.run_for(OUTAGE);
+    for (node, copy) in copies {
+        cluster.restore(node, copy);
+    }
+    start_nodes(&cluster, &[1, 2]);
+    assert_eq!(cluster.state("t", 0).leader, None);
+    start_nodes(&cluster, &[3]);
+    assert_nothing_lost(&cluster, &values(0..6));
+}
+
+/// Returns a cluster in which nodes 1 and 2 have silently lost the records `3..6`, which is one fault too many. They
+/// have continued with the records `10..12`. Node 3 is intact, and has just returned.
+fn with_two_silent_losses() -> TestCluster {
+    let cluster = start(TopicConfig::new());
+    send(&cluster, 0..3);
+    let snapshots = [1, 2].map(|node| (node, cluster.storage(node).snapshot()));
+    send(&cluster, 3..6);
+    cluster.kill(1);
+    cluster.kill(2);
+    cluster.isolate(3);
+    cluster.stop(3);
+    cluster.heal();
+    cluster.run_for(OUTAGE);
+    for (node, snapshot) in snapshots {
+        cluster.restore(node, snapshot);
+    }
+    start_nodes(&cluster, &[1, 2]);
+    send(&cluster, 10..12);
+    start_nodes(&cluster, &[3]);
+    cluster
+}
+
+#[test]
+fn follower_keeps_committed_records_until_their_loss_is_acknowledged() {
+    let cluster = with_two_silent_losses();
+    // Restarts and elections do not change the follower's decision.
+    start_nodes(&cluster, &[1, 2, 3]);
+    assert_eq!(cluster.values(3, "t", 0), values(0..6));
+    assert_eq!(cluster.isr("t", 0), [1, 2]);
+    let [loss] = &losses(&cluster)[..] else { panic!("one loss should be reported") };
+    assert_eq!((loss.first_offset, loss.end_offset), (Some(Offset(3)), Some(Offset(6))));
+
+    let segment = cluster.storage(3).contents("/log/t-0/00000000000000000000.log").unwrap();
+    cluster.log(0).acknowledge_data_loss(loss).unwrap();
+    assert_nothing_lost(&cluster, &[values(0..3), values(10..12)].concat());
+    assert_eq!(saved_segments(&cluster, 3), segment);
+}
+
+#[test]
+fn operator_can_elect_the_follower_that_kept_the_records() {
+    let cluster = with_two_silent_losses();
+    cluster.stop(1);
+    cluster.stop(2);
+    cluster.log(0).elect_unclean_leader("t", 0).unwrap().unwrap();
+    start_nodes(&cluster, &[1, 2]);
+    assert_eq!(cluster.isr("t", 0), [1, 2, 3]);
+    for node in [1, 2] {
+        assert_eq!(cluster.values(node, "t", 0), values(0..6));
+        assert!(!saved_segments(&cluster, node).is_empty());
+    }
+}
+
+#[test]
+fn follower_saves_what_it_truncates_after_an_unclean_election() {
+    let cluster = start(TopicConfig::new().min_insync_replicas(1));
+    cluster.stop(2);
+    cluster.stop(3);
+    send(&cluster, 0..3);
+    cluster.stop(1);
+    let segment = cluster.storage(1).contents("/log/t-0/00000000000000000000.log").unwrap();
+    start_nodes(&cluster, &[2]);
+    cluster.log(0).elect_unclean_leader("t", 0).unwrap().unwrap();
+    start_nodes(&cluster, &[1]);
+    assert_eq!(cluster.isr("t", 0), [1, 2]);
+    assert_eq!(saved_segments(&cluster, 1), segment);
+}
