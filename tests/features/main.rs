@@ -4,6 +4,7 @@
 mod cli;
 mod cluster_metrics;
 mod examples;
+mod failing_voters;
 mod futures;
 mod operations;
 #[cfg(feature = "serde")]

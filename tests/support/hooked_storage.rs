@@ -21,6 +21,8 @@ pub enum HookPoint {
     BeforeLink,
     /// Before a file is read.
     BeforeRead,
+    /// Before a file is written.
+    BeforeWrite,
     /// Before a file is synced.
     BeforeSync,
     /// After a file is synced successfully.
@@ -28,6 +30,12 @@ pub enum HookPoint {
 }
 
 type Hook = Arc<dyn Fn(&Path) -> io::Result<()> + Send + Sync>;
+
+/// Keeps a storage frozen. See [`HookedStorage::freeze`].
+#[must_use]
+pub struct Frozen {
+    _sender: crossbeam_channel::Sender<()>,
+}
 
 /// Forwards every operation to another storage and runs the registered hooks.
 #[derive(Clone)]
@@ -62,6 +70,19 @@ impl HookedStorage {
             }
             Ok(())
         });
+    }
+
+    /// Makes every creation, write and sync of a file block until the returned value is dropped.
+    pub fn freeze(&self) -> Frozen {
+        let (sender, receiver) = crossbeam_channel::unbounded::<()>();
+        for point in [HookPoint::BeforeCreate, HookPoint::BeforeWrite, HookPoint::BeforeSync] {
+            let receiver = receiver.clone();
+            self.set_hook(point, move |_| {
+                receiver.recv().unwrap_err();
+                Ok(())
+            });
+        }
+        Frozen { _sender: sender }
     }
 
     pub fn clear_hooks(&self) {
@@ -162,6 +183,7 @@ impl fmt::Debug for HookedFile {
 
 impl StorageFile for HookedFile {
     fn write(&self, position: u64, slices: &[IoSlice<'_>]) -> io::Result<()> {
+        self.storage.run_hook(HookPoint::BeforeWrite, &self.path)?;
         self.inner.write(position, slices)
     }
 

@@ -4,6 +4,7 @@
 //! `PROPTEST_RNG_SEED` seeds the property tests. Its default is in `.cargo/config.toml`.
 #![allow(dead_code, unreachable_pub, reason = "each test binary uses only some of these helpers")]
 
+pub(crate) mod broken_disk;
 pub(crate) mod child;
 pub(crate) mod clients;
 pub(crate) mod cluster;

@@ -3,6 +3,7 @@
 mod administration;
 mod bad_input;
 pub(crate) mod client;
+mod failing_disks;
 mod groups;
 mod records;
 mod security;

@@ -2,6 +2,7 @@
 
 mod controller;
 mod conversion;
+mod failing_disks;
 mod fetching;
 mod follower_fetch;
 mod groups;

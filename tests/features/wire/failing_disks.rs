@@ -1,0 +1,120 @@
+//! Kafka clients of a node whose disk is full or frozen.
+
+use std::time::Duration;
+
+use taffrail::config::ClusterConfig;
+use taffrail::storage::{Fault, MemoryStorage, OperationKind};
+use taffrail::transport::InProcessNetwork;
+use taffrail::types::{NodeId, ProducerEpoch, ProducerId, Sequence};
+use taffrail::wire::Server;
+use taffrail::{BatchBuilder, Log, TopicConfig};
+
+use super::client::Client;
+use super::{Broker, batch, batch_with, fetch, produce};
+use crate::support::cluster::active_nodes;
+use crate::support::hooked_storage::HookedStorage;
+use crate::support::{WATCHDOG, wait_until};
+
+const NOT_ENOUGH_REPLICAS: i16 = 19;
+const OUT_OF_ORDER_SEQUENCE_NUMBER: i16 = 45;
+const KAFKA_STORAGE_ERROR: i16 = 56;
+
+fn send(client: &mut Client, producer: i64, epoch: i16, sequence: i32, value: &str) -> Result<i64, i16> {
+    let mut builder = BatchBuilder::new();
+    builder.producer(ProducerId(producer), ProducerEpoch(epoch), Sequence(sequence));
+    produce(client, "orders", &batch_with(builder, value))
+}
+
+fn fail_writes(broker: &Broker) {
+    broker.storage.fail_when(|operation| (operation.kind == OperationKind::Write).then_some(Fault::NoSpace));
+}
+
+/// After `OUT_OF_ORDER_SEQUENCE_NUMBER`, librdkafka starts a new epoch for all of its partitions. It then sends batches
+/// again that another leader has already written.
+#[test]
+fn batch_after_a_retriable_error_gets_a_retriable_error() {
+    // Each case has the epoch and sequence of an appended batch, and those of the rejected batch that follows it.
+    for (appended, epoch, rejected) in [(0, 0, 1), (7, 1, 0), (i32::MAX - 1, 0, i32::MAX)] {
+        let broker = Broker::new();
+        let client = &mut broker.connect();
+        let next = Sequence(rejected).plus(1).0;
+        assert_eq!(send(client, 1, 0, appended, "a"), Ok(0));
+        fail_writes(&broker);
+        assert_eq!(send(client, 1, epoch, rejected, "b"), Err(KAFKA_STORAGE_ERROR));
+        assert_eq!(send(client, 1, epoch, next, "c"), Err(NOT_ENOUGH_REPLICAS));
+        broker.storage.clear_faults();
+        assert_eq!(send(client, 1, epoch, next, "c"), Err(NOT_ENOUGH_REPLICAS));
+        assert_eq!(send(client, 1, epoch, rejected, "b"), Ok(1));
+        assert_eq!(send(client, 1, epoch, next, "c"), Ok(2));
+        assert_eq!(fetch(client, "orders", 0).values, ["a", "b", "c"]);
+        assert_eq!(send(client, 1, epoch, next + 5, "d"), Err(OUT_OF_ORDER_SEQUENCE_NUMBER));
+    }
+}
+
+#[test]
+fn batch_after_a_retriable_error_gets_a_retriable_error_however_many_were_rejected() {
+    let broker = Broker::new();
+    let client = &mut broker.connect();
+    assert_eq!(send(client, 0, 0, 0, "a"), Ok(0));
+    fail_writes(&broker);
+    for producer in 1..1_100 {
+        assert_eq!(send(client, producer, 0, 0, "x"), Err(KAFKA_STORAGE_ERROR));
+    }
+    assert_eq!(send(client, 0, 0, 1, "b"), Err(KAFKA_STORAGE_ERROR));
+    assert_eq!(send(client, 0, 0, 2, "c"), Err(NOT_ENOUGH_REPLICAS));
+}
+
+#[test]
+fn batch_after_a_final_error_is_out_of_order() {
+    let broker = Broker::new();
+    broker.log.set_topic_config("orders", TopicConfig::new().max_message_bytes(200)).unwrap();
+    let client = &mut broker.connect();
+    assert_eq!(send(client, 1, 0, 0, "a"), Ok(0));
+    send(client, 1, 0, 1, &"b".repeat(200)).unwrap_err();
+    assert_eq!(send(client, 1, 0, 2, "c"), Err(OUT_OF_ORDER_SEQUENCE_NUMBER));
+}
+
+#[test]
+fn leader_that_freezes_under_a_kafka_client_is_fenced_and_accepts_no_more_clients() {
+    // No session expires during the test, so the node must ask to be fenced.
+    let config = ClusterConfig::new("test", [NodeId(0)])
+        .session_timeout(10 * WATCHDOG)
+        .max_replica_lag(Duration::from_millis(1_500));
+    let network = InProcessNetwork::new();
+    let disks = [0, 1, 2, 3].map(|seed| HookedStorage::new(MemoryStorage::new(seed).shared()));
+    let logs = [0, 1, 2, 3].map(|id| {
+        let builder = || Log::builder("/log").storage(disks[id as usize].shared()).disk_reserve_bytes(0);
+        if id == 0 {
+            builder().format(NodeId(id), &config).unwrap();
+        }
+        let builder = builder().client_only(id == 0).advertised_address(format!("node-{id}"), 9092);
+        builder.cluster(NodeId(id), config.clone(), network.join(NodeId(id))).open().unwrap()
+    });
+    let servers = logs.each_ref().map(|log| Server::builder(log).build().unwrap());
+    logs[0].wait_for_nodes(4, WATCHDOG).unwrap();
+    logs[0].create_topic("orders", TopicConfig::new()).unwrap();
+    let state = || logs[0].partition_states("orders").unwrap().remove(0);
+    let leader = state().leader.unwrap();
+    let server = &servers[leader.0 as usize];
+    let mut writer = Client::connect(server);
+    let mut idle = Client::connect(server);
+    wait_until("the leader accepts records", || produce(&mut writer, "orders", &batch("a")).is_ok());
+
+    std::thread::scope(|scope| {
+        let frozen = disks[leader.0 as usize].freeze();
+        scope.spawn(move || writer.write(&super::produce_request(None, -1, "orders", &batch("b")).frame()));
+        wait_until("the leader is fenced", || !active_nodes(&logs[0]).contains(&leader.0));
+        assert!(server.accept("192.0.2.1").is_err());
+        assert!(idle.write(&[]).is_err());
+        let successor = state().leader.unwrap();
+        let mut client = Client::connect(&servers[successor.0 as usize]);
+        wait_until("the successor accepts records", || produce(&mut client, "orders", &batch("c")).is_ok());
+        drop(frozen);
+    });
+    wait_until("the node has rejoined", || state().isr.contains(&leader));
+    assert_eq!(
+        fetch(&mut Client::connect(&servers[state().leader.unwrap().0 as usize]), "orders", 0).values,
+        ["a", "c"]
+    );
+    server.accept("192.0.2.1").unwrap();
+}
