@@ -62,8 +62,8 @@ pub(crate) enum Command {
     /// Extends a node's session. `metadata_version` is the version of the image that the node has applied.
     ///
     /// If `shutting_down` is set, the controller moves the node's leaderships to other nodes, and fences the node until
-    /// it registers again.
-    Heartbeat { node: NodeId, node_epoch: u64, metadata_version: u64, shutting_down: bool },
+    /// it registers again. If `wants_fence` is set, it does the same until a heartbeat without that flag.
+    Heartbeat { node: NodeId, node_epoch: u64, metadata_version: u64, shutting_down: bool, wants_fence: bool },
     /// Fences the nodes whose sessions have expired. The active controller submits this command itself when the
     /// earliest session expires.
     FenceExpiredNodes,
@@ -235,8 +235,8 @@ pub(crate) struct ReplicaReport {
     pub(crate) condition: ReplicaCondition,
 }
 
-/// The problem with a reported replica. Every condition except `Corrupt` removes the replica from the ISR and from the
-/// eligible leader replicas.
+/// The problem with a reported replica. Every condition except `Corrupt` and `Unwritable` removes the replica from the
+/// ISR and from the eligible leader replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReplicaCondition {
     /// The replica is unusable. It can neither lead nor join the ISR until it is reported as `Incomplete`, or its node
@@ -247,4 +247,7 @@ pub(crate) enum ReplicaCondition {
     /// The replica is repairing a corrupt range of its log. If it is the leader, another replica takes over if
     /// possible.
     Corrupt,
+    /// The replica has lost nothing, but cannot store more records. It leaves the ISR, unless the ISR would then be
+    /// below its minimum size.
+    Unwritable,
 }

@@ -66,8 +66,8 @@ pub(super) fn decide(image: &mut MetadataImage, now: MonotonicTime, command: Com
         Command::RegisterNode { registration, previous_run } => {
             membership::register(image, now, registration, previous_run)
         }
-        Command::Heartbeat { node, node_epoch, metadata_version, shutting_down } => {
-            membership::heartbeat(image, now, node, node_epoch, metadata_version, shutting_down)
+        Command::Heartbeat { node, node_epoch, metadata_version, shutting_down, wants_fence } => {
+            membership::heartbeat(image, now, node, node_epoch, metadata_version, shutting_down, wants_fence)
         }
         Command::FenceExpiredNodes => Ok((membership::fence_expired(image, now), Reply::Done)),
         Command::AlterReassignments { targets, throttle } => reassignment::alter(image, &targets, throttle),

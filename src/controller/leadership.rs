@@ -113,6 +113,7 @@ pub(super) fn report_replicas(
             changes.change(topic_id, partition, &|change| {
                 match condition {
                     ReplicaCondition::Corrupt => return change.hand_over_leadership(node),
+                    ReplicaCondition::Unwritable => return change.remove_unwritable(node),
                     ReplicaCondition::Offline | ReplicaCondition::Incomplete => change.disqualify(node),
                 }
                 change.set_offline(node, condition == ReplicaCondition::Offline);

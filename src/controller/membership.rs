@@ -8,7 +8,7 @@
 //! ```
 //!
 //! A node has caught up once it has applied the metadata that contains its own registration. Only active nodes lead
-//! partitions or are members of ISRs.
+//! partitions or are members of ISRs. A node whose disk has failed asks in its heartbeats to be fenced.
 //!
 //! A returning node is *trusted* only if the run that made its latest registration stopped cleanly (KIP-966). The node
 //! cannot judge that itself: a volume can drop unsynced writes without a reboot, and a directory can be an old copy.
@@ -113,10 +113,12 @@ pub(super) fn heartbeat(
     node_epoch: u64,
     metadata_version: u64,
     shutting_down: bool,
+    wants_fence: bool,
 ) -> ControllerResult {
     let node = image.node_in_epoch(id, node_epoch)?.clone();
     let status = match node.status {
         _ if shutting_down => NodeStatus::ShutDown,
+        NodeStatus::Active | NodeStatus::Fenced if wants_fence => NodeStatus::Fenced,
         NodeStatus::Fenced if metadata_version >= node.epoch => NodeStatus::Active,
         unchanged => unchanged,
     };

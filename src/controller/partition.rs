@@ -249,6 +249,18 @@ impl<'a> PartitionChange<'a> {
         self.next.state.leader = Some(successor);
     }
 
+    /// Removes a replica that cannot store records from the ISR, if the other members can commit records without it.
+    /// Otherwise the replica stays, because no write could succeed either way, whereas the high watermark of a new
+    /// leader could not reach the committed records. This also ends the elections when every replica is full.
+    pub(super) fn remove_unwritable(&mut self, node: NodeId) {
+        let others = self.next.filter_replicas(|other| *other != node && self.next.state.isr.contains(other));
+        if others.len() >= self.min_isr.max(1) {
+            self.set_isr(|replica| others.contains(replica));
+            // The leader must forget the replica's earlier fetches, or it would keep waiting for the replica.
+            self.bump_leader_epoch();
+        }
+    }
+
     pub(super) fn set_offline(&mut self, node: NodeId, is_offline: bool) {
         let offline = &self.next.offline_replicas;
         self.next.offline_replicas =

@@ -19,6 +19,7 @@ use bytes::Bytes;
 use super::log_dir::METADATA_DIR;
 use crate::controller::is_internal;
 use crate::error::{Error, Result, is_out_of_space};
+use crate::storage::directory::PROBE_FILE_NAME;
 use crate::storage::{BootId, DirEntry, LockMode, Storage, StorageFile, StorageLock};
 use crate::sync::Mutex;
 use crate::types::Timestamp;
@@ -51,6 +52,8 @@ impl Priority {
             Some("index" | "timeindex") => Self::Low,
             Some("taffrail") if journal::FILE_NAMES.iter().any(|name| path.as_os_str() == *name) => Self::Low,
             Some("log") => Self::of_partition(directory),
+            // A probe stands in for the records of its directory.
+            Some("tmp") if path.ends_with(PROBE_FILE_NAME) => Self::of_partition(directory),
             Some("tmp" | "txnindex") if !path.to_string_lossy().ends_with(".snapshot.tmp") => Self::High,
             _ => Self::Medium,
         }

@@ -7,6 +7,7 @@
 //!
 //! | Component | Responsibility |
 //! |---|---|
+//! | [`DiskMonitor`] | in a cluster, whether the disk is broken or does not respond |
 //! | [`DiskReserve`] | disk space for the writes that are needed to recover from a full disk |
 //! | [`Environment`] | the clock, random numbers and the closed flag |
 //! | [`Scheduler`] | background threads, deadlines, blocking waits and the executor for `async` tasks |
@@ -71,6 +72,7 @@ mod completion;
 mod controller;
 mod controller_client;
 mod conversion;
+mod disk_monitor;
 mod disk_reserve;
 mod environment;
 pub(crate) mod executor;
@@ -97,6 +99,7 @@ mod partition_client;
 pub(crate) mod produce;
 mod producer_ids;
 mod read_service;
+mod rejoin_backoff;
 mod replica;
 mod replica_manager;
 mod retention;
@@ -124,6 +127,7 @@ use self::admin::Admin;
 use self::apis::produce::ProduceHandler;
 use self::cluster::MemberContext;
 use self::controller_client::{ControllerClient, ControllerMode};
+use self::disk_monitor::DiskMonitor;
 use self::disk_reserve::DiskReserve;
 use self::environment::Environment;
 use self::group_coordinator::GroupCoordinator;
@@ -216,6 +220,10 @@ impl Node {
     /// If startup fails after a clean shutdown, the clean-shutdown file is restored, unless a partition now needs
     /// recovery.
     pub(crate) fn open(mut options: NodeOptions) -> Result<Arc<Self>> {
+        let disk = DiskMonitor::new(Arc::clone(&options.storage), &options.directory);
+        if options.member.is_some() {
+            options.storage = disk.storage();
+        }
         let reserve = DiskReserve::new(options.storage, &options.directory, options.disk_reserve_bytes);
         options.storage = reserve.storage();
         let Startup { log_dir, meta, was_clean, checkpoints, node_id, seed, mode } = Startup::open(&options)?;
@@ -263,6 +271,7 @@ impl Node {
                     metadata: &metadata,
                     log_manager: &log_manager,
                     replicas: &replicas,
+                    disk: &disk,
                 };
                 let member = ClusterMember::start(&context, *member);
                 replicas.start(Arc::clone(&member) as _);

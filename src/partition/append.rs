@@ -207,6 +207,9 @@ impl Partition {
                 inner.published.changed().notify();
             }
             inner.published.notify_observer();
+            if let Err(error) = &offsets {
+                inner.health.record_failed_write(header.size(), error);
+            }
             if let Some(offsets) = offsets? {
                 return Ok(AppendInfo { offsets, duplicate, partition: self, generation, leadership, append_time });
             }

@@ -138,6 +138,7 @@ impl Flusher {
             if !error.is_disk_full() {
                 return self.health.poison(error);
             }
+            self.health.record_failed_write(0, &error);
             self.state.restart_timer();
             if self.needs_flush() {
                 // Records appended before syncs became required have not started the timer.

@@ -20,9 +20,18 @@ pub(super) struct Health {
     /// Set before the status becomes `Closed`.
     close_reason: OnceLock<CloseReason>,
     poison_cause: Mutex<Option<Arc<Error>>>,
+    failed_write: Mutex<Option<FailedWrite>>,
     dir: Arc<PartitionDir>,
     published: Arc<PublishedState>,
     flush: Arc<FlushState>,
+}
+
+/// A write that the disk or the quota rejected. Unlike a failed sync, it leaves the partition intact.
+#[derive(Debug)]
+pub(crate) struct FailedWrite {
+    /// The size of the records that were to be written.
+    pub(crate) bytes: u64,
+    pub(crate) cause: Error,
 }
 
 /// Determines which operations a partition accepts.
@@ -41,6 +50,7 @@ impl Health {
             status: AtomicU8::new(Status::Open as u8),
             close_reason: OnceLock::new(),
             poison_cause: Mutex::new(None),
+            failed_write: Mutex::new(None),
             dir: Arc::clone(dir),
             published: Arc::clone(published),
             flush: Arc::clone(flush),
@@ -105,6 +115,19 @@ impl Health {
         self.dir.mark_failed_sync();
         self.published.notify();
         error
+    }
+
+    /// If `error` is an I/O error, keeps it for [`Self::take_failed_write`] and notifies the partition's observer.
+    #[cold]
+    pub(super) fn record_failed_write(&self, bytes: u64, error: &Error) {
+        if matches!(error, Error::Io { .. }) {
+            *self.failed_write.lock() = Some(FailedWrite { bytes, cause: error.clone() });
+            self.published.notify_observer();
+        }
+    }
+
+    pub(super) fn take_failed_write(&self) -> Option<FailedWrite> {
+        self.failed_write.lock().take()
     }
 
     fn closed_error(&self) -> Error {

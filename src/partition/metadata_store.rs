@@ -1,7 +1,7 @@
 //! Maintains a partition's leader epochs, flags and cleaner checkpoint.
 //!
 //! A change is written before it takes effect in memory. The exception is the `has_producers` flag, which only has to
-//! be on disk when the next sync completes.
+//! be on disk when the next sync completes. On a full disk, a replica also defers changes to epochs without records.
 
 use std::sync::Arc;
 
@@ -23,6 +23,7 @@ pub(super) struct MetadataStore {
     current: LogMetadata,
     /// Whether epochs have been dropped in memory that may still be in the leader epoch checkpoint.
     has_forgotten_epochs: bool,
+    is_replicated: bool,
     dir: Arc<PartitionDir>,
     published: Arc<PublishedState>,
     health: Arc<Health>,
@@ -45,6 +46,7 @@ impl MetadataStore {
         let store = Self {
             current,
             has_forgotten_epochs: false,
+            is_replicated: handles.role.is_some(),
             dir: Arc::clone(&handles.dir),
             published: Arc::clone(&handles.published),
             health: Arc::clone(&handles.health),
@@ -120,7 +122,7 @@ impl MetadataStore {
         }
         let (mut epochs, end) = (self.current.epochs.clone(), self.published.log_end());
         if epochs.assign(epoch, end) {
-            self.replace_epochs(epochs)?;
+            self.replace_empty_epochs(epochs)?;
         }
         self.current.epoch = epoch;
         Ok(self.current.epochs.entries().last().map_or(end, |(_, start)| *start))
@@ -209,10 +211,29 @@ impl MetadataStore {
                 Err(_) => self.health.poison(error),
             });
         }
+        self.apply_epochs(epochs);
+        Ok(())
+    }
+
+    /// Like [`Self::replace_epochs`], for a change that affects only epochs without records.
+    ///
+    /// A replica with a full disk must still be able to lead and follow, so that its records can be read and deleted.
+    /// It therefore defers the checkpoint until the next append. Losing the change in a crash before that is harmless.
+    fn replace_empty_epochs(&mut self, epochs: LeaderEpochCache) -> Result<()> {
+        match self.replace_epochs(epochs.clone()) {
+            Err(error) if self.is_replicated && lacked_space(&error) => {
+                self.dir.defer_epochs();
+                self.apply_epochs(epochs);
+                Ok(())
+            }
+            result => result,
+        }
+    }
+
+    fn apply_epochs(&mut self, epochs: LeaderEpochCache) {
         self.current.epochs = epochs;
         let entries = self.current.epochs.entries().to_vec();
         self.published.update_view(|view| view.epochs = entries);
-        Ok(())
     }
 
     /// Saves the current leader epoch in the flags file if `epochs` lacks it, so that the epoch is never reused.
@@ -228,7 +249,7 @@ impl MetadataStore {
     pub(super) fn remove_empty_epoch(&mut self, end: Offset) -> Result<()> {
         let mut epochs = self.current.epochs.clone();
         if self.high_watermark.is_manual() && epochs.truncate_from_end(end) {
-            self.replace_epochs(epochs)?;
+            self.replace_empty_epochs(epochs)?;
         }
         Ok(())
     }

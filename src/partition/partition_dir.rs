@@ -75,8 +75,8 @@ use crate::storage::checkpoint::{
     self, OffsetCheckpoint, clean_shutdown_file, framed, line_checksum, partition_metadata,
 };
 use crate::storage::directory::{
-    LOCK_FILE_NAME, acquire_lock, list, list_or_create, list_or_create_unsynced, parent_of, sync_ancestors,
-    sync_directory,
+    LOCK_FILE_NAME, PROBE_FILE_NAME, acquire_lock, list, list_or_create, list_or_create_unsynced, parent_of,
+    sync_ancestors, sync_directory,
 };
 use crate::storage::{DirEntry, LockMode, Storage, StorageLock};
 use crate::sync::Mutex;
@@ -611,6 +611,11 @@ impl PartitionDir {
         Ok(())
     }
 
+    /// Records that the epochs must be written before the next append or clean shutdown.
+    pub(super) fn defer_epochs(&self) {
+        self.has_deferred_epochs.store(true, Ordering::Relaxed);
+    }
+
     #[inline]
     pub(super) fn has_deferred_epochs(&self) -> bool {
         self.has_deferred_epochs.load(Ordering::Relaxed)
@@ -704,8 +709,12 @@ pub(super) fn file_base_offset(name: &str) -> Option<Offset> {
 /// <file>.copy.deleted  a copy that was about to replace the file
 /// <file>.cleaned       unfinished compaction output
 /// <file>.tmp           a metadata file that was not renamed into place
+/// write-probe.tmp      a test of whether the disk accepts writes again
 /// ```
 pub(super) fn is_leftover(name: &str) -> bool {
+    if name == PROBE_FILE_NAME {
+        return true;
+    }
     if let Some(rest) = name.strip_suffix(".deleted") {
         let is_number = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
         let is_known_infix = |part: &str| matches!(part, "copy" | "cleaned" | "swap") || is_number(part);

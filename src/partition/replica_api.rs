@@ -4,6 +4,7 @@
 //! watermark.
 
 use super::Partition;
+use super::health::FailedWrite;
 use super::internal_api::AppendTicket;
 use super::published::LogSegments;
 use crate::error::{Error, Result};
@@ -53,7 +54,7 @@ impl Partition {
 
     /// Durably starts `epoch` at the log end offset, unless it has already started, and accepts leader appends. Returns
     /// the epoch's start offset. If this replica is already the leader, appends that are pending from its earlier epoch
-    /// can still be committed.
+    /// can still be committed. On a full disk, the epoch is stored before its first record instead.
     ///
     /// # Errors
     ///
@@ -138,6 +139,16 @@ impl Partition {
         if self.inner.flusher.needs_flush() && self.is_writable() {
             self.inner.flusher.state().request_flush();
         }
+    }
+
+    /// Returns the latest append as the leader, or write before a sync, that has failed since the previous call.
+    pub(crate) fn take_failed_write(&self) -> Option<FailedWrite> {
+        self.inner.health.take_failed_write()
+    }
+
+    /// Checks that the disk and the quota would accept `bytes` of records now. Does not change the log.
+    pub(crate) fn probe_write(&self, bytes: u64) -> Result<()> {
+        self.inner.lock_writer()?.probe_write(bytes)
     }
 
     /// Returns the current offsets and leader epochs, without waiting for the writer lock.

@@ -20,6 +20,7 @@
 //! end. The fsync happens outside the lock (see `flusher.rs`). Follower appends share steps 3 to 5.
 
 use std::collections::BTreeSet;
+use std::io::IoSlice;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -53,6 +54,7 @@ use crate::mutants;
 use crate::record::header::{self, BatchHeader};
 use crate::segment::{Segment, SegmentConfig, SegmentReader};
 use crate::storage::checkpoint::skip_if_disk_full;
+use crate::storage::directory::probe_directory;
 use crate::trace;
 use crate::types::{LeaderEpoch, Offset};
 
@@ -438,6 +440,21 @@ impl Writer {
             self.flush.start_timer();
         }
         Ok(())
+    }
+
+    /// Implements [`Partition::probe_write`](crate::Partition::probe_write).
+    pub(super) fn probe_write(&mut self, bytes: u64) -> Result<()> {
+        /// Covers the other files that an append may write, for example when it rolls.
+        const MARGIN_BYTES: u64 = 16 << 10;
+        if let Some(quota) = &mut self.quota {
+            let counted = quota.try_add(bytes, /* are markers */ false);
+            self.update_quota();
+            counted.map_err(|error| Error::io("append to", &self.dir.path, error))?;
+        }
+        let zeros = vec![0; usize::try_from(bytes + MARGIN_BYTES).unwrap_or_default()];
+        let written =
+            probe_directory(&*self.dir.storage, &self.dir.path, |file| file.write(0, &[IoSlice::new(&zeros)]));
+        written.map_err(|error| Error::io("write to", &self.dir.path, error))
     }
 
     /// Rolls if the active segment cannot accept the batches. Returns `false` if the roll needs a sync first.

@@ -375,12 +375,12 @@ const fn first_sequence(id: ProducerId) -> (ProducerIdentity, Sequence) {
     (ProducerIdentity { id, epoch: ProducerEpoch(0) }, Sequence(0))
 }
 
-/// Returns `true` if a retry may succeed. A poisoned or closed replica loses its leadership, so its errors are
-/// retriable too.
+/// Returns `true` if a retry may succeed. A replica that is poisoned, closed or cannot write loses its leadership, so
+/// its errors are retriable too.
 fn is_retriable(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::Retriable | ErrorKind::Poisoned)
         || is_routing_error(error)
-        || matches!(error, Error::Closed { .. })
+        || matches!(error, Error::Closed { .. } | Error::Io { .. })
 }
 
 /// Returns `true` if `error` means that the transaction cannot commit, so the batch's outcome no longer matters.

@@ -4,13 +4,15 @@ use std::io;
 use std::path::Path;
 
 use super::checkpoint::read_all;
-use super::{DirEntry, LockMode, Storage, StorageLock};
+use super::{DirEntry, LockMode, Storage, StorageFile, StorageLock};
 use crate::error::{Error, Result};
 use crate::trace;
 
 /// The name of a directory's lock file, which holds the owner's process id.
 pub(crate) const LOCK_FILE_NAME: &str = ".lock";
 const MAX_LOCK_FILE_BYTES: u64 = 64;
+/// The name of the file that [`probe_directory`] creates.
+pub(crate) const PROBE_FILE_NAME: &str = "write-probe.tmp";
 
 /// Returns the parent directory, which is `.` for a bare name. Returns `None` for the root and for `.` itself.
 pub(crate) fn parent_of(directory: &Path) -> Option<&Path> {
@@ -24,6 +26,26 @@ pub(crate) fn list(storage: &dyn Storage, directory: &Path) -> Result<Vec<DirEnt
 
 pub(crate) fn sync_directory(storage: &dyn Storage, directory: &Path) -> Result<()> {
     storage.sync_directory(directory).map_err(|error| Error::io("sync", directory, error))
+}
+
+/// Checks that `directory` accepts writes: creates a file, passes it to `write`, and removes it again.
+pub(crate) fn probe_directory(
+    storage: &dyn Storage,
+    directory: &Path,
+    write: impl FnOnce(&dyn StorageFile) -> io::Result<()>,
+) -> io::Result<()> {
+    let path = directory.join(PROBE_FILE_NAME);
+    let file = match storage.create(&path, 0) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+            storage.remove(&path)?;
+            storage.create(&path, 0)?
+        }
+        created => created?,
+    };
+    let written = write(&*file);
+    drop(file);
+    let removed = storage.remove(&path);
+    written.and(removed)
 }
 
 pub(crate) fn acquire_lock(storage: &dyn Storage, path: &Path, mode: LockMode) -> Result<Box<dyn StorageLock>> {

@@ -106,7 +106,7 @@ impl Connection {
     ///
     /// # Errors
     ///
-    /// Returns [`Disconnect::TimedOut`] or [`Disconnect::LogStopped`].
+    /// Returns [`Disconnect::TimedOut`], [`Disconnect::DiskStalled`] or [`Disconnect::LogStopped`].
     pub fn poll_input(&mut self, context: &mut Context<'_>) -> Poll<Result<&mut [u8], Disconnect>> {
         self.check_open(context)?;
         self.start_requests(context);
@@ -195,7 +195,7 @@ impl Connection {
         if self.shutdown.as_ref().is_none_or(|(subscribed, _)| !subscribed.will_wake(waker)) {
             self.shutdown = Some((waker.clone(), node.env().stopped().subscribe(waker.clone())));
         }
-        node.check_open().map_err(Disconnect::LogStopped)
+        self.session.check_available()
     }
 
     fn max_frame_bytes(&self) -> usize {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::codes;
+use super::disconnect::Disconnect;
 use super::rejected_batches::RejectedBatches;
 use super::security::{Access, Authenticator, Authorizer, Operation, Resource};
 use crate::clock::MonotonicTime;
@@ -41,6 +42,17 @@ pub(super) struct Session {
     pub(super) principal: String,
     pub(super) host: String,
     pub(super) rejected_batches: Arc<Mutex<RejectedBatches>>,
+}
+
+impl Session {
+    /// Fails if the node cannot serve clients.
+    pub(super) fn check_available(&self) -> std::result::Result<(), Disconnect> {
+        self.node.check_open().map_err(Disconnect::LogStopped)?;
+        match self.node.controller().cluster() {
+            Some(member) if member.is_stalled() => Err(Disconnect::DiskStalled),
+            _ => Ok(()),
+        }
+    }
 }
 
 /// The first argument of every handler.

@@ -24,6 +24,11 @@ pub enum Disconnect {
     /// The server has reached [`max_connections`](super::ServerBuilder::max_connections).
     #[error("too many connections")]
     TooManyConnections,
+    /// The node is part of a cluster, and its disk has not responded for most of
+    /// [`max_replica_lag`](crate::config::ClusterConfig::max_replica_lag()). Further requests would only block more
+    /// threads. Other nodes take over its partitions, and it accepts clients again once the disk responds.
+    #[error("the node's disk does not respond")]
+    DiskStalled,
     /// The log is closed, or has stopped after a fatal error.
     #[error(transparent)]
     LogStopped(Error),

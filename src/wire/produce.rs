@@ -64,7 +64,7 @@ pub(super) async fn produce(context: RequestContext, request: ProduceRequest) ->
                     submitted.push((key, &batch.records));
                 }
                 Err(error) => {
-                    record_outcome(&context, key, &batch.records, /* is appended */ false);
+                    let error = record_rejection(&context, key, &batch.records, error);
                     response.error = Some(codes::for_partition(&error));
                 }
             }
@@ -75,9 +75,12 @@ pub(super) async fn produce(context: RequestContext, request: ProduceRequest) ->
     }
     let version =
         if context.version < FIRST_VERSION_WITH_IMPLICIT_ADD { TransactionVersion::V1 } else { TransactionVersion::V2 };
-    let attempts = context.session.appender.append_request(batches, version).await;
-    for ((key, records), attempt) in submitted.iter().zip(&attempts) {
-        record_outcome(&context, *key, records, attempt.is_ok());
+    let mut attempts = context.session.appender.append_request(batches, version).await;
+    for ((key, records), attempt) in submitted.iter().zip(&mut attempts) {
+        match attempt {
+            Ok(_) => record_append(&context, *key, records),
+            Err(error) => *error = record_rejection(&context, *key, records, error.clone()),
+        }
     }
     if acks != Some(Acks::None) {
         list_invalid_records(&mut response, &attempts, submitted.iter().map(|(_, records)| *records));
@@ -103,10 +106,23 @@ fn check_order(context: &RequestContext, key: PartitionKey<'_>, replica: &Replic
     Ok(())
 }
 
-fn record_outcome(context: &RequestContext, key: PartitionKey<'_>, batch: &[u8], is_appended: bool) {
-    let Ok(header) = BatchHeader::parse(batch) else { return };
+fn record_append(context: &RequestContext, key: PartitionKey<'_>, batch: &[u8]) {
+    if let Ok(header) = BatchHeader::parse(batch) {
+        context.session.rejected_batches.lock().remove(key, &header);
+    }
+}
+
+/// Returns the error for the client. It is retriable if the batch is out of order only because an earlier one has yet
+/// to be retried.
+fn record_rejection(context: &RequestContext, key: PartitionKey<'_>, batch: &[u8], error: Error) -> Error {
+    let Ok(header) = BatchHeader::parse(batch) else { return error };
     let mut rejected = context.session.rejected_batches.lock();
-    if is_appended { rejected.remove(key, &header) } else { rejected.insert(key, &header, context.executor().now()) }
+    if matches!(error, Error::OutOfOrderSequence { .. }) && rejected.may_await_retry(key, &header, context.started_at) {
+        return codes::NOT_ENOUGH_REPLICAS;
+    }
+    let is_retriable = codes::is_retriable_for_produce(&to_code(&error));
+    rejected.insert(key, &header, is_retriable, context.executor().now());
+    error
 }
 
 fn check_request(context: &RequestContext, request: &ProduceRequest) -> Result<()> {

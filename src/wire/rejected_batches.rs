@@ -10,31 +10,45 @@ use crate::types::Sequence;
 
 /// How long after a rejection the requests that the client had already sent may still be handled.
 const RETENTION: Duration = Duration::from_secs(30);
-/// Further rejections are not recorded.
+/// Further rejections are not recorded individually.
 const MAX_ENTRIES: usize = 1024;
 
 /// The idempotent batches that were recently rejected on one connection.
 ///
 /// A partition accepts any sequence from a producer that it does not know, because the producer's state may have
 /// expired. If the first batch is rejected and the second accepted, the retry of the first is therefore out of order.
+///
+/// A partition that knows the producer rejects the second batch as out of order. If the first batch will be retried,
+/// the client must not learn that. librdkafka would start a new epoch in all of its partitions, and send batches again
+/// that other leaders have already written.
 #[derive(Default)]
 pub(super) struct RejectedBatches {
-    /// The lowest rejected sequence and the time of its rejection, by a hash of the partition and the producer.
-    lowest: BTreeMap<u64, (Sequence, MonotonicTime)>,
+    /// The rejection with the lowest sequence, by a hash of the partition and the producer.
+    lowest: BTreeMap<u64, Rejection>,
+    /// The time of the latest retriable rejection for which `lowest` had no room.
+    overflowed_at: Option<MonotonicTime>,
+}
+
+struct Rejection {
+    sequence: Sequence,
+    time: MonotonicTime,
+    is_retriable: bool,
 }
 
 impl RejectedBatches {
-    pub(super) fn insert(&mut self, partition: impl Hash, batch: &BatchHeader, now: MonotonicTime) {
+    pub(super) fn insert(&mut self, partition: impl Hash, batch: &BatchHeader, is_retriable: bool, now: MonotonicTime) {
         let Some(sequence) = batch.base_sequence() else { return };
         if self.has_predecessor(&partition, batch, now) {
             return;
         }
         self.remove(&partition, batch);
         if self.lowest.len() == MAX_ENTRIES {
-            self.lowest.retain(|_, (_, time)| now.since(*time) < RETENTION);
+            self.lowest.retain(|_, rejection| now.since(rejection.time) < RETENTION);
         }
         if self.lowest.len() < MAX_ENTRIES {
-            self.lowest.insert(key(&partition, batch), (sequence, now));
+            self.lowest.insert(key(&partition, batch), Rejection { sequence, time: now, is_retriable });
+        } else if is_retriable {
+            self.overflowed_at = Some(now);
         }
     }
 
@@ -47,11 +61,31 @@ impl RejectedBatches {
 
     /// Returns whether the same producer sent `partition` an earlier batch that was recently rejected.
     pub(super) fn has_predecessor(&self, partition: impl Hash, batch: &BatchHeader, now: MonotonicTime) -> bool {
-        !self.lowest.is_empty()
-            && self.lowest.get(&key(partition, batch)).is_some_and(|(rejected, time)| {
-                now.since(*time) < RETENTION && batch.base_sequence().is_some_and(|sequence| sequence.0 > rejected.0)
-            })
+        self.predecessor(partition, batch, now).is_some()
     }
+
+    /// Returns whether there may be such a batch, and the client will send it again.
+    pub(super) fn may_await_retry(&self, partition: impl Hash, batch: &BatchHeader, now: MonotonicTime) -> bool {
+        match self.predecessor(partition, batch, now) {
+            Some(rejection) => rejection.is_retriable,
+            None => self.overflowed_at.is_some_and(|time| now.since(time) < RETENTION),
+        }
+    }
+
+    fn predecessor(&self, partition: impl Hash, batch: &BatchHeader, now: MonotonicTime) -> Option<&Rejection> {
+        if self.lowest.is_empty() {
+            return None;
+        }
+        let rejection = self.lowest.get(&key(partition, batch))?;
+        let is_recent = now.since(rejection.time) < RETENTION;
+        if is_recent && precedes(rejection.sequence, batch.base_sequence()?) { Some(rejection) } else { None }
+    }
+}
+
+/// Compares two sequences, which wrap from `i32::MAX` to 0.
+const fn precedes(first: Sequence, second: Sequence) -> bool {
+    let distance = second.0.wrapping_sub(first.0) & i32::MAX;
+    distance != 0 && distance < i32::MAX / 2
 }
 
 /// A hash bounds the size of an entry. A collision could only delay a batch on the same connection.

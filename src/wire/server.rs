@@ -50,10 +50,11 @@ impl Server {
     ///
     /// # Errors
     ///
-    /// Returns [`Disconnect::TooManyConnections`] or [`Disconnect::LogStopped`].
+    /// Returns [`Disconnect::TooManyConnections`], [`Disconnect::DiskStalled`] or [`Disconnect::LogStopped`].
     pub fn accept(&self, host: impl Into<String>) -> std::result::Result<Connection, Disconnect> {
-        self.node.check_open().map_err(Disconnect::LogStopped)?;
-        Connection::new(&self.shared, self.session(host.into()))
+        let session = self.session(host.into());
+        session.check_available()?;
+        Connection::new(&self.shared, session)
     }
 
     fn session(&self, host: String) -> Session {

@@ -141,7 +141,14 @@ impl Cluster {
 
     pub(super) fn send_heartbeat(&mut self, node: u32, metadata_version: u64, shutting_down: bool) -> Reply {
         let node_epoch = self.node(node).epoch;
-        self.run(Command::Heartbeat { node: NodeId(node), node_epoch, metadata_version, shutting_down }).unwrap()
+        self.run(Command::Heartbeat {
+            node: NodeId(node),
+            node_epoch,
+            metadata_version,
+            shutting_down,
+            wants_fence: false,
+        })
+        .unwrap()
     }
 
     /// Lets the sessions of `nodes` expire.

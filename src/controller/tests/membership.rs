@@ -59,7 +59,13 @@ fn stale_and_future_node_epochs_are_rejected() {
     cluster.restart(1);
     for (node, node_epoch) in [(NodeId(1), stale), (NodeId(1), u64::MAX), (NodeId(9), stale)] {
         for command in [
-            Command::Heartbeat { node, node_epoch, metadata_version: u64::MAX, shutting_down: true },
+            Command::Heartbeat {
+                node,
+                node_epoch,
+                metadata_version: u64::MAX,
+                shutting_down: true,
+                wants_fence: false,
+            },
             Command::AlterPartition { node, node_epoch, changes: vec![cluster.proposal(&[1])] },
             Command::ReportReplicas { node, node_epoch, reports: Vec::new() },
         ] {

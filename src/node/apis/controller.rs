@@ -105,8 +105,9 @@ impl Handler {
     async fn heartbeat(self, request: BrokerHeartbeatRequest) -> Result<BrokerHeartbeatResponse> {
         let (node, node_epoch) = (self.check_sender(request.broker_id)?, request.broker_epoch);
         let (metadata_version, shutting_down) = (request.current_metadata_offset.unwrap_or(0), request.want_shut_down);
-        let reply =
-            self.service.execute(Command::Heartbeat { node, node_epoch, metadata_version, shutting_down }).await?;
+        let wants_fence = request.want_fence;
+        let command = Command::Heartbeat { node, node_epoch, metadata_version, shutting_down, wants_fence };
+        let reply = self.service.execute(command).await?;
         let Reply::Heartbeat { is_fenced, .. } = reply else { return Err(UNEXPECTED_REPLY) };
         // A node epoch is a metadata version, so this checks that the node has applied its own registration.
         let is_caught_up = metadata_version >= node_epoch;
@@ -155,6 +156,7 @@ impl Handler {
                 condition: match () {
                     () if replica.is_offline => ReplicaCondition::Offline,
                     () if replica.is_corrupt => ReplicaCondition::Corrupt,
+                    () if replica.is_unwritable => ReplicaCondition::Unwritable,
                     () => ReplicaCondition::Incomplete,
                 },
             })

@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use super::connection::{ControllerConnection, check_error_field, invalid_response, is_unavailable};
 use super::publisher::MetadataPublisher;
 use crate::clock::MonotonicTime;
 use crate::controller::{PreviousRun, Registration};
 use crate::error::{Error, Result};
+use crate::node::disk_monitor::DiskMonitor;
 use crate::node::environment::Environment;
-use crate::node::executor::{Executor, Task};
+use crate::node::executor::race;
 use crate::node::log_manager::LogManager;
 use crate::protocol::{BrokerHeartbeatRequest, BrokerRegistrationRequest, FindControllerRequest, Listener};
 use crate::sync::Mutex;
@@ -22,6 +22,7 @@ pub(super) struct Lifecycle {
     connection: Arc<ControllerConnection>,
     publisher: Arc<MetadataPublisher>,
     log_manager: Arc<LogManager>,
+    disk: Arc<DiskMonitor>,
     registration: Registration,
     node_epoch: Mutex<Option<u64>>,
     is_shutting_down: AtomicBool,
@@ -33,6 +34,7 @@ impl Lifecycle {
         connection: Arc<ControllerConnection>,
         publisher: Arc<MetadataPublisher>,
         log_manager: Arc<LogManager>,
+        disk: Arc<DiskMonitor>,
         registration: Registration,
     ) -> Self {
         Self {
@@ -40,6 +42,7 @@ impl Lifecycle {
             connection,
             publisher,
             log_manager,
+            disk,
             registration,
             node_epoch: Mutex::new(None),
             is_shutting_down: AtomicBool::new(false),
@@ -120,14 +123,13 @@ impl Lifecycle {
     async fn send_heartbeats(&self, node_epoch: u64) {
         let (config, executor) = (self.connection.config(), self.connection.executor());
         let mut was_reachable = true;
-        let mut stall_detector = StallDetector::new(executor);
         loop {
-            stall_detector.wait_if_stalled(&self.env, config.max_replica_lag).await;
             if !was_reachable {
                 self.wait_for_round_trip().await;
             }
             let (sent_at, version) = (executor.now(), self.publisher.ready_version());
             let next = sent_at.after(config.heartbeat_interval);
+            let wanted_fence = self.wants_fence();
             let result = self.heartbeat(node_epoch, sent_at.after(config.session_timeout / 2)).await;
             match &result {
                 Err(Error::StaleNodeEpoch { .. } | Error::InconsistentClusterId { .. }) => return,
@@ -137,18 +139,25 @@ impl Lifecycle {
                 _ => {}
             }
             was_reachable = result.is_ok();
+            // The controller must learn at once that the disk has failed or recovered.
+            let disk_changed = self.disk.changed().until(|| (self.wants_fence() != wanted_fence).then_some(()));
             if matches!(result, Ok(true)) {
                 // The node is fenced. Send the next heartbeat as soon as it has applied more metadata, so that the
                 // controller can unfence it sooner.
                 let progress = || (self.publisher.ready_version() != version).then_some(());
-                executor.timeout_at(next, self.publisher.changed().until(progress)).await;
+                executor.timeout_at(next, race(self.publisher.changed().until(progress), disk_changed)).await;
             } else {
                 // Send the next heartbeat early if the controller changes, so that the new controller learns at once
                 // that this node is alive.
                 let locator = self.connection.locator();
-                executor.timeout_at(next, locator.until_replaced(locator.controller())).await;
+                executor.timeout_at(next, race(locator.until_replaced(locator.controller()), disk_changed)).await;
             }
         }
+    }
+
+    /// Returns `true` if the node must not lead or follow, because its disk has failed.
+    fn wants_fence(&self) -> bool {
+        !self.registration.client_only && self.disk.has_failed()
     }
 
     /// Waits for a response from the controller, without renewing the session. If a node that can send but not receive
@@ -164,41 +173,10 @@ impl Lifecycle {
             broker_id: self.registration.id,
             broker_epoch: node_epoch,
             current_metadata_offset: Some(self.publisher.ready_version()),
-            want_fence: false,
+            want_fence: self.wants_fence(),
             want_shut_down: self.is_shutting_down.load(Ordering::Acquire),
         };
         let response = self.connection.call(&request, deadline).await?;
         check_error_field(response.error).map(|()| response.is_fenced)
-    }
-}
-
-/// Detects that the executor's ordinary tasks have stopped running, usually because one of them waits for the disk.
-/// Heartbeats use a separate queue (see [`Executor::spawn_control`]), so without this check they would continue, and
-/// the stalled node would appear healthy.
-struct StallDetector<'a> {
-    executor: &'a Arc<Executor>,
-    /// An ordinary task that finishes as soon as it runs.
-    probe: Task<()>,
-    spawned_at: MonotonicTime,
-}
-
-impl<'a> StallDetector<'a> {
-    fn new(executor: &'a Arc<Executor>) -> Self {
-        Self { executor, probe: executor.spawn(async {}), spawned_at: executor.now() }
-    }
-
-    /// If the probe has been pending for `limit`, waits until it has run. No heartbeats are sent during that wait, so
-    /// the controller fences the node.
-    async fn wait_if_stalled(&mut self, env: &Environment, limit: Duration) {
-        if self.probe.try_take().is_none() {
-            if self.executor.now().since(self.spawned_at) < limit {
-                return;
-            }
-            trace::warn(env.directory(), || {
-                format!("suspending heartbeats because a task has been blocked for {limit:?}; check the disk")
-            });
-            (&mut self.probe).await;
-        }
-        *self = Self::new(self.executor);
     }
 }

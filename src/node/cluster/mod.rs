@@ -43,6 +43,7 @@ use self::quorum_host::QuorumHost;
 use self::replica_loader::ReplicaLoader;
 use self::topic_admin::TopicAdmin;
 use self::voter_storage::{LocalVoter, VoterStorage};
+use super::disk_monitor::DiskMonitor;
 use super::environment::Environment;
 use super::executor::{BoxFuture, Task, race};
 use super::log_manager::LogManager;
@@ -108,6 +109,7 @@ pub(super) struct MemberContext<'a> {
     pub(super) metadata: &'a Arc<MetadataCache>,
     pub(super) log_manager: &'a Arc<LogManager>,
     pub(super) replicas: &'a Arc<ReplicaManager>,
+    pub(super) disk: &'a Arc<DiskMonitor>,
 }
 
 /// This node's membership in a cluster, and its access to the controller.
@@ -119,13 +121,14 @@ pub(crate) struct ClusterMember {
     elections: Arc<Elections>,
     lifecycle: Lifecycle,
     service: Arc<ControllerService>,
+    disk: Arc<DiskMonitor>,
 }
 
 impl ClusterMember {
     /// Spawns the member's tasks, which run once the scheduler has started.
     pub(super) fn start(context: &MemberContext<'_>, loaded: LoadedMember) -> Arc<Self> {
         let LoadedMember { options, directory, voter_storage, voter } = loaded;
-        let MemberContext { env, scheduler, router, metadata, log_manager, replicas } = *context;
+        let MemberContext { env, scheduler, router, metadata, log_manager, replicas, disk } = *context;
         let MemberOptions { node_id: id, config, rack, client_only, client_address, .. } = options;
         let (executor, state, incarnation_id) = (scheduler.executor(), directory.state.clone(), env.new_topic_id().0);
         let registration = Registration {
@@ -138,11 +141,18 @@ impl ClusterMember {
             client_address,
         };
 
+        disk.start(executor, config.max_replica_lag);
         let feed = Arc::clone(&voter_storage.feed);
         let locator = ControllerLocator::new(Arc::clone(env), config.clone(), Arc::clone(&feed), &state);
         let connection = Arc::new(ControllerConnection::new(config, Arc::clone(executor), Arc::clone(router), locator));
-        let host =
-            QuorumHost::start(Arc::clone(env), Arc::clone(&connection), Arc::clone(log_manager), voter_storage, voter);
+        let host = QuorumHost::start(
+            Arc::clone(env),
+            Arc::clone(&connection),
+            Arc::clone(log_manager),
+            Arc::clone(disk),
+            voter_storage,
+            voter,
+        );
         let service = Arc::new(ControllerService::new(id, Arc::clone(&connection), host, Arc::clone(&feed)));
         let fetcher = MetadataFetcher {
             env: Arc::clone(env),
@@ -164,6 +174,7 @@ impl ClusterMember {
             Arc::clone(&connection),
             Arc::clone(&publisher),
             Arc::clone(log_manager),
+            Arc::clone(disk),
             registration,
         );
         let elections = Elections {
@@ -181,6 +192,7 @@ impl ClusterMember {
             publisher,
             lifecycle,
             service,
+            disk: Arc::clone(disk),
         });
         let membership = executor.spawn_control(Arc::clone(&member).run(fetcher, directory));
         executor.spawn(Arc::clone(&member).resign_on_failure(membership)).detach();
@@ -222,6 +234,12 @@ impl ClusterMember {
 
     pub(super) const fn service(&self) -> &Arc<ControllerService> {
         &self.service
+    }
+
+    /// Returns `true` while a thread has been waiting for the disk for most of `max_replica_lag`.
+    #[cfg(feature = "wire")]
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.disk.is_stalled()
     }
 
     /// Returns the voter that this node believes to be the active controller.
@@ -269,6 +287,10 @@ impl ClusterMember {
     }
 
     async fn wait_until_active(&self, deadline: MonotonicTime) -> Result<()> {
+        // A node with a failed disk stays fenced, but can still send requests for its application.
+        if self.disk.has_failed() && self.publisher.image().is_cluster() {
+            return Ok(());
+        }
         self.wait_for_active_nodes(1, deadline).await.map_err(|error| self.connection.explain_timeout(error))
     }
 

@@ -119,6 +119,7 @@ impl MetadataPublisher {
             partition,
             is_offline: condition == ReplicaCondition::Offline,
             is_corrupt: condition == ReplicaCondition::Corrupt,
+            is_unwritable: condition == ReplicaCondition::Unwritable,
         };
         let request =
             ReportReplicasRequest { broker_epoch: node_epoch, replicas: reports.iter().map(encode).collect() };

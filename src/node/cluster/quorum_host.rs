@@ -1,8 +1,9 @@
 //! Runs the [`QuorumController`] of a voter or learner, and connects it to the other members of the metadata quorum. A
 //! *learner* replicates the metadata log, but does not vote yet.
 
+use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,6 +15,7 @@ use crate::controller::{Command, Reply};
 use crate::error::{Error, Result};
 use crate::node::completion::Completion;
 use crate::node::controller::{Input, Outbound, QuorumController, Responder};
+use crate::node::disk_monitor::DiskMonitor;
 use crate::node::environment::Environment;
 use crate::node::executor::{join_all, race, yield_now};
 use crate::node::log_manager::LogManager;
@@ -34,6 +36,9 @@ pub(in crate::node) struct QuorumHost {
     env: Arc<Environment>,
     connection: Arc<ControllerConnection>,
     log_manager: Arc<LogManager>,
+    disk: Arc<DiskMonitor>,
+    /// Whether this node has resigned as the controller since its disk last worked.
+    has_resigned: AtomicBool,
     /// Locked while the metadata log is created.
     storage: Mutex<VoterStorage>,
     inputs: Mutex<Vec<Input>>,
@@ -58,13 +63,24 @@ impl QuorumHost {
         env: Arc<Environment>,
         connection: Arc<ControllerConnection>,
         log_manager: Arc<LogManager>,
+        disk: Arc<DiskMonitor>,
         storage: VoterStorage,
         voter: Option<LocalVoter>,
     ) -> Arc<Self> {
         let (inputs, input_queued, state, round_finished) = Default::default();
         let storage = Mutex::new(storage);
-        let host =
-            Arc::new(Self { env, connection, log_manager, storage, inputs, input_queued, state, round_finished });
+        let host = Arc::new(Self {
+            env,
+            connection,
+            log_manager,
+            disk,
+            has_resigned: AtomicBool::new(false),
+            storage,
+            inputs,
+            input_queued,
+            state,
+            round_finished,
+        });
         if let Some(voter) = voter {
             host.spawn(voter);
         }
@@ -201,14 +217,54 @@ impl QuorumHost {
                 host.run_round(&mut controller);
                 controller
             };
-            controller = executor.run_blocking(round).await;
+            let mut round = pin!(executor.run_blocking(round));
+            let deadline = executor.now().after(self.connection.config().election_timeout);
+            if let Some(finished) = executor.timeout_at(deadline, round.as_mut()).await {
+                controller = finished;
+            } else {
+                self.withdraw_leadership();
+                controller = round.await;
+                self.publish_state(&mut controller);
+            }
             yield_now().await;
+        }
+    }
+
+    /// Returns `true` if this node is the active controller, and another voter could take over.
+    fn is_replaceable_leader(&self) -> bool {
+        self.state.lock().leadership.as_ref().is_some_and(|quorum| quorum.voters.len() > 1)
+    }
+
+    /// Stops claiming to be the active controller while a round waits for the disk. The other voters elect a successor
+    /// meanwhile, which the nodes that are not voters would otherwise never look for.
+    fn withdraw_leadership(&self) {
+        if self.is_replaceable_leader() {
+            self.state.lock().leadership = None;
+            self.connection.locator().mark_unavailable(self.env.node_id());
+            self.round_finished.notify();
+        }
+    }
+
+    /// If the disk has failed, hands the controller's role to another voter. This must precede the next write to the
+    /// metadata log, whose failure would stop the quorum and leave the other voters waiting for an election timeout.
+    /// It happens once per failure, so that voters whose disks have all failed do not pass the role around.
+    fn resign_if_disk_failed(&self, inputs: &mut Vec<Input>) {
+        let is_leader = self.is_replaceable_leader();
+        if is_leader {
+            self.disk.check_errors();
+        }
+        if !self.disk.has_failed() {
+            self.has_resigned.store(false, Ordering::Relaxed);
+        } else if is_leader && !self.has_resigned.load(Ordering::Relaxed) {
+            self.has_resigned.store(true, Ordering::Relaxed);
+            inputs.insert(0, Input::Resign);
         }
     }
 
     fn run_round(&self, controller: &mut QuorumController) {
         controller.recover();
-        let inputs = std::mem::take(&mut *self.inputs.lock());
+        let mut inputs = std::mem::take(&mut *self.inputs.lock());
+        self.resign_if_disk_failed(&mut inputs);
         let outbound = controller.process(self.env.now(), inputs);
         // Publish a new epoch before sending a vote in it. Otherwise, this node could still report the old epoch to the
         // old leader's `confirm_leadership` after helping to elect a new leader.

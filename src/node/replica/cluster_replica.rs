@@ -20,6 +20,7 @@ use super::follower::Follower;
 use super::leader::{Leader, SessionLink};
 use super::replicated_log::{Divergence, PartitionFetch, PartitionResponse, ReplicatedLog, view};
 use super::work_queue::{PartitionId, WorkQueue};
+use super::write_health::WriteHealth;
 use crate::clock::MonotonicTime;
 use crate::controller::Reassignment;
 use crate::error::{Error, Result};
@@ -47,7 +48,7 @@ pub(crate) struct ClusterReplica {
     waker: OnceLock<Waker>,
 }
 
-/// The replicas that need a request to the controller, or a repair.
+/// The replicas that need a request to the controller, a repair or a probe.
 #[derive(Debug, Default)]
 pub(crate) struct ControllerQueues {
     pub(crate) isr_changes: WorkQueue,
@@ -55,11 +56,15 @@ pub(crate) struct ControllerQueues {
     pub(crate) corrupt_leaders: WorkQueue,
     pub(crate) divergences: WorkQueue,
     pub(crate) repairs: WorkQueue,
+    pub(crate) unwritable: WorkQueue,
+    pub(crate) write_probes: WorkQueue,
 }
 
 /// The metadata that determines a replica's role.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Assignment {
+    /// The id of this node.
+    pub(crate) node_id: NodeId,
     pub(crate) state: PartitionState,
     pub(crate) min_isr: u32,
     /// The leader epoch of the latest unclean election or acknowledged loss. A follower that has not caught up since
@@ -87,6 +92,8 @@ struct State {
     is_replaying: bool,
     /// Whether the next recovery should discard the log.
     should_discard: bool,
+    /// The latest partition epoch in which the replica has asked to leave the ISR, because its writes fail.
+    reported_unwritable_in: Option<u32>,
 }
 
 #[derive(Debug)]
@@ -112,6 +119,7 @@ impl ClusterReplica {
             replication,
             last_truncation: None,
             accepted_loss_epoch: None,
+            writes: WriteHealth::default(),
         };
         let state = Mutex::new(State {
             log,
@@ -121,6 +129,7 @@ impl ClusterReplica {
             has_given_up_leadership: false,
             is_replaying: false,
             should_discard: false,
+            reported_unwritable_in: None,
         });
         Self { id, partition, executor, controller, state, changed: Notify::default(), waker: OnceLock::new() }
     }
@@ -165,9 +174,13 @@ impl ClusterReplica {
         if !self.partition.is_writable()
             && let Some(cause) = self.partition.poison_cause()
         {
+            if !matches!(state.role, Role::Failed) {
+                state.log.writes.on_failure(self.partition.path(), 0, &cause, now);
+            }
             self.fail(state, &cause);
         }
         self.request_repair(state);
+        self.handle_failed_writes(state, now);
         let (deadline, waiters_must_fail) = match &mut state.role {
             Role::Leader(leader) => {
                 (leader.poll(&mut state.log, &self.controller.isr_changes, now), leader.has_violation())
@@ -180,6 +193,7 @@ impl ClusterReplica {
             }
             Role::Inactive | Role::Failed => (None, true),
         };
+        let deadline = deadline.into_iter().chain(state.log.writes.next_probe()).min();
         let offsets = self.partition.log_state();
         let offsets = [offsets.log_start, offsets.high_watermark, offsets.last_stable];
         let has_changed = std::mem::replace(&mut state.notified, offsets) != offsets;
@@ -298,6 +312,40 @@ impl ClusterReplica {
         (state.role, state.assignment, state.should_discard) = (Role::Inactive, None, false);
         self.wake();
         Ok(())
+    }
+
+    // Failed writes. See `write_health.rs`.
+
+    /// Queues a probe if one is due, and a report if other replicas are waiting for this one in vain.
+    fn handle_failed_writes(&self, state: &mut State, now: MonotonicTime) {
+        if let Some(failed) = self.partition.take_failed_write() {
+            state.log.writes.on_failure(self.partition.path(), failed.bytes, &failed.cause, now);
+        }
+        if state.log.writes.start_probe(now) {
+            self.controller.write_probes.push(self.id);
+        }
+        if !state.log.writes.stands_aside() {
+            state.reported_unwritable_in = None;
+            return;
+        }
+        let Some(Assignment { node_id, state: metadata, .. }) = &state.assignment else { return };
+        let is_awaited = match &state.role {
+            Role::Leader(_) => true,
+            Role::Follower(follower) => metadata.isr.contains(node_id) || follower.may_be_awaited(),
+            Role::Inactive | Role::Failed => false,
+        };
+        if is_awaited && state.reported_unwritable_in != Some(metadata.partition_epoch) {
+            state.reported_unwritable_in = Some(metadata.partition_epoch);
+            self.controller.unwritable.push(self.id);
+        }
+    }
+
+    /// Tests whether the write that failed would succeed now. Blocks on the disk.
+    pub(crate) fn probe_writes(&self) {
+        let Some(bytes) = self.state.lock().log.writes.probe_bytes() else { return };
+        let has_succeeded = self.partition.probe_write(bytes).is_ok();
+        self.state.lock().log.writes.finish_probe(self.partition.path(), has_succeeded, self.executor.now());
+        self.wake();
     }
 
     // Repairs
@@ -550,7 +598,9 @@ impl State {
     fn assign(&mut self, assignment: &Assignment, now: MonotonicTime) {
         self.assignment = Some(assignment.clone());
         self.log.accepted_loss_epoch = assignment.accepted_loss_epoch;
-        let Assignment { state, min_isr, reassignment, active_nodes, .. } = assignment;
+        let Assignment { node_id, state, min_isr, reassignment, active_nodes, .. } = assignment;
+        let other_members = state.isr.iter().filter(|member| *member != node_id).count();
+        self.log.writes.set_dispensable(other_members >= *min_isr as usize);
         let partition = &self.log.partition;
         match &mut self.role {
             Role::Leader(leader) => leader.set_state(state, *min_isr),

@@ -34,6 +34,10 @@ pub(super) struct Follower {
     /// The position sent in the latest fetch. `None` forces another fetch even if the position is unchanged.
     reported: Option<FetchPosition>,
     reported_synced_offset: Offset,
+    /// Whether the latest fetch asked the leader to keep this replica out of the ISR.
+    reported_standing_aside: bool,
+    /// Whether the leader may wait for this replica, because it has sent a fetch without that request.
+    may_be_awaited: bool,
     /// The log start offset to adopt as soon as the local high watermark allows it.
     target_log_start: Offset,
     /// The time of the next attempt to advance the log start offset. Set only if the previous attempt was blocked by a
@@ -58,6 +62,8 @@ impl Follower {
             fetcher,
             reported: None,
             reported_synced_offset: Offset::ZERO,
+            reported_standing_aside: false,
+            may_be_awaited: false,
             target_log_start: Offset::ZERO,
             recheck_pins_at: None,
             required: None,
@@ -72,6 +78,10 @@ impl Follower {
 
     pub(super) const fn epoch(&self) -> LeaderEpoch {
         self.epoch
+    }
+
+    pub(super) const fn may_be_awaited(&self) -> bool {
+        self.may_be_awaited
     }
 
     /// Returns `true` if the high watermark has been stuck below the log end offset for too long, which suggests that
@@ -100,6 +110,7 @@ impl Follower {
         let has_changed = self.reported != Some(view(&offsets).fetch_position())
             || self.reported_synced_offset != log.partition.synced_offset()
             || self.required.is_some_and(|point| point.offset <= offsets.durable)
+            || self.reported_standing_aside != log.writes.stands_aside()
             || self.can_advance_log_start(&offsets);
         if has_changed && self.retry_at.is_none() {
             self.fetcher.push(log.id);
@@ -117,16 +128,26 @@ impl Follower {
         if self.retry_at.is_some() || !Arc::ptr_eq(&self.fetcher, fetcher) {
             return None;
         }
-        let position = self.position(log, now).inspect_err(|error| self.on_error(log, error, now)).ok()?;
+        let position = match self.position(log, now) {
+            Ok(position) => position,
+            Err(error) => {
+                self.on_local_error(log, 0, &error, now);
+                return None;
+            }
+        };
         let synced_offset = log.partition.synced_offset();
         self.reported_synced_offset = synced_offset;
         let caught_up_epoch = log.partition.caught_up_epoch(&log.partition.log_state(), position.durable_offset);
+        let stays_out_of_isr = log.writes.stands_aside();
+        self.reported_standing_aside = stays_out_of_isr;
+        self.may_be_awaited |= !stays_out_of_isr;
         Some(PartitionFetch {
             leader_epoch: self.epoch,
             position,
             synced_offset,
             caught_up_epoch,
             max_bytes: MAX_FETCH_BYTES,
+            stays_out_of_isr,
         })
     }
 
@@ -247,9 +268,16 @@ impl Follower {
         if fetch.leader_epoch != self.epoch || fetch.position.offset != log.partition.log_end_offset() {
             return;
         }
-        match response.and_then(|response| self.apply(log, &response)) {
-            Ok(true) => (self.backoff, self.has_logged_error) = (MIN_BACKOFF, false),
-            Ok(false) => self.back_off(log.id, now),
+        match response {
+            Ok(response) => match self.apply(log, &response) {
+                Ok(true) => {
+                    self.backoff = MIN_BACKOFF;
+                    self.has_logged_error = false;
+                    log.writes.on_append(response.records.len() as u64);
+                }
+                Ok(false) => self.back_off(log.id, now),
+                Err(error) => self.on_local_error(log, response.records.len() as u64, &error, now),
+            },
             Err(error) => self.on_error(log, &error, now),
         }
         // Queue the new position now, so that it is part of the very next request.
@@ -304,6 +332,16 @@ impl Follower {
         }
         Ok(!response.changes_position()
             || view(&log.partition.log_state()).fetch_position() != view(&before).fetch_position())
+    }
+
+    /// Handles an error of this replica, rather than of the leader. `bytes` is the size of the records to append.
+    fn on_local_error(&mut self, log: &mut ReplicatedLog, bytes: u64, error: &Error, now: MonotonicTime) {
+        if matches!(error, Error::Io { .. }) {
+            log.writes.on_failure(log.partition.path(), bytes, error, now);
+            self.back_off(log.id, now);
+        } else {
+            self.on_error(log, error, now);
+        }
     }
 
     fn on_error(&mut self, log: &ReplicatedLog, error: &Error, now: MonotonicTime) {

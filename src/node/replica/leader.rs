@@ -222,7 +222,11 @@ impl Leader {
             reason: format!("node {node} is not a follower of {}", log.partition.name()),
         })?;
         let input = Fetch { follower: node, node_epoch: session.node_epoch, position };
-        let decision = log.replication.on_fetch(&input, &view(&log.partition.log_state()), now);
+        let decision = if fetch.stays_out_of_isr {
+            view(&log.partition.log_state()).check_fetch(&position)
+        } else {
+            log.replication.on_fetch(&input, &view(&log.partition.log_state()), now)
+        };
         follower.replicated_offset = if decision == FetchDecision::Serve { fetch.synced_offset } else { Offset::ZERO };
         follower.fetch_offset = if decision == FetchDecision::Serve { position.offset } else { Offset::ZERO };
         follower.entry =

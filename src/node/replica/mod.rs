@@ -5,6 +5,7 @@ mod follower;
 mod leader;
 mod replicated_log;
 mod work_queue;
+mod write_health;
 
 use std::sync::Arc;
 

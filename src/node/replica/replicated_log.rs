@@ -5,6 +5,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::work_queue::PartitionId;
+use super::write_health::WriteHealth;
 use crate::partition::{CatchUpPoint, LogState, Partition};
 use crate::replication::{FetchDecision, FetchPosition, FetchResponse, LogView, Replication};
 use crate::types::{LeaderEpoch, Offset};
@@ -18,6 +19,7 @@ pub(super) struct ReplicatedLog {
     pub(super) last_truncation: Option<Truncation>,
     /// See [`Assignment::accepted_loss_epoch`](super::Assignment::accepted_loss_epoch).
     pub(super) accepted_loss_epoch: Option<LeaderEpoch>,
+    pub(super) writes: WriteHealth,
 }
 
 impl ReplicatedLog {
@@ -58,6 +60,8 @@ pub(crate) struct PartitionFetch {
     /// The latest leader epoch in which the durable part of the follower's log has caught up.
     pub(crate) caught_up_epoch: Option<LeaderEpoch>,
     pub(crate) max_bytes: u32,
+    /// Whether the leader must neither wait for this follower nor add it to the ISR, because its writes fail.
+    pub(crate) stays_out_of_isr: bool,
 }
 
 /// One partition of the leader's response.

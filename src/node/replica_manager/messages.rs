@@ -23,6 +23,7 @@ pub(super) fn encode_fetch(partition: u32, fetch: &PartitionFetch) -> FetchParti
         durable_offset: Some(fetch.position.durable_offset),
         synced_offset: Some(fetch.synced_offset),
         caught_up_epoch: fetch.caught_up_epoch,
+        stays_out_of_isr: fetch.stays_out_of_isr,
         ..FetchPartition::default()
     }
 }
@@ -43,6 +44,7 @@ pub(super) fn decode_fetch(fetch: &FetchPartition) -> Result<PartitionFetch> {
         synced_offset,
         caught_up_epoch: fetch.caught_up_epoch,
         max_bytes: fetch.partition_max_bytes,
+        stays_out_of_isr: fetch.stays_out_of_isr,
     })
 }
 

@@ -158,6 +158,7 @@ impl ReplicaManager {
                 continue;
             };
             let assignment = Assignment {
+                node_id: self.env.node_id(),
                 state: partition.state.clone(),
                 min_isr: topic.min_insync_replicas().min(topic.replication_factor()),
                 accepted_loss_epoch: topic.accepted_loss_epoch(index),

@@ -53,6 +53,8 @@ impl Reporter {
         reporter.executor.spawn(Arc::clone(&reporter).recover_replicas()).detach();
         reporter.executor.spawn(Arc::clone(&reporter).report_corrupt_leaders()).detach();
         reporter.executor.spawn(Arc::clone(&reporter).report_divergences()).detach();
+        reporter.executor.spawn(Arc::clone(&reporter).report_unwritable_replicas()).detach();
+        reporter.executor.spawn(Arc::clone(&reporter).probe_unwritable_replicas()).detach();
     }
 
     /// Retries each report until the controller has received it.
@@ -66,6 +68,24 @@ impl Reporter {
                 while self.controller.report_divergence(id, divergence.clone()).await.is_err() {
                     self.executor.sleep(self.retry_backoff).await;
                 }
+            }
+        }
+    }
+
+    async fn report_unwritable_replicas(self: Arc<Self>) {
+        loop {
+            self.queues.unwritable.ready().await;
+            let unwritable: Vec<_> = self.queues.unwritable.drain().collect();
+            self.report(&unwritable, ReplicaCondition::Unwritable).await;
+        }
+    }
+
+    async fn probe_unwritable_replicas(self: Arc<Self>) {
+        loop {
+            self.queues.write_probes.ready().await;
+            for id in self.queues.write_probes.drain() {
+                let Some(replica) = self.registry.get(id) else { continue };
+                self.executor.run_scan(move || replica.probe_writes()).await;
             }
         }
     }

@@ -97,6 +97,7 @@ fn assignment(change: impl FnOnce(&mut PartitionState)) -> Assignment {
     let mut state = PartitionState { leader_epoch: EPOCH, ..PartitionState::new(vec![LEADER, FOLLOWER]) };
     change(&mut state);
     Assignment {
+        node_id: LEADER,
         state,
         min_isr: 2,
         accepted_loss_epoch: None,
@@ -117,6 +118,7 @@ fn request(session_epoch: i32, offsets: &[(u32, u64)]) -> FetchRequest {
                 position,
                 synced_offset: Offset::ZERO,
                 caught_up_epoch: Some(EPOCH),
+                stays_out_of_isr: false,
                 max_bytes: 1 << 20,
             },
         )

@@ -138,6 +138,7 @@ structs! {
         partition: u32,
         is_offline: bool,
         is_corrupt: bool [tag 10001],
+        is_unwritable: bool [tag 10020],
     }
 
     struct ReportReplicasResponse {

@@ -94,6 +94,8 @@ structs! {
         synced_offset: Option<Offset> [tag 10001],
         /// The latest leader epoch in which the durable part of the follower's log has caught up.
         caught_up_epoch: Option<LeaderEpoch> [tag 10002],
+        /// Whether the follower must stay out of the ISR, because its writes fail.
+        stays_out_of_isr: bool [tag 10020],
         /// Whether a consumer expects this node to be an in-sync follower rather than the leader (KIP-392).
         from_follower: bool [tag 10030],
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use taffrail::config::ClusterConfig;
-use taffrail::storage::{Fault, MemoryStorage, OperationKind};
+use taffrail::storage::MemoryStorage;
 use taffrail::transport::InProcessNetwork;
 use taffrail::types::{NodeId, ProducerEpoch, ProducerId, Sequence};
 use taffrail::wire::Server;
@@ -11,10 +11,13 @@ use taffrail::{BatchBuilder, Log, TopicConfig};
 
 use super::client::Client;
 use super::{Broker, batch, batch_with, fetch, produce};
+use crate::support::broken_disk::BrokenDisk;
 use crate::support::cluster::active_nodes;
 use crate::support::hooked_storage::HookedStorage;
 use crate::support::{WATCHDOG, wait_until};
 
+/// More than the space that a partition with one record has allocated.
+const LARGE_BYTES: usize = 10_000;
 const NOT_ENOUGH_REPLICAS: i16 = 19;
 const OUT_OF_ORDER_SEQUENCE_NUMBER: i16 = 45;
 const KAFKA_STORAGE_ERROR: i16 = 56;
@@ -25,42 +28,40 @@ fn send(client: &mut Client, producer: i64, epoch: i16, sequence: i32, value: &s
     produce(client, "orders", &batch_with(builder, value))
 }
 
-fn fail_writes(broker: &Broker) {
-    broker.storage.fail_when(|operation| (operation.kind == OperationKind::Write).then_some(Fault::NoSpace));
-}
-
 /// After `OUT_OF_ORDER_SEQUENCE_NUMBER`, librdkafka starts a new epoch for all of its partitions. It then sends batches
 /// again that another leader has already written.
 #[test]
 fn batch_after_a_retriable_error_gets_a_retriable_error() {
+    let large = "b".repeat(LARGE_BYTES);
     // Each case has the epoch and sequence of an appended batch, and those of the rejected batch that follows it.
     for (appended, epoch, rejected) in [(0, 0, 1), (7, 1, 0), (i32::MAX - 1, 0, i32::MAX)] {
         let broker = Broker::new();
         let client = &mut broker.connect();
         let next = Sequence(rejected).plus(1).0;
         assert_eq!(send(client, 1, 0, appended, "a"), Ok(0));
-        fail_writes(&broker);
-        assert_eq!(send(client, 1, epoch, rejected, "b"), Err(KAFKA_STORAGE_ERROR));
+        BrokenDisk::Full.apply(&broker.storage);
+        assert_eq!(send(client, 1, epoch, rejected, &large), Err(KAFKA_STORAGE_ERROR));
         assert_eq!(send(client, 1, epoch, next, "c"), Err(NOT_ENOUGH_REPLICAS));
-        broker.storage.clear_faults();
+        BrokenDisk::repair(&broker.storage);
         assert_eq!(send(client, 1, epoch, next, "c"), Err(NOT_ENOUGH_REPLICAS));
-        assert_eq!(send(client, 1, epoch, rejected, "b"), Ok(1));
+        assert_eq!(send(client, 1, epoch, rejected, &large), Ok(1));
         assert_eq!(send(client, 1, epoch, next, "c"), Ok(2));
-        assert_eq!(fetch(client, "orders", 0).values, ["a", "b", "c"]);
+        assert_eq!(fetch(client, "orders", 0).values, ["a", &large, "c"]);
         assert_eq!(send(client, 1, epoch, next + 5, "d"), Err(OUT_OF_ORDER_SEQUENCE_NUMBER));
     }
 }
 
 #[test]
 fn batch_after_a_retriable_error_gets_a_retriable_error_however_many_were_rejected() {
+    let large = "b".repeat(LARGE_BYTES);
     let broker = Broker::new();
     let client = &mut broker.connect();
     assert_eq!(send(client, 0, 0, 0, "a"), Ok(0));
-    fail_writes(&broker);
+    BrokenDisk::Full.apply(&broker.storage);
     for producer in 1..1_100 {
-        assert_eq!(send(client, producer, 0, 0, "x"), Err(KAFKA_STORAGE_ERROR));
+        assert_eq!(send(client, producer, 0, 0, &large), Err(KAFKA_STORAGE_ERROR));
     }
-    assert_eq!(send(client, 0, 0, 1, "b"), Err(KAFKA_STORAGE_ERROR));
+    assert_eq!(send(client, 0, 0, 1, &large), Err(KAFKA_STORAGE_ERROR));
     assert_eq!(send(client, 0, 0, 2, "c"), Err(NOT_ENOUGH_REPLICAS));
 }
 
