@@ -22,6 +22,8 @@
 //!   `history` compares the committed logs with the clients' results, like Jepsen's Kafka workload. `quorum_observer`
 //!   and `metadata` check the metadata quorum. `model` holds all this state.
 //!
+//! `lasting_faults` replaces the random faults with one disk that stays broken, for a quarter as many seeds.
+//!
 //! `scale` is a separate test of a large cluster.
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
@@ -34,6 +36,7 @@ mod excess_faults;
 mod faults;
 mod groups;
 mod history;
+mod lasting_faults;
 mod metadata;
 mod model;
 #[cfg(feature = "tracing")]
@@ -157,13 +160,26 @@ fn run(plan: Plan) -> (Trace, Option<String>) {
 
 #[test]
 fn invariants_hold_under_faults() {
+    let required = [(DEFAULT_SEED_COUNT, COMMON_EVENTS), (500, RARE_EVENTS)];
+    run_seeds(env_count("SIM_SEEDS", DEFAULT_SEED_COUNT), Plan::new, &required);
+}
+
+#[test]
+#[cfg_attr(not(feature = "raft"), ignore = "needs three voters")]
+fn cluster_stays_live_while_a_disk_is_broken() {
+    let count = env_count("SIM_SEEDS", DEFAULT_SEED_COUNT).div_ceil(4);
+    run_seeds(count, lasting_faults::plan, &[(5, lasting_faults::REQUIRED_EVENTS)]);
+}
+
+/// Runs `count` seeds, or only `SIM_SEED`. Each of the `required` events must occur if at least that many seeds run.
+fn run_seeds(count: u64, plan: fn(u64) -> Plan, required: &[(u64, &[&str])]) {
     let (first, count) = match env_count("SIM_SEED", u64::MAX) {
-        u64::MAX => (env_count("SIM_FIRST", 0), env_count("SIM_SEEDS", DEFAULT_SEED_COUNT)),
+        u64::MAX => (env_count("SIM_FIRST", 0), count),
         seed => (seed, 1),
     };
     let (start, mut counters, mut failures) = (Instant::now(), Counters::default(), Vec::new());
     for seed in first..first + count {
-        let (trace, violation) = run(Plan::new(seed));
+        let (trace, violation) = run(plan(seed));
         counters.merge(&trace.counters);
         if let Some(violation) = violation {
             assert!(env_count("SIM_KEEP_GOING", 0) != 0, "{}", trace.failure_report(seed));
@@ -172,7 +188,7 @@ fn invariants_hold_under_faults() {
     }
     println!("{count} seeds in {:.1} s\n{counters}", start.elapsed().as_secs_f64());
     assert!(failures.is_empty(), "{} seeds failed:\n{}", failures.len(), failures.join("\n"));
-    counters.assert_coverage(count, &[(DEFAULT_SEED_COUNT, COMMON_EVENTS), (500, RARE_EVENTS)]);
+    counters.assert_coverage(count, required);
 }
 
 #[test]

@@ -9,6 +9,7 @@ use taffrail::config::{
 use taffrail::{LogBuilder, TopicConfig};
 
 use crate::rng::Rng;
+use crate::support::broken_disk::BrokenDisk;
 
 /// The topic that keeps all of its records.
 pub(crate) const EVENTS: &str = "events";
@@ -24,6 +25,24 @@ pub(crate) const USER_PARTITIONS: [PartitionId; 3] = [(EVENTS, 0), (EVENTS, 1), 
 
 pub(crate) const fn millis(count: u64) -> Duration {
     Duration::from_millis(count)
+}
+
+/// A failure of one node's disk that lasts until the cluster has shown that it works without that disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct LastingFault {
+    pub(crate) node: u32,
+    pub(crate) kind: LastingFaultKind,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LastingFaultKind {
+    Broken(BrokenDisk),
+    /// The disk is full, and another program takes all space that becomes free.
+    KeptFull,
+    /// Every thread of the node waits for the disk, so that the node falls silent. It runs no clients.
+    Frozen,
+    /// One file operation does not return, while the node's other threads continue.
+    Blocked,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -60,6 +79,8 @@ pub(crate) struct Plan {
     /// Whether faults are limited so that each partition keeps a replica with all committed records.
     pub(crate) protects_replicas: bool,
     pub(crate) journal: JournalConfig,
+    /// If set, this fault replaces the random ones.
+    pub(crate) lasting_fault: Option<LastingFault>,
 }
 
 impl Plan {
@@ -98,12 +119,17 @@ impl Plan {
             api_timeout: millis(rng.pick(&[400, 1_000])),
             duration: millis(rng.between(1_500, 4_500)),
             protects_replicas: true,
+            lasting_fault: None,
             journal: JournalConfig::new().min_partitions(rng.pick(&[1, 1, 2, 4])).max_bytes(rng.pick(&[4_000, 50_000])),
         }
     }
 
     pub(crate) fn nodes(&self) -> Range<u32> {
         0..self.data_node_count + u32::from(self.client_only_node.is_some())
+    }
+
+    pub(crate) fn runs_clients(&self, node: u32) -> bool {
+        self.lasting_fault != Some(LastingFault { node, kind: LastingFaultKind::Frozen })
     }
 
     pub(crate) fn random_node(&self, rng: &mut Rng) -> u32 {

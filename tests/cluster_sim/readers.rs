@@ -58,6 +58,9 @@ impl Actor for ReaderActor {
 fn read_from_lagging_leader(world: &World, rng: &mut Rng) -> Option<()> {
     let id = rng.pick(&USER_PARTITIONS);
     let node = world.model.lock().partitions[&id].lagging_leader()?;
+    if !world.plan.runs_clients(node) {
+        return None;
+    }
     let process = world.model.lock().processes.get(&node)?.clone();
     let mut session = Session::open(world, rng, process)?;
     session.reposition(world, rng, id)?;

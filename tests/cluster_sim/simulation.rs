@@ -15,6 +15,7 @@ use taffrail::clock::MonotonicTime;
 use crate::admin::Admin;
 use crate::faults::FaultInjector;
 use crate::groups::{Member, SharedGroup};
+use crate::lasting_faults::{self, LastingFaultInjector};
 use crate::model::{Process, SharedModel};
 use crate::plan::{CLEANED, EVENTS, INTERNAL_TOPICS, Plan, millis};
 use crate::producers::ProducerActor;
@@ -88,6 +89,7 @@ fn start(plan: Plan, model: &SharedModel) -> World {
     let cluster = TestCluster::builder(plan.nodes().end - 1)
         .seed(plan.seed)
         .voters(0..plan.initial_voters)
+        .wrap_storage(lasting_faults::storage_wrapper(&plan))
         .config(|config| plan.configure_cluster(config))
         .customize(move |node, builder| {
             let (model, quorum_model) = (shared.clone(), shared.clone());
@@ -128,6 +130,9 @@ fn create_actors(plan: Plan, group: &SharedGroup) -> Vec<Mutex<Scheduled>> {
         ("a reader", Box::<ReaderActor>::default()),
         ("the admin client", Box::<Admin>::default()),
     ];
+    if let Some(fault) = plan.lasting_fault {
+        actors[FAULT_INJECTOR].1 = Box::new(LastingFaultInjector::new(fault));
+    }
     if plan.changes_voters {
         actors.push(("the client that changes voters", Box::<VoterAdmin>::default()));
     }

@@ -45,7 +45,11 @@ impl World {
 
     /// Returns the process of a random node, if that node is running.
     pub(crate) fn random_process(&self, rng: &mut Rng) -> Option<Process> {
-        self.model.lock().processes.get(&self.plan.random_node(rng)).cloned()
+        let node = self.plan.random_node(rng);
+        if !self.plan.runs_clients(node) {
+            return None;
+        }
+        self.model.lock().processes.get(&node).cloned()
     }
 
     /// Traces the result of a call, and panics on an error that no fault explains. Returns `None` if the process died.

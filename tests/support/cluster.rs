@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use taffrail::clock::{Clock, ManualClock, MonotonicTime};
 use taffrail::config::ClusterConfig;
-use taffrail::storage::MemoryStorage;
+use taffrail::storage::{MemoryStorage, Storage};
 use taffrail::transport::Frame;
 use taffrail::types::{NodeId, PartitionState};
 use taffrail::{Log, LogBuilder, Result, Timestamp, TopicConfig, Transport};
@@ -34,6 +34,7 @@ pub struct TestClusterBuilder {
     faults: Faults,
     config: ClusterConfig,
     customize: Box<dyn Fn(u32, LogBuilder) -> LogBuilder + Send + Sync>,
+    wrap_storage: fn(Arc<dyn Storage>) -> Arc<dyn Storage>,
 }
 
 impl TestClusterBuilder {
@@ -59,6 +60,11 @@ impl TestClusterBuilder {
     /// Sets a function that changes a node's builder each time the node starts.
     pub fn customize(self, customize: impl Fn(u32, LogBuilder) -> LogBuilder + Send + Sync + 'static) -> Self {
         Self { customize: Box::new(customize), ..self }
+    }
+
+    /// Sets a function that wraps the storage of a node each time the node starts.
+    pub fn wrap_storage(self, wrap_storage: fn(Arc<dyn Storage>) -> Arc<dyn Storage>) -> Self {
+        Self { wrap_storage, ..self }
     }
 
     /// Starts all nodes, and runs until every node sees all nodes as active.
@@ -105,6 +111,7 @@ impl TestCluster {
             faults: Faults::NONE,
             config,
             customize: Box::new(|_, builder| builder),
+            wrap_storage: |storage| storage,
         }
     }
 
@@ -285,7 +292,8 @@ impl TestCluster {
     }
 
     fn log_builder(&self, id: u32) -> LogBuilder {
-        let builder = Log::builder(DIRECTORY).storage(self.storage(id).shared()).disk_reserve_bytes(16 << 10);
+        let storage = (self.options.wrap_storage)(self.storage(id).shared());
+        let builder = Log::builder(DIRECTORY).storage(storage).disk_reserve_bytes(16 << 10);
         builder.clock(self.clock()).background_threads(false).seed(self.random())
     }
 
