@@ -169,6 +169,10 @@ impl Follower {
                 "the `Replication` implementation returned a fetch position that does not match the log",
             ));
         }
+        // Storing the epoch could fail too, which must not keep a full replica from following the log start offset.
+        if log.writes.stands_aside() {
+            self.required = None;
+        }
         self.record_catch_up(&log.partition, &offsets)?;
         log.partition.request_flush();
         self.reported = Some(view(&offsets).fetch_position());
@@ -297,7 +301,9 @@ impl Follower {
                 if discard_if_tombstones_are_missed(partition, response.tombstone_horizon)? {
                     return Ok(true);
                 }
-                self.required = response.required;
+                if !log.writes.stands_aside() {
+                    self.required = response.required;
+                }
                 let appended = if response.records.is_empty() {
                     Ok(())
                 } else {

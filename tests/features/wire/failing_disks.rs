@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use taffrail::config::ClusterConfig;
+use taffrail::config::{ClusterConfig, Retention};
 use taffrail::storage::MemoryStorage;
 use taffrail::transport::InProcessNetwork;
 use taffrail::types::{NodeId, ProducerEpoch, ProducerId, Sequence};
@@ -93,7 +93,7 @@ fn leader_that_freezes_under_a_kafka_client_is_fenced_and_accepts_no_more_client
     });
     let servers = logs.each_ref().map(|log| Server::builder(log).build().unwrap());
     logs[0].wait_for_nodes(4, WATCHDOG).unwrap();
-    logs[0].create_topic("orders", TopicConfig::new()).unwrap();
+    logs[0].create_topic("orders", TopicConfig::new().retention(Retention::forever())).unwrap();
     let state = || logs[0].partition_states("orders").unwrap().remove(0);
     let leader = state().leader.unwrap();
     let server = &servers[leader.0 as usize];
@@ -107,15 +107,14 @@ fn leader_that_freezes_under_a_kafka_client_is_fenced_and_accepts_no_more_client
         wait_until("the leader is fenced", || !active_nodes(&logs[0]).contains(&leader.0));
         assert!(server.accept("192.0.2.1").is_err());
         assert!(idle.write(&[]).is_err());
+        wait_until("a successor is known", || state().leader != Some(leader));
         let successor = state().leader.unwrap();
         let mut client = Client::connect(&servers[successor.0 as usize]);
         wait_until("the successor accepts records", || produce(&mut client, "orders", &batch("c")).is_ok());
         drop(frozen);
     });
     wait_until("the node has rejoined", || state().isr.contains(&leader));
-    assert_eq!(
-        fetch(&mut Client::connect(&servers[state().leader.unwrap().0 as usize]), "orders", 0).values,
-        ["a", "c"]
-    );
+    let fetched = fetch(&mut Client::connect(&servers[state().leader.unwrap().0 as usize]), "orders", 0);
+    assert_eq!(fetched.values, ["a", "c"], "{fetched:?} from {:?}", state());
     server.accept("192.0.2.1").unwrap();
 }
