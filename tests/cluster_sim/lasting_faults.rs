@@ -193,6 +193,7 @@ impl LastingFaultInjector {
             world.log(format_args!("node {node} restarts and has lost its unsynced writes"));
             let process = world.model.lock().remove_process(node);
             drop(process);
+            cluster.kill(node);
             cluster.power_loss(node);
             cluster.restart(node);
             let process = Process { node, log: cluster.log(node), storage: cluster.storage(node) };
