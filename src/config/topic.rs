@@ -10,7 +10,6 @@ use crate::types::Compression;
 pub(crate) const MAX_PARTITIONS: u32 = 100_000;
 const WEEK: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 const DEFAULT_MAX_TIMESTAMP_AFTER: Option<Duration> = Some(Duration::from_secs(3600));
-const DEFAULT_RETENTION: Retention = Retention::forever().age(WEEK);
 /// Exclusive upper bound for durations, because Kafka uses `i64::MAX` milliseconds to mean unlimited.
 const UNLIMITED_MILLIS: u128 = i64::MAX as u128;
 
@@ -48,6 +47,9 @@ pub struct TopicConfig {
     pub(super) max_unsynced_age: Option<Duration>,
     /// Kafka's `flush.messages`, or `None` if unlimited.
     pub(super) max_unsynced_records: Option<u64>,
+    /// Kafka's `file.delete.delay.ms`. It is stored but has no effect, because a deleted segment stays readable until
+    /// its last reader is done.
+    pub(super) file_delete_delay_ms: u64,
 }
 
 impl Default for TopicConfig {
@@ -71,6 +73,7 @@ impl TopicConfig {
             partition,
             max_unsynced_age: None,
             max_unsynced_records: None,
+            file_delete_delay_ms: 60_000,
         }
     }
 
@@ -135,6 +138,8 @@ impl TopicConfig {
 
     /// Sets the age and size limits for each partition (Kafka: `retention.ms`, `retention.bytes`). Default: 7 days by
     /// record timestamp, and no size limit.
+    ///
+    /// Under [`CleanupPolicy::Compact`], the limits are stored but do not apply until the policy includes deletion.
     #[doc(alias = "retention.ms")]
     #[doc(alias = "retention.bytes")]
     pub fn retention(mut self, retention: Retention) -> Self {
@@ -142,19 +147,18 @@ impl TopicConfig {
         self
     }
 
-    /// Returns the effective configuration of each partition. As in Kafka, the default 7-day retention does not apply
-    /// under [`CleanupPolicy::Compact`], and the default limit on future timestamps does not apply under
-    /// [`TimestampType::LogAppendTime`]. The result also reflects `flush.ms` and `flush.messages`; see
+    /// Returns the effective configuration of each partition. As in Kafka, retention does not apply under
+    /// [`CleanupPolicy::Compact`], and the limits on timestamps do not apply under [`TimestampType::LogAppendTime`].
+    /// The topic still stores those settings. The result also reflects `flush.ms` and `flush.messages`; see
     /// [`set`](Self::set).
     pub fn partition_config(&self) -> PartitionConfig {
         let mut config = self.partition.clone().durability(self.effective_durability());
         config.flush_interval = config.flush_interval.min(self.max_unsynced_age.unwrap_or(Duration::MAX));
-        if !config.cleanup_policy.deletes() && config.retention == DEFAULT_RETENTION {
+        if !config.cleanup_policy.deletes() {
             config.retention = Retention::forever();
         }
-        if config.timestamp_type == TimestampType::LogAppendTime
-            && config.max_timestamp_after == DEFAULT_MAX_TIMESTAMP_AFTER
-        {
+        if config.timestamp_type == TimestampType::LogAppendTime {
+            config.max_timestamp_before = None;
             config.max_timestamp_after = None;
         }
         config
@@ -185,6 +189,8 @@ impl TopicConfig {
                           remove one of the two";
             return Err(Error::InvalidConfig { setting, reason: reason.to_owned() });
         }
+        // The effective configuration may omit the retention, which must be valid all the same.
+        self.partition.retention.validate().map_err(|reason| Error::InvalidConfig { setting: "retention", reason })?;
         self.partition_config().validate()
     }
 
@@ -359,6 +365,8 @@ partition_setters! {
 mod tests {
     use super::*;
 
+    const DEFAULT_RETENTION: Retention = Retention::forever().age(WEEK);
+
     #[test]
     fn default_is_valid_and_matches_kafka() {
         let config = TopicConfig::default();
@@ -373,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn compact_only_topic_ignores_default_retention() {
+    fn compact_only_topic_ignores_retention() {
         let compacted = TopicConfig::new().cleanup_policy(CleanupPolicy::Compact);
         assert!(compacted.validate().is_ok());
         assert_eq!(compacted.partition_config().retention, Retention::forever());
@@ -381,8 +389,9 @@ mod tests {
             compacted.clone().cleanup_policy(CleanupPolicy::CompactAndDelete).partition_config().retention,
             DEFAULT_RETENTION
         );
-        let conflicting = compacted.retention(DEFAULT_RETENTION.bytes(5));
-        assert!(matches!(conflicting.validate(), Err(Error::InvalidConfig { setting: "retention", .. })));
+        let limited = compacted.retention(DEFAULT_RETENTION.bytes(5));
+        assert!(limited.validate().is_ok());
+        assert_eq!(limited.partition_config().retention, Retention::forever());
     }
 
     #[test]

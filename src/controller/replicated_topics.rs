@@ -114,7 +114,7 @@ pub(super) fn default_replication_factor(image: &MetadataImage) -> u32 {
 
 /// Returns the default `min.insync.replicas`: 2 if writes can then continue after the failure of one replica, and
 /// otherwise 1.
-pub(super) const fn default_min_isr(replication_factor: u32) -> u32 {
+pub(crate) const fn default_min_isr(replication_factor: u32) -> u32 {
     if replication_factor >= 3 { 2 } else { 1 }
 }
 

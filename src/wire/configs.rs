@@ -1,15 +1,16 @@
 //! Handles `DescribeConfigs`, `AlterConfigs` and `IncrementalAlterConfigs`.
 //!
-//! A topic stores all of its settings. One that equals the crate's default is reported as a default, and any other as
-//! set on the topic. A node reports a few settings that tools ask for, and they cannot be changed.
+//! A topic stores all of its settings. One that equals both the crate's default and the server's is reported as a
+//! default, and any other as set on the topic. A client that replaces all settings with those that are set on the topic
+//! therefore changes nothing. A node reports a few settings that tools ask for, and they cannot be changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::context::RequestContext;
 use super::security::{Operation, Resource};
 use super::{admin, codes};
-use crate::config::{Retention, TimestampType, TopicConfig};
-use crate::controller::{Command, Reply};
+use crate::config::TopicConfig;
+use crate::controller::{Command, Reply, default_min_isr};
 use crate::error::{Error, Result};
 use crate::protocol::{
     AlterConfigsRequest, AlterConfigsResourceResponse, AlterConfigsResponse, AlterableConfig, ConfigSynonym,
@@ -45,7 +46,7 @@ pub(super) async fn describe_configs(
         }
         let described = match resource_type {
             TOPIC => admin::topic_config(&context, Operation::DescribeConfigs, &resource_name)
-                .map(|config| describe_topic(&config)),
+                .map(|config| describe_topic(&context, &config)),
             BROKER => describe_node(&context, &resource_name),
             _ => Err(Error::invalid_request("only topics and brokers have settings")),
         };
@@ -63,23 +64,31 @@ pub(super) async fn describe_configs(
     DescribeConfigsResponse { results, ..DescribeConfigsResponse::default() }
 }
 
-pub(super) fn describe_topic(config: &TopicConfig) -> Vec<DescribedConfig> {
-    let changed = config.settings();
-    let entries = config.all_settings().map(|(name, value)| {
-        let is_changed = changed.iter().any(|(other, _)| *other == name);
+pub(super) fn describe_topic(context: &RequestContext, config: &TopicConfig) -> Vec<DescribedConfig> {
+    let mut differences = config.differences(&TopicConfig::new());
+    differences.extend(config.differences(&context.config().topic_defaults));
+    let describe = |name: &str, value: String| {
+        let is_changed = differences.iter().any(|difference| difference.setting == name);
+        DescribedConfig {
+            name: name.to_owned(),
+            value: Some(value),
+            config_source: if is_changed { DYNAMIC_TOPIC_CONFIG } else { DEFAULT_CONFIG },
+            ..DescribedConfig::default()
+        }
+    };
+    let mut entries = Vec::new();
+    for (name, value) in config.all_settings() {
         let unset = || match name {
             "compression.type" => "producer".to_owned(),
             "min.insync.replicas" => "1".to_owned(),
             _ => i64::MAX.to_string(),
         };
-        DescribedConfig {
-            name: name.to_owned(),
-            value: Some(value.unwrap_or_else(unset)),
-            config_source: if is_changed { DYNAMIC_TOPIC_CONFIG } else { DEFAULT_CONFIG },
-            ..DescribedConfig::default()
-        }
-    });
-    entries.collect()
+        entries.push(describe(name, value.unwrap_or_else(unset)));
+    }
+    for (name, value) in TopicConfig::fixed_settings() {
+        entries.push(describe(name, value.to_owned()));
+    }
+    entries
 }
 
 fn describe_node(context: &RequestContext, name: &str) -> Result<Vec<DescribedConfig>> {
@@ -159,6 +168,11 @@ async fn alter_all(
                 let defaults = &context.config().topic_defaults;
                 let mut config = apply_changes(if keeps_others { &current } else { defaults }, defaults, configs)?;
                 (config.partitions, config.replication_factor) = (current.partitions, current.replication_factor);
+                // The controller of a cluster keeps the current minimum if it is unset, so a deletion needs a value.
+                let names_min_isr = configs.iter().any(|change| change.name == "min.insync.replicas");
+                if names_min_isr && config.min_insync_replicas.is_none() && context.node().env().cluster().is_some() {
+                    config.min_insync_replicas = config.replication_factor.map(default_min_isr);
+                }
                 let command =
                     Command::UpdateTopicConfig { name: name.clone(), fingerprint: current.fingerprint(), config };
                 if request.validate_only {
@@ -205,21 +219,7 @@ fn apply_changes(base: &TopicConfig, defaults: &TopicConfig, changes: &[Alterabl
         settings.insert(name, value);
     }
     let mut present = settings.iter().filter(|(_, value)| value.is_some());
-    present.try_fold(TopicConfig::new(), |config, (name, value)| set(config, name, value.as_deref())).map(reset_unused)
-}
-
-/// Resets the settings that have no effect in combination with others. Kafka accepts and ignores them, whereas a log
-/// rejects them as a mistake.
-pub(super) fn reset_unused(mut config: TopicConfig) -> TopicConfig {
-    let (partition, defaults) = (&mut config.partition, TopicConfig::new().partition);
-    if !partition.cleanup_policy.deletes() && partition.retention != Retention::forever() {
-        (partition.retention.age, partition.retention.bytes) = (defaults.retention.age, defaults.retention.bytes);
-    }
-    if partition.timestamp_type == TimestampType::LogAppendTime {
-        partition.max_timestamp_before = defaults.max_timestamp_before;
-        partition.max_timestamp_after = defaults.max_timestamp_after;
-    }
-    config
+    present.try_fold(TopicConfig::new(), |config, (name, value)| set(config, name, value.as_deref()))
 }
 
 /// Applies one setting from a request.

@@ -68,7 +68,7 @@ fn describe_created(
         if context.is_allowed(Operation::DescribeConfigs, Resource::Topic(&topic.name)) {
             result.num_partitions = Some(config.partitions);
             result.replication_factor = config.replication_factor.unwrap_or(1).try_into().unwrap_or(i16::MAX);
-            let entries = configs::describe_topic(&config).into_iter().map(|entry| CreatableTopicConfigs {
+            let entries = configs::describe_topic(context, &config).into_iter().map(|entry| CreatableTopicConfigs {
                 name: entry.name,
                 value: entry.value,
                 config_source: entry.config_source,
@@ -119,7 +119,7 @@ fn new_config(context: &RequestContext, topic: &CreatableTopic) -> Result<(Topic
         Ok(factor @ 1..) => config.replication_factor = Some(factor),
         _ => return Err(codes::with_message(&codes::INVALID_REPLICATION_FACTOR, "a topic needs at least one replica")),
     }
-    Ok((configs::reset_unused(config), assignments))
+    Ok((config, assignments))
 }
 
 fn take_partitions(budget: &Budget, count: u32) -> Result<()> {

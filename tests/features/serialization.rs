@@ -8,6 +8,8 @@ use taffrail::consumer::Position;
 use taffrail::types::{LeaderEpoch, TopicId};
 use taffrail::{Acks, Offset, TopicConfig, TopicPartition};
 
+use crate::support::settings::{pairs_of_changes, sorted_text};
+
 #[test]
 fn topic_config_round_trips() {
     // Nested maps must be accepted, because TOML parses a dotted key such as `retention.ms` into them.
@@ -65,4 +67,13 @@ fn value_types_round_trip() {
     ]);
     assert_eq!(to_value(&values).unwrap(), expected);
     assert_eq!(from_value::<(TopicPartition, Position, TopicId, Acks)>(expected).unwrap(), values);
+}
+
+#[test]
+fn every_pair_of_settings_round_trips() {
+    for pair in pairs_of_changes() {
+        let config = TopicConfig::new().set_all(pair).unwrap();
+        let parsed: TopicConfig = from_value(to_value(&config).unwrap()).unwrap();
+        assert_eq!(sorted_text(parsed.settings()), sorted_text(pair));
+    }
 }

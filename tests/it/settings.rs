@@ -4,12 +4,14 @@ use std::fmt::{Debug, Display};
 use std::str::FromStr;
 use std::time::Duration;
 
-use taffrail::config::{CleanupPolicy, Durability, HighWatermarkMode, TimestampType};
+use taffrail::config::{CleanupPolicy, Durability, HighWatermarkMode, Retention, TimestampType};
 use taffrail::consumer::{Assignor, OffsetResetPolicy, StartOffset};
 use taffrail::producer::BufferFullPolicy;
 use taffrail::storage::MemoryStorage;
 use taffrail::types::{Compression, IsolationLevel, ParseError};
 use taffrail::{Acks, Error, Log, Result, Timestamp, TopicConfig};
+
+use crate::support::settings::{pairs_of_changes, sorted_text};
 
 /// The public properties in Kafka 4.4.0's `LogConfig`, with their defaults.
 const KAFKA_TOPIC_DEFAULTS: &str = "
@@ -86,8 +88,7 @@ fn every_kafka_topic_property_is_accepted_at_its_default() {
 
 #[test]
 fn no_topic_property_is_silently_ignored() {
-    // The guide documents this exception. Kafka's clients set it, and its value makes no observable difference.
-    for (key, _) in pairs(KAFKA_TOPIC_DEFAULTS).filter(|(key, _)| *key != "file.delete.delay.ms") {
+    for (key, _) in pairs(KAFKA_TOPIC_DEFAULTS) {
         match TopicConfig::new().set(key, "7") {
             Ok(config) => assert_eq!(config.settings(), [(key, "7".to_owned())]),
             Err(error) => assert!(matches!(error, Error::InvalidConfig { setting, .. } if setting == key), "{error}"),
@@ -256,4 +257,45 @@ fn enums_use_kafka_spellings() {
     assert_eq!("-1".parse(), Ok(Acks::All));
     assert_eq!(format!("{:>5}", Durability::Os), "   os");
     assert_eq!("2".parse::<Acks>().unwrap_err().to_string(), r#"cannot parse "2": expected one of "0" "1" "all""#);
+}
+
+#[test]
+fn every_pair_of_settings_is_read_back() {
+    let log = memory_log();
+    log.create_topic("t", TopicConfig::new()).unwrap();
+    for pair in pairs_of_changes() {
+        log.set_topic_config("t", TopicConfig::new()).unwrap();
+        for (key, value) in pair {
+            let config = log.describe_topic("t").unwrap().config;
+            log.set_topic_config("t", config.set(key, value).unwrap()).unwrap();
+        }
+        assert_eq!(sorted_text(log.describe_topic("t").unwrap().config.settings()), sorted_text(pair));
+    }
+}
+
+#[test]
+fn settings_without_an_effect_survive_a_restart_and_a_backup() {
+    let storage = MemoryStorage::new(1);
+    let builder = |directory| Log::builder(directory).storage(storage.shared()).background_threads(false);
+    let config = topic(
+        "cleanup.policy=compact retention.ms=1000 retention.bytes=1 taffrail.hold.groups=g taffrail.hold.bytes.max=1
+         message.timestamp.type=LogAppendTime message.timestamp.before.max.ms=1 file.delete.delay.ms=1",
+    );
+    let log = builder("data").open().unwrap();
+    log.create_topic("t", config.clone()).unwrap();
+    log.backup("backup").unwrap();
+    log.close().unwrap();
+    for directory in ["data", "backup"] {
+        let log = builder(directory).open().unwrap();
+        assert_eq!(log.describe_topic("t").unwrap().config, config);
+        let effective = log.partition("t", 0).unwrap().config();
+        assert_eq!(effective.retention, Retention::forever());
+        assert_eq!(effective.max_timestamp_before, None);
+    }
+}
+
+#[test]
+fn settings_without_an_effect_are_still_validated() {
+    let result = topic("cleanup.policy=compact taffrail.hold.groups=g").validate();
+    assert!(matches!(result, Err(Error::InvalidConfig { setting: "retention", .. })), "{result:?}");
 }

@@ -16,6 +16,7 @@ pub(crate) mod kafka;
 mod network;
 pub(crate) mod oracle;
 pub(crate) mod pipeline;
+pub(crate) mod settings;
 pub(crate) mod sha256;
 pub(crate) mod trees;
 pub(crate) mod wal;

@@ -93,15 +93,8 @@ fn any_change() -> impl Strategy<Value = Change> {
 
 /// Generates valid configurations.
 pub(crate) fn any_config() -> impl Strategy<Value = TopicConfig> {
-    let changed = vec(any_change(), 0..12).prop_map(|changes| {
-        let config = changes.iter().fold(TopicConfig::new(), |config, change| (change.0)(config));
-        // The cleanup policy and timestamp type cause most conflicts, so reset them if validation fails.
-        if config.validate().is_ok() {
-            config
-        } else {
-            config.cleanup_policy(CleanupPolicy::Delete).timestamp_type(TimestampType::CreateTime)
-        }
-    });
+    let changed = vec(any_change(), 0..12)
+        .prop_map(|changes| changes.iter().fold(TopicConfig::new(), |config, change| (change.0)(config)));
     changed.prop_filter("conflicting settings", |config| config.validate().is_ok())
 }
 

@@ -139,6 +139,11 @@ pub(super) const SETTINGS: &[Setting] = &[
         apply: |config, text| set(&mut config.max_unsynced_records, parse_limit(text, "records", UNLIMITED)),
     },
     Setting {
+        name: "file.delete.delay.ms",
+        format: |config| Some(config.file_delete_delay_ms.to_string()),
+        apply: |config, text| set(&mut config.file_delete_delay_ms, parse_number(text, "milliseconds")),
+    },
+    Setting {
         name: "taffrail.durability",
         format: |config| format_enum(Durability::NAMES, config.partition.durability),
         apply: |config, text| set(&mut config.partition.durability, parse_enum(Durability::NAMES, text)),
@@ -194,11 +199,6 @@ const COUNTS: &[Setter<TopicConfig>] = &[
         set(&mut config.replication_factor, parse_number(text, "replicas").map(Some))
     }),
 ];
-
-/// The properties that have no effect. A deleted segment stays readable until its last reader is done, so its removal
-/// needs no delay.
-const IGNORED: &[Setter<TopicConfig>] =
-    &[("file.delete.delay.ms", |_, text| parse_number::<u64>(text, "milliseconds").map(drop))];
 
 /// Kafka's remaining topic properties. Each is accepted at its default value.
 const UNSUPPORTED: &[Unsupported] = &[
@@ -287,6 +287,13 @@ impl TopicConfig {
         SETTINGS.iter().map(|setting| (setting.name, (setting.format)(self)))
     }
 
+    /// Returns the Kafka properties that are accepted with only one value, each with that value.
+    #[cfg(feature = "wire")]
+    pub(crate) fn fixed_settings() -> impl Iterator<Item = (&'static str, &'static str)> {
+        let keys = UNSUPPORTED.iter().chain(COMPRESSION_LEVELS).flat_map(|unsupported| unsupported.keys);
+        keys.filter_map(|&(key, value)| Some((key, value?)))
+    }
+
     /// Sets a value by key, in the format used by Kafka's tools and [`TopicConfig::settings`].
     ///
     /// Every topic property of Kafka 4.4 is accepted at its default value. The keys `num.partitions` and
@@ -313,7 +320,6 @@ impl TopicConfig {
     ///   between settings are detected when the configuration is used.
     pub fn set(mut self, key: &str, value: &str) -> Result<Self> {
         let lookup = self.look_up_stored(key, value).setters(COUNTS.iter().copied(), &mut self);
-        let lookup = lookup.setters(IGNORED.iter().copied(), &mut self);
         lookup.unsupported(UNSUPPORTED).unsupported(COMPRESSION_LEVELS).finish()?;
         Ok(self)
     }

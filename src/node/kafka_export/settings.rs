@@ -92,6 +92,7 @@ fn allowed_range(name: &str, index_entries: u64) -> Option<RangeInclusive<u64>> 
         "segment.index.bytes" => Some((index_entries + 2) * TIME_INDEX_ENTRY_BYTES..=MAX_INT),
         "index.interval.bytes" | "max.message.bytes" => Some(0..=MAX_INT),
         "segment.ms" | "max.compaction.lag.ms" | "flush.messages" => Some(1..=MAX_LONG),
+        "file.delete.delay.ms" => Some(0..=MAX_LONG),
         _ => None,
     }
 }

@@ -34,8 +34,8 @@ const BROKER_DEFAULTS: &[(&str, &str)] = &[
     ("unclean.leader.election.enable", "unclean.leader.election.enable"),
 ];
 
-/// The settings to apply before the others, because they determine whether the others are valid.
-const APPLIED_FIRST: &[&str] = &["cleanup.policy", "message.timestamp.type", "min.compaction.lag.ms"];
+/// The setting to apply before the others, because it determines whether `max.compaction.lag.ms` is valid.
+const APPLIED_FIRST: &str = "min.compaction.lag.ms";
 
 /// Returns the configuration of `topic` on `broker`. Adds the settings that cannot be carried over to `skipped`.
 pub(super) fn topic_config(
@@ -50,7 +50,7 @@ pub(super) fn topic_config(
         skipped.push(SkippedSetting { topic: topic.to_owned(), name: name.to_owned(), value, reason });
     };
     let mut ordered = Vec::from_iter(&settings);
-    ordered.sort_by_key(|(name, _)| !APPLIED_FIRST.contains(&name.as_str()));
+    ordered.sort_by_key(|(name, _)| name.as_str() != APPLIED_FIRST);
     let mut config = TopicConfig::with_unlimited_retention();
     for (name, value) in ordered {
         match apply(config.clone(), name, value.trim()) {
@@ -58,10 +58,11 @@ pub(super) fn topic_config(
             Err(reason) => skip(name, reason),
         }
     }
-    if settings.get("cleanup.policy").is_some_and(|policy| !policy.contains("delete")) {
+    // Kafka's empty policy neither deletes nor compacts. It has no equivalent other than unlimited retention.
+    if settings.get("cleanup.policy").is_some_and(|policy| policy.trim().is_empty()) {
         return config.retention(Retention::forever());
     }
-    if !settings.contains_key("retention.ms") {
+    if config.partition.cleanup_policy.deletes() && !settings.contains_key("retention.ms") {
         let reason = "the broker's default is not stored in its directory, so records are kept regardless of their age";
         skip("retention.ms", reason.to_owned());
     }
@@ -85,11 +86,7 @@ fn apply(config: TopicConfig, name: &str, value: &str) -> Result<TopicConfig, St
     let is_unlimited = value.parse() == Ok(i64::MAX);
     let value = match (name, value) {
         ("min.insync.replicas", "1") | ("cleanup.policy", "") => return Ok(config),
-        ("retention.ms" | "retention.bytes", _)
-            if is_unlimited || value.starts_with('-') || !config.partition.cleanup_policy.deletes() =>
-        {
-            return Ok(config);
-        }
+        ("retention.ms" | "retention.bytes", _) if is_unlimited || value.starts_with('-') => return Ok(config),
         ("min.insync.replicas", _) => return Err("a standalone log has only one replica".to_owned()),
         ("remote.storage.enable", "true") => return Err("records in tiered storage are not imported".to_owned()),
         // This crate has no unlimited value for these settings, so use the largest finite one. Skipping them would

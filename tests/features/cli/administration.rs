@@ -118,3 +118,14 @@ fn top_samples_a_running_log_and_survives_topic_deletion() {
     log.delete_topic("orders").unwrap();
     assert!(samples.any(|sample| sample["topics"] == json!([]) && sample["errors"] == json!([])));
 }
+
+#[test]
+fn changing_the_cleanup_policy_keeps_the_retention() {
+    let workspace = Workspace::with_orders(1);
+    workspace.ok("create-topic data state --retention 365d");
+    for policy in ["compact", "compact,delete"] {
+        workspace.ok(&format!("configure data state --set cleanup.policy={policy} --write"));
+        let state = workspace.run("topics data state --json").json();
+        assert_eq!(state["settings"], json!({"cleanup.policy": policy, "retention.ms": "31536000000"}));
+    }
+}

@@ -150,7 +150,9 @@ fn settings_are_changed_one_by_one_or_replaced() {
     // The source 1 is the topic. The read-only flag precedes it.
     let entries = response.array(|entry| (entry.string(), entry.string(), (entry.i16(), entry.skip(5)).0));
     let changed = entries.iter().filter(|entry| entry.2 == 1).map(|(name, value, _)| format!("{name}={value}"));
-    assert_eq!(changed.collect::<Vec<_>>(), ["cleanup.policy=compact", "delete.retention.ms=5000"]);
+    let expected =
+        ["cleanup.policy=compact", "retention.ms=5000", "retention.bytes=9000000", "delete.retention.ms=5000"];
+    assert_eq!(changed.collect::<Vec<_>>(), expected);
 
     assert_eq!(client.call(&resource(33, 0).i32(1).string("segment.ms").string("7000").i8(0)).skip(8).i16(), 0);
     assert_eq!(broker.log.describe_topic("orders").unwrap().config.settings(), [("segment.ms", "7000".to_owned())]);

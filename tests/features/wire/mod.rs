@@ -7,6 +7,7 @@ mod failing_disks;
 mod groups;
 mod records;
 mod security;
+mod settings;
 mod transactions;
 
 use std::sync::Arc;

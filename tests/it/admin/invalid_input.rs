@@ -5,7 +5,7 @@ use std::sync::{Arc, Barrier};
 use std::time::Duration;
 
 use taffrail::clock::{Clock, ManualClock, MonotonicTime};
-use taffrail::config::{CleanupPolicy, Retention, TimestampType};
+use taffrail::config::{Retention, TimestampType};
 use taffrail::consumer::{PartitionSelector, StartOffset};
 use taffrail::error::LogDirProblem;
 use taffrail::producer::BufferFullPolicy;
@@ -148,11 +148,7 @@ fn rejects_invalid_topic_config(mode: Mode) {
     let (fixture, _) = setup(mode);
     let base = TopicConfig::new().partitions(3);
     let invalid_configs = [
-        ("retention", base.clone().cleanup_policy(CleanupPolicy::Compact).retention(Retention::forever().bytes(1))),
-        (
-            "timestamp_type",
-            base.clone().timestamp_type(TimestampType::LogAppendTime).max_timestamp_after(Some(Duration::from_secs(1))),
-        ),
+        ("retention", base.clone().retention(Retention::forever().hold_for_groups(["g"], 0))),
         ("segment_bytes", base.clone().segment_bytes(1)),
         ("min_insync_replicas", base.clone().replication_factor(2).min_insync_replicas(3)),
         ("replication_factor", base.clone().replication_factor(0)),

@@ -233,6 +233,18 @@ fn unusual_settings_do_not_delete_records() {
 }
 
 #[test]
+fn settings_without_an_effect_are_imported() {
+    let storage = load("broker", &[]);
+    append_setting(&storage, "profiles", "retention.ms", "31536000000");
+    append_setting(&storage, "orders", "message.timestamp.type", "LogAppendTime");
+    append_setting(&storage, "orders", "message.timestamp.before.max.ms", "86400000");
+    import(&storage).unwrap();
+    let log = builder(&storage, "data").open().unwrap();
+    assert_eq!(config(&log, "profiles").partition.retention.age, Some(365 * DAY));
+    assert_eq!(config(&log, "orders").partition.max_timestamp_before, Some(DAY));
+}
+
+#[test]
 fn applications_continue_after_the_import() {
     let fixture = imported();
     assert_contents(&fixture);
