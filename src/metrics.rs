@@ -47,6 +47,7 @@ define_metrics! {
     RETENTION_BYTES = Counter "taffrail_retention_bytes_total" ["topic", "reason"] "bytes deleted by retention";
     DISK_RESERVE_BYTES = Gauge "taffrail_disk_reserve_bytes" []
         "size of the disk reserve, which shrinks on a full disk";
+    BACKGROUND_ERRORS = Gauge "taffrail_background_errors" [] "number of current errors of background work";
     COMPACTIONS = Counter "taffrail_compactions_total" ["topic"] "completed compactions";
     COMPACTION_BYTES = Counter "taffrail_compaction_bytes_total" ["topic"] "bytes removed by compaction";
     RECOVERIES = Counter "taffrail_recoveries_total" ["outcome"] "partitions opened: clean, recovered, or corrupt";

@@ -16,9 +16,7 @@ use super::sampler::{RateSampler, Throughput};
 use super::settings::MonitorSettings;
 use super::{LagAlert, Rate, RetentionMargin};
 use crate::clock::{ClockReading, MonotonicTime};
-#[cfg(doc)]
-use crate::error::Error;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::metrics;
 use crate::node::executor::BoxFuture;
 use crate::node::{Node, RetentionLossQueue, ScheduledTask, Scheduler};
@@ -269,7 +267,8 @@ impl MonitorTask {
         let mut guard = self.callback.lock();
         let Some(callback) = guard.as_mut() else { return };
         if catch_unwind(AssertUnwindSafe(|| callback(alert))).is_err() {
-            trace::warn(self.node.directory(), || "lag monitor callback panicked and will not be called again");
+            let error = Error::Internal("lag monitor callback panicked and will not be called again");
+            self.node.env().background_errors().report("deliver an alert", &error);
             *guard = None;
         }
     }

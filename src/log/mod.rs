@@ -1059,6 +1059,28 @@ impl Log {
         self.node().groups().local_coordinator().load_errors()
     }
 
+    /// Returns the errors of background work, which has no caller to return them to. A healthy log has none.
+    ///
+    /// This covers retention, compaction, checkpoints, syncs that no caller waits for, the deletion of topics, the
+    /// coordinators, and replicas that this node cannot open. An error stays listed while its cause lasts, and for
+    /// about 15 seconds afterwards.
+    ///
+    /// If a background thread panics, the log fails. The list then starts with [`Error::Internal`], which other calls
+    /// return too. Close the log and open it again.
+    ///
+    /// ```
+    /// # let directory = tempfile::tempdir()?;
+    /// # let log = taffrail::Log::open(directory.path())?;
+    /// for error in log.background_errors() {
+    ///     eprintln!("the log needs attention: {error}");
+    /// }
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    #[must_use]
+    pub fn background_errors(&self) -> Vec<Error> {
+        self.node().env().current_errors()
+    }
+
     /// Returns statistics summed over the partitions on this node. This reads from disk only if the groups are not
     /// loaded yet.
     ///

@@ -26,6 +26,8 @@ pub struct LogStats {
     pub segments: usize,
     /// The number of partitions that report a [`cleanup_stall`](crate::Partition::cleanup_stall).
     pub stalled_partitions: usize,
+    /// The number of [background errors](crate::Log::background_errors).
+    pub background_errors: usize,
     /// The total size of all segments, in bytes.
     pub bytes: u64,
     /// The size in bytes of deleted segments that readers still reference.
@@ -66,6 +68,7 @@ impl LogStats {
             poisoned_partitions: totals.poisoned_partitions,
             segments: totals.segments,
             stalled_partitions: totals.stalled_partitions,
+            background_errors: node.env().current_errors().len(),
             bytes: totals.bytes,
             pending_delete_bytes: totals.pending_delete_bytes,
             disk_reserve_bytes: node.log_manager().reserve().bytes(),

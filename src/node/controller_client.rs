@@ -95,7 +95,9 @@ impl ControllerClient {
         if let ControllerMode::Standalone(controller) = &self.mode
             && let Ok(mut admin) = controller.lock()
         {
-            admin.reconcile();
+            for (topic, error) in admin.reconcile() {
+                self.env.background_errors().report(&format!("update the partitions of topic {topic}"), &error);
+            }
         }
     }
 

@@ -1,8 +1,9 @@
-//! The clock, the random number generator and the closed flag that all components of a node share.
+//! The clock, the random number generator, the closed flag and the errors that all components of a node share.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
+use super::background_errors::BackgroundErrors;
 use crate::clock::{Clock, ClockReading, MonotonicTime};
 use crate::config::ClusterConfig;
 use crate::error::{CloseReason, Error, Result};
@@ -26,6 +27,7 @@ pub(crate) struct Environment {
     failure: OnceLock<Error>,
     /// Fires when `closed` or `failure` is set.
     stopped: Notify,
+    background_errors: Arc<BackgroundErrors>,
 }
 
 impl Environment {
@@ -38,6 +40,7 @@ impl Environment {
         seed: u64,
     ) -> Self {
         let clock_monitor = Arc::new(ClockMonitor::new(&directory, clock.now()));
+        let background_errors = Arc::new(BackgroundErrors::new(&directory, Arc::clone(&clock)));
         Self {
             node_id,
             cluster,
@@ -49,6 +52,7 @@ impl Environment {
             closed: OnceLock::new(),
             failure: OnceLock::new(),
             stopped: Notify::default(),
+            background_errors,
         }
     }
 
@@ -123,9 +127,24 @@ impl Environment {
         self.stopped.until(|| self.failure()).await;
     }
 
-    /// Returns the error for a closed client. If the log is closed too, the log's reason replaces `reason`.
+    pub(crate) const fn background_errors(&self) -> &Arc<BackgroundErrors> {
+        &self.background_errors
+    }
+
+    /// Returns the error that stopped the node, if any, followed by the recent errors of background work.
+    pub(crate) fn current_errors(&self) -> Vec<Error> {
+        let mut errors = Vec::from_iter(self.failure().cloned());
+        errors.extend(self.background_errors.list());
+        errors
+    }
+
+    /// Returns the error for a closed client. If the log is closed too or has failed, that replaces `reason`.
     pub(crate) fn client_closed_error(&self, reason: CloseReason) -> Error {
-        Error::closed(self.directory(), self.closed.get().copied().unwrap_or(reason))
+        match (self.closed.get(), self.failure.get()) {
+            (Some(log_reason), _) => Error::closed(self.directory(), *log_reason),
+            (None, Some(failure)) => failure.clone(),
+            (None, None) => Error::closed(self.directory(), reason),
+        }
     }
 
     pub(super) fn check_not_forked(&self) -> Result<()> {

@@ -310,6 +310,14 @@ impl LogManager {
         self.needs_recovery.store(needs_recovery, Ordering::Relaxed);
     }
 
+    /// Poisons all partitions with `cause`, without accessing the disk.
+    pub(super) fn fail_partitions(&self, cause: &Error) {
+        let topics = self.topics.snapshot();
+        for partition in self.all_partitions(&topics) {
+            partition.mark_log_failed(cause.clone());
+        }
+    }
+
     /// Closes all partitions and unlocks the directory. Marks the shutdown as clean unless there was an error.
     pub(super) fn close(&self, reason: CloseReason) -> Result<()> {
         let result = self.close_partitions(reason).and_then(|()| {

@@ -10,8 +10,9 @@ use super::log_manager::LogManager;
 use super::retention::RetentionManager;
 use super::scheduler::Worker;
 use crate::clock::{Clock, ClockReading, MonotonicTime};
+use crate::error::Error;
+use crate::metrics;
 use crate::sync::Mutex;
-use crate::trace;
 
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5);
@@ -48,6 +49,11 @@ impl Maintenance {
     pub(super) const fn retention(&self) -> &RetentionManager {
         &self.retention
     }
+
+    fn report_error_count(&self) {
+        let count = self.env.current_errors().len();
+        metrics::BACKGROUND_ERRORS.set(&[], metrics::to_f64(count as u64));
+    }
 }
 
 impl Worker for Maintenance {
@@ -76,6 +82,7 @@ impl Worker for Maintenance {
             let should_checkpoint = restart_if_elapsed(&mut last_runs.checkpoint, CHECKPOINT_INTERVAL);
             (should_maintain, should_checkpoint, restart_if_elapsed(&mut last_runs.metrics, METRICS_INTERVAL))
         };
+        let errors = self.env.background_errors();
         if should_maintain {
             // Apply pending configuration changes before retention deletes anything.
             self.controller.reconcile();
@@ -86,10 +93,10 @@ impl Worker for Maintenance {
             if !reserve.is_complete()
                 && let Err(error) = self.controller.exclusively(refill)
             {
-                trace::warn(self.env.directory(), || format!("{error}; will retry"));
+                errors.report("refill the disk reserve", &error);
             }
             if let Some(Err(error)) = self.log_manager.metadata_partition().map(|partition| partition.maintain(now)) {
-                trace::warn(self.env.directory(), || format!("metadata log maintenance failed: {error}"));
+                errors.report("maintain the metadata log", &error);
             }
         }
         if should_report {
@@ -97,7 +104,20 @@ impl Worker for Maintenance {
         }
         let save = || self.env.check_open().map_or(Ok(()), |()| self.log_manager.save_checkpoints());
         if should_checkpoint && let Err(error) = self.controller.exclusively(save) {
-            trace::warn(self.env.directory(), || format!("failed to write checkpoints: {error}"));
+            errors.report("write checkpoints", &error);
         }
+        if should_maintain {
+            errors.remove_expired(now.monotonic);
+            self.report_error_count();
+        }
+    }
+
+    /// Poisons the partitions of a standalone log, which wakes the threads that wait for them. In a cluster, the
+    /// replicas resign instead.
+    fn fail(&self, error: &Error) {
+        if self.env.cluster().is_none() {
+            self.log_manager.fail_partitions(error);
+        }
+        self.report_error_count();
     }
 }

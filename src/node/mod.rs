@@ -9,7 +9,7 @@
 //! |---|---|
 //! | [`DiskMonitor`] | in a cluster, whether the disk is broken or does not respond |
 //! | [`DiskReserve`] | disk space for the writes that are needed to recover from a full disk |
-//! | [`Environment`] | the clock, random numbers and the closed flag |
+//! | [`Environment`] | the clock, random numbers, the closed flag and the errors of background work |
 //! | [`Scheduler`] | background threads, deadlines, blocking waits and the executor for `async` tasks |
 //! | [`MetadataCache`] | the committed cluster metadata, without partition handles |
 //! | [`LocalTopics`] | the route to each partition: its leader and any local replica |
@@ -62,6 +62,7 @@
 
 mod admin;
 mod apis;
+mod background_errors;
 mod backup;
 mod backup_dir;
 mod batch_file;

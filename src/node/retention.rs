@@ -84,10 +84,11 @@ impl RetentionManager {
                         report_retention_metrics(topic, &report.deleted_segments);
                         self.report_losses(&group_offsets, topic, partition, &report.deleted_segments);
                     }
-                    Err(Error::Poisoned { .. } | Error::Closed { .. }) => {}
-                    Err(error) => {
-                        trace::warn(self.env.directory(), || format!("partition maintenance failed: {error}"));
-                    }
+                    Err(Error::Closed { .. }) => {}
+                    Err(error) => self.env.background_errors().report("maintain a partition", &error),
+                }
+                for error in partition.cleanup_errors() {
+                    self.env.background_errors().report("free the space of a partition", &error);
                 }
                 // Called only for its side effect: it updates the partition's count of appended bytes. New bytes must
                 // be counted before compaction or retention removes them.
@@ -113,7 +114,13 @@ impl RetentionManager {
         let mut candidates = Vec::new();
         for topic in topics.values().filter(|topic| topic.config.partition.cleanup_policy.deletes()) {
             for partition in topic.local_partitions() {
-                let segments = partition.quota_candidates(bytes, now).unwrap_or_default();
+                let segments = match partition.quota_candidates(bytes, now) {
+                    Ok(segments) => segments,
+                    Err(error) => {
+                        self.env.background_errors().report("enforce the disk quota", &error);
+                        continue;
+                    }
+                };
                 candidates.extend(segments.into_iter().map(|(newest, segment)| (newest, segment, topic, partition)));
             }
         }
@@ -143,7 +150,7 @@ impl RetentionManager {
                         self.report_losses(group_offsets, topic, partition, &deleted);
                     }
                 }
-                Err(error) => trace::warn(partition.path(), || format!("failed to enforce the disk quota: {error}")),
+                Err(error) => self.env.background_errors().report("enforce the disk quota", &error),
             }
         }
         freed_bytes >= bytes

@@ -14,6 +14,7 @@
 //! Each context reports its deadline with [`CoordinatorRuntime::schedule_context`]. At the earliest one, the timer
 //! thread services all contexts of that kind and schedules them again.
 
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -27,7 +28,7 @@ use super::next_deadline::NextDeadline;
 use super::replica::Replica;
 use super::router::{Leader, Router};
 use super::scheduler::{COMPLETION_POLL_INTERVAL, Scheduler};
-use super::shard_driver::{Input, PendingWrite, Responder, ShardDriver, check_can_commit, warn_load_failed};
+use super::shard_driver::{Input, PendingWrite, Responder, ShardDriver, check_can_commit};
 use super::shard_loader::load_shard;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::ClusterConfig;
@@ -274,15 +275,29 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
             (write, partition.clone())
         };
         let (PendingWrite { token, ticket }, partition) = write;
-        let result = partition.wait_durable(ticket);
-        context.lock().inner_mut().step(self.env.now(), Input::WriteDone(token, result));
+        match catch_unwind(AssertUnwindSafe(|| partition.wait_durable(ticket))) {
+            Ok(result) => context.lock().inner_mut().step(self.env.now(), Input::WriteDone(token, result)),
+            Err(panic) => {
+                // No other thread can complete this write, so the other callers would wait for it forever.
+                context.lock().inner_mut().driver.fail(&Error::Internal("a thread panicked while syncing"));
+                resume_unwind(panic);
+            }
+        }
         true
+    }
+
+    /// Unloads all shards and fails their pending requests.
+    pub(super) fn fail_all(&self, error: &Error) {
+        for context in self.contexts_if_initialized() {
+            context.lock().inner_mut().driver.fail(error);
+        }
     }
 
     fn get_or_init(&self, topic: &Topic) -> &[Mutex<K>] {
         let new_context = |index| {
             let standalone = topic.replica(index).ok().filter(|replica| replica.is_standalone()).cloned();
-            let driver = ShardDriver::new((K::TOPIC, index).into(), standalone, Arc::clone(self.env.clock()));
+            let errors = Arc::clone(self.env.background_errors());
+            let driver = ShardDriver::new((K::TOPIC, index).into(), standalone, Arc::clone(self.env.clock()), errors);
             Mutex::new(K::new(CoordinatorContext { driver, pending_writes: Vec::new() }))
         };
         self.contexts.get_or_init(|| (0..topic.partition_count()).map(new_context).collect())
@@ -342,7 +357,7 @@ impl<K: CoordinatorKind> ShardTask<K> {
                         .await;
                 }
                 Err(error) => {
-                    warn_load_failed(replica.partition(), &error);
+                    self.runtime.env.background_errors().report("load coordinator state", &error);
                     self.unload(&error);
                 }
             }

@@ -2,7 +2,6 @@
 
 use super::executor::BoxFuture;
 use crate::clock::{ClockReading, MonotonicTime};
-#[cfg(doc)]
 use crate::error::Error;
 
 /// A task that the scheduler runs at its deadline.
@@ -29,4 +28,8 @@ pub(crate) trait ScheduledTask: Send + Sync {
 
     /// Flushes pending work at shutdown. Later client calls must return [`Error::Closed`].
     fn close(&self) {}
+
+    /// Makes everything that waits for this task return `error`. Called after a panic, when the task may never run
+    /// again.
+    fn fail(&self, _error: &Error) {}
 }

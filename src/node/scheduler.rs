@@ -16,12 +16,14 @@
 //!
 //! Without background threads, [`Scheduler::tick`] does all of this work.
 //!
-//! In a cluster, a panic in a task or a background thread fails the node, so that other nodes take over its partitions.
+//! A panic in a task or a background thread fails the node, and releases everything that waits for it. In a cluster,
+//! other nodes then take over its partitions.
 //!
 //! Tasks hold a strong reference to the scheduler in order to wake it. To avoid a cycle, the scheduler holds only weak
 //! references to tasks. It holds no lock while a task runs.
 
 use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -78,6 +80,9 @@ pub(super) trait Worker: Send + Sync {
 
     /// Does the work whose deadline has passed, if there is any.
     fn run(&self, now: ClockReading);
+
+    /// Like [`ScheduledTask::fail`].
+    fn fail(&self, _error: &Error) {}
 }
 
 /// Receives frames from other nodes.
@@ -142,19 +147,8 @@ impl Scheduler {
                 }
             }
         });
-        if env.cluster().is_some() {
-            if background_threads {
-                executor.enable_control_queue();
-            }
-            let (env, listeners) = (Arc::clone(&env), Arc::clone(&listeners));
-            executor.set_panic_handler(Box::new(move |panic| {
-                trace::warn(env.directory(), || PANICKED);
-                env.fail(Error::Internal(PANICKED));
-                listeners.notify();
-                if !background_threads {
-                    std::panic::resume_unwind(panic);
-                }
-            }));
+        if env.cluster().is_some() && background_threads {
+            executor.enable_control_queue();
         }
         Self {
             env,
@@ -173,7 +167,41 @@ impl Scheduler {
     /// Schedules the node's own tasks, and starts the background threads if they are enabled.
     pub(super) fn start(self: &Arc<Self>, tasks: NodeTasks) -> Result<()> {
         let tasks = self.node_tasks.get_or_init(|| tasks);
+        let scheduler = Arc::downgrade(self);
+        let background_threads = self.background_threads;
+        self.executor.set_panic_handler(Box::new(move |panic| {
+            if let Some(scheduler) = scheduler.upgrade() {
+                scheduler.fail_after_panic();
+            }
+            if !background_threads {
+                resume_unwind(panic);
+            }
+        }));
         if self.background_threads { self.start_threads(tasks).inspect_err(|_| self.stop_threads()) } else { Ok(()) }
+    }
+
+    /// Runs background work on a client's thread. A panic fails the node, and is returned as an error. The caller must
+    /// hold no locks.
+    pub(crate) fn fail_on_panic<T>(&self, work: impl FnOnce() -> Result<T>) -> Result<T> {
+        self.executor.catch_panic(work).unwrap_or(Err(Error::Internal(PANICKED)))
+    }
+
+    /// Fails the node, and releases everything that waits for its background work. The caller must hold no locks.
+    fn fail_after_panic(&self) {
+        let error = Error::Internal(PANICKED);
+        trace::warn(self.env.directory(), || PANICKED);
+        self.env.fail(error.clone());
+        self.notify_listeners();
+        // The cause of the panic may persist. Ignore a further panic, which the panic hook has already reported, so
+        // that the remaining waiters are still released.
+        let workers = self.node_tasks.get().into_iter().flat_map(|tasks| &tasks.workers);
+        for worker in workers.filter_map(Weak::upgrade) {
+            drop(catch_unwind(AssertUnwindSafe(|| worker.fail(&error))));
+        }
+        // The coordinators come first, because a producer may hold a lock while it waits for one.
+        for task in self.coordinators().chain(self.client_tasks.all()) {
+            drop(catch_unwind(AssertUnwindSafe(|| task.fail(&error))));
+        }
     }
 
     pub(super) const fn env(&self) -> &Arc<Environment> {

@@ -21,6 +21,7 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::sync::Arc;
 
+use super::background_errors::BackgroundErrors;
 use super::completion::Completion;
 use super::replica::Replica;
 use super::runner::{EventBatch, StateMachineRunner};
@@ -74,6 +75,7 @@ pub(super) struct PendingWrite {
 pub(super) struct ShardDriver<M: CoordinatorShard<Reply = Result<R>>, R> {
     source: ShardSource,
     clock: Arc<dyn Clock>,
+    errors: Arc<BackgroundErrors>,
     active: Option<ActiveShard<M, R>>,
     /// Incremented on every load.
     load_count: u64,
@@ -120,12 +122,17 @@ impl<M: CoordinatorShard<Reply = Result<R>>, R> fmt::Debug for ActiveShard<M, R>
 
 impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
     /// Creates the driver of partition `name`. `standalone` is its replica, or `None` in a cluster.
-    pub(super) fn new(name: TopicPartition, standalone: Option<Arc<Replica>>, clock: Arc<dyn Clock>) -> Self {
+    pub(super) fn new(
+        name: TopicPartition,
+        standalone: Option<Arc<Replica>>,
+        clock: Arc<dyn Clock>,
+        errors: Arc<BackgroundErrors>,
+    ) -> Self {
         let source = match standalone {
             Some(replica) => ShardSource::Standalone(replica),
             None => ShardSource::Cluster { unavailable: Error::NotCoordinator { partition: name.clone() }, name },
         };
-        Self { source, clock, active: None, load_count: 0, unloaded: Notify::default() }
+        Self { source, clock, errors, active: None, load_count: 0, unloaded: Notify::default() }
     }
 
     pub(super) const fn is_standalone(&self) -> bool {
@@ -256,11 +263,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
             },
             Input::Load => match self.ensure_loaded(now) {
                 Ok(write) => writes.extend(write),
-                Err(error) => {
-                    if let Some(partition) = self.partition() {
-                        warn_load_failed(partition, &error);
-                    }
-                }
+                Err(error) => self.errors.report("load coordinator state", &error),
             },
             Input::WriteDone(token, result) if token.load_count == self.load_count => match result {
                 Ok(()) => self.on_committed(token.end_offset),
@@ -482,10 +485,6 @@ impl<M: CoordinatorShard<Reply = Result<R>>, R> ActiveShard<M, R> {
 pub(super) fn check_can_commit(replica: &Replica, epoch: LeaderEpoch) -> Result<()> {
     replica.check_leader(Some(epoch))?;
     replica.check_min_isr()
-}
-
-pub(super) fn warn_load_failed(partition: &Partition, error: &Error) {
-    trace::warn(partition.path(), || format!("failed to load coordinator state: {error}"));
 }
 
 /// Converts the errors that an election or a reload can resolve to [`Error::NotCoordinator`], so that clients retry.

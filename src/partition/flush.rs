@@ -91,6 +91,12 @@ impl Partition {
         self.inner.health.poison_cause()
     }
 
+    /// Poisons the partition because its log has failed, and ends all waits for it. Does not access the storage, which
+    /// may be the cause.
+    pub(crate) fn mark_log_failed(&self, cause: Error) {
+        self.inner.health.mark_log_failed(cause);
+    }
+
     /// Syncs the log, writes the indexes, checkpoints and clean-shutdown file, and unlocks the directory.
     ///
     /// Other handles return [`Error::Closed`] afterwards. Closing a closed partition succeeds.

@@ -4,7 +4,7 @@
 //! continue, but writers and waiters get an error until a reopen has recovered it. If the process exits first, the file
 //! `sync-failed.taffrail` makes the next open perform the same recovery.
 
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use super::flush_state::FlushState;
@@ -21,6 +21,8 @@ pub(super) struct Health {
     close_reason: OnceLock<CloseReason>,
     poison_cause: Mutex<Option<Arc<Error>>>,
     failed_write: Mutex<Option<FailedWrite>>,
+    /// Whether the partition is poisoned because its log has failed. Nothing will reopen it, so readers stop waiting.
+    has_log_failed: AtomicBool,
     dir: Arc<PartitionDir>,
     published: Arc<PublishedState>,
     flush: Arc<FlushState>,
@@ -51,6 +53,7 @@ impl Health {
             close_reason: OnceLock::new(),
             poison_cause: Mutex::new(None),
             failed_write: Mutex::new(None),
+            has_log_failed: AtomicBool::new(false),
             dir: Arc::clone(dir),
             published: Arc::clone(published),
             flush: Arc::clone(flush),
@@ -101,6 +104,25 @@ impl Health {
 
     /// Poisons the partition because its state on disk is unknown. Returns the error for the caller.
     pub(super) fn poison(&self, cause: Error) -> Error {
+        let error = self.reject_writes(cause);
+        self.dir.mark_failed_sync();
+        self.published.notify();
+        error
+    }
+
+    /// Implements [`crate::Partition::mark_log_failed`].
+    pub(super) fn mark_log_failed(&self, cause: Error) {
+        self.reject_writes(cause);
+        self.has_log_failed.store(true, Ordering::Release);
+        self.published.notify();
+    }
+
+    pub(super) fn has_log_failed(&self) -> bool {
+        self.has_log_failed.load(Ordering::Acquire)
+    }
+
+    /// Poisons the partition in memory only. Returns the error for the caller.
+    fn reject_writes(&self, cause: Error) -> Error {
         let cause = match cause {
             Error::Poisoned { cause, .. } => cause,
             other => Arc::new(other),
@@ -112,8 +134,6 @@ impl Health {
         if self.status() == Status::Open {
             self.set_status(Status::Poisoned);
         }
-        self.dir.mark_failed_sync();
-        self.published.notify();
         error
     }
 
@@ -157,6 +177,7 @@ impl Health {
 
     pub(super) fn mark_recovered(&self) {
         *self.poison_cause.lock() = None;
+        self.has_log_failed.store(false, Ordering::Release);
         self.set_status(Status::Open);
     }
 

@@ -34,6 +34,8 @@ pub(super) struct LocalLog {
     segment_config: SegmentConfig,
     /// Segments below the log start offset whose rename to `.deleted` must be retried.
     failed_deletes: Vec<Arc<SegmentReader>>,
+    /// The error of the last retry of `failed_deletes`.
+    delete_error: Option<Error>,
     /// Whether a failed creation or deletion may have left a `.log` file that is not in the view.
     may_have_stray_segments: bool,
     /// Makes the `.<n>.deleted` file names unique.
@@ -65,6 +67,7 @@ impl LocalLog {
             files,
             segment_config: SegmentConfig::from(config),
             failed_deletes: Vec::new(),
+            delete_error: None,
             may_have_stray_segments: false,
             delete_sequence: 0,
             appended_bytes: 0,
@@ -258,6 +261,7 @@ impl LocalLog {
     /// truncation can move the first segment back, and it has already removed the files of those segments.
     pub(super) fn retry_failed_deletes(&mut self) {
         let start = self.published.view().segments.first().map_or(Offset::ZERO, |segment| segment.base_offset());
+        self.delete_error = None;
         for segment in std::mem::take(&mut self.failed_deletes) {
             self.delete_sequence += 1;
             if segment.base_offset() >= start {
@@ -265,9 +269,16 @@ impl LocalLog {
             }
             match segment.mark_deleted(self.delete_sequence) {
                 Ok(()) => self.files.directory_dirty = true,
-                Err(_) => self.failed_deletes.push(segment),
+                Err(error) => {
+                    self.delete_error = Some(error);
+                    self.failed_deletes.push(segment);
+                }
             }
         }
+    }
+
+    pub(super) fn delete_error(&self) -> Option<Error> {
+        self.delete_error.clone()
     }
 
     /// Renames the segments' files to `.deleted`, and returns the first error after trying all of them. Recovery

@@ -9,7 +9,7 @@ use super::cleanup_stall::CleanupStall;
 use super::compact::CompactionReport;
 use super::retention::{DeletedSegment, GroupProgress, RetentionPolicy};
 use crate::clock::{ClockReading, MonotonicTime};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::storage::checkpoint::skip_if_disk_full;
 use crate::types::Offset;
 
@@ -74,7 +74,7 @@ impl Partition {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Io`](crate::Error::Io) if a file operation fails, or any error from [`Partition::sync`]. The
+    /// Returns [`Error::Io`] if a file operation fails, or any error from [`Partition::sync`]. The
     /// tasks before the failed one are not undone. Retention is the last task that can fail, so deleted segments are
     /// always reported. Compaction errors are only available from [`Partition::compaction_error`].
     pub fn maintain(&self, now: ClockReading) -> Result<MaintenanceReport> {
@@ -136,6 +136,16 @@ impl Partition {
     #[must_use]
     pub fn cleanup_stall(&self) -> Option<CleanupStall> {
         self.inner.retention_stall.stall().or_else(|| self.inner.cleaner.stall())
+    }
+
+    /// Returns the errors that keep space from being freed although [`Self::maintain`] succeeds: those of compaction,
+    /// and of renaming the files of deleted segments.
+    pub(crate) fn cleanup_errors(&self) -> Vec<Error> {
+        let mut errors = Vec::from_iter(self.inner.writer.lock().delete_error());
+        if self.inner.settings.is_compacted() {
+            errors.extend(self.compaction_error());
+        }
+        errors
     }
 
     /// Returns the partition's current statistics.

@@ -395,7 +395,7 @@ impl Partition {
     /// - [`Error::PartitionOffline`] if the partition is [offline](Partition::is_offline), or
     ///   [`Error::ReplicaUnderRepair`] while a replica in a cluster restores corrupt data.
     /// - [`Error::Io`] if a file cannot be read.
-    /// - [`Error::Poisoned`] if a flush performed while waiting fails.
+    /// - [`Error::Poisoned`] if a flush performed while waiting fails, or the call would wait in a log that has failed.
     /// - [`Error::Closed`] or [`Error::Forked`] if the partition can no longer be used.
     #[doc(alias = "fetch")]
     pub fn read(&self, offset: Offset, options: ReadOptions) -> Result<FetchData> {
@@ -404,6 +404,9 @@ impl Partition {
             return Ok(fetched);
         }
         self.wait_for_data(offset, options)?;
+        if self.inner.health.has_log_failed() {
+            self.inner.health.check_open()?;
+        }
         self.try_read(offset, options)
     }
 
@@ -519,7 +522,8 @@ impl Partition {
             let ready = || {
                 let (view, offsets) = self.inner.published.load();
                 let in_range = view.log_start <= offset && offset <= offsets.log_end;
-                options.max_offset(offsets) > offset || !in_range || self.inner.health.status() == Status::Closed
+                let has_stopped = self.inner.health.status() == Status::Closed || self.inner.health.has_log_failed();
+                options.max_offset(offsets) > offset || !in_range || has_stopped
             };
             let mut flush_is_due = false;
             let remaining = || {

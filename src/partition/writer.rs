@@ -1027,6 +1027,11 @@ impl Writer {
         self.log.retry_failed_deletes();
     }
 
+    /// Returns the error of the last call to [`Self::retry_failed_deletes`], if any.
+    pub(super) fn delete_error(&self) -> Option<Error> {
+        self.log.delete_error()
+    }
+
     pub(super) fn expire_producers(&mut self, now: ClockReading) -> usize {
         self.producers.expire(now, self.config.producer_id_expiration)
     }

@@ -227,6 +227,11 @@ impl ScheduledTask for RecordAccumulator {
         self.close();
         self.fail_unacknowledged(&self.context.closed_error());
     }
+
+    fn fail(&self, error: &Error) {
+        self.close();
+        self.fail_unacknowledged(error);
+    }
 }
 
 fn log_if_failed(queue: &PartitionQueue, result: &Result<()>) {

@@ -257,7 +257,12 @@ impl Producer {
         if jobs.queued_jobs() >= MAX_QUEUED_CALLBACK_JOBS {
             jobs.wait_for_jobs();
         }
-        self.send(topic, record)?.on_complete(|delivery| callback(delivery.wait()));
+        let scheduler = Arc::clone(self.context.node.scheduler());
+        self.send(topic, record)?.on_complete(move |delivery| {
+            // The callback must run even if the sync panics.
+            let result = scheduler.fail_on_panic(|| delivery.wait());
+            callback(result);
+        });
         Ok(())
     }
 

@@ -5,6 +5,7 @@
 mod support;
 
 mod admin;
+mod background;
 mod backup;
 mod cluster;
 mod compaction;

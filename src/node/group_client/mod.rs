@@ -471,6 +471,11 @@ impl ScheduledTask for GroupClient {
         self.leave_all();
         self.coordinator.close();
     }
+
+    fn fail(&self, error: &Error) {
+        self.coordinator.runtime().fail_all(error);
+        self.coordinator.close();
+    }
 }
 
 impl fmt::Debug for GroupClient {

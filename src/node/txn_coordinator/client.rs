@@ -387,6 +387,13 @@ impl ScheduledTask for TransactionClient {
         }
     }
 
+    fn fail(&self, error: &Error) {
+        match &self.coordinator {
+            Coordinator::Standalone(coordinator) => coordinator.fail(error),
+            Coordinator::Cluster(coordinator) => coordinator.runtime().fail_all(error),
+        }
+    }
+
     /// Waits for the aborts of dropped transactions, which would otherwise block `read_committed` consumers until the
     /// transaction timeout.
     fn drain(&self) -> BoxFuture<'_, ()> {

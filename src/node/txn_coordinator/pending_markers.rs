@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::Result;
+use crate::node::background_errors::BackgroundErrors;
 use crate::node::group_coordinator::GroupCoordinator;
 use crate::node::local_topics::{LocalTopics, Topics};
 use crate::node::scheduler::COMPLETION_POLL_INTERVAL;
@@ -21,7 +22,6 @@ use crate::node::txn_marker::{MarkerResponder, TxnMarkerEntry};
 use crate::partition::{AppendTicket, Partition};
 use crate::record::control::{TransactionResult, TransactionVersion};
 use crate::state_machine::ProducerIdentity;
-use crate::trace;
 use crate::types::{LeaderEpoch, TopicPartition};
 
 /// The delay before a failed marker write is retried.
@@ -32,6 +32,7 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 pub(super) struct MarkerTargets<'a> {
     pub(super) topics: &'a LocalTopics,
     pub(super) groups: &'a GroupCoordinator,
+    pub(super) errors: &'a BackgroundErrors,
 }
 
 /// Tracks the markers of one transaction until all are durable.
@@ -81,12 +82,15 @@ impl PendingTxnMarkers {
             };
             match targets.groups.submit_marker(&name, marker, now) {
                 Some(responder) => self.delegated.push((name, responder)),
-                None => self.on_write_result(&topics, name, now, marker.write(partition, None, now, |_, _| {})),
+                None => {
+                    let result = marker.write(partition, None, now, |_, _| {});
+                    self.on_write_result(&topics, targets.errors, name, now, result);
+                }
             }
         }
         for (name, responder) in std::mem::take(&mut self.delegated) {
             match responder.try_take() {
-                Some(result) => self.on_write_result(&topics, name, now, result),
+                Some(result) => self.on_write_result(&topics, targets.errors, name, now, result),
                 None => self.delegated.push((name, responder)),
             }
         }
@@ -108,6 +112,7 @@ impl PendingTxnMarkers {
     fn on_write_result(
         &mut self,
         topics: &Topics,
+        errors: &BackgroundErrors,
         name: TopicPartition,
         now: ClockReading,
         result: Result<Option<AppendTicket>>,
@@ -118,10 +123,8 @@ impl PendingTxnMarkers {
             (Ok(Some(ticket)), Some(partition)) => self.written.push((partition.clone(), ticket)),
             (Ok(_), _) => {}
             (Err(error), partition) => {
-                if let Some(partition) = partition {
-                    trace::warn(partition.path(), || {
-                        format!("failed to write transaction marker, will retry: {error}")
-                    });
+                if partition.is_some() {
+                    errors.report("write a transaction marker", &error);
                 }
                 self.unsent.push(name);
                 self.deadline = now.monotonic.after(RETRY_BACKOFF);

@@ -256,7 +256,7 @@ impl StandaloneCoordinator {
     }
 
     fn marker_targets(&self) -> MarkerTargets<'_> {
-        MarkerTargets { topics: &self.topics, groups: &self.groups }
+        MarkerTargets { topics: &self.topics, groups: &self.groups, errors: self.env.background_errors() }
     }
 }
 
@@ -273,5 +273,9 @@ impl ScheduledTask for StandaloneCoordinator {
             }
             self.resolve_hanging_transactions();
         }
+    }
+
+    fn fail(&self, error: &Error) {
+        self.runtime.fail_all(error);
     }
 }

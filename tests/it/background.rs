@@ -1,0 +1,248 @@
+//! Background work that panics or keeps failing.
+
+use std::sync::mpsc::channel;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use taffrail::clock::{Clock, ManualClock, MonotonicTime, SystemClock};
+use taffrail::config::{CleanerConfig, CleanupPolicy, Durability, Retention};
+use taffrail::storage::{Fault, MemoryStorage, Operation, OperationKind};
+use taffrail::{Acks, Error, Log, Offset, ReadOptions, Record, Timestamp, TopicConfig};
+
+use crate::support::hooked_storage::{HookPoint, HookedStorage};
+use crate::support::{WATCHDOG, wait_until};
+
+const HOUR: Duration = Duration::from_secs(3600);
+const MILLISECOND: Duration = Duration::from_millis(1);
+
+/// The system clock, which panics on the threads with a certain name.
+#[derive(Debug, Default)]
+struct PanickingClock {
+    thread_name: Mutex<Option<&'static str>>,
+}
+
+impl Clock for PanickingClock {
+    fn wall(&self) -> Timestamp {
+        SystemClock.wall()
+    }
+
+    fn monotonic(&self) -> MonotonicTime {
+        let name = *self.thread_name.lock().unwrap();
+        assert!(name.is_none() || std::thread::current().name() != name, "deliberate failure");
+        SystemClock.monotonic()
+    }
+}
+
+/// Checks that a panic on the threads named `thread_name` fails the log and releases everything that waits for it.
+fn assert_panic_fails_the_log(thread_name: &'static str) {
+    let storage = MemoryStorage::new(1);
+    let clock = Arc::new(PanickingClock::default());
+    let builder = Log::builder("/log").storage(storage.shared()).clock(Arc::clone(&clock) as _);
+    let log = builder.cleaner(CleanerConfig::new().backoff(MILLISECOND)).open().unwrap();
+    for topic in ["idle", "busy"] {
+        log.create_topic(topic, TopicConfig::new()).unwrap();
+    }
+    let _monitor = log.monitor().interval(MILLISECOND).start().unwrap();
+    let busy = log.producer().acks(Acks::Leader).linger(MILLISECOND).open().unwrap();
+    busy.send("busy", Record::new("acknowledged")).unwrap().wait().unwrap();
+
+    let (sender, failed) = channel();
+    let lingering = log.producer().linger(HOUR).open().unwrap();
+    let report = sender.clone();
+    let callback = move |result: taffrail::Result<_>| report.send(result.is_err()).unwrap();
+    lingering.send_with_callback("idle", Record::new("lingering"), callback).unwrap();
+    let mut reader = log.reader().topics(["idle"]).open().unwrap();
+    let report = sender.clone();
+    std::thread::spawn(move || report.send(reader.poll(HOUR).is_err()));
+    let mut consumer = log.consumer("g").subscribe(["idle"]).open().unwrap();
+    let report = sender.clone();
+    std::thread::spawn(move || report.send(consumer.poll(HOUR).is_err()));
+    let partition = log.partition("idle", 0).unwrap();
+    std::thread::spawn(move || sender.send(partition.read(Offset(0), ReadOptions::new().max_wait(HOUR)).is_err()));
+
+    *clock.thread_name.lock().unwrap() = Some(thread_name);
+    wait_until("sends fail", || busy.send("busy", Record::new("more")).is_err());
+    for _ in 0..4 {
+        assert_eq!(failed.recv_timeout(WATCHDOG), Ok(true));
+    }
+    assert!(matches!(busy.send("busy", Record::new("more")), Err(Error::Internal(_))));
+    assert!(matches!(log.stats(), Err(Error::Internal(_))));
+    assert!(log.background_errors().iter().any(|error| matches!(error, Error::Internal(_))));
+    assert!(log.close().is_err());
+
+    let log = Log::builder("/log").storage(storage.shared()).open().unwrap();
+    assert!(log.recovery_problems().is_empty());
+    let data = log.partition("busy", 0).unwrap().try_read(Offset(0), ReadOptions::new()).unwrap();
+    assert_eq!(data.records().next().unwrap().value_str(), Some("acknowledged"));
+}
+
+#[test]
+fn panic_in_the_timer_thread_fails_the_log() {
+    assert_panic_fails_the_log("taffrail-timer");
+}
+
+#[test]
+fn panic_in_a_flush_thread_fails_the_log() {
+    assert_panic_fails_the_log("taffrail-flush");
+}
+
+#[test]
+fn panic_in_the_maintenance_thread_fails_the_log() {
+    assert_panic_fails_the_log("taffrail-maint");
+}
+
+#[test]
+fn panic_in_the_cleaner_thread_fails_the_log() {
+    assert_panic_fails_the_log("taffrail-cleaner");
+}
+
+#[test]
+fn panic_in_a_lag_monitor_fails_the_log() {
+    assert_panic_fails_the_log("taffrail-lag");
+}
+
+#[test]
+fn callback_receives_an_error_if_the_sync_on_its_thread_panics() {
+    let storage = HookedStorage::new(MemoryStorage::new(1).shared());
+    let log = Log::builder("/log").storage(storage.shared()).open().unwrap();
+    log.create_topic("t", TopicConfig::new().flush_interval(HOUR)).unwrap();
+    storage.set_hook(HookPoint::BeforeSync, |_| {
+        assert_ne!(std::thread::current().name(), Some("taffrail-send"), "deliberate failure");
+        Ok(())
+    });
+    let (sender, results) = channel();
+    let producer = log.producer().open().unwrap();
+    producer.send_with_callback("t", Record::new("a"), move |result| sender.send(result).unwrap()).unwrap();
+    assert!(matches!(results.recv_timeout(WATCHDOG), Ok(Err(Error::Internal(_)))));
+    assert!(matches!(log.stats(), Err(Error::Internal(_))));
+}
+
+/// A log without threads. Its topic `t` has two sealed segments.
+struct Fixture {
+    log: Log,
+    storage: MemoryStorage,
+    clock: Arc<ManualClock>,
+}
+
+impl Fixture {
+    fn new(config: TopicConfig) -> Self {
+        let storage = MemoryStorage::new(1);
+        let clock = Arc::new(ManualClock::at(Timestamp(1_000_000)));
+        let builder = Log::builder("/log").storage(storage.shared()).clock(Arc::clone(&clock) as _);
+        let log = builder.background_threads(false).open().unwrap();
+        log.create_topic("t", config).unwrap();
+        let producer = log.producer().open().unwrap();
+        for _ in 0..2 {
+            producer.send("t", Record::new("v").key("k")).unwrap().wait().unwrap();
+            log.partition("t", 0).unwrap().roll().unwrap();
+        }
+        Self { log, storage, clock }
+    }
+
+    /// Makes the operations of `kind` fail on the paths that contain `text`.
+    fn fail(&self, kind: OperationKind, text: &'static str) {
+        self.storage.fail_when(move |operation: &Operation| {
+            let is_selected = operation.kind == kind && operation.path.to_string_lossy().contains(text);
+            is_selected.then_some(Fault::Io)
+        });
+    }
+
+    fn run_for_a_minute(&self) {
+        for _ in 0..60 {
+            self.clock.advance(Duration::from_secs(1));
+            self.log.tick();
+        }
+    }
+
+    /// Asserts that an error that mentions `text` stays reported.
+    #[track_caller]
+    fn assert_reported(&self, text: &str) {
+        self.run_for_a_minute();
+        let errors = self.log.background_errors();
+        assert!(errors.iter().any(|error| error.to_string().contains(text)), "{errors:?}");
+        assert_eq!(self.log.stats().unwrap().background_errors, errors.len());
+    }
+
+    /// Ends the faults, and asserts that the errors go away.
+    #[track_caller]
+    fn assert_recovers(&self) {
+        self.storage.clear_faults();
+        self.run_for_a_minute();
+        self.run_for_a_minute();
+        let errors = self.log.background_errors();
+        assert!(errors.is_empty(), "{errors:?}");
+    }
+}
+
+fn expiring() -> TopicConfig {
+    TopicConfig::new().retention(Retention::forever().age(Duration::from_secs(10)))
+}
+
+#[test]
+fn failing_retention_is_reported() {
+    let fixture = Fixture::new(expiring());
+    fixture.fail(OperationKind::Create, "log-start-offset-checkpoint");
+    fixture.assert_reported("log-start-offset-checkpoint");
+}
+
+#[test]
+fn failing_deletion_of_segments_is_reported() {
+    let fixture = Fixture::new(expiring());
+    fixture.fail(OperationKind::Rename, "00.log");
+    fixture.assert_reported("00.log");
+    fixture.assert_recovers();
+}
+
+#[test]
+fn failing_checkpoints_are_reported() {
+    let fixture = Fixture::new(TopicConfig::new());
+    fixture.fail(OperationKind::Create, "recovery-point-offset-checkpoint");
+    fixture.assert_reported("recovery-point-offset-checkpoint");
+    fixture.assert_recovers();
+}
+
+#[test]
+fn failing_compaction_is_reported() {
+    let fixture = Fixture::new(TopicConfig::new().cleanup_policy(CleanupPolicy::Compact));
+    fixture.fail(OperationKind::Create, ".cleaned");
+    fixture.assert_reported(".cleaned");
+    fixture.assert_recovers();
+}
+
+#[test]
+fn failed_background_sync_is_reported() {
+    let fixture = Fixture::new(TopicConfig::new());
+    fixture.fail(OperationKind::Sync, "02.log");
+    let producer = fixture.log.producer().acks(Acks::Leader).open().unwrap();
+    producer.send("t", Record::new("v")).unwrap().wait().unwrap();
+    fixture.assert_reported("02.log");
+    fixture.storage.clear_faults();
+    fixture.log.reopen_partition("t", 0).unwrap();
+    fixture.assert_recovers();
+}
+
+#[test]
+fn failing_deletion_of_a_topic_is_reported() {
+    let fixture = Fixture::new(TopicConfig::new());
+    fixture.fail(OperationKind::RemoveDirectory, "t-0");
+    fixture.log.delete_topic("t").unwrap_err();
+    fixture.assert_reported("t-0");
+    fixture.assert_recovers();
+}
+
+#[test]
+fn failing_transaction_marker_is_reported() {
+    // Without preallocation, a failed write is undone by a truncation, and does not poison the partition.
+    let fixture = Fixture::new(TopicConfig::new().durability(Durability::Os));
+    let mut producer = fixture.log.transactional_producer("id").open().unwrap();
+    let transaction = producer.begin().unwrap();
+    transaction.send("t", Record::new("v")).unwrap().wait().unwrap();
+    fixture.storage.fail_when(|operation| {
+        let is_append =
+            operation.kind == OperationKind::Write && operation.path.ends_with("t-0/00000000000000000002.log");
+        is_append.then_some(Fault::NoSpace)
+    });
+    transaction.commit().unwrap();
+    fixture.assert_reported("02.log");
+    fixture.assert_recovers();
+}
