@@ -13,6 +13,10 @@ use crate::types::named_variants;
 /// Offset commits and transaction markers count towards the quota, but are never rejected. In a cluster, each node
 /// applies its own quota to all its replicas, whether they lead or follow.
 ///
+/// Before it applies its [`QuotaPolicy`], the log rolls and compacts its compacted topics, including the internal ones,
+/// regardless of their dirty ratio. Unless writes are failing, it skips a partition whose new records are less than a
+/// sixteenth of its compacted ones. In a standalone log, an append that does not fit waits for that compaction.
+///
 /// ```
 /// use taffrail::config::{DiskQuota, QuotaPolicy};
 /// # let directory = tempfile::tempdir()?;
@@ -37,7 +41,7 @@ pub enum QuotaPolicy {
     RejectWrites,
     /// The segments with the oldest timestamps are deleted, even if their retention has not expired or a consumer group
     /// in `Retention::hold_for_groups` has not read them. Deletion runs once per second, so the log can exceed the
-    /// quota by what is appended in that time.
+    /// quota by what is appended in that time, and by records that are about to be compacted.
     ///
     /// Records held by a `RetentionPin`, records above the high watermark, and topics whose cleanup policy is only
     /// compaction are never deleted. While such data alone exceeds the quota, appends are rejected.

@@ -17,6 +17,7 @@ use super::log_cleaner::LogCleaner;
 use super::log_dir::LogDir;
 use super::metrics::LogMetrics;
 use super::scheduler::Scheduler;
+use super::space_reclaimer::SpaceReclaimer;
 use crate::config::{CleanerConfig, CorruptionPolicy, DiskQuota, JournalConfig, PartitionConfig};
 use crate::controller::{MetadataImage, TopicImage, is_internal};
 use crate::error::{CloseReason, Error, Result};
@@ -50,6 +51,7 @@ pub(crate) struct LogManager {
     corruption_policy: CorruptionPolicy,
     quota: Option<Arc<QuotaUsage>>,
     reserve: Arc<DiskReserve>,
+    reclaimer: Arc<SpaceReclaimer>,
     metrics: LogMetrics,
 }
 
@@ -80,6 +82,8 @@ impl LogManager {
         });
         let cleaner = Arc::new(LogCleaner::new(Arc::clone(&env), Arc::clone(&topics), cleaner));
         let metrics = LogMetrics::new(Arc::clone(&topics));
+        let quota = quota.map(|quota| Arc::new(QuotaUsage::new(quota)));
+        let reclaimer = SpaceReclaimer::new(Arc::clone(&env), Arc::clone(&topics), quota.clone(), Arc::clone(&reserve));
         Self {
             env,
             scheduler,
@@ -92,8 +96,9 @@ impl LogManager {
             journal,
             cleaner,
             corruption_policy,
-            quota: quota.map(|quota| Arc::new(QuotaUsage::new(quota))),
+            quota,
             reserve,
+            reclaimer: Arc::new(reclaimer),
             metrics,
         }
     }
@@ -131,8 +136,8 @@ impl LogManager {
         &self.reserve
     }
 
-    pub(super) fn quota(&self) -> Option<&QuotaUsage> {
-        self.quota.as_deref()
+    pub(super) fn reclaimer(&self) -> &SpaceReclaimer {
+        &self.reclaimer
     }
 
     /// Returns the configuration of a topic's partitions on this node.
@@ -425,6 +430,7 @@ impl LogManager {
             .open()?;
         flusher.attach(&partition);
         partition.set_journal(&self.journal);
+        partition.set_disk_full_handler(Arc::downgrade(&self.reclaimer) as _);
         if let Some(usage) = &self.quota {
             partition.set_quota(QuotaShare::new(usage, is_internal(&name.topic)));
         }

@@ -86,7 +86,7 @@ impl Worker for Maintenance {
         if should_maintain {
             // Apply pending configuration changes before retention deletes anything.
             self.controller.reconcile();
-            self.retention.maintain_partitions(now, self.log_manager.quota());
+            self.retention.maintain_partitions(now, self.log_manager.reclaimer());
             let reserve = self.log_manager.reserve();
             // Refill inside `exclusively`, so that a concurrent shutdown cannot unlock the directory meanwhile.
             let refill = || self.env.check_open().map_or(Ok(()), |()| reserve.refill());

@@ -47,7 +47,8 @@
 //!    a transaction context.
 //! 6. One group context (a shard of the group coordinator).
 //! 7. In a cluster, the role of one replica.
-//! 8. A decompression slot of the [`LeaderAppender`], and then a partition's locks.
+//! 8. A decompression slot of the [`LeaderAppender`] or the pass lock of the `SpaceReclaimer`, and then a partition's
+//!    locks.
 //! 9. The resize lock of the [`DiskReserve`].
 //!
 //! The remaining locks are held only briefly, and never while acquiring one of these. The only exception to the order
@@ -112,6 +113,7 @@ mod scheduled_task;
 mod scheduler;
 mod shard_driver;
 mod shard_loader;
+mod space_reclaimer;
 mod standalone_controller;
 mod startup;
 mod stored_log;

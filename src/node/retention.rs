@@ -17,11 +17,12 @@ use super::group_client::GroupClient;
 use super::local_topics::{LocalTopics, Route, Target, Topic, Topics};
 use super::metrics::report_retention_metrics;
 use super::retention_loss::{LossHistory, RetentionLoss, RetentionLossQueue};
+use super::space_reclaimer::SpaceReclaimer;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::QuotaPolicy;
 use crate::error::{Error, Result};
 use crate::group::{CommittedOffsets, OffsetCommit};
-use crate::partition::{DeletedSegment, DeletionReason, GroupProgress, Partition, QuotaUsage};
+use crate::partition::{DeletedSegment, DeletionReason, GroupProgress, Partition};
 use crate::sync::Mutex;
 use crate::trace;
 use crate::types::{Offset, Timestamp, TopicPartition};
@@ -71,8 +72,9 @@ impl RetentionManager {
         queue
     }
 
-    /// Runs retention and the other periodic work of every open partition, and then enforces the disk quota.
-    pub(super) fn maintain_partitions(&self, now: ClockReading, quota: Option<&QuotaUsage>) {
+    /// Runs retention and the other periodic work of every open partition. Then frees space by compaction if necessary,
+    /// and enforces the disk quota.
+    pub(super) fn maintain_partitions(&self, now: ClockReading, reclaimer: &SpaceReclaimer) {
         let topics = self.topics.snapshot();
         let held_groups = held_groups(&topics);
         let group_offsets = self.take_offsets(&held_groups, now.monotonic);
@@ -95,8 +97,9 @@ impl RetentionManager {
                 partition.append_totals();
             }
         }
-        if let Some(usage) = quota.filter(|usage| usage.quota().policy == QuotaPolicy::DeleteOldest) {
-            let is_freed = self.delete_oldest(&topics, &group_offsets, usage.excess_bytes(), now.wall);
+        let excess_bytes = reclaimer.maintain(now);
+        if let Some(usage) = reclaimer.quota().filter(|usage| usage.quota().policy == QuotaPolicy::DeleteOldest) {
+            let is_freed = self.delete_oldest(&topics, &group_offsets, excess_bytes, now.wall);
             // If deleting could not bring the log within its disk quota, make appends fail instead.
             usage.set_rejects_excess(!is_freed);
         }

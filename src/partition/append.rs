@@ -2,6 +2,7 @@
 //! writer lock is taken.
 
 use std::ops::Range;
+use std::sync::Weak;
 
 use super::Partition;
 use super::decompression_slots::DecompressionSlots;
@@ -9,12 +10,13 @@ use super::log_validator::{LogValidator, ValidatedBatch};
 use super::producer_state::AppendOrigin;
 use super::producer_state_manager::ProducerCheck;
 use super::role::LeadershipId;
-#[cfg(doc)]
-use crate::error::Error;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::record::builder::BatchBuilder;
 use crate::record::header::BatchHeader;
 use crate::types::{LeaderEpoch, Offset, Timestamp};
+
+/// The most times that an append is retried after the log has freed space. Other appends can take that space first.
+const MAX_DISK_FULL_RETRIES: u32 = 16;
 
 /// The result of a successful append.
 ///
@@ -187,6 +189,7 @@ impl Partition {
     ) -> Result<AppendInfo<'_>> {
         let inner = &*self.inner;
         inner.settings.check_batch_size(&header)?;
+        let mut retries = 0;
         loop {
             let mut writer = inner.writer.lock();
             inner.health.check_open()?;
@@ -210,12 +213,29 @@ impl Partition {
             if let Err(error) = &offsets {
                 inner.health.record_failed_write(header.size(), error);
             }
-            if let Some(offsets) = offsets? {
-                return Ok(AppendInfo { offsets, duplicate, partition: self, generation, leadership, append_time });
+            match offsets {
+                Ok(Some(offsets)) => {
+                    return Ok(AppendInfo { offsets, duplicate, partition: self, generation, leadership, append_time });
+                }
+                // Nothing was appended, because the active segment must be synced before it can roll.
+                Ok(None) => inner.flusher.sync_for_roll()?,
+                Err(error) if retries == MAX_DISK_FULL_RETRIES => return Err(error),
+                Err(error) => {
+                    let has_room = self.free_space(header.size(), &error);
+                    if !has_room {
+                        return Err(error);
+                    }
+                    retries += 1;
+                }
             }
-            // Nothing was appended, because the active segment must be synced before it can roll. Sync it and retry.
-            inner.flusher.sync_for_roll()?;
         }
+    }
+
+    /// Asks the log to free space if an append of `bytes` failed for lack of it. Returns `true` if a retry may succeed.
+    #[cold]
+    pub(super) fn free_space(&self, bytes: u64, error: &Error) -> bool {
+        let Some(handler) = self.inner.disk_full_handler.get().and_then(Weak::upgrade) else { return false };
+        error.is_disk_full() && handler.free_space(bytes, error)
     }
 
     /// Seals the active segment and starts a new one at the log end offset. Does nothing if the active segment is

@@ -1,7 +1,7 @@
 //! The compaction API. The cleaner itself is in `compact`.
 
 use super::Partition;
-use super::compact::{CompactionReport, CompactionStatus, DirtyRatio};
+use super::compact::{CompactionBacklog, CompactionReport, CompactionStatus, DirtyRatio};
 use crate::clock::ClockReading;
 #[cfg(doc)]
 use crate::error::ErrorKind;
@@ -72,6 +72,17 @@ impl Partition {
     #[must_use]
     pub fn compaction_error(&self) -> Option<Error> {
         self.inner.cleaner.compaction_error()
+    }
+
+    /// Returns how much is left to compact, or `None` if the partition cannot be compacted at `now`. Waits for a
+    /// running compaction step.
+    pub(crate) fn compaction_backlog(&self, now: ClockReading) -> Option<CompactionBacklog> {
+        self.inner.cleaner.backlog(now)
+    }
+
+    /// Runs one step like [`Self::compact`], but starts a round regardless of the dirty ratio.
+    pub(crate) fn force_compaction_step(&self, now: ClockReading) -> Result<CompactionStatus> {
+        self.inner.cleaner.force_step(now)
     }
 
     /// Returns the dirty ratio, or `None` if the partition should not be compacted at `now`.

@@ -48,6 +48,10 @@ impl Partition {
             let generation = self.inner.flusher.state().generation();
             drop(writer);
             self.inner.published.notify();
+            if let Err(error) = &first_offset {
+                // Leading batches may have been appended, so only the caller can retry.
+                self.free_space(batches.len() as u64, error);
+            }
             if let Some(first_offset) = first_offset? {
                 let (offsets, leadership, append_time) = (first_offset..end, None, None);
                 return Ok(AppendInfo {

@@ -90,7 +90,7 @@ mod writer;
 
 use std::fmt;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 
 use crate::clock::Clock;
 use crate::config::{CleanerConfig, PartitionConfig};
@@ -138,7 +138,7 @@ pub use pins::RetentionPin;
 pub(crate) use problem::{PartitionSummary, Problem, ProblemKind};
 pub(crate) use producer_state::{AppendOrigin, OpenTransaction};
 pub use published::ReadLimit;
-pub(crate) use quota::{QuotaShare, QuotaUsage};
+pub(crate) use quota::{DiskFullHandler, QuotaShare, QuotaUsage};
 pub(crate) use raw_fetch::{AbortedRange, RawFetch};
 pub(crate) use read::FetchSplitter;
 pub use read::{FetchData, FetchedRecords, IntoFetchedRecords, OffsetAndTimestamp, ReadOptions};
@@ -360,6 +360,8 @@ struct Components {
     recovery: Mutex<Arc<RecoveryReport>>,
     append_counter: Mutex<AppendCounter>,
     user_metadata: Mutex<UserMetadata>,
+    /// Set if the partition belongs to a log.
+    disk_full_handler: OnceLock<Weak<dyn DiskFullHandler>>,
 }
 
 impl Components {
@@ -392,6 +394,7 @@ impl Components {
             recovery,
             append_counter,
             user_metadata: Mutex::new(UserMetadata::Unknown),
+            disk_full_handler: OnceLock::new(),
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use super::corruption_tracker::CorruptionHandling;
 use super::flush_state::FlushListener;
@@ -11,7 +11,7 @@ use super::health::Status;
 use super::offset_checkpoints::{CheckpointKind, OffsetCheckpoints};
 use super::partition_dir::PartitionDir;
 use super::published::PublishedState;
-use super::quota::QuotaShare;
+use super::quota::{DiskFullHandler, QuotaShare};
 use super::reconfigure::check_no_group_hold;
 use super::recovery::LogLoader;
 use super::settings::AtomicSettings;
@@ -222,6 +222,11 @@ impl Partition {
     /// Lets the log's journal make the partition's appends durable.
     pub(crate) fn set_journal(&self, journal: &Arc<Journal>) {
         self.inner.flusher.state().set_journal(Arc::clone(journal), Arc::downgrade(&self.inner.flusher) as _);
+    }
+
+    /// Lets the log free space when an append does not fit.
+    pub(crate) fn set_disk_full_handler(&self, handler: Weak<dyn DiskFullHandler>) {
+        self.inner.disk_full_handler.get_or_init(|| handler);
     }
 
     /// Counts the partition's size towards the log's disk quota until the partition is closed.

@@ -5,6 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::config::{DiskQuota, QuotaPolicy};
+use crate::error::Error;
+
+/// Lets a log free space when an append to one of its partitions does not fit on the disk or in the quota.
+pub(crate) trait DiskFullHandler: Send + Sync {
+    /// Handles an append of `bytes` that failed with `error`. Returns `true` if a retry may succeed. The caller holds
+    /// none of the partition's locks.
+    fn free_space(&self, bytes: u64, error: &Error) -> bool;
+}
 
 /// A disk quota and the number of bytes counted against it, shared by the partitions of a log.
 #[derive(Debug)]
@@ -28,6 +36,11 @@ impl QuotaUsage {
     /// Returns the number of bytes by which the log exceeds the quota.
     pub(crate) fn excess_bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed).saturating_sub(self.quota.max_bytes)
+    }
+
+    /// Returns whether the log can grow by `bytes` without exceeding the quota.
+    pub(crate) fn has_room_for(&self, bytes: u64) -> bool {
+        self.bytes.load(Ordering::Relaxed).saturating_add(bytes) <= self.quota.max_bytes
     }
 
     /// Sets whether appends beyond the quota fail.

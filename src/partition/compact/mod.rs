@@ -67,7 +67,7 @@ pub(super) use segment_writer::CleanedSegmentWriter;
 
 /// `compact_all` gives up after this many interrupted rounds.
 const MAX_INTERRUPTIONS: usize = 16;
-/// I/O budget per step for `compact_all` and `compact_standalone`.
+/// I/O budget per step for `compact_all`, `force_step` and `compact_standalone`.
 const STEP_BYTES: u64 = 8 << 20;
 /// The partition becomes uncleanable after this many retriable failures in a row.
 const MAX_CONSECUTIVE_FAILURES: u32 = 10;
@@ -126,6 +126,8 @@ enum RoundTrigger {
     IfNeeded,
     /// Start regardless of the dirty ratio. The value is a round id: once a later round has completed, start no more.
     ForceAfter(u64),
+    /// Start regardless of the dirty ratio.
+    Force,
 }
 
 /// One execution of a [`CompactionPlan`].
@@ -186,6 +188,19 @@ impl DirtyRatio {
         u128::from(self.dirty_bytes) * u128::from(other.total_bytes)
             > u128::from(other.dirty_bytes) * u128::from(self.total_bytes)
     }
+}
+
+/// The size of a compacted partition, divided by what compaction can do with each part.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CompactionBacklog {
+    /// Bytes that are already compacted.
+    pub(crate) clean_bytes: u64,
+    /// Dirty bytes that can be compacted now.
+    pub(crate) sealed_bytes: u64,
+    /// The size of the active segment, or zero if rolling it is useless because an earlier segment is blocked.
+    pub(crate) active_bytes: u64,
+    /// The remaining bytes, which wait for a transaction, a retention pin or `min.compaction.lag.ms`.
+    pub(crate) blocked_bytes: u64,
 }
 
 impl Cleaner {
@@ -268,23 +283,59 @@ impl Cleaner {
         self.failure.lock().as_ref().map(|failure| failure.error.clone())
     }
 
+    /// Implements [`crate::Partition::force_compaction_step`].
+    pub(super) fn force_step(&self, now: ClockReading) -> Result<CompactionStatus> {
+        self.compact_with(now, STEP_BYTES, RoundTrigger::Force)
+    }
+
     /// Implements [`crate::Partition::dirty_ratio`].
     pub(super) fn dirty_ratio(&self, now: ClockReading) -> Result<Option<DirtyRatio>> {
-        if !self.settings.is_compacted() || self.is_uncleanable() || self.health.status() != Status::Open {
+        if !self.can_compact() {
             return Ok(None);
         }
         let Some(mut state) = self.state.try_lock() else { return Ok(None) };
+        let Some(selection) = self.select_unless_backing_off(&mut state, now)? else { return Ok(None) };
+        // A round that was forced and left unfinished must continue, because it holds on to its files.
+        if !selection.needs_compaction && state.round.is_none() {
+            return Ok(None);
+        }
+        let (dirty_bytes, total_bytes) = selection.dirty_ratio();
+        Ok(Some(DirtyRatio { dirty_bytes, total_bytes }))
+    }
+
+    /// Implements [`crate::Partition::compaction_backlog`].
+    pub(super) fn backlog(&self, now: ClockReading) -> Option<CompactionBacklog> {
+        if !self.can_compact() {
+            return None;
+        }
+        let mut state = self.state.lock();
+        // Load the view first. If a segment rolls before the selection, the view's active segment counts as sealed.
+        let view = self.published.view();
+        // An error is recorded as a compaction failure.
+        let selection = self.select_unless_backing_off(&mut state, now).ok()??;
+        let active = view.segments.get(view.segments.len().checked_sub(1)?)?;
+        let active_bytes = if selection.first_uncleanable == active.base_offset() { active.size() } else { 0 };
+        let counted_bytes = selection.clean_bytes + selection.dirty_bytes + active_bytes;
+        Some(CompactionBacklog {
+            clean_bytes: selection.clean_bytes,
+            sealed_bytes: selection.dirty_bytes,
+            active_bytes,
+            blocked_bytes: view.size_bytes().saturating_sub(counted_bytes),
+        })
+    }
+
+    fn can_compact(&self) -> bool {
+        self.settings.is_compacted() && !self.is_uncleanable() && self.health.status() == Status::Open
+    }
+
+    /// Selects the cleanable range, or returns `None` during the backoff after a failure.
+    fn select_unless_backing_off(&self, state: &mut CleanerState, now: ClockReading) -> Result<Option<CleanableRange>> {
         if state.retry_at.is_some_and(|retry_at| now.monotonic < retry_at) {
             return Ok(None);
         }
-        let selected = self.select(&self.planner(), &state, self.clock_monitor.observe(now));
+        let selected = self.select(&self.planner(), state, self.clock_monitor.observe(now));
         // If the selection fails, a compaction round would fail in the same way, so record the error as a failure.
-        let selected = selected.inspect_err(|error| self.record_failure(&mut state, now, error))?;
-        let selection = selected.filter(|selection| selection.needs_compaction);
-        Ok(selection.map(|selection| {
-            let (dirty_bytes, total_bytes) = selection.dirty_ratio();
-            DirtyRatio { dirty_bytes, total_bytes }
-        }))
+        selected.inspect_err(|error| self.record_failure(state, now, error))
     }
 
     /// Runs one compaction step for a standalone partition (one that is not part of a `Log`), and returns the report if
@@ -397,7 +448,7 @@ impl Cleaner {
             RoundTrigger::IfNeeded if state.retry_at.is_some_and(|retry_at| now.monotonic < retry_at) => {
                 return Ok(None);
             }
-            RoundTrigger::ForceAfter(_) => true,
+            RoundTrigger::ForceAfter(_) | RoundTrigger::Force => true,
             RoundTrigger::IfNeeded => false,
         };
         let planner = self.planner();

@@ -1,6 +1,7 @@
 //! Recovery from a full disk, and limits on disk use.
 
 mod cluster;
+mod compaction;
 mod disk;
 mod quota;
 mod standalone;

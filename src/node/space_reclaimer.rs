@@ -1,0 +1,239 @@
+//! Compacts partitions early when the log is short of space.
+//!
+//! The log cleaner compacts only sealed segments, so obsolete records in the active segments could fill the disk or the
+//! quota for good. When space is short, this module rolls those segments and compacts them, regardless of the dirty
+//! ratio and the cleaner's I/O limit. One such *pass* runs during maintenance, before any records are deleted for the
+//! quota. In a standalone log, an append that does not fit also runs one, and is then retried.
+//!
+//! Compaction rewrites a whole partition, so a pass must be worth its cost:
+//!
+//! | Situation | Dirty bytes that start a pass |
+//! |---|---|
+//! | three quarters of the quota are used | a sixteenth of the quota |
+//! | the quota is exceeded | the same, or the excess |
+//! | the disk reserve is in use, or an append does not fit | the same, or [`MIN_DIRTY_BYTES`] |
+//!
+//! A partition counts only if its dirty bytes are at least a sixteenth of its clean bytes. The exception is the
+//! maintenance after a failed append, because even a small record can make a large one obsolete.
+
+use std::cmp::Reverse;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use super::disk_reserve::DiskReserve;
+use super::environment::Environment;
+use super::local_topics::LocalTopics;
+use super::metrics::report_compaction_metrics;
+use crate::clock::ClockReading;
+use crate::error::{Error, Result};
+use crate::partition::{CompactionStatus, DiskFullHandler, Partition, QuotaUsage};
+use crate::sync::Mutex;
+
+/// The fewest dirty bytes for which a pass runs on a full disk.
+const MIN_DIRTY_BYTES: u64 = 256 << 10;
+/// The I/O budget of one pass, which limits how long it delays an append or the other maintenance. The next pass or the
+/// log cleaner continues unfinished work.
+const PASS_BYTES: u64 = 256 << 20;
+/// The least that a finished round takes from the budget, to account for its syncs.
+const ROUND_BYTES: u64 = 1 << 20;
+
+/// Frees space by compaction.
+pub(super) struct SpaceReclaimer {
+    env: Arc<Environment>,
+    topics: Arc<LocalTopics>,
+    quota: Option<Arc<QuotaUsage>>,
+    reserve: Arc<DiskReserve>,
+    /// Whether an append has failed for lack of space since the last maintenance.
+    has_failed_append: AtomicBool,
+    /// The number of bytes that all passes have freed.
+    freed_bytes: AtomicU64,
+    /// Held during a pass.
+    pass_lock: Mutex<()>,
+}
+
+/// A partition with records that can be compacted now.
+struct Candidate {
+    partition: Partition,
+    dirty_bytes: u64,
+    needs_roll: bool,
+}
+
+/// Selects the partitions of a pass.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    /// Those whose dirty bytes are at least a sixteenth of their clean bytes.
+    Worthwhile,
+    /// All that have dirty bytes.
+    All,
+}
+
+impl SpaceReclaimer {
+    pub(super) fn new(
+        env: Arc<Environment>,
+        topics: Arc<LocalTopics>,
+        quota: Option<Arc<QuotaUsage>>,
+        reserve: Arc<DiskReserve>,
+    ) -> Self {
+        Self {
+            env,
+            topics,
+            quota,
+            reserve,
+            has_failed_append: AtomicBool::new(false),
+            freed_bytes: AtomicU64::new(0),
+            pass_lock: Mutex::new(()),
+        }
+    }
+
+    pub(super) fn quota(&self) -> Option<&QuotaUsage> {
+        self.quota.as_deref()
+    }
+
+    /// Runs a pass if space is short. Returns the number of bytes by which the log still exceeds its quota, not
+    /// counting the records that are about to be compacted.
+    pub(super) fn maintain(&self, now: ClockReading) -> u64 {
+        let _guard = self.pass_lock.lock();
+        let has_failed_append = self.has_failed_append.swap(false, Ordering::Relaxed);
+        let Some(min_dirty_bytes) = self.min_dirty_bytes(has_failed_append) else { return 0 };
+        let rolled = match (has_failed_append, &self.quota) {
+            (true, Some(_)) => self.run_pass(now, Scope::All, 1),
+            (true, None) => self.run_pass(now, Scope::All, min_dirty_bytes),
+            (false, _) => self.run_pass(now, Scope::Worthwhile, min_dirty_bytes),
+        };
+        let Some(usage) = self.quota() else { return 0 };
+        let excess_before = usage.excess_bytes();
+        if excess_before == 0 {
+            return 0;
+        }
+        let pending_bytes = self.pending_bytes(now, &rolled);
+        // Appends and the log cleaner change the sizes meanwhile. Neither must cause a deletion.
+        let excess = excess_before.min(usage.excess_bytes());
+        // Do not wait for compaction if it cannot keep up with the appends.
+        let max_pending_bytes = PASS_BYTES.max(usage.quota().max_bytes / 8);
+        excess.saturating_sub(pending_bytes.min(max_pending_bytes))
+    }
+
+    /// Returns the dirty bytes that start a pass, or `None` if there is enough space.
+    fn min_dirty_bytes(&self, has_failed_append: bool) -> Option<u64> {
+        let mut limits = Vec::new();
+        if has_failed_append || !self.reserve.is_complete() {
+            limits.push(MIN_DIRTY_BYTES);
+        }
+        if let Some(usage) = self.quota() {
+            let max_bytes = usage.quota().max_bytes;
+            if has_failed_append || !usage.has_room_for(max_bytes / 4) {
+                limits.push(max_bytes / 16);
+            }
+            let excess = usage.excess_bytes();
+            if excess > 0 {
+                limits.push(excess);
+            }
+        }
+        limits.into_iter().min()
+    }
+
+    /// Returns the dirty bytes that the next pass is expected to compact. `rolled` are the partitions that the last one
+    /// rolled. Their new sealed segments get until then to become cleanable, for example by the end of a transaction.
+    fn pending_bytes(&self, now: ClockReading, rolled: &[Partition]) -> u64 {
+        let candidates = self.candidates(now, Scope::Worthwhile);
+        let mut bytes = candidates.iter().map(|candidate| candidate.dirty_bytes).sum();
+        if bytes < self.min_dirty_bytes(/* has_failed_append */ false).unwrap_or(u64::MAX) {
+            bytes = 0;
+        }
+        for partition in rolled {
+            if let Some(backlog) = partition.compaction_backlog(now) {
+                bytes += backlog.blocked_bytes;
+            }
+        }
+        bytes
+    }
+
+    /// Returns the partitions in `scope`, those with the most dirty bytes first.
+    fn candidates(&self, now: ClockReading, scope: Scope) -> Vec<Candidate> {
+        let mut candidates = Vec::new();
+        for topic in self.topics.snapshot().values() {
+            for partition in topic.local_partitions() {
+                let Some(backlog) = partition.compaction_backlog(now) else { continue };
+                let dirty_bytes = backlog.sealed_bytes + backlog.active_bytes;
+                if dirty_bytes > 0 && (scope == Scope::All || dirty_bytes >= backlog.clean_bytes / 16) {
+                    let needs_roll = backlog.active_bytes > 0;
+                    candidates.push(Candidate { partition: partition.clone(), dirty_bytes, needs_roll });
+                }
+            }
+        }
+        candidates.sort_by_key(|candidate| Reverse(candidate.dirty_bytes));
+        candidates
+    }
+
+    /// Compacts partitions until fewer than `min_dirty_bytes` are left. Returns those that it rolled. The caller must
+    /// hold the pass lock.
+    fn run_pass(&self, now: ClockReading, scope: Scope, min_dirty_bytes: u64) -> Vec<Partition> {
+        let candidates = self.candidates(now, scope);
+        let mut remaining_bytes: u64 = candidates.iter().map(|candidate| candidate.dirty_bytes).sum();
+        let mut budget = PASS_BYTES;
+        let mut rolled = Vec::new();
+        for Candidate { partition, dirty_bytes, needs_roll } in candidates {
+            if remaining_bytes < min_dirty_bytes || budget == 0 {
+                break;
+            }
+            remaining_bytes -= dirty_bytes;
+            if needs_roll {
+                match partition.roll() {
+                    Ok(()) => rolled.push(partition.clone()),
+                    Err(error) => self.report(&error),
+                }
+            }
+            if let Err(error) = self.compact(&partition, now, &mut budget) {
+                self.report(&error);
+            }
+        }
+        rolled
+    }
+
+    /// Compacts the cleanable segments of `partition`, and subtracts the I/O from `budget`.
+    fn compact(&self, partition: &Partition, now: ClockReading, budget: &mut u64) -> Result<()> {
+        while *budget > 0 && partition.compaction_backlog(now).is_some_and(|backlog| backlog.sealed_bytes > 0) {
+            let bytes = match partition.force_compaction_step(now)? {
+                CompactionStatus::Idle => break,
+                CompactionStatus::InProgress { bytes } => bytes,
+                CompactionStatus::Finished(report) => {
+                    report_compaction_metrics(&partition.name().topic, &report);
+                    let freed_bytes = report.bytes_before.saturating_sub(report.bytes_after);
+                    self.freed_bytes.fetch_add(freed_bytes, Ordering::Relaxed);
+                    ROUND_BYTES
+                }
+            };
+            *budget = budget.saturating_sub(bytes);
+        }
+        Ok(())
+    }
+
+    fn report(&self, error: &Error) {
+        if !matches!(error, Error::Closed { .. }) {
+            self.env.background_errors().report("free space by compaction", error);
+        }
+    }
+}
+
+impl DiskFullHandler for SpaceReclaimer {
+    fn free_space(&self, bytes: u64, error: &Error) -> bool {
+        self.has_failed_append.store(true, Ordering::Relaxed);
+        // In a cluster, a pass would delay the executor's other tasks. The append is retried after the maintenance.
+        if self.env.cluster().is_some() {
+            return false;
+        }
+        let is_over_quota = matches!(error, Error::Io { source, .. } if source.kind() == io::ErrorKind::QuotaExceeded);
+        let fits_quota = || is_over_quota && self.quota().is_some_and(|usage| usage.has_room_for(bytes));
+        let freed_before = self.freed_bytes.load(Ordering::Relaxed);
+        let _guard = self.pass_lock.lock();
+        // Another thread may have freed space since the append failed.
+        if fits_quota() {
+            return true;
+        }
+        if let Some(min_dirty_bytes) = self.min_dirty_bytes(/* has_failed_append */ true) {
+            self.run_pass(self.env.now(), Scope::Worthwhile, min_dirty_bytes);
+        }
+        fits_quota() || self.freed_bytes.load(Ordering::Relaxed) > freed_before
+    }
+}
