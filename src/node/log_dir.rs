@@ -283,6 +283,19 @@ impl LogDir {
         Ok(())
     }
 
+    /// Replaces a corrupt `partition.metadata`. A missing one is written when the partition is opened, because its
+    /// absence first shows that the replica may have lost other files too.
+    pub(super) fn restore_topic_id(&self, name: &TopicPartition, id: TopicId) -> Result<()> {
+        let path = self.path(&name.to_string()).join(partition_metadata::NAME);
+        match partition_metadata::read(&*self.storage, &path) {
+            Err(Error::CorruptFile { .. }) => {
+                trace::warn(&path, || "restoring the corrupt file from the cluster metadata");
+                write_atomically(&*self.storage, &path, partition_metadata::render(&id.0).as_bytes())
+            }
+            result => result.map(drop),
+        }
+    }
+
     /// Durably deletes a partition's files except for `partition.metadata`, which holds its topic id. That file must be
     /// deleted last, so that a crash cannot leave records whose topic is unknown.
     pub(super) fn empty_partition(&self, name: &TopicPartition) -> Result<()> {
@@ -319,11 +332,11 @@ impl LogDir {
         Ok(true)
     }
 
-    /// Moves a partition to a directory named `<topic>-<n>.<32 hex digits>-stray`, as Kafka does.
+    /// Moves a partition to a directory named `<topic>-<n>.<32 hex digits>-stray`, as Kafka does, and returns its path.
     ///
     /// [`Storage`] cannot rename directories, so the files move one by one. `partition.metadata` moves last, which lets
     /// the next call continue after a crash.
-    pub(super) fn set_aside(&self, name: &TopicPartition, topic_id: TopicId) -> Result<()> {
+    pub(super) fn set_aside(&self, name: &TopicPartition, topic_id: TopicId) -> Result<PathBuf> {
         let (storage, source) = (&*self.storage, self.path(&name.to_string()));
         let is_topic_id = |entry: &DirEntry| entry.name == partition_metadata::NAME;
         let mut suffix = u128::from_be_bytes(topic_id.0);
@@ -345,10 +358,8 @@ impl LogDir {
             sync_directory(storage, &target)?;
             sync_directory(storage, &source)?;
         }
-        trace::warn(&source, || {
-            format!("the cluster does not know topic id {topic_id}; moved the partition to {}", target.display())
-        });
-        storage.remove_directory(&source).map_err(|error| Error::io("remove", &source, error))
+        storage.remove_directory(&source).map_err(|error| Error::io("remove", &source, error))?;
+        Ok(target)
     }
 
     /// Makes the directory's entries durable.

@@ -241,7 +241,7 @@ impl LogManager {
                     if image.topic(&name.topic).is_none() {
                         self.checkpoints.remove(&name);
                     }
-                    result = result.and(self.log_dir.set_aside(&name, id));
+                    result = result.and(self.set_aside(&name, id, &format!("the cluster does not know topic id {id}")));
                 }
                 Ok(Some(id)) if is_stray(id, &name) => {
                     self.checkpoints.remove(&name);
@@ -255,8 +255,11 @@ impl LogManager {
                 {
                     strays.push((name, topic.id));
                 }
+                Ok(None) => {
+                    let assigned = image.topic(&name.topic).filter(|topic| !is_stray(topic.id, &name));
+                    result = result.and(self.resolve_unknown_topic_id(image, &name, assigned));
+                }
                 Err(error @ Error::Io { .. }) => result = Err(error),
-                // Any other directory without a valid topic id may hold anything, so it is never deleted.
                 _ => {}
             }
         }
@@ -271,6 +274,45 @@ impl LogManager {
         self.log_dir.sync()?;
         self.checkpoints.save()?;
         results.into_iter().fold(result, Result::and)
+    }
+
+    /// Handles a directory whose topic id is missing or corrupt. It may hold anything, so it is never deleted.
+    /// `assigned` is the topic of the same name, unless it has no such replica on this node.
+    ///
+    /// The directory is either that replica, or left over from a deleted topic of the same name. If it may be left over
+    /// and another node leads the partition, the replica is copied again. Otherwise the directory is kept as the
+    /// replica, because it may be the last copy.
+    fn resolve_unknown_topic_id(
+        &self,
+        image: &MetadataImage,
+        name: &TopicPartition,
+        assigned: Option<&TopicImage>,
+    ) -> Result<()> {
+        let was_replica = self.checkpoints.contains(name) && !self.log_dir.is_unused_partition(name);
+        let set_aside = || self.set_aside(name, self.env.new_topic_id(), "the topic id is missing or corrupt");
+        let Some(topic) = assigned else {
+            if was_replica {
+                // A later replica of this name must not inherit the records.
+                set_aside()?;
+                self.checkpoints.remove(name);
+            }
+            return Ok(());
+        };
+        let leader = image.partition(topic.id, name.partition).and_then(|partition| partition.state.leader);
+        let has_other_leader = leader.is_some_and(|leader| leader != self.env.node_id());
+        if was_replica && has_other_leader && !image.recently_deleted().is_empty() {
+            // The checkpoint stays, so that `is_suspect` detects the loss.
+            set_aside()
+        } else {
+            self.log_dir.restore_topic_id(name, topic.id)
+        }
+    }
+
+    /// Moves a partition to a `*-stray` directory that is named after `id`, and logs the reason.
+    fn set_aside(&self, name: &TopicPartition, id: TopicId, reason: &str) -> Result<()> {
+        let target = self.log_dir.set_aside(name, id)?;
+        trace::warn(&self.log_dir.directory, || format!("{reason}; moved {name} to {}", target.display()));
+        Ok(())
     }
 
     /// Returns `true` if a partition directory was copied in from another log, rather than left by a deleted topic.

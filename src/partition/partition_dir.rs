@@ -649,7 +649,7 @@ impl PartitionDir {
     pub(super) fn ensure_topic_id(&self, id: TopicId) -> Result<()> {
         let found = match self.read_topic_id() {
             // A replica does not restore a corrupt id, because its directory may be left over from a deleted topic with
-            // the same name.
+            // the same name. The node decides that before it opens the replica.
             Err(error @ Error::CorruptFile { .. }) if self.corruption.handling() != CorruptionHandling::Repair => {
                 trace::warn(&self.path, || format!("restoring the topic id from the metadata: {error}"));
                 None

@@ -20,7 +20,6 @@ use crate::node::metadata_cache::MetadataCache;
 use crate::node::metadata_feed::MetadataFeed;
 use crate::protocol::{FetchMetadataRequest, ReportReplicasRequest, ReportedReplica};
 use crate::sync::{self, Mutex, Notify};
-use crate::trace;
 
 /// The pause before a failed disk operation is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -177,7 +176,7 @@ impl MetadataPublisher {
             return Remaining::default();
         }
         if let Err(error) = loader.record_metadata_log(image, self.connection.locator().voters()) {
-            trace::warn(self.env.directory(), || format!("failed to apply metadata, will retry: {error}"));
+            self.env.background_errors().report("apply metadata", &error);
             return Remaining { reports: Vec::new(), needs_retry: true };
         }
         loader.apply(&self.cache, image, self.node_epoch(image), recorded);

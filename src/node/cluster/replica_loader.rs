@@ -290,13 +290,10 @@ impl ReplicaLoader {
                     let needs_report = is_incomplete || self.withheld.contains_key(&request.id());
                     self.withheld.insert(request.id(), Withheld { opened: Some(opened), needs_report });
                 }
-                Err(error) if !self.withheld.contains_key(&request.id()) => {
-                    trace::warn(self.env.directory(), || {
-                        format!("failed to open {}, will retry: {error}", request.name())
-                    });
+                Err(error) => {
+                    self.env.background_errors().report(&format!("open {}", request.name()), &error);
                     self.set_offline(request.id());
                 }
-                Err(_) => {}
             }
         }
     }
@@ -400,12 +397,8 @@ impl ReplicaLoader {
         self.succeeded("save the node's state", result);
     }
 
-    /// Returns `true` on success, and logs a failure.
+    /// Returns `true` on success, and reports a failure.
     fn succeeded(&self, action: &str, result: Result<()>) -> bool {
-        result
-            .inspect_err(|error| {
-                trace::warn(self.env.directory(), || format!("failed to {action}, will retry: {error}"));
-            })
-            .is_ok()
+        result.inspect_err(|error| self.env.background_errors().report(action, error)).is_ok()
     }
 }

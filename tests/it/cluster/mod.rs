@@ -12,6 +12,7 @@ mod producer;
 mod reassignment;
 mod repair;
 mod replication;
+mod topic_id;
 mod transactions;
 mod trust;
 mod unclean;
