@@ -13,6 +13,7 @@ use crossbeam_channel::{Sender, bounded, unbounded};
 
 use super::Scheduler;
 use super::environment::Environment;
+use super::thread_wait::ThreadWait;
 use crate::error::{Error, Result};
 
 #[cfg(feature = "async")]
@@ -68,13 +69,16 @@ impl<T: 'static> ClientThread<T> {
         self.jobs.len()
     }
 
-    /// Blocks until the jobs submitted so far have run. Returns immediately if called by one of the jobs.
+    /// Blocks until the jobs submitted so far have run. Returns immediately if that would deadlock, because the caller
+    /// is one of the jobs, or one of them waits for the caller.
     pub(crate) fn wait_for_jobs(&self) {
-        if std::thread::current().id() != self.id && self.check_running().is_ok() {
-            let (sender, receiver) = bounded::<()>(0);
-            self.submit(move |_| drop(sender));
-            receiver.iter().for_each(drop);
+        if self.check_running().is_err() {
+            return;
         }
+        let Some(_wait) = ThreadWait::begin(self.id) else { return };
+        let (sender, receiver) = bounded::<()>(0);
+        self.submit(move |_| drop(sender));
+        receiver.iter().for_each(drop);
     }
 }
 

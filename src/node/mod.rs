@@ -117,6 +117,7 @@ mod space_reclaimer;
 mod standalone_controller;
 mod startup;
 mod stored_log;
+mod thread_wait;
 mod topic_import;
 mod txn_coordinator;
 mod txn_marker;
@@ -125,6 +126,7 @@ pub(crate) mod verify;
 use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
+use std::thread::ThreadId;
 
 use self::admin::Admin;
 use self::apis::produce::ProduceHandler;
@@ -147,11 +149,12 @@ use self::router::Router;
 use self::scheduler::NodeTasks;
 use self::standalone_controller::StandaloneController;
 use self::startup::{Startup, StartupMode};
+use self::thread_wait::ThreadWait;
 use crate::clock::Clock;
 use crate::config::GroupConfig;
 use crate::error::{CloseReason, Result};
 use crate::storage::checkpoint::properties::MetaProperties;
-use crate::sync::Mutex;
+use crate::sync::{Mutex, MutexGuard};
 use crate::trace;
 use crate::types::{Acks, TopicPartition};
 
@@ -207,6 +210,8 @@ pub(crate) struct Node {
     maintenance: Arc<Maintenance>,
     /// Held for the duration of [`Node::close`].
     close_lock: Mutex<()>,
+    /// The last thread that acquired `close_lock` without waiting.
+    closing_thread: Mutex<Option<ThreadId>>,
 }
 
 impl Node {
@@ -367,6 +372,7 @@ impl Node {
             appender,
             maintenance,
             close_lock: Mutex::new(()),
+            closing_thread: Mutex::new(None),
         }
     }
 
@@ -409,8 +415,8 @@ impl Node {
     /// After an error, the remaining partitions are still closed and the directory is unlocked, but the shutdown is not
     /// marked clean. The first error is returned.
     ///
-    /// A concurrent call blocks until the node is closed. On a background thread it returns immediately instead,
-    /// because blocking would deadlock with the first caller, which joins that thread.
+    /// A concurrent call blocks until the node is closed. It returns immediately instead if the first caller has to
+    /// wait for its thread.
     pub(crate) fn close(&self) -> Result<()> {
         self.close_with(CloseReason::LogClosed)
     }
@@ -418,11 +424,7 @@ impl Node {
     /// Like [`Self::close`], but sets the reason that later calls report in `Error::Closed`.
     pub(crate) fn close_with(&self, reason: CloseReason) -> Result<()> {
         self.env.check_not_forked()?;
-        let _close_guard = match self.close_lock.try_lock() {
-            Some(guard) => guard,
-            None if self.scheduler.is_background_thread() => return Ok(()),
-            None => self.close_lock.lock(),
-        };
+        let Some(_close_guard) = self.lock_for_close() else { return Ok(()) };
         self.scheduler.drain();
         if let Some(member) = self.controller.cluster() {
             member.leave();
@@ -441,6 +443,22 @@ impl Node {
             trace::warn(self.env.directory(), || format!("failed to shut down cleanly: {error}"));
         }
         result
+    }
+
+    /// Acquires the close lock. Returns `None` if another thread holds it, and waiting for that thread would deadlock.
+    fn lock_for_close(&self) -> Option<MutexGuard<'_, ()>> {
+        let mut closing_thread = self.closing_thread.lock();
+        if let Some(guard) = self.close_lock.try_lock() {
+            *closing_thread = Some(std::thread::current().id());
+            return Some(guard);
+        }
+        let holder = *closing_thread;
+        drop(closing_thread);
+        if self.scheduler.is_background_thread() {
+            return None;
+        }
+        let _wait = ThreadWait::begin(holder?)?;
+        Some(self.close_lock.lock())
     }
 
     pub(crate) fn check_open(&self) -> Result<()> {

@@ -38,6 +38,7 @@ use super::environment::Environment;
 use super::executor::{Executor, MAX_SCANS, join_all};
 use super::flush_queue::FlushQueue;
 use super::scheduled_task::ScheduledTask;
+use super::thread_wait::ThreadWait;
 use crate::clock::{Clock, ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
 use crate::sync::{self, Event, Mutex, Signal, signal_waker};
@@ -549,10 +550,9 @@ impl Scheduler {
             tasks.flush_queue.stop_one_thread();
         }
         self.timer_waker.force_wake();
-        let current_id = std::thread::current().id();
-        // A lag callback can close the log from a background thread. That thread cannot join itself, and exits
-        // afterwards.
-        for handle in handles.into_iter().filter(|handle| handle.thread().id() != current_id) {
+        for handle in handles {
+            // A lag callback can close the log, or wait for the thread that does. Its thread then exits afterwards.
+            let Some(_wait) = ThreadWait::begin(handle.thread().id()) else { continue };
             if handle.join().is_err() {
                 trace::warn(self.env.directory(), || "a background thread panicked");
             }

@@ -215,9 +215,9 @@ impl Producer {
     /// shorten the batch's [linger time](ProducerBuilder::linger).
     ///
     /// Callbacks run one at a time on a thread of this producer, which the first call starts. For the records that one
-    /// thread sent to one partition, they run in the order of the sends. No lock is held, so a callback may send or
-    /// flush. A panic in a callback affects nothing else. If the callbacks fall thousands of batches behind, this call
-    /// blocks until they have caught up.
+    /// thread sent to one partition, they run in the order of the sends. No lock is held, so a callback may use or
+    /// close any producer, or the log. A panic in a callback affects nothing else. If the callbacks fall thousands of
+    /// batches behind, this call blocks until they have caught up.
     ///
     /// Equivalent to Kafka's `send(record, callback)`.
     ///
@@ -268,7 +268,8 @@ impl Producer {
 
     /// Blocks until every record sent so far has failed or is acknowledged according to [`Acks`](crate::Acks).
     ///
-    /// It also waits until their [callbacks](Self::send_with_callback) have returned, unless it is called from one.
+    /// It also waits until their [callbacks](Self::send_with_callback) have returned, unless that would deadlock: if
+    /// it is called from one of them, or from a callback that one of them is waiting for in another flush.
     ///
     /// # Errors
     ///

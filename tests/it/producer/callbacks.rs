@@ -1,14 +1,16 @@
 //! Delivery callbacks, and clones of a producer.
 
 use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, Barrier};
 use std::time::Duration;
 
+use taffrail::admin::OffsetResetTarget;
 use taffrail::config::ClusterConfig;
 use taffrail::producer::RecordMetadata;
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
 use taffrail::transport::InProcessNetwork;
 use taffrail::types::NodeId;
-use taffrail::{Error, Log, LogBuilder, Offset, Record, Result, TopicConfig};
+use taffrail::{Error, Log, LogBuilder, Offset, Producer, Record, Result, TopicConfig};
 
 use crate::support::WATCHDOG;
 
@@ -136,4 +138,110 @@ fn clones_share_batches_and_only_the_last_one_closes() {
     let second = producer.send("t", Record::new("b")).unwrap();
     drop(producer);
     assert_eq!(second.try_wait().unwrap().unwrap().offset, Offset(1));
+}
+
+/// Runs each action in a delivery callback of the producer with the same index, all at the same time, and asserts that
+/// all of them return.
+fn run_in_callbacks(producers: &[Producer], actions: Vec<Box<dyn FnOnce() + Send>>) {
+    let barrier = Arc::new(Barrier::new(producers.len()));
+    let (sender, returned) = channel();
+    for (producer, action) in producers.iter().zip(actions) {
+        let barrier = Arc::clone(&barrier);
+        let sender = sender.clone();
+        let callback = move |_| {
+            barrier.wait();
+            action();
+            sender.send(()).unwrap();
+        };
+        producer.send_with_callback("t", Record::new("a"), callback).unwrap();
+    }
+    for _ in producers {
+        returned.recv_timeout(WATCHDOG).unwrap();
+    }
+}
+
+#[test]
+fn callbacks_that_flush_or_close_each_others_producers_return() {
+    standalone_and_in_cluster(|log| {
+        for count in [2, 5] {
+            for end in [|producer: Producer| producer.flush(), Producer::close] {
+                let producers: Vec<_> = (0..count).map(|_| log.producer().open().unwrap()).collect();
+                let mut actions: Vec<Box<dyn FnOnce() + Send>> = Vec::new();
+                for index in 0..count {
+                    let next = producers[(index + 1) % count].clone();
+                    actions.push(Box::new(move || {
+                        next.send("t", Record::new("b")).unwrap().wait().unwrap();
+                        end(next).unwrap();
+                    }));
+                }
+                run_in_callbacks(&producers, actions);
+            }
+        }
+    });
+}
+
+#[test]
+fn callbacks_that_fill_each_others_queues_return() {
+    let log = open(in_memory(&MemoryStorage::new(1)));
+    let producers = [(); 2].map(|()| log.producer().acks(taffrail::Acks::Leader).batch_size(1).open().unwrap());
+    let mut actions: Vec<Box<dyn FnOnce() + Send>> = Vec::new();
+    for other in producers.iter().rev().cloned() {
+        actions.push(Box::new(move || {
+            for _ in 0..4_200 {
+                other.send_with_callback("t", Record::new("b"), |_| {}).unwrap();
+            }
+        }));
+    }
+    run_in_callbacks(&producers, actions);
+}
+
+#[test]
+fn callback_that_flushes_another_producer_waits_for_its_callbacks() {
+    let log = open(in_memory(&MemoryStorage::new(1)));
+    let other = log.producer().linger(HOUR).open().unwrap();
+    let action = move || {
+        let (sender, results) = channel();
+        other.send_with_callback("t", Record::new("b"), report_to(&sender)).unwrap();
+        other.flush().unwrap();
+        results.try_recv().unwrap().unwrap();
+    };
+    run_in_callbacks(&[log.producer().open().unwrap()], vec![Box::new(action)]);
+}
+
+#[test]
+fn commit_in_a_callback_returns_while_the_transaction_flushes_that_producer() {
+    let log = open(in_memory(&MemoryStorage::new(1)));
+    let producer = log.producer().open().unwrap();
+    let mut transactional = log.transactional_producer("id").open().unwrap();
+    let clone = producer.clone();
+    let action = move || {
+        let transaction = transactional.begin().unwrap();
+        transaction.send_with_callback("t", Record::new("b"), move |_| clone.flush().unwrap()).unwrap();
+        transaction.commit().unwrap();
+    };
+    run_in_callbacks(&[producer], vec![Box::new(action)]);
+}
+
+#[test]
+fn callback_closes_the_log_while_a_lag_alert_flushes_its_producer() {
+    let log = open(in_memory(&MemoryStorage::new(1)));
+    let producer = log.producer().open().unwrap();
+    producer.send("t", Record::new("unread")).unwrap().wait().unwrap();
+    log.reset_group_offsets("g", "t", OffsetResetTarget::Offset(Offset(0))).unwrap();
+    log.partition("t", 0).unwrap().delete_records(None).unwrap();
+
+    let barrier = Arc::new(Barrier::new(2));
+    let mut once = Some((Arc::clone(&barrier), producer.clone()));
+    let on_alert = move |_: &_| {
+        if let Some((barrier, producer)) = once.take() {
+            barrier.wait();
+            drop(producer.flush());
+        }
+    };
+    let _monitor = log.monitor().on_alert(on_alert).start().unwrap();
+    let action = move || {
+        barrier.wait();
+        log.close().unwrap();
+    };
+    run_in_callbacks(&[producer], vec![Box::new(action)]);
 }
