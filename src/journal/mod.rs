@@ -44,7 +44,7 @@ use crate::{mutants, trace};
 
 use format::ENTRY_HEADER_BYTES;
 pub(crate) use format::{Entry, FILE_NAMES, Marker};
-pub(crate) use replay::{JournalContents, LogMarkers, PendingReplays, remove_files};
+pub(crate) use replay::{JournalContents, LogMarkers, PendingReplays, check_exists, is_lost, remove_files};
 
 /// The maximum size of a tail that goes into the journal. A larger tail is synced in its segment instead, because
 /// writing it twice would cost more than an fsync.
@@ -226,6 +226,11 @@ impl Journal {
     }
 
     fn commit_waiting(&self, writer: &mut FileWriter, key: u64) {
+        // The file is created before any marker, so that a marker without a journal shows that the journal was lost.
+        if let Err(error) = self.current_file(writer) {
+            self.record_failure(writer, &error);
+            return;
+        }
         let mut waiting = std::mem::take(&mut self.state.lock().waiting);
         let mut next = waiting.remove(&key);
         let mut buffer = if writer.position == 0 { format::file_header() } else { Vec::new() };
@@ -249,33 +254,46 @@ impl Journal {
             return;
         }
         let result = self.write(writer, &buffer);
-        if let Err(error) = &result
-            && !writer.has_failed
-        {
-            trace::warn(&self.directory, || format!("syncing segments instead of the journal: {error}"));
+        match &result {
+            Ok(()) => {
+                writer.has_failed = false;
+                writer.position += buffer.len() as u64;
+            }
+            Err(error) => self.record_failure(writer, error),
         }
-        writer.has_failed = result.is_err();
-        // After a failure, continue at the start of the other file, which may have space that is already allocated.
-        writer.position = if result.is_ok() { writer.position + buffer.len() as u64 } else { self.file_bytes() };
         for (client, end, generation) in included {
             client.finish_commit(end, generation, result.is_ok());
         }
     }
 
+    fn record_failure(&self, writer: &mut FileWriter, error: &Error) {
+        if !writer.has_failed {
+            trace::warn(&self.directory, || format!("syncing segments instead of the journal: {error}"));
+        }
+        writer.has_failed = true;
+        // Continue at the start of the other file, which may have space that is already allocated.
+        writer.position = self.file_bytes();
+    }
+
+    /// Returns the file that receives commits, after durably creating it if necessary.
+    fn current_file(&self, writer: &mut FileWriter) -> Result<Arc<dyn StorageFile>> {
+        if let Some(file) = &writer.files[writer.current] {
+            return Ok(Arc::clone(file));
+        }
+        let path = self.directory.join(FILE_NAMES[writer.current]);
+        writer.is_used = true;
+        // An earlier attempt may have created the file and then failed to sync the directory.
+        let file = self.storage.open(&path, 0).or_else(|_| self.storage.create(&path, 0));
+        let file = file.map_err(|error| Error::io("create", &path, error))?;
+        sync_directory(&*self.storage, &self.directory)?;
+        writer.files[writer.current] = Some(Arc::clone(&file));
+        Ok(file)
+    }
+
     /// Writes `bytes` at the current position and syncs them.
     fn write(&self, writer: &mut FileWriter, bytes: &[u8]) -> Result<()> {
         let path = self.directory.join(FILE_NAMES[writer.current]);
-        writer.is_used = true;
-        let file = match &mut writer.files[writer.current] {
-            Some(file) => file,
-            slot => {
-                // An earlier attempt may have created the file and then failed to sync the directory.
-                let file = self.storage.open(&path, 0).or_else(|_| self.storage.create(&path, 0));
-                let file = file.map_err(|error| Error::io("create", &path, error))?;
-                sync_directory(&*self.storage, &self.directory)?;
-                slot.insert(file)
-            }
-        };
+        let file = self.current_file(writer)?;
         for (chunk, position) in bytes.chunks(WRITE_BYTES).zip((writer.position..).step_by(WRITE_BYTES)) {
             file.write(position, &[IoSlice::new(chunk)]).map_err(|error| Error::io("write", &path, error))?;
         }

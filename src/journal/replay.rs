@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use super::format::{Entry, FILE_NAMES, Marker, VERSION};
-use crate::error::{Error, LogDirProblem, Result};
+use crate::error::{Corruption, Error, LogDirProblem, Result};
 use crate::storage::checkpoint::{framed, read_all};
 use crate::storage::directory::{list, sync_directory};
 use crate::storage::{Storage, StorageFile};
@@ -130,6 +130,28 @@ impl LogMarkers {
         }
         Ok(Some(found))
     }
+}
+
+/// Returns whether `markers` refer to a journal that is no longer in `log_directory`. That matters only after a reboot,
+/// because until then the segments have all data of the journal.
+pub(crate) fn is_lost(storage: &dyn Storage, log_directory: &Path, markers: &[Marker]) -> Result<bool> {
+    let Some(marker) = markers.first() else { return Ok(false) };
+    let has_journal = list(storage, log_directory)?.iter().any(|entry| FILE_NAMES.contains(&entry.name.as_str()));
+    // A log that another process has opened in the meantime removes the markers before the journal.
+    Ok(!has_journal && !marker.is_removed(storage))
+}
+
+/// Fails if the journal [is lost](is_lost). For code that reads a log without recovering it.
+pub(crate) fn check_exists(storage: &dyn Storage, log_directory: &Path, markers: &[Marker]) -> Result<()> {
+    if !is_lost(storage, log_directory, markers)? {
+        return Ok(());
+    }
+    let reason = "the journal is missing, and may have held acknowledged records; restore it, or open the log for \
+                  writing and acknowledge the loss";
+    Err(Error::CorruptFile {
+        path: log_directory.join(FILE_NAMES[0]),
+        reason: Corruption::Malformed(reason.to_owned()),
+    })
 }
 
 /// Durably removes the journal's files. No marker that has entries in them may exist.

@@ -446,6 +446,10 @@ impl LogManager {
                 Err(error) => drop(failures.entry(request.metadata.name.clone()).or_insert(error)),
             }
         }
+        // A checkpoint entry shows that the directory must exist. If it cannot be written now, maintenance writes it.
+        if let Err(error) = self.checkpoints.add_partitions(opened.values().flatten().map(Partition::name)) {
+            trace::warn(&self.log_dir.directory, || format!("failed to checkpoint new partitions: {error}"));
+        }
         opened
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::batch_file::{BatchFile, base_offset};
+use super::batch_file::{base_offset, for_each_batch};
 use super::internal_topics::internal_topic_config;
 use super::log_dir::LogDir;
 use crate::config::MAX_PARTITIONS;
@@ -93,22 +93,23 @@ fn infer_partition_count(log_dir: &LogDir, topic: &str, names: &[TopicPartition]
 /// Calls `visit` with the group id or transactional id of each readable record in a partition of an internal topic.
 fn for_each_id(log_dir: &LogDir, name: &TopicPartition, visit: &mut dyn FnMut(&str)) -> Result<()> {
     let (storage, directory) = (&*log_dir.storage, log_dir.path(&name.to_string()));
-    for segment in list(storage, &directory)?.iter().filter(|entry| base_offset(&entry.name, ".log").is_some()) {
-        let mut file = BatchFile::open(storage, &directory.join(&segment.name))?;
-        loop {
-            let batches = match file.next_batch() {
-                Ok(Some(batches)) => batches,
-                Err(error @ Error::Io { .. }) => return Err(error),
-                // Corruption is reported when the partition is loaded.
-                Ok(None) | Err(_) => break,
-            };
-            for record in batches.iter().filter(|batch| !batch.header().is_control()).flat_map(|batch| batch.records())
-            {
+    for segment in list(storage, &directory)? {
+        let Some(base) = base_offset(&segment.name, ".log") else { continue };
+        let result = for_each_batch(storage, &directory.join(&segment.name), base, &mut |batch| {
+            if batch.header().is_control() {
+                return Ok(());
+            }
+            for record in batch.records() {
                 let mut key = MessageReader::new(record.key().unwrap_or_default(), Encoding::NonFlexible);
                 if let Ok(id) = key.i16("the key type").and_then(|_| key.string("the id")) {
                     visit(id);
                 }
             }
+            Ok(())
+        });
+        // Corruption is reported when the partition is loaded.
+        if let Err(error @ Error::Io { .. }) = result {
+            return Err(error);
         }
     }
     Ok(())

@@ -76,7 +76,9 @@ pub(super) fn remove_original(mut segment: Segment, base: Offset) -> Result<()> 
     let has_original = match segment.reader().header_for_offset(base, &ReadBounds::default()) {
         Ok(header) => header.is_some(),
         // An interrupted truncation can leave part of the batch. Corruption that starts earlier is left in place.
-        Err(Error::Corrupt { .. } | Error::LegacyFormat { .. }) => segment.reader().valid_end_offset(base)? == base,
+        Err(Error::Corrupt { position, .. } | Error::LegacyFormat { position, .. }) => {
+            segment.reader().valid_end_offset(base)? == base || starts_with_offset(&segment, position, base)?
+        }
         Err(error) => return Err(error),
     };
     if has_original {
@@ -84,4 +86,12 @@ pub(super) fn remove_original(mut segment: Segment, base: Offset) -> Result<()> 
         segment.seal()?;
     }
     segment.sync()
+}
+
+/// Returns whether the bytes at `position` are, as far as they go, those of a batch with the base offset `base`.
+fn starts_with_offset(segment: &Segment, position: u64, base: Offset) -> Result<bool> {
+    let reader = segment.reader();
+    let bytes = reader.log_file().read(position..reader.size().min(position + 8));
+    let bytes = bytes.map_err(|error| Error::io("read", reader.path(), error))?;
+    Ok(base.0.to_be_bytes().starts_with(&bytes))
 }

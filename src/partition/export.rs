@@ -21,6 +21,7 @@ use std::sync::Arc;
 
 use super::Partition;
 use super::findings::FINDINGS_FILE;
+use super::manifest::manifest_for_copy;
 use super::metadata_store::LogMetadata;
 use super::offset_checkpoints::CheckpointKind;
 use super::partition_dir::{PartitionDir, PartitionFlags};
@@ -28,6 +29,7 @@ use super::pins::RetentionPin;
 use super::published::LogSegments;
 use super::snapshot_codec;
 use super::snapshot_files;
+use super::txn_index_checksums::TxnIndexChecksums;
 use super::user_metadata;
 use super::writer::Writer;
 use crate::config::CorruptionPolicy;
@@ -68,10 +70,14 @@ impl Partition {
         target.begin_export()?;
         // Copy the user metadata before the log. The metadata may refer to offsets, and this order ensures that the
         // export contains the records at those offsets.
-        self.user_metadata()?.map_or(Ok(()), |value| user_metadata::write(&target, &value))?;
+        let value = self.user_metadata()?;
+        if let Some(value) = &value {
+            user_metadata::write(&target, value)?;
+        }
         // Everything below the export's recovery point must be synced.
         inner.flusher.flush()?;
-        let (source, _pin) = self.capture_export_source();
+        let (mut source, _pin) = self.capture_export_source();
+        source.flags.has_user_metadata = value.is_some();
         source.export_segments(&target, &inner.writer)?;
         source.check_unchanged(&inner.writer.lock())?;
         source.export_metadata(&inner.dir, &target)?;
@@ -145,6 +151,12 @@ impl ExportSource {
         }
         if let Some(bytes) = dir.corruption.findings().encode() {
             target.write_file(FINDINGS_FILE, &bytes)?;
+        }
+        // These two files reveal it if a segment or a transaction index of the copy is lost.
+        let (name, manifest) = manifest_for_copy(self.view.segments.sizes(), self.view.log_start, self.end);
+        target.write_file(name, &manifest)?;
+        if self.flags.has_transactions {
+            TxnIndexChecksums::default().record_missing(target, &self.view.segments, self.end);
         }
         target.write_flags(self.flags)?;
         target.write_epochs(&self.epochs)?;

@@ -38,10 +38,23 @@ pub(super) struct IndexVerifier {
 }
 
 impl IndexVerifier {
-    /// Reads the indexes of the segment at `log`. A missing offset or time index is valid: it is built on first use.
-    pub(super) fn read(storage: &dyn Storage, log: &Path, base: Offset, checksums: &TxnIndexChecksums) -> Result<Self> {
+    /// Reads the indexes of the segment at `log`. A missing or empty offset or time index is valid: it is built on
+    /// first use.
+    ///
+    /// `may_be_torn` means that a power loss may have damaged the files that are never synced: those two indexes, and
+    /// `checksums`. The log checks them before it relies on them, so they are then not reported.
+    pub(super) fn read(
+        storage: &dyn Storage,
+        log: &Path,
+        base: Offset,
+        checksums: &TxnIndexChecksums,
+        may_be_torn: bool,
+    ) -> Result<Self> {
         let mut verifier = Self::default();
         for (extension, entry_bytes) in [("index", 8), ("timeindex", 12), ("txnindex", 34)] {
+            if may_be_torn && extension != "txnindex" {
+                continue;
+            }
             let parsed = match read_all(storage, &log.with_extension(extension), MAX_INDEX_BYTES) {
                 Ok(Some(bytes)) => verifier.parse(extension, entry_bytes, base, &bytes),
                 Ok(None) => Ok(()),
@@ -51,6 +64,7 @@ impl IndexVerifier {
             verifier.problems.extend(parsed.err().map(|reason| (extension, reason.to_string())));
         }
         match checksums.matches(base, verifier.aborted.make_contiguous()) {
+            Some(false) if may_be_torn => {}
             Some(false) => verifier.report("txnindex", "the entries do not match their checksum".to_owned()),
             result => verifier.is_txn_index_confirmed = result.is_some(),
         }
@@ -69,7 +83,7 @@ impl IndexVerifier {
         // Ignore the zeros with which a broker preallocates the offset index and time index of its active segment.
         let used = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| (last + 1).next_multiple_of(entry_bytes));
         self.is_preallocated |= used + entry_bytes <= bytes.len();
-        self.has_time_index |= extension == "timeindex";
+        self.has_time_index |= extension == "timeindex" && !bytes.is_empty();
         let entries = bytes.get(..used).unwrap_or(bytes);
         match extension {
             "index" => self.offsets = OffsetIndex::from_bytes(base, entries)?.entries().into(),

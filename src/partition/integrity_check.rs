@@ -25,6 +25,8 @@ pub(super) struct IntegrityCheck<'a> {
     unsynced_writes_survived: bool,
     /// Records below this offset should have survived the crash, so a missing one indicates corruption.
     durable_end: Offset,
+    /// The highest offset that a completed sync is known to have reached.
+    synced_end: Offset,
     /// The offset ranges of the sealed segments that are missing or too short.
     incomplete: Vec<Range<Offset>>,
     is_active_segment_missing: bool,
@@ -33,11 +35,11 @@ pub(super) struct IntegrityCheck<'a> {
 impl<'a> IntegrityCheck<'a> {
     /// Compares `files`, the base offset and size of each segment file, with the manifest. Creates an empty file in
     /// place of each missing sealed segment, so that the log start offset stays the same and every missing range
-    /// belongs to a segment.
+    /// belongs to a segment. If `checkpoints` has no log start offset, takes it from the manifest.
     pub(super) fn start(
         dir: &'a PartitionDir,
         files: &mut Vec<(Offset, u64)>,
-        checkpoints: &CheckpointedOffsets,
+        checkpoints: &mut CheckpointedOffsets,
         is_reopen: bool,
     ) -> Result<Self> {
         if !is_reopen || dir.fails_on_corruption() {
@@ -46,6 +48,14 @@ impl<'a> IntegrityCheck<'a> {
 
         let manifest =
             if dir.manifest.is_some() { Manifest::read(&*dir.storage, &dir.path)? } else { Manifest::default() };
+        if checkpoints.log_start.is_none() && manifest.log_start > Offset::ZERO {
+            checkpoints.log_start = Some(manifest.log_start);
+        }
+        if !is_reopen && let Some(writer) = &dir.manifest {
+            let first_unwritten = files.last().map_or(Offset::ZERO, |(base, len)| base.plus(u64::from(*len > 0)));
+            writer.set_boot_start(manifest.boot_start(&*dir.storage).unwrap_or(first_unwritten));
+        }
+        let synced_end = manifest.synced_offset.max(checkpoints.recovery_point.unwrap_or_default());
         let unsynced_writes_survived =
             !is_reopen && manifest.is_from_current_boot(&*dir.storage) && !dir.has_failed_sync();
         let active_base = manifest.active_base_offset().filter(|_| unsynced_writes_survived);
@@ -72,7 +82,15 @@ impl<'a> IntegrityCheck<'a> {
                 files.insert(index, (base, 0));
             }
         }
-        Ok(Self { dir, manifest, unsynced_writes_survived, durable_end, incomplete, is_active_segment_missing })
+        Ok(Self {
+            dir,
+            manifest,
+            unsynced_writes_survived,
+            durable_end,
+            synced_end,
+            incomplete,
+            is_active_segment_missing,
+        })
     }
 
     pub(super) const fn durable_end(&self) -> Offset {
@@ -103,6 +121,7 @@ impl<'a> IntegrityCheck<'a> {
         }
         state.replay_from = tracker.findings().replay_from;
         state.durable_end = self.durable_end;
+        state.synced_end = self.synced_end;
         if !self.dir.fails_on_corruption() {
             state.holes_possible_from = if self.unsynced_writes_survived { Offset::MAX } else { self.durable_end };
         }
@@ -179,11 +198,18 @@ impl<'a> IntegrityCheck<'a> {
             let synced_offset = synced_offset.max(self.manifest.synced_offset.min(state.end));
             writer.record_segments(
                 sizes_of(&state.segments),
+                state.log_start,
                 synced_offset,
                 Some(&self.manifest).filter(|_| report.clean_shutdown),
             );
         }
     }
+}
+
+/// Returns the offset below which a partition counts as lost, if all of its files are gone although it has a recovery
+/// point. After an unclean shutdown it may have had records from that point on, so at least one offset counts as lost.
+pub(super) fn end_of_lost_directory(recovery_point: Offset, log_start: Offset, was_clean: bool) -> Offset {
+    if was_clean { recovery_point } else { recovery_point.max(log_start.plus(1)) }
 }
 
 /// Returns whether a previously corrupt range now contains at least one batch and no corruption.

@@ -18,18 +18,17 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::path::Path;
 
 use super::batch_split;
+use super::merged_segments::swap_end_offset;
 use super::partition_dir::{
     FLAGS_FILE, PartitionDir, SYNC_FAILED_FILE, file_base_offset, is_leftover, parse_base_offset,
 };
 use super::snapshot_files::SnapshotFiles;
 use crate::error::{Error, Result};
 use crate::journal::Marker;
-use crate::record::header::{BatchHeader, HEADER_BYTES};
 use crate::segment::Segment;
-use crate::storage::{DirEntry, Storage};
+use crate::storage::DirEntry;
 use crate::types::Offset;
 
 /// Opens the segment with the given base offset and file size.
@@ -46,6 +45,8 @@ pub(super) struct DirectoryContents {
     /// Whether `sync-failed.taffrail` exists.
     pub(super) has_failed_sync: bool,
     pub(super) journal_markers: Vec<Marker>,
+    /// Set by recovery if markers referred to a journal that was lost.
+    pub(super) has_lost_journal: bool,
 }
 
 /// Removes leftover files, completes any interrupted swap, and returns the remaining files.
@@ -91,6 +92,7 @@ pub(super) fn clean_up_directory(
         has_flags,
         has_failed_sync,
         journal_markers: Marker::find(&dir.path, &entries),
+        has_lost_journal: false,
         snapshots: SnapshotFiles::from_entries(&entries),
     })
 }
@@ -145,9 +147,10 @@ fn complete_interrupted_swap(
     {
         batch_split::remove_original(open_segment(last, len)?, swap)?;
     }
+    let segments: Vec<Offset> = entries.iter().filter_map(as_segment_file).map(|(base, _)| base).collect();
     let mut range: Option<Range<Offset>> = None;
     for base in &log_bases {
-        let next = read_next_offset(&*dir.storage, &dir.join(&format!("{:020}.log.swap", base.0)), *base)?;
+        let next = swap_end_offset(&*dir.storage, &dir.path, *base, &segments)?;
         let covered = range.unwrap_or(*base..next);
         range = Some(covered.start.min(*base)..covered.end.max(next));
     }
@@ -183,20 +186,4 @@ fn remove_swap_suffix(dir: &PartitionDir, name: &str) -> Result<()> {
     let (from, to) = (dir.join(name), dir.join(name.strip_suffix(".swap").unwrap_or(name)));
     // Rename through a handle, because readers may have the file open after a failed truncation.
     dir.storage.open(&from, 0).and_then(|file| file.rename(&to)).map_err(|error| Error::io("rename", from, error))
-}
-
-/// Returns the offset after the last batch in a `.log.swap` file.
-pub(super) fn read_next_offset(storage: &dyn Storage, path: &Path, base: Offset) -> Result<Offset> {
-    let file = storage.open_read_only(path).map_err(|error| Error::io("open", path, error))?;
-    let len = file.len().map_err(|error| Error::io("read", path, error))?;
-    let mut next = base;
-    let mut position = 0;
-    while position < len {
-        let bytes =
-            file.read(position..position + HEADER_BYTES as u64).map_err(|error| Error::io("read", path, error))?;
-        let Ok(header) = BatchHeader::parse(&bytes) else { break };
-        next = header.next_offset();
-        position += header.size();
-    }
-    Ok(next)
 }

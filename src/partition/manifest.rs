@@ -8,6 +8,8 @@
 //!  first    8  offset below which the log is synced
 //!  second  ..  string with the boot id, empty if unknown
 //!           4  count of segments; for each: 8 base offset, 8 size (0 if the segment is active or being replaced)
+//!           8  log start offset, which stands in for a lost checkpoint
+//!           8  lowest base offset of the segments that were written entirely in this boot
 //! ```
 //!
 //! The first frame is overwritten after each sync. The whole file is overwritten when the list of segments changes, and
@@ -49,6 +51,21 @@ pub(crate) struct Manifest {
     boot_id: String,
     /// The base offset and size of each segment, in ascending order.
     segments: Vec<(Offset, u64)>,
+    /// The log start offset, or zero if it is unknown.
+    pub(super) log_start: Offset,
+    /// The segments below this offset existed before the last reboot.
+    boot_start: Offset,
+}
+
+/// Returns the name and content of the manifest for a copy of a partition. `segments` holds the base offset and size of
+/// each segment, in ascending order.
+pub(crate) fn manifest_for_copy(
+    segments: Vec<(Offset, u64)>,
+    log_start: Offset,
+    synced_offset: Offset,
+) -> (&'static str, Vec<u8>) {
+    let manifest = Manifest { log_start, ..Manifest::new(segments, synced_offset) };
+    (FILE_NAME, manifest.encode(0).concat())
 }
 
 impl Manifest {
@@ -70,6 +87,20 @@ impl Manifest {
         !self.boot_id.is_empty() && self.boot_id == boot_id(storage)
     }
 
+    /// Returns the offset below which segments existed before the last reboot. A power loss may have damaged those of
+    /// their files that are never synced.
+    pub(super) fn boot_start(&self, storage: &dyn Storage) -> Option<Offset> {
+        if self.is_from_current_boot(storage) { Some(self.boot_start) } else { None }
+    }
+
+    /// Returns whether the segment at `base` is sealed, and was smaller than `len` bytes then.
+    pub(super) fn has_grown(&self, base: Offset, len: u64) -> bool {
+        match self.segments.binary_search_by_key(&base, |(base, _)| *base) {
+            Ok(index) => (1..len).contains(&self.segments[index].1),
+            Err(_) => false,
+        }
+    }
+
     pub(super) fn first_base_offset(&self) -> Option<Offset> {
         self.segments.first().map(|(base, _)| *base)
     }
@@ -89,11 +120,11 @@ impl Manifest {
             .collect()
     }
 
-    fn new(storage: &dyn Storage, mut segments: Vec<(Offset, u64)>, synced_offset: Offset) -> Self {
+    fn new(mut segments: Vec<(Offset, u64)>, synced_offset: Offset) -> Self {
         if let Some((_, active_size)) = segments.last_mut() {
             *active_size = 0;
         }
-        Self { synced_offset, boot_id: boot_id(storage), segments }
+        Self { synced_offset, segments, ..Self::default() }
     }
 
     fn decode_segments(bytes: &[u8]) -> std::result::Result<Self, String> {
@@ -102,6 +133,9 @@ impl Manifest {
         for _ in 0..reader.u32("the segment count")? {
             manifest.segments.push((read_offset(&mut reader)?, reader.u64("the segment size")?));
         }
+        // An older file ends here, or continues with zeros.
+        manifest.log_start = read_offset(&mut reader).unwrap_or_default();
+        manifest.boot_start = read_offset(&mut reader).unwrap_or_default();
         Ok(manifest)
     }
 
@@ -115,6 +149,8 @@ impl Manifest {
         for (entry, (base, size)) in bytes[start..].as_chunks_mut().0.iter_mut().zip(&self.segments) {
             *entry = (u128::from(base.0) << 64 | u128::from(*size)).to_be_bytes();
         }
+        bytes.extend(self.log_start.0.to_be_bytes());
+        bytes.extend(self.boot_start.0.to_be_bytes());
         bytes.resize(bytes.len().max(min_size.saturating_sub(FIRST_FRAME_BYTES + framed::HEADER_BYTES)), 0);
         [first_frame(self.synced_offset), framed::frame(VERSION, &bytes)]
     }
@@ -127,6 +163,8 @@ pub(super) struct ManifestWriter {
     directory: PathBuf,
     /// The highest synced offset since the last retraction. The lock serializes changes to the file.
     synced_offset: Mutex<Offset>,
+    /// The value for [`Manifest::boot_start`].
+    boot_start: Mutex<Offset>,
     /// A cached handle for writing the synced offset. Opening the file after each sync would add half the cost of a
     /// fast fsync.
     file: Mutex<Option<Arc<dyn StorageFile>>>,
@@ -138,16 +176,27 @@ impl ManifestWriter {
             storage: Arc::clone(storage),
             directory: directory.to_owned(),
             synced_offset: Mutex::new(Offset::ZERO),
+            boot_start: Mutex::new(Offset::ZERO),
             file: Mutex::new(None),
         }
     }
 
-    /// Writes the list of segments and the synced offset. `stored` is the file's current content, if known. The write
-    /// is skipped if nothing would change.
-    pub(super) fn record_segments(&self, segments: Vec<(Offset, u64)>, synced: Offset, stored: Option<&Manifest>) {
+    pub(super) fn set_boot_start(&self, offset: Offset) {
+        *self.boot_start.lock() = offset;
+    }
+
+    /// Writes the list of segments, the log start offset and the synced offset. `stored` is the file's current content,
+    /// if known. The write is skipped if nothing would change.
+    pub(super) fn record_segments(
+        &self,
+        segments: Vec<(Offset, u64)>,
+        log_start: Offset,
+        synced: Offset,
+        stored: Option<&Manifest>,
+    ) {
         let mut synced_offset = self.synced_offset.lock();
         *synced_offset = synced.max(*synced_offset);
-        let manifest = Manifest::new(&*self.storage, segments, *synced_offset);
+        let manifest = Manifest { log_start, ..self.new_manifest(segments, *synced_offset) };
         if stored != Some(&manifest)
             && let Err(error) = self.write(&manifest)
         {
@@ -164,7 +213,7 @@ impl ManifestWriter {
         replaced: &[Arc<SegmentReader>],
         synced: Offset,
     ) -> Result<()> {
-        let mut manifest = Manifest::new(&*self.storage, segments, synced);
+        let mut manifest = self.new_manifest(segments, synced);
         for segment in replaced {
             if let Ok(index) = manifest.segments.binary_search_by_key(&segment.base_offset(), |(base, _)| *base) {
                 manifest.segments[index].1 = 0;
@@ -181,6 +230,17 @@ impl ManifestWriter {
     /// Durably sets the synced offset of a closed partition.
     pub(super) fn set_synced_offset(&self, synced_offset: Offset) -> Result<()> {
         let manifest = Manifest { synced_offset, ..Manifest::read(&*self.storage, &self.directory)? };
+        self.write(&manifest).and_then(|file| file.sync()).map_err(|error| Error::io("write", self.path(), error))
+    }
+
+    /// Durably stops expecting the segments that the merged segment at `base` replaces, which will have `len` bytes.
+    /// That segment still counts as grown afterwards, so that an interrupted replacement is resumed.
+    pub(super) fn expect_merge(&self, base: Offset, len: u64, is_replaced: impl Fn(Offset) -> bool) -> Result<()> {
+        let mut manifest = Manifest::read(&*self.storage, &self.directory)?;
+        manifest.segments.retain(|(other, _)| !is_replaced(*other));
+        if let Some((_, size)) = manifest.segments.iter_mut().find(|(other, _)| *other == base) {
+            *size = len.min(1);
+        }
         self.write(&manifest).and_then(|file| file.sync()).map_err(|error| Error::io("write", self.path(), error))
     }
 
@@ -211,6 +271,11 @@ impl ManifestWriter {
         self.remove().map_err(|error| Error::io("remove", self.path(), error))?;
         drop(synced_offset);
         sync_directory(&*self.storage, &self.directory)
+    }
+
+    fn new_manifest(&self, segments: Vec<(Offset, u64)>, synced_offset: Offset) -> Manifest {
+        let boot_start = *self.boot_start.lock();
+        Manifest { boot_id: boot_id(&*self.storage), boot_start, ..Manifest::new(segments, synced_offset) }
     }
 
     fn write(&self, manifest: &Manifest) -> io::Result<Arc<dyn StorageFile>> {

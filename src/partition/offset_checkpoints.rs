@@ -68,7 +68,7 @@ pub(crate) struct OffsetCheckpoints {
     storage: Arc<dyn Storage>,
     directory: PathBuf,
     /// Whether the previous process shut the log down cleanly.
-    clean_shutdown: bool,
+    pub(super) clean_shutdown: bool,
     by_kind: [Mutex<CheckpointState>; 4],
     /// Partitions whose directory this process started to create but has not finished.
     creating: Mutex<BTreeSet<TopicPartition>>,
@@ -158,6 +158,16 @@ impl OffsetCheckpoints {
     /// Returns whether the partition has been checkpointed, and so must exist.
     pub(crate) fn contains(&self, partition: &TopicPartition) -> bool {
         self.get(CheckpointKind::RecoveryPoint, partition).is_some()
+    }
+
+    /// Durably adds a recovery point of zero for each of `partitions` that has none.
+    pub(crate) fn add_partitions<'a>(&self, partitions: impl Iterator<Item = &'a TopicPartition>) -> Result<()> {
+        let mut state = self.state(CheckpointKind::RecoveryPoint).lock();
+        let count = state.entries.len();
+        for partition in partitions {
+            state.entries.entry(partition.clone()).or_default();
+        }
+        if state.entries.len() == count { Ok(()) } else { self.write_file(CheckpointKind::RecoveryPoint, &mut state) }
     }
 
     fn state(&self, kind: CheckpointKind) -> &Mutex<CheckpointState> {

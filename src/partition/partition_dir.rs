@@ -37,6 +37,7 @@
 //!        0     1  bit 0: the log has had an offset gap between batches
 //!                 bit 1: the log has had a transactional batch
 //!                 bit 2: the log has had a batch with a producer id
+//!                 bit 3: user-metadata.taffrail must exist
 //!        1     4  highest leader epoch ever started, big-endian (optional;
 //!                 defaults to the last entry of the epoch checkpoint, as does -1)
 //!        5     4  leader epoch in which a replica caught up, or -1 (this and the next two fields are optional)
@@ -46,7 +47,8 @@
 //!
 //! Bits 0 and 1 are synced before the first such batch is written. Bit 2 is synced before the recovery point passes the
 //! batch, which is early enough because recovery scans everything above the recovery point. If there are segments but
-//! no file, as in a directory copied from a broker, all bits count as set.
+//! no file, as in a directory copied from a broker, bits 0 to 2 count as set. Bit 3 is set once the file that it
+//! stands for is durable, so that a crash cannot make that file look lost.
 //!
 //! As in Kafka, truncation drops epochs without records from the epoch checkpoint. The highest epoch is saved in this
 //! file first, so that it is never reused.
@@ -97,11 +99,13 @@ pub(super) const MAX_FLAGS_BYTES: u64 = 4096;
 
 /// Persistent facts about everything the partition has ever contained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "each is an independent bit in the file")]
 pub(super) struct PartitionFlags {
     pub(super) has_gaps: bool,
     pub(super) has_transactions: bool,
     /// Set from the start in the partitions of a log, and otherwise by the first batch with a producer id.
     pub(super) has_producers: bool,
+    pub(super) has_user_metadata: bool,
     /// The highest leader epoch ever started, if the epoch checkpoint may lack it.
     pub(super) highest_epoch: Option<LeaderEpoch>,
     pub(super) replica: ReplicaHistory,
@@ -113,17 +117,12 @@ impl PartitionFlags {
         has_gaps: false,
         has_transactions: false,
         has_producers: false,
+        has_user_metadata: false,
         highest_epoch: None,
         replica: ReplicaHistory::NONE,
     };
     /// Conservative flags for a partition with unknown contents.
-    pub(super) const UNKNOWN: Self = Self {
-        has_gaps: true,
-        has_transactions: true,
-        has_producers: true,
-        highest_epoch: None,
-        replica: ReplicaHistory::NONE,
-    };
+    pub(super) const UNKNOWN: Self = Self { has_gaps: true, has_transactions: true, has_producers: true, ..Self::NONE };
 }
 
 impl PartitionFlags {
@@ -143,11 +142,14 @@ impl PartitionFlags {
         // Transactions imply producers, even if bit 2 is clear.
         let (has_gaps, has_transactions, has_producers) = (flags & 1 != 0, flags & 2 != 0, flags & 6 != 0);
         let replica = rest.get(4..).and_then(ReplicaHistory::decode).unwrap_or(ReplicaHistory::NONE);
-        Self { has_gaps, has_transactions, has_producers, highest_epoch, replica }
+        Self { has_gaps, has_transactions, has_producers, has_user_metadata: flags & 8 != 0, highest_epoch, replica }
     }
 
     fn to_bytes(self) -> Vec<u8> {
-        let flags = u8::from(self.has_gaps) | u8::from(self.has_transactions) << 1 | u8::from(self.has_producers) << 2;
+        let flags = u8::from(self.has_gaps)
+            | u8::from(self.has_transactions) << 1
+            | u8::from(self.has_producers) << 2
+            | u8::from(self.has_user_metadata) << 3;
         let mut bytes = vec![flags];
         let has_replica_history = self.replica != ReplicaHistory::NONE;
         if self.highest_epoch.is_some() || has_replica_history {
@@ -493,6 +495,11 @@ impl PartitionDir {
                 Ok(remove_local()? || in_parent?)
             }
         }
+    }
+
+    /// Returns whether the partition belongs to a log that was shut down cleanly.
+    pub(super) fn log_had_clean_shutdown(&self) -> bool {
+        matches!(&self.store, CheckpointStore::Log { checkpoints } if checkpoints.clean_shutdown)
     }
 
     /// Makes any later open of this partition run recovery. The log's clean-shutdown file covers only the first open.

@@ -37,8 +37,8 @@ pub enum ProblemKind {
     Directory,
     /// Data has a valid checksum, but this build cannot decode it. A repair leaves it unchanged.
     Unsupported,
-    /// The value of [`Partition::user_metadata`](crate::Partition::user_metadata) is corrupt. A repair leaves it
-    /// unchanged, because only the application can restore it.
+    /// The value of [`Partition::user_metadata`](crate::Partition::user_metadata) is corrupt or missing. A repair
+    /// leaves it unchanged, because only the application can restore it.
     UserMetadata,
 }
 

@@ -21,9 +21,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::corruption_tracker::CorruptionHandling;
-use super::integrity_check::IntegrityCheck;
+use super::integrity_check::{IntegrityCheck, end_of_lost_directory};
 use super::leftover_files::{DirectoryContents, clean_up_directory};
 use super::local_log::LocalLogFiles;
+use super::manifest::Manifest;
+use super::merged_segments::{find_merges, replace_sources};
 use super::metadata_store::LogMetadata;
 use super::offset_checkpoints::CheckpointKind;
 use super::partition_dir::{CheckpointedOffsets, PartitionDir, PartitionFlags};
@@ -40,7 +42,7 @@ use crate::clock::Clock;
 use crate::config::{CorruptionPolicy, Durability, HighWatermarkMode, PartitionConfig};
 use crate::epochs::LeaderEpochCache;
 use crate::error::{Corruption, Error, Result};
-use crate::journal::{JournalContents, Marker};
+use crate::journal::{self, JournalContents, Marker};
 use crate::mutants;
 use crate::segment::{InvalidTail, Segment, SegmentConfig, SegmentReader};
 use crate::storage::checkpoint::{lacked_space, skip_if_disk_full};
@@ -94,10 +96,14 @@ impl LogLoader<'_> {
     }
 
     fn recover(mut self) -> Result<LoadedLog> {
-        let DirectoryContents { mut segment_files, snapshots, has_failed_sync, .. } = self.prepare_directory()?;
-        let checkpoints = self.dir.read_checkpoints()?;
+        let DirectoryContents { mut segment_files, snapshots, has_flags, has_failed_sync, has_lost_journal, .. } =
+            self.prepare_directory()?;
+        let mut checkpoints = self.dir.read_checkpoints()?;
+        if segment_files.is_empty() && !has_flags {
+            self.expect_lost_directory(&mut checkpoints);
+        }
         let integrity =
-            IntegrityCheck::start(self.dir, &mut segment_files, &checkpoints, !self.open_segments.is_empty())?;
+            IntegrityCheck::start(self.dir, &mut segment_files, &mut checkpoints, !self.open_segments.is_empty())?;
         let is_new = segment_files.is_empty() && checkpoints.log_start.is_none();
         let (previous_start, obsolete) = Self::split_at_log_start(&mut segment_files, &checkpoints);
         // If all segments are missing, continue after the last synced offset.
@@ -131,6 +137,10 @@ impl LogLoader<'_> {
         if mutants::is_enabled(mutants::REUSED_OFFSET) {
             state.discard_verified(verified_from)?;
         }
+        if has_lost_journal {
+            // It is unknown how many records only the journal had, so at least one offset counts as lost.
+            state.durable_end = state.durable_end.max(state.end.max(state.log_start).plus(1));
+        }
         let missing = state.end.max(state.log_start)..state.durable_end;
         state.record_lost(Some(missing.clone()).filter(|lost| !lost.is_empty()));
         if !missing.is_empty() && self.reserves_lost_offsets() {
@@ -159,30 +169,79 @@ impl LogLoader<'_> {
         self.finish(state, verified_from, (end, synced, cleaned))
     }
 
-    /// Removes leftover files and replays the journal. If the directory came from a Kafka broker and is opened for the
-    /// first time, also splits the segments whose offsets do not fit in an index entry.
+    /// Makes recovery report a loss if the directory is empty, although its log has checkpointed it. A replica's node
+    /// deals with that itself.
+    fn expect_lost_directory(&self, checkpoints: &mut CheckpointedOffsets) {
+        let is_reported = matches!(self.dir.corruption.handling(), CorruptionHandling::Report(_));
+        if let Some(recovery_point) = checkpoints.recovery_point
+            && is_reported
+            && !self.dir.is_standalone()
+        {
+            let log_start = checkpoints.log_start.unwrap_or_default();
+            let was_clean = self.dir.log_had_clean_shutdown();
+            checkpoints.recovery_point = Some(end_of_lost_directory(recovery_point, log_start, was_clean));
+        }
+    }
+
+    /// Removes leftover files and the sources of merged segments, and replays the journal. If the directory came from a
+    /// Kafka broker and is opened for the first time, also splits the segments whose offsets do not fit in an index
+    /// entry.
     fn prepare_directory(&mut self) -> Result<DirectoryContents> {
+        let mut has_lost_journal = false;
         loop {
             let mut replaced = BTreeSet::new();
             let result = clean_up_directory(self.dir, &mut replaced, &|base, len| self.open_segment(base, len));
             self.replaced.append(&mut replaced);
             let mut contents = result?;
             if !contents.journal_markers.is_empty() {
+                has_lost_journal |= self.has_lost_journal(&contents.journal_markers)?;
                 self.replay_journal(&contents.journal_markers)?;
+                continue;
+            }
+            if self.open_segments.is_empty() && self.replace_merged_sources(&mut contents)? {
                 continue;
             }
             let is_import = self.open_segments.is_empty() && !contents.has_flags;
             if !is_import || !segment_split::split_next(self.dir, &mut contents, self.segment_config)? {
-                return Ok(contents);
+                return Ok(DirectoryContents { has_lost_journal, ..contents });
             }
         }
+    }
+
+    /// Removes the segments that a merged segment replaces. Returns `false` if there is no merged segment.
+    fn replace_merged_sources(&self, contents: &mut DirectoryContents) -> Result<bool> {
+        if contents.segment_files.len() < 2 {
+            return Ok(false);
+        }
+        let storage = &*self.dir.storage;
+        let manifest = Manifest::read(storage, &self.dir.path)?;
+        let merges = find_merges(storage, &self.dir.path, &contents.segment_files, contents.has_flags, &manifest)?;
+        let set_aside = |base| self.quarantine(base, &mut Vec::new());
+        for merge in &merges {
+            replace_sources(self.dir, &mut contents.snapshots, merge, self.segment_config, &set_aside)?;
+        }
+        Ok(!merges.is_empty())
+    }
+
+    /// Returns whether records may have been lost with the journal. After a reboot, a replica's node assumes that
+    /// anyway.
+    fn has_lost_journal(&self, markers: &[Marker]) -> Result<bool> {
+        let storage = &*self.dir.storage;
+        if self.replicated || Manifest::read(storage, &self.dir.path)?.is_from_current_boot(storage) {
+            return Ok(false);
+        }
+        journal::is_lost(storage, self.log_directory(), markers)
+    }
+
+    fn log_directory(&self) -> &Path {
+        parent_of(&self.dir.path).unwrap_or(Path::new("."))
     }
 
     /// Replays this partition's journal entries. A log replays the entries of all its partitions when it starts. This
     /// is therefore needed only if that replay failed, on a reopen, or if the partition is opened without its log.
     fn replay_journal(&self, markers: &[Marker]) -> Result<()> {
         let storage = &*self.dir.storage;
-        let contents = JournalContents::read(storage, parent_of(&self.dir.path).unwrap_or(Path::new(".")), markers)?;
+        let contents = JournalContents::read(storage, self.log_directory(), markers)?;
         let open_file = |base| {
             let is_current = |reader: &&Arc<SegmentReader>| reader.base_offset() == base && !reader.is_deleted();
             self.open_segments.iter().find(is_current).map(|reader| Arc::clone(reader.log_file()))
@@ -221,12 +280,7 @@ impl LogLoader<'_> {
         if obsolete.is_empty() { Ok(()) } else { self.dir.sync_directory() }
     }
 
-    /// Sets a segment aside by renaming it to `.kept`. Called if the log end offset is below the log start offset.
-    ///
-    /// There are two possible causes. Under `Durability::Os`, a power loss can drop unsynced records below a log start
-    /// offset that was already durable. Alternatively, the checkpoint may be corrupt. Kafka deletes the segments in
-    /// both cases. The cases are indistinguishable, and in the second one deletion would lose the whole log, so the
-    /// files are kept and reported.
+    /// Sets a segment aside by renaming it to `.kept`.
     fn quarantine(&self, base: Offset, quarantined: &mut Vec<PathBuf>) -> Result<()> {
         let names: Vec<_> = self.dir.list()?.into_iter().map(|entry| entry.name).collect();
         for extension in ["log", "txnindex"] {
@@ -281,6 +335,7 @@ impl LogLoader<'_> {
             high_watermark: self.known_high_watermark(checkpoints).max(log_start),
             recovery_point: checkpoints.recovery_point.unwrap_or(log_start).max(log_start),
             durable_end: Offset::ZERO,
+            synced_end: Offset::ZERO,
             holes_possible_from: Offset::ZERO,
             replay_from: None,
             corrupt_tail: None,
@@ -370,7 +425,7 @@ impl LogLoader<'_> {
         if state.report.clean_shutdown && !epochs_are_unknown && state.replay_from.is_none() {
             // The log end offset is read from unverified batch headers, so it must match the offset that was recorded
             // on close.
-            let is_recorded = state.durable_end > Offset::ZERO && !state.report.imported;
+            let is_recorded = state.durable_end > Offset::ZERO;
             let is_expected =
                 |end: &Offset| *end >= state.recovery_point && (!is_recorded || *end == state.durable_end);
             if let Some(end) = state.segments[last].clean_end_offset()?.filter(is_expected) {
@@ -403,8 +458,9 @@ impl LogLoader<'_> {
         if state.flags.has_producers && !had_producers {
             self.dir.write_flags(state.flags)?;
         }
+        // After a compaction, the replay can produce other entries than those that it replaces.
+        state.txn_checksums.record_rebuilt(self.dir, &readers_of(&state.segments));
         if state.replay_from.is_some() {
-            state.txn_checksums.record_rebuilt(self.dir, &readers_of(&state.segments));
             self.dir.sync_directory()?;
         }
         Ok(unsynced_from)
@@ -482,6 +538,11 @@ impl LogLoader<'_> {
 
     /// Returns the log end offset and deletes the `obsolete` segments. If the log ends below its start offset,
     /// quarantines all segments instead, and starts an empty log at the log start offset.
+    ///
+    /// That has two possible causes. Under `Durability::Os`, a power loss can drop unsynced records below a log start
+    /// offset that was already durable. Alternatively, the checkpoint may be corrupt. Kafka deletes the segments in
+    /// both cases. The cases are indistinguishable, and in the second one deletion would lose the whole log, so the
+    /// files are kept and reported.
     fn resolve_log_end(&self, state: &mut RecoveryState, obsolete: &[(Offset, u64)]) -> Result<Offset> {
         let end = state.end;
         if end >= state.log_start {
@@ -627,6 +688,9 @@ impl LogLoader<'_> {
         snapshots.prune(self.dir, &readers);
         if flags.has_transactions && !report.clean_shutdown {
             txn_checksums.record_active(self.dir, &readers);
+        }
+        if flags.has_transactions {
+            txn_checksums.record_missing(self.dir, &readers, log_end);
         }
         let sealed = from.0..readers.len().saturating_sub(1);
         let unsynced = if synced_offset < log_end { readers.range(sealed).cloned().collect() } else { Vec::new() };

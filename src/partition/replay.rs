@@ -29,6 +29,8 @@ pub(super) struct RecoveryState {
     /// Records below this offset should have survived the crash, so a missing one indicates corruption. It can be
     /// above `recovery_point`, which is only checkpointed periodically.
     pub(super) durable_end: Offset,
+    /// The log end offset at the last sync that is known to have completed.
+    pub(super) synced_end: Offset,
     /// From this offset on, unsynced writes may have reached the disk out of order. A crash can then leave a *hole*: an
     /// invalid batch followed by valid ones.
     pub(super) holes_possible_from: Offset,
@@ -102,6 +104,7 @@ impl RecoveryState {
             mode,
             start_position,
             holes_possible_from: self.holes_possible_from,
+            synced_offset: if is_last && self.synced_end > self.log_start { self.synced_end } else { Offset::ZERO },
             contiguous: self.contiguous,
             next_base_offset,
         };

@@ -5,7 +5,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::findings::Findings;
+use super::integrity_check::end_of_lost_directory;
 use super::manifest::Manifest;
+use super::merged_segments::{Merge, find_merges};
 use super::offset_checkpoints::CheckpointKind;
 use super::partition_dir::{
     EPOCH_CHECKPOINT_FILE, EXPORT_MARKER_FILE, FLAGS_FILE, FLAGS_VERSION, MAX_FLAGS_BYTES, PartitionFlags, local_entry,
@@ -18,10 +20,11 @@ use super::txn_index_checksums::TxnIndexChecksums;
 use super::user_metadata;
 use crate::epochs::LeaderEpochCache;
 use crate::error::{Error, Result};
+use crate::journal::{self, Marker};
 use crate::storage::checkpoint::{
     OffsetCheckpoint, clean_shutdown_file, partition_metadata, read_all, read_epochs, read_framed,
 };
-use crate::storage::directory::LOCK_FILE_NAME;
+use crate::storage::directory::{LOCK_FILE_NAME, parent_of};
 use crate::storage::{DirEntry, Storage};
 use crate::types::{Offset, TopicId, TopicPartition};
 
@@ -56,6 +59,10 @@ impl StoredCheckpoints {
 pub(super) struct StoredState {
     /// The base offset of each segment that should exist, and whether the segment is known to lack data.
     pub(super) segments: BTreeMap<Offset, bool>,
+    /// The segments that overlap their sources. `segments` lacks the sources that they replace.
+    pub(super) merges: Vec<Merge>,
+    /// The segments below this offset may have been through a power loss, which can damage files that are never synced.
+    pub(super) boot_start: Offset,
     pub(super) log_start: Offset,
     pub(super) recovery_point: Offset,
     /// Records below this offset cannot have been lost in a crash, so a missing one indicates corruption.
@@ -94,32 +101,55 @@ impl StoredState {
             None => parent.by_kind[kind as usize].as_ref()?.get(name).copied(),
         };
         let mut problems = local.problems.clone();
-        match user_metadata::read(storage, path) {
-            Err(Error::CorruptFile { path, reason }) => {
-                problems.push(Problem::new(ProblemKind::UserMetadata, &path, reason.to_string()));
-            }
-            other => drop(other?),
-        }
         if exists(EXPORT_MARKER_FILE) {
             let description = "an export into this directory was not finished";
             problems.push(Problem::new(ProblemKind::Directory, &path.join(EXPORT_MARKER_FILE), description));
         }
         let flags = read_framed(storage, &path.join(FLAGS_FILE), FLAGS_VERSION, MAX_FLAGS_BYTES);
         let flags = PartitionFlags::parse(&Problem::record_if_invalid(&mut problems, flags)?.unwrap_or_default());
+        match user_metadata::read(storage, path, flags) {
+            Err(Error::CorruptFile { path, reason }) => {
+                problems.push(Problem::new(ProblemKind::UserMetadata, &path, reason.to_string()));
+            }
+            other => drop(other?),
+        }
+        let boot_start = manifest.boot_start(storage);
+        if boot_start.is_none() {
+            journal::check_exists(storage, parent_of(path).unwrap_or(Path::new(".")), &Marker::find(path, &entries))?;
+        }
+        let is_clean = local.is_clean || parent.is_clean && !exists(LOCK_FILE_NAME);
+        let is_imported = !exists(FLAGS_FILE);
         let topic_id = partition_metadata::read(storage, &path.join(partition_metadata::NAME));
         let epochs = read_epoch_cache(storage, path.join(EPOCH_CHECKPOINT_FILE));
-        let (findings, checksums) = (Findings::read(storage, path), TxnIndexChecksums::read_file(storage, path));
-        let recovery_point = checkpoint(CheckpointKind::RecoveryPoint).unwrap_or_default();
+        let findings = Findings::read(storage, path);
+        let checksums = match TxnIndexChecksums::read_file(storage, path) {
+            // The file is neither synced nor replaced atomically, and recovery writes it again.
+            Err(Error::CorruptFile { .. }) if !is_clean || boot_start.is_none() => Ok(TxnIndexChecksums::default()),
+            result => result,
+        };
+        let log_start = checkpoint(CheckpointKind::LogStart).unwrap_or(manifest.log_start);
+        let logs: Vec<_> = files(&entries, ".log").collect();
+        let recovery_point = match checkpoint(CheckpointKind::RecoveryPoint) {
+            Some(offset) if is_imported && logs.is_empty() => end_of_lost_directory(offset, log_start, is_clean),
+            offset => offset.unwrap_or_default(),
+        };
         let active_base = manifest.active_base_offset().filter(|_| manifest.is_from_current_boot(storage));
         let is_swapping = files(&entries, ".log.swap").next().is_some();
+        let merges = if is_swapping { Vec::new() } else { find_merges(storage, path, &logs, !is_imported, &manifest)? };
         let mut state = Self {
             segments: BTreeMap::new(),
-            log_start: checkpoint(CheckpointKind::LogStart).unwrap_or_default(),
+            contiguous: !flags.has_gaps
+                && checkpoint(CheckpointKind::Cleaner).is_none()
+                && !is_swapping
+                && merges.is_empty(),
+            merges,
+            // A broker syncs its indexes.
+            boot_start: if is_imported { Offset::ZERO } else { boot_start.unwrap_or(Offset::MAX) },
+            log_start,
             recovery_point,
             durable_end: recovery_point.max(manifest.synced_offset).max(active_base.unwrap_or_default()),
-            is_clean: local.is_clean || parent.is_clean && !exists(LOCK_FILE_NAME),
-            is_imported: !exists(FLAGS_FILE),
-            contiguous: !flags.has_gaps && checkpoint(CheckpointKind::Cleaner).is_none() && !is_swapping,
+            is_clean,
+            is_imported,
             topic_id: Problem::record_if_invalid(&mut problems, topic_id)?.map(TopicId),
             epochs: Problem::record_if_invalid(&mut problems, epochs)?.unwrap_or_default(),
             findings: Problem::record_if_invalid(&mut problems, findings.map(Some))?.unwrap_or_default(),
@@ -143,6 +173,7 @@ impl StoredState {
                 self.segments.entry(base).or_insert(true);
             }
         }
+        self.segments.retain(|base, _| !self.merges.iter().any(|merge| merge.replaces(*base)));
         if self.segments.is_empty() {
             self.segments.insert(self.log_start, true);
         }

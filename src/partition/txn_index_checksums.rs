@@ -14,7 +14,7 @@
 //! recorded on each roll and on close. If an index does not match on open, it is rebuilt from the batches.
 //!
 //! The file is optional and is not synced. It is only created once a transaction has aborted. If it is missing or has
-//! an older version, the indexes are trusted, as in Kafka.
+//! an older version, the indexes are trusted, as in Kafka, and their checksums are recorded again.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -63,7 +63,7 @@ impl TxnIndexChecksums {
         match Self::read_file(&*dir.storage, &dir.path) {
             Err(Error::CorruptFile { path, reason }) => {
                 trace::warn(&path, || format!("ignoring corrupt transaction index checksums: {reason}"));
-                Ok(Self::default())
+                Ok(Self { is_dirty: true, ..Self::default() })
             }
             result => result,
         }
@@ -152,11 +152,24 @@ impl TxnIndexChecksums {
         self.write_if_dirty(dir);
     }
 
+    /// Records a checksum for each segment that has none, covering the transactions that were aborted below `end`.
+    pub(super) fn record_missing(&mut self, dir: &PartitionDir, segments: &SegmentList, end: Offset) {
+        for segment in segments.iter() {
+            if !self.by_segment.contains_key(&segment.base_offset())
+                && let Ok(entries) = segment.aborted_transactions()
+            {
+                let count = entries.partition_point(|entry| entry.last_offset < end);
+                self.set(segment.base_offset(), &entries[..count]);
+            }
+        }
+        self.write_if_dirty(dir);
+    }
+
     /// Recomputes the existing checksums after indexes have been rebuilt.
     pub(super) fn record_rebuilt(&mut self, dir: &PartitionDir, segments: &[Arc<SegmentReader>]) {
         for segment in segments {
-            if let (Some(checksum), Ok(entries)) =
-                (self.by_segment.get_mut(&segment.base_offset()), segment.aborted_transactions())
+            if let Some(checksum) = self.by_segment.get_mut(&segment.base_offset())
+                && let Ok(entries) = segment.aborted_transactions()
             {
                 let previous = std::mem::replace(checksum, IndexChecksum::compute(&entries));
                 self.is_dirty |= previous != *checksum;

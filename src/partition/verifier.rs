@@ -160,10 +160,25 @@ impl<'a> Scan<'a> {
         // Without a clean shutdown, check the indexes only if the offset index exists. A backup has no indexes until it
         // is opened, and its missing transaction indexes must not be reported.
         let has_indexes = state.is_clean || is_final && storage.modified(&path.with_extension("index")).is_ok();
-        let mut indexes =
-            has_indexes.then(|| IndexVerifier::read(storage, path, base, &state.txn_checksums)).transpose()?;
+        let merge = state.merges.iter().find(|merge| merge.base_offset == base);
+        let mut indexes = None;
+        // Recovery rebuilds the indexes of a merged segment.
+        if has_indexes && merge.is_none() {
+            let may_be_torn = base < state.boot_start;
+            indexes = Some(IndexVerifier::read(storage, path, base, &state.txn_checksums, may_be_torn)?);
+        }
         let (end, mut valid_bytes) = (next_base.unwrap_or(state.durable_end), 0);
-        let mut regions = FileScan::new(&*file, base, bounds, state.is_imported).map_err(read_error)?;
+        let len = match merge {
+            Some(merge) => merge.len,
+            None => file.len().map_err(read_error)?,
+        };
+        let mut regions = FileScan::with_len(&*file, len, base, bounds);
+        if state.is_imported {
+            regions.allow_overflow();
+        }
+        if next_base.is_none() && state.durable_end > state.log_start {
+            regions.set_synced_offset(state.durable_end);
+        }
         while let Some((bytes, region)) = regions.next_region().map_err(read_error)? {
             let (size, is_complete) = (bytes.end - bytes.start, self.next_offset >= end);
             on_bytes(size);

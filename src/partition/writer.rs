@@ -539,7 +539,7 @@ impl Writer {
         manifest.retract(kept, &[], synced)
     }
 
-    /// Updates the quota and the manifest after a change to the list of segments.
+    /// Updates the quota and the manifest after a change to the list of segments or to the log start offset.
     fn record_segments(&mut self) {
         self.update_quota();
         let Some(manifest) = &self.dir.manifest else { return };
@@ -551,7 +551,8 @@ impl Writer {
             trace::warn(&self.dir.path, || format!("failed to record the list of segments: {error}"));
             return;
         }
-        manifest.record_segments(self.published.view().segments.sizes(), self.flush.recovery_point(), None);
+        let view = self.published.view();
+        manifest.record_segments(view.segments.sizes(), view.log_start, self.flush.recovery_point(), None);
     }
 
     /// Syncs all segments, so that they are durable before the next one receives a record.
@@ -787,6 +788,7 @@ impl Writer {
     /// leaves a prefix of the old log, as in [`Self::truncate`].
     fn restart(&mut self, view: &LogSegments, start: Offset) -> Result<()> {
         self.begin_truncation()?;
+        let obsolete_count = count_obsolete_segments(view)?;
         let lowest = view.log_start.min(start);
         self.flush_flags()?;
         self.metadata.persist_highest_epoch(&LeaderEpochCache::new())?;
@@ -799,7 +801,14 @@ impl Writer {
         self.dir.write_checkpoint(CheckpointKind::HighWatermark, lowest)?;
         self.metadata.truncate_cleaner_checkpoint(view, lowest)?;
         self.log.remove_stray_segments(view)?;
-        self.log.delete_newest_first(&view.segments.to_vec())?;
+        // The segments without a record in the log go first. A prefix made only of them would end below the log start
+        // offset, which recovery reports as a loss.
+        let segments = view.segments.to_vec();
+        let (obsolete, current) = segments.split_at(obsolete_count);
+        for segment in obsolete {
+            self.log.delete_newest_first(std::slice::from_ref(segment))?;
+        }
+        self.log.delete_newest_first(current)?;
         self.forget_corruption_from(Offset::ZERO)?;
         self.producers.clear()?;
         self.metadata.set_truncated_epochs(self.metadata.epochs_after_restart(start))?;
@@ -831,7 +840,13 @@ impl Writer {
             split.as_ref().map_or(new_end..new_end, |split| split.original.clone());
         let epochs = self.metadata.epochs_after_truncation(new_end);
         self.metadata.persist_highest_epoch(&epochs)?;
-        self.dir.write_checkpoint(CheckpointKind::RecoveryPoint, self.flush.recovery_point().min(unchanged_end))?;
+        let mut recovery_point = self.flush.recovery_point().min(unchanged_end);
+        if !view.contiguous && recovery_point > view.log_start {
+            // Recovery takes a gap around the recovery point for a corrupt base offset, so move it to the end of a
+            // batch.
+            recovery_point = self.log.truncation_point(view, recovery_point)?;
+        }
+        self.dir.write_checkpoint(CheckpointKind::RecoveryPoint, recovery_point)?;
         self.metadata.truncate_cleaner_checkpoint(view, unchanged_end)?;
         self.flush.truncate(new_end);
         self.retract_from(new_end)?;
@@ -962,9 +977,7 @@ impl Writer {
         self.producers.mark_snapshots_synced(deletion.snapshot.as_slice());
         self.metadata.forget_epochs_below(deletion.start);
         self.publish_log_start(deleted.len(), deletion.start);
-        if !deleted.is_empty() {
-            self.record_segments();
-        }
+        self.record_segments();
         self.log.delete_segments(deleted);
         self.producers.prune_snapshots();
     }
@@ -1015,6 +1028,11 @@ impl Writer {
         self.record_segments();
         self.producers.complete_swap(new);
         Ok(())
+    }
+
+    /// Durably records that the partition has user metadata. That file must be durable already.
+    pub(super) fn record_user_metadata(&mut self) -> Result<()> {
+        self.metadata.update_flags(PartitionFlags { has_user_metadata: true, ..self.metadata.flags() })
     }
 
     pub(super) fn set_cleaned_offset(&mut self, cleaned: Offset) -> Result<()> {
@@ -1147,6 +1165,19 @@ impl Writer {
 
 /// Indexes store offsets relative to the segment's base offset, in 31 bits.
 const MAX_RELATIVE_OFFSET: u64 = i32::MAX.unsigned_abs() as u64;
+
+/// Returns the number of leading segments that lie entirely below the log start offset.
+fn count_obsolete_segments(view: &LogSegments) -> Result<usize> {
+    let index = view.segment_index(view.log_start);
+    match view.segments.get(index) {
+        // An offset gap at the end of a sealed segment can contain the log start offset.
+        Some(segment) if !view.contiguous && index + 1 < view.segments.len() => {
+            let ends_below_start = segment.end_offset_before(Offset::MAX)? < view.log_start;
+            Ok(index + usize::from(ends_below_start))
+        }
+        _ => Ok(index),
+    }
+}
 
 /// Returns the count and total size of the leading batches that fit in one segment. The first batch is always included.
 fn next_chunk_size(headers: &[BatchHeader], segment_bytes: u64) -> (usize, usize) {

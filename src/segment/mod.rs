@@ -12,7 +12,7 @@
 //! | `.timeindex` | timestamps and their offsets | [`TimeIndex`] |
 //! | `.txnindex` | aborted transactions | [`TxnIndex`] |
 //!
-//! [`Segment`] has a complete example.
+//! [`Segment`] has a complete example. [`FileScan`] checks every batch of a `.log` file without changing anything.
 //!
 //! # Guarantees
 //!
@@ -45,7 +45,6 @@ mod reader;
 mod recovery;
 mod roll;
 mod scan;
-mod scanner;
 mod sparse_index;
 #[cfg(all(test, not(loom)))]
 mod tests;
@@ -60,12 +59,11 @@ mod writer;
 pub(crate) use bounds::Decoding;
 pub use bounds::{ReadBounds, SegmentBatches};
 pub use config::SegmentConfig;
-pub(crate) use file_scan::{FileScan, Region};
+pub use file_scan::{FileScan, Region};
 pub use offset_index::{IndexEntry, OffsetIndex};
 pub use reader::SegmentReader;
 pub(crate) use recovery::{InvalidTail, RecoveryChecks, RecoveryMode, RecoveryOptions, SegmentRecovery};
 pub(crate) use roll::RollParams;
-pub(crate) use scanner::SegmentScanner;
 pub use time_index::{TimeIndex, TimeIndexEntry};
 pub use txn_index::{AbortedTransaction, TxnIndex};
 pub use writer::Segment;

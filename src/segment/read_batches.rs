@@ -75,6 +75,8 @@ struct BatchCollector<'a> {
     expected: ExpectedOffset,
     /// The offset of the index entry that the read started from. It is cleared once a batch is found to end there.
     indexed_offset: Option<Offset>,
+    /// The position of the previous batch, if it was skipped because of its header alone.
+    skipped_position: Option<u64>,
     batches: Batches,
     /// File position of the first batch in `batches`.
     batches_start: u64,
@@ -100,6 +102,7 @@ pub(super) fn read_batches(
         position,
         expected,
         indexed_offset,
+        skipped_position: None,
         batches: Batches::default(),
         batches_start: position,
         next_offset: request.from,
@@ -138,16 +141,21 @@ impl BatchCollector<'_> {
     #[inline]
     fn step(&mut self) -> std::result::Result<(), StopReason> {
         if self.position >= self.request.segment_size {
+            self.check_gap(None)?;
             return Err(StopReason::EndOfSegment);
         }
         self.fill(HEADER_BYTES as u64)?;
         let header = self.parse_header()?;
         self.check_index_entry(&header)?;
         let is_skipped = header.last_offset() < self.request.from;
-        if !is_skipped {
+        if is_skipped {
+            self.skipped_position = Some(self.position);
+            if self.position == self.chunk_start {
+                self.prefetch_skipped_batches(&header);
+            }
+        } else {
+            self.check_gap(Some(header.base_offset()))?;
             self.add_batch(header)?;
-        } else if self.position == self.chunk_start {
-            self.prefetch_skipped_batches(&header);
         }
         self.expected = self.request.validator.expected_after(&header);
         self.position += header.size();
@@ -156,6 +164,28 @@ impl BatchCollector<'_> {
             (self.position, self.expected.offset) = (self.position + bytes as u64, offset);
         }
         Ok(())
+    }
+
+    /// Checks the search for the requested offset, once it has reached the batch at `found` or the end of the segment.
+    ///
+    /// If no batch has that offset, the read continues after a gap. A corrupt header of the last skipped batch could
+    /// feign such a gap, so that batch is verified first.
+    #[inline]
+    fn check_gap(&mut self, found: Option<Offset>) -> std::result::Result<(), StopReason> {
+        let Some(position) = self.skipped_position.take() else { return Ok(()) };
+        if self.request.validator.contiguous || found.is_some_and(|base| base <= self.request.from) {
+            return Ok(());
+        }
+        if self.indexed_offset.is_some() {
+            return Err(Corruption::Missing.into());
+        }
+        let validator = &self.request.validator;
+        let mut cursor = self.log.header_cursor(self.request.segment_size);
+        match cursor.verify_batch(position, validator, validator.expected_anywhere()) {
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(reason)) => Err(reason.into()),
+            Err(error) => Err(StopReason::Io(self.log.read_error(error))),
+        }
     }
 
     /// Loads the batches up to the requested one into the CPU cache, assuming that they resemble `first`.

@@ -17,15 +17,16 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
+use super::bounds::ReadBounds;
+use super::file_scan::FileScan;
 use super::index_cache::{LoadedIndexes, spill_indexes};
 use super::indexer::Indexer;
 use super::log_file::LogFile;
 use super::offset_index::OffsetIndex;
-use super::scan::{BatchCursor, RECOVERY_CHUNK_BYTES, find_next_valid_batch};
+use super::scan::{BatchCursor, RECOVERY_CHUNK_BYTES};
 use super::sparse_index::SparseIndex;
 use super::time_index::TimeIndex;
 use super::txn_index::AbortedTransaction;
-use super::validator::{BatchValidator, ExpectedOffset};
 use crate::error::{Corruption, Result};
 use crate::record::header::{BatchHeader, CRC_DATA_START, HEADER_BYTES, crc32c};
 use crate::types::{Offset, Timestamp};
@@ -87,6 +88,8 @@ pub(crate) struct RecoveryOptions {
     /// Below this offset there are no holes, so an invalid batch that is followed by a valid one must have been
     /// corrupted after it was written. Recovery continues after such a batch even in [`RecoveryMode::Active`].
     pub(crate) holes_possible_from: Offset,
+    /// An offset at which the log once ended, if this is the last segment. See [`FileScan::set_synced_offset`].
+    pub(crate) synced_offset: Offset,
 }
 
 #[cfg(any(test, feature = "testkit"))]
@@ -98,6 +101,7 @@ impl RecoveryOptions {
             start_position: 0,
             contiguous: false,
             holes_possible_from: Offset::ZERO,
+            synced_offset: Offset::ZERO,
             next_base_offset: None,
         }
     }
@@ -110,6 +114,7 @@ impl RecoveryOptions {
             start_position: 0,
             contiguous: false,
             holes_possible_from: Offset::ZERO,
+            synced_offset: Offset::ZERO,
             next_base_offset: Some(next_base_offset),
         }
     }
@@ -177,16 +182,18 @@ pub(super) fn recover_log(
     checks: &mut dyn RecoveryChecks,
 ) -> Result<RecoveryOutput> {
     let base_offset = log.base_offset;
-    let validator = BatchValidator {
-        base_offset,
+    let bounds = ReadBounds {
         next_base_offset: options.next_base_offset,
         contiguous: options.contiguous,
-        leader_epochs: None,
+        ..ReadBounds::default()
     };
+    let mut batches = FileScan::with_len(log.file(), log.size(), base_offset, &bounds);
+    batches.set_chunk_bytes(RECOVERY_CHUNK_BYTES);
+    batches.set_synced_offset(options.synced_offset);
     let mut scan = RecoveryScan {
+        batches,
         cursor: BatchCursor::new(log.file(), log.size(), RECOVERY_CHUNK_BYTES),
         end: log.size(),
-        validator,
         options: *options,
         offset_index: OffsetIndex(SparseIndex::file_backed(base_offset, &log.files)),
         time_index: TimeIndex(SparseIndex::file_backed(base_offset, &log.files)),
@@ -203,9 +210,10 @@ pub(super) fn recover_log(
 }
 
 struct RecoveryScan<'a> {
+    batches: FileScan<'a>,
+    /// Reads the invalid tail.
     cursor: BatchCursor<'a>,
     end: u64,
-    validator: BatchValidator<'a>,
     options: RecoveryOptions,
     offset_index: OffsetIndex,
     time_index: TimeIndex,
@@ -216,68 +224,65 @@ struct RecoveryScan<'a> {
 
 impl RecoveryScan<'_> {
     fn run(&mut self, checks: &mut dyn RecoveryChecks) -> io::Result<()> {
-        let (mut position, mut expected) = self.index_trusted_prefix()?;
-        while position < self.end {
-            match self.verify(position, expected, checks)? {
+        self.index_trusted_prefix()?;
+        let mut ends_in_corruption = false;
+        while !self.batches.is_at_end() {
+            let reason = match self.verify(checks)? {
                 Ok(header) => {
-                    self.indexer.add_batch(position, &header, &self.offset_index, &self.time_index);
-                    expected = self.validator.expected_after(&header);
-                    position += header.size();
+                    self.accept(&header);
                     self.report.batches += 1;
                     self.report.invalid_tail = None;
-                    self.report.next_offset = Some(header.next_offset());
+                    ends_in_corruption = false;
+                    continue;
                 }
-                Err(reason) if self.options.mode == RecoveryMode::Active => {
-                    let tail = self.inspect_tail(position, expected, reason.clone())?;
-                    let can_skip = tail.next_valid_position.is_some() && tail.legacy_magic.is_none();
-                    // The tail starts at the first of several consecutive invalid batches. If the scan goes on to
-                    // accept a later batch, `invalid_tail` is cleared again.
-                    self.report.invalid_tail.get_or_insert(tail);
-                    if !can_skip || expected.offset >= self.options.holes_possible_from {
-                        break;
-                    }
-                    expected.exact = false;
-                    position = self.skip_corruption(position, expected, reason)?;
-                }
-                Err(reason) => {
-                    expected.exact = false;
-                    position = self.skip_corruption(position, expected, reason)?;
+                Err(reason) => reason,
+            };
+            ends_in_corruption = true;
+            if self.options.mode == RecoveryMode::Active {
+                let tail = self.inspect_tail(reason.clone())?;
+                let can_skip = tail.next_valid_position.is_some() && tail.legacy_magic.is_none();
+                // The tail starts at the first of several consecutive invalid batches. If the scan goes on to accept a
+                // later batch, `invalid_tail` is cleared again.
+                self.report.invalid_tail.get_or_insert(tail);
+                if !can_skip || self.batches.next_offset() >= self.options.holes_possible_from {
+                    break;
                 }
             }
+            self.skip_corruption(reason)?;
         }
+        self.report.valid_bytes = self.batches.position();
         if let Some(tail) = &self.report.invalid_tail {
-            position = tail.position;
-            self.report.corrupt_ranges.retain(|range| range.position < position);
+            self.report.valid_bytes = tail.position;
+            self.report.corrupt_ranges.retain(|range| range.position < tail.position);
         }
-        self.report.valid_bytes = position;
-        self.check_missing_tail(position, expected);
+        if !ends_in_corruption {
+            self.check_missing_tail();
+        }
         Ok(())
     }
 
-    /// Indexes the batches before `start_position` from their headers. Returns the position and expected offset at
-    /// which verification starts.
-    fn index_trusted_prefix(&mut self) -> io::Result<(u64, ExpectedOffset)> {
-        let (mut position, mut expected) = (0, self.validator.expected_at_start());
-        while position < self.options.start_position {
-            let Ok(header) = self.cursor.read_header(position, &self.validator, expected)? else { break };
-            self.indexer.add_batch(position, &header, &self.offset_index, &self.time_index);
-            expected = self.validator.expected_after(&header);
-            position += header.size();
-            self.report.next_offset = Some(header.next_offset());
+    /// Indexes the batches before `start_position` from their headers.
+    fn index_trusted_prefix(&mut self) -> io::Result<()> {
+        while self.batches.position() < self.options.start_position {
+            let Some(header) = self.batches.peek_header()? else { break };
+            self.accept(&header);
         }
-        Ok((position, expected))
+        Ok(())
     }
 
-    /// Verifies the batch at `position` and runs `checks` on it. The outer error is a failed read. The inner error
-    /// means that the batch is corrupt.
-    fn verify(
-        &mut self,
-        position: u64,
-        expected: ExpectedOffset,
-        checks: &mut dyn RecoveryChecks,
-    ) -> io::Result<std::result::Result<BatchHeader, Corruption>> {
-        let header = match self.cursor.verify_with_lookahead(position, &self.validator, expected)? {
-            Ok(header) => header,
+    /// Indexes the next batch and moves past it.
+    fn accept(&mut self, header: &BatchHeader) {
+        self.indexer.add_batch(self.batches.position(), header, &self.offset_index, &self.time_index);
+        self.batches.advance(header);
+        self.report.next_offset = Some(header.next_offset());
+    }
+
+    /// Verifies the next batch and runs `checks` on it. The outer error is a failed read. The inner error means that
+    /// the batch is corrupt.
+    fn verify(&mut self, checks: &mut dyn RecoveryChecks) -> io::Result<std::result::Result<BatchHeader, Corruption>> {
+        let position = self.batches.position();
+        let (header, bytes) = match self.batches.peek()? {
+            Ok(batch) => batch,
             Err(reason) => return Ok(Err(reason)),
         };
         if position < self.options.start_position {
@@ -285,17 +290,18 @@ impl RecoveryScan<'_> {
             // already includes the batches before `start_position`.
             return Ok(Ok(header));
         }
-        let bytes = self.cursor.read_bytes(position, header.size())?;
-        Ok(checks.check_batch(position, &header, bytes).map(|aborted| {
-            self.aborted.extend(aborted);
-            header
-        }))
+        match checks.check_batch(position, &header, bytes) {
+            Ok(aborted) => self.aborted.extend(aborted),
+            Err(reason) => return Ok(Err(reason)),
+        }
+        Ok(Ok(header))
     }
 
-    /// Describes the data from the invalid batch at `position` to the end of the file.
-    fn inspect_tail(&mut self, position: u64, expected: ExpectedOffset, reason: Corruption) -> io::Result<InvalidTail> {
+    /// Describes the data from the next batch, which is invalid, to the end of the file.
+    fn inspect_tail(&mut self, reason: Corruption) -> io::Result<InvalidTail> {
+        let position = self.batches.position();
         let all_zeros = self.cursor.is_zero_filled(position)?;
-        let next_valid_position = if all_zeros { None } else { self.find_next_valid_batch(position, expected)? };
+        let next_valid_position = if all_zeros { None } else { self.batches.find_next_valid_batch()? };
         Ok(InvalidTail {
             position,
             reason,
@@ -332,37 +338,26 @@ impl RecoveryScan<'_> {
         Ok(end < self.end && !self.cursor.is_zero_filled(end - MAX_TRAILING_ZEROS as u64)?)
     }
 
-    fn find_next_valid_batch(&self, position: u64, expected: ExpectedOffset) -> io::Result<Option<u64>> {
-        find_next_valid_batch(self.cursor.file(), self.end, position, &self.validator, expected, |_| None)
-    }
-
-    /// Records the corruption at `position`. Returns the position of the next valid batch, or the end of the file.
-    fn skip_corruption(&mut self, position: u64, expected: ExpectedOffset, reason: Corruption) -> io::Result<u64> {
-        let next = self.find_next_valid_batch(position, expected)?;
-        let resume_offset = match next {
-            Some(next) => self.cursor.parse_header(next)?.ok().map(|header| header.base_offset()),
-            None => self.options.next_base_offset,
+    /// Records that the next batch is corrupt, and moves to the next valid batch or to the end of the file.
+    fn skip_corruption(&mut self, reason: Corruption) -> io::Result<()> {
+        let position = self.batches.position();
+        let start = self.batches.next_offset();
+        let end = match self.batches.skip_corruption()?.or(self.options.next_base_offset) {
+            Some(resume_offset) => resume_offset.max(start),
+            None => start.plus(1),
         };
-        let resume_offset =
-            resume_offset.map_or(expected.offset.plus(1), |resume_offset| resume_offset.max(expected.offset));
-        self.report.corrupt_ranges.push(SegmentCorruption {
-            position,
-            offsets: expected.offset..resume_offset,
-            reason,
-        });
-        Ok(next.unwrap_or(self.end))
+        self.report.corrupt_ranges.push(SegmentCorruption { position, offsets: start..end, reason });
+        Ok(())
     }
 
     /// Records corruption if a segment that should be contiguous ends before the next segment's base offset.
-    fn check_missing_tail(&mut self, position: u64, expected: ExpectedOffset) {
-        let Some(next) =
-            self.options.next_base_offset.filter(|next| self.options.contiguous && expected.offset < *next)
-        else {
-            return;
-        };
-        if self.options.mode == RecoveryMode::Sealed && expected.exact {
+    fn check_missing_tail(&mut self) {
+        let Some(next_base) = self.options.next_base_offset else { return };
+        let offsets = self.batches.next_offset()..next_base;
+        if self.options.mode == RecoveryMode::Sealed && self.options.contiguous && !offsets.is_empty() {
+            let position = self.report.valid_bytes;
             let reason = Corruption::Truncated { needed: position + 1, available: position };
-            self.report.corrupt_ranges.push(SegmentCorruption { position, offsets: expected.offset..next, reason });
+            self.report.corrupt_ranges.push(SegmentCorruption { position, offsets, reason });
         }
     }
 }

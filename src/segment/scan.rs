@@ -7,7 +7,8 @@
 //!
 //! 1. The declared end of the corrupt batch, assuming that only its payload is corrupt. There is one exception: if
 //!    valid batches start before that end and lead exactly to it, the corrupt batch's length field is too large. The
-//!    first of those batches is then used instead.
+//!    first of those batches is then used instead. And if the two batches overlap and either could be the corrupt one,
+//!    the second is skipped too.
 //! 2. Every byte up to the next anchor, which is a position from the offset index or the end of the segment.
 //! 3. The anchor itself.
 //!
@@ -28,6 +29,7 @@ use crate::error::Corruption;
 use crate::record::header::{BatchHeader, HEADER_BYTES, verify_checksum};
 use crate::record::legacy;
 use crate::storage::StorageFile;
+use crate::types::Offset;
 
 /// Read size for scans that need only the headers.
 pub(super) const HEADER_CHUNK_BYTES: u64 = 16 << 10;
@@ -47,7 +49,7 @@ pub(super) struct BatchCursor<'a> {
     end: u64,
     chunk: Bytes,
     chunk_start: u64,
-    chunk_bytes: u64,
+    pub(super) chunk_bytes: u64,
 }
 
 impl<'a> BatchCursor<'a> {
@@ -171,31 +173,69 @@ pub(super) fn conflicts_with_successors(
     validator: &BatchValidator<'_>,
     expected: ExpectedOffset,
 ) -> io::Result<bool> {
+    Ok(compare_with_successors(cursor, position, header, validator, expected)? != BaseOffsetCheck::Valid)
+}
+
+/// What the following batches show about the base offset of a batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum BaseOffsetCheck {
+    Valid,
+    Corrupt,
+    /// Either this base offset is corrupt, or that of the next batch, which ends at byte `next_end`.
+    Ambiguous {
+        next_end: u64,
+    },
+}
+
+fn compare_with_successors(
+    cursor: &mut BatchCursor<'_>,
+    position: u64,
+    header: &BatchHeader,
+    validator: &BatchValidator<'_>,
+    expected: ExpectedOffset,
+) -> io::Result<BaseOffsetCheck> {
     let second_position = position + header.size();
     if expected.exact || second_position >= cursor.end {
-        return Ok(false);
+        return Ok(BaseOffsetCheck::Valid);
     }
-    let Ok(second) = cursor.parse_header(second_position)? else { return Ok(false) };
+    let Ok(second) = cursor.parse_header(second_position)? else { return Ok(BaseOffsetCheck::Valid) };
     if validator.is_valid_successor(header, &second)
         || cursor.verify_batch(second_position, validator, ExpectedOffset { exact: false, ..expected })?.is_err()
     {
-        return Ok(false);
+        return Ok(BaseOffsetCheck::Valid);
     }
     // The offsets of this batch (the first) and the next (the second) conflict, so one of them is corrupt. The third
-    // batch decides. Assume that the second directly follows the first: if the third's base offset fits that
-    // assumption, the first is valid.
-    let third = cursor
-        .parse_header(second_position + second.size())?
-        .ok()
-        .map(|third| third.base_offset())
-        .or(validator.next_base_offset);
-    let expected_third = header.next_offset().plus(second.next_offset().0 - second.base_offset().0);
-    let Some(third) = third else {
+    // batch decides. Assume that the second directly follows the first: if the third's base offset does not fit that
+    // assumption, the first is corrupt.
+    let third_position = second_position + second.size();
+    let third = cursor.parse_header(third_position)?.ok().map(|third| third.base_offset());
+    let Some(third) = third.or(validator.next_base_offset) else {
         // There is no third batch to decide, and the second batch's base offset may be torn. Trust the first if it
-        // starts exactly at the expected offset, or if the second starts before that offset.
-        return Ok(header.base_offset() != expected.offset && second.base_offset() >= expected.offset);
+        // starts exactly at the expected offset.
+        let is_trusted = header.base_offset() == expected.offset;
+        return Ok(if is_trusted { BaseOffsetCheck::Valid } else { BaseOffsetCheck::Corrupt });
     };
-    Ok(if validator.contiguous { third != expected_third } else { third < expected_third })
+    let expected_third = header.next_offset().plus(second.next_offset().0 - second.base_offset().0);
+    if third < expected_third || (validator.contiguous && third != expected_third) {
+        return Ok(BaseOffsetCheck::Corrupt);
+    }
+    // Gaps can leave room for either batch to have moved.
+    if validator.contiguous || !fits_after_bit_flip(header, expected.offset..second.base_offset()) {
+        Ok(BaseOffsetCheck::Valid)
+    } else if fits_after_bit_flip(&second, header.next_offset()..third) {
+        Ok(BaseOffsetCheck::Ambiguous { next_end: third_position })
+    } else {
+        Ok(BaseOffsetCheck::Corrupt)
+    }
+}
+
+/// Returns whether flipping one bit of its base offset would move a batch entirely into `offsets`.
+fn fits_after_bit_flip(header: &BatchHeader, offsets: std::ops::Range<Offset>) -> bool {
+    let count = header.next_offset().0 - header.base_offset().0;
+    (0..63).any(|bit| {
+        let base = header.base_offset().0 ^ (1 << bit);
+        offsets.start.0 <= base && base.saturating_add(count) <= offsets.end.0
+    })
 }
 
 /// Returns the position of the next valid batch after the corrupt one at `position`, or `None` if there is none before
@@ -210,8 +250,21 @@ pub(super) fn find_next_valid_batch(
     expected: ExpectedOffset,
     next_anchor: impl Fn(u64) -> Option<u64>,
 ) -> io::Result<Option<u64>> {
-    let expected = ExpectedOffset { offset: expected.offset.plus(1), exact: false };
     let mut probe = BatchCursor::new(file, end, HEADER_CHUNK_BYTES);
+    let mut position = position;
+    if let Ok(header) = probe.read_header(position, validator, expected)?
+        && let BaseOffsetCheck::Ambiguous { next_end } =
+            compare_with_successors(&mut probe, position, &header, validator, expected)?
+    {
+        if next_end == end {
+            return Ok(None);
+        }
+        if probe.verify_batch(next_end, validator, expected)?.is_ok() {
+            return Ok(Some(next_end));
+        }
+        position = next_end;
+    }
+    let expected = ExpectedOffset { offset: expected.offset.plus(1), exact: false };
     if let Ok(header) = probe.parse_header(position)? {
         let declared_end = position + header.size();
         if declared_end == end || probe.verify_batch(declared_end, validator, expected)?.is_ok() {

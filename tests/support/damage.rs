@@ -2,7 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
+use taffrail::Error;
+use taffrail::error::LogDirProblem;
 use taffrail::storage::{MemoryStorage, Storage};
+use taffrail::verify::Verifier;
 
 /// A change to a file that is made without the log's knowledge.
 #[derive(Clone, Copy, Debug)]
@@ -41,4 +44,19 @@ pub fn reboot(storage: &MemoryStorage) -> MemoryStorage {
         storage.sync_directory(path.parent().unwrap()).unwrap();
     }
     storage.crash(0)
+}
+
+/// Asserts that the verifier finds no problem in `directory`, which may not have been created completely. After a power
+/// loss, the verifier may also ask for a replay of the journal.
+#[track_caller]
+pub fn assert_verifies(storage: &MemoryStorage, directory: &str, context: &str) {
+    if storage.list(directory.as_ref()).is_err() {
+        return;
+    }
+    let mut problems = match Verifier::new(directory).storage(storage.shared()).verify() {
+        Err(Error::InvalidLogDir { reason: LogDirProblem::NoPartitions, .. }) => return,
+        result => result.unwrap().problems,
+    };
+    problems.retain(|problem| !problem.description.contains(&LogDirProblem::UnreplayedJournal.to_string()));
+    assert!(problems.is_empty(), "{context}: {problems:?}");
 }

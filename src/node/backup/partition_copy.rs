@@ -9,7 +9,8 @@ use super::staging::Staging;
 use crate::controller::TopicImage;
 use crate::error::{Error, Result};
 use crate::node::backup_dir::{BackupDir, BackupFile, COPY_BYTES, FileCopy};
-use crate::partition::{BatchLocation, PartitionFiles, PartitionSource, Tail};
+use crate::partition::{BatchLocation, PartitionFiles, PartitionSource, Tail, manifest_for_copy};
+use crate::segment::IndexEntry;
 use crate::types::{LeaderEpoch, Offset, TopicId};
 
 /// The segments of a partition in the new backup. Each one is a prefix of the source's segment with the same name.
@@ -119,10 +120,21 @@ impl PartitionCopy {
     /// Returns the files of the partition up to `end`.
     pub(super) fn files(&self, end: Boundary, staging: &mut Staging<'_>) -> Result<Vec<BackupFile>> {
         let directory = self.source.name.to_string();
+        let mut files = Vec::new();
+        let mut sizes = Vec::new();
         let sealed = self.segments.range(..end.segment.0).map(|(base, copy)| (*base, *copy));
-        let to_file = |(base, copy)| Ok(BackupFile { directory: directory.clone(), name: segment_name(base), copy });
-        let metadata = self.metadata_files.iter().map(|(name, bytes)| staging.add_file(&directory, name, bytes));
-        sealed.chain([end.segment]).map(to_file).chain(metadata).collect()
+        for (base, copy) in sealed.chain([end.segment]) {
+            files.push(BackupFile { directory: directory.clone(), name: segment_name(base), copy });
+            sizes.push((base, copy.len));
+        }
+        // The recovery point checkpoint has the exact end. This offset changes less often, which saves copying the
+        // file.
+        let synced_offset = end.segment.0;
+        let manifest = manifest_for_copy(sizes, self.log_start.min(end.offset), synced_offset);
+        for (name, bytes) in self.metadata_files.iter().chain([&manifest]) {
+            files.push(staging.add_file(&directory, name, bytes)?);
+        }
+        Ok(files)
     }
 
     /// Verifies and copies the batches of one segment that are below `limit` and not in the copy yet.
@@ -144,7 +156,9 @@ impl PartitionCopy {
             && existing.is_none()
             && index + 1 < files.segments.len()
             && dir.storage.link(path, &dir.staged_path(copy.staged)).is_ok();
-        files.scan_segment(index, copy.end_offset, Some(copy.last_batch_position), &mut |batch, bytes| {
+        let last_batch =
+            IndexEntry { offset: Offset(copy.end_offset.0.saturating_sub(1)), position: copy.last_batch_position };
+        files.scan_segment(index, copy.end_offset, Some(last_batch), &mut |batch, bytes| {
             if batch.header.next_offset() > limit {
                 return Ok(false);
             }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use super::bootstrap::is_first_record;
 use crate::error::{Error, LogDirProblem, Result};
-use crate::node::batch_file::BatchFile;
+use crate::node::batch_file::for_each_batch;
 use crate::node::log_dir::{KAFKA_METADATA_DIR, META_PROPERTIES_FILE};
 use crate::partition::CheckpointKind;
 use crate::record::{BatchBuilder, ControlRecord, Record, set_base_offset};
@@ -43,7 +43,7 @@ impl<'a> Target<'a> {
         // An older Kafka version can have both files. The first then has only the voters.
         for path in [directory.join(KAFKA_METADATA_DIR).join(SNAPSHOT_FILE), directory.join(LEGACY_SNAPSHOT_FILE)] {
             if storage.modified(&path).is_ok() {
-                snapshot = Snapshot::read(storage, path)?.or(snapshot);
+                snapshot = Snapshot::read(storage, &path)?.or(snapshot);
             }
         }
         Ok(Self { storage, directory, node_id: meta.node_id, snapshot: snapshot.ok_or_else(|| invalid(directory))? })
@@ -126,34 +126,33 @@ struct Snapshot {
 
 impl Snapshot {
     /// Reads the snapshot, without the records of an earlier export. Returns `None` if it has no metadata records.
-    fn read(storage: &dyn Storage, path: PathBuf) -> Result<Option<Self>> {
-        let mut file = BatchFile::open(storage, &path)?;
-        let mut snapshot = Self { path, batches: Vec::new(), next_offset: Offset::ZERO, footer: Vec::new() };
+    fn read(storage: &dyn Storage, path: &Path) -> Result<Option<Self>> {
+        let mut snapshot =
+            Self { path: path.to_owned(), batches: Vec::new(), next_offset: Offset::ZERO, footer: Vec::new() };
         let (mut has_metadata, mut is_exported) = (false, false);
-        while let Some(batches) = file.next_batch()? {
-            for batch in &batches {
-                let is_control = batch.header().is_control();
-                for record in batch.records() {
-                    let value = record.value().unwrap_or_default();
-                    // A `VotersRecord` has a 2-byte version, and then the number of voters plus one.
-                    if is_control
-                        && ControlRecord::parse(record.key(), record.value()) == Ok(ControlRecord::KraftVoters)
-                        && value.get(2) != Some(&2)
-                    {
-                        // Another voter could become the first controller, and would not know the topics.
-                        return Err(invalid(&snapshot.path));
-                    }
-                    is_exported |= !is_control && is_first_record(value);
+        for_each_batch(storage, path, Offset::ZERO, &mut |batch| {
+            let is_control = batch.header().is_control();
+            for record in batch.records() {
+                let value = record.value().unwrap_or_default();
+                // A `VotersRecord` has a 2-byte version, and then the number of voters plus one.
+                if is_control
+                    && ControlRecord::parse(record.key(), record.value()) == Ok(ControlRecord::KraftVoters)
+                    && value.get(2) != Some(&2)
+                {
+                    // Another voter could become the first controller, and would not know the topics.
+                    return Err(invalid(&snapshot.path));
                 }
-                if batch.control() == Some(ControlRecord::SnapshotFooter) {
-                    snapshot.footer = batch.bytes().to_vec();
-                } else if !is_exported {
-                    has_metadata |= !is_control;
-                    snapshot.batches.extend_from_slice(batch.bytes());
-                    snapshot.next_offset = batch.header().next_offset();
-                }
+                is_exported |= !is_control && is_first_record(value);
             }
-        }
+            if batch.control() == Some(ControlRecord::SnapshotFooter) {
+                snapshot.footer = batch.bytes().to_vec();
+            } else if !is_exported {
+                has_metadata |= !is_control;
+                snapshot.batches.extend_from_slice(batch.bytes());
+                snapshot.next_offset = batch.header().next_offset();
+            }
+            Ok(())
+        })?;
         Ok((has_metadata && !snapshot.footer.is_empty()).then_some(snapshot))
     }
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use crate::config::MAX_PARTITIONS;
 use crate::error::{Corruption, Error, Result};
-use crate::node::batch_file::{BatchFile, base_offset};
+use crate::node::batch_file::{base_offset, for_each_batch};
 use crate::node::kafka_metadata::{
     ABORT_TRANSACTION, BEGIN_TRANSACTION, BROKER_RESOURCE, CONFIG, END_TRANSACTION, FRAME_VERSION, PARTITION,
     PARTITION_CHANGE, PRODUCER_IDS, REMOVE_TOPIC, TOPIC, TOPIC_RESOURCE,
@@ -63,7 +63,7 @@ impl BrokerMetadata {
         let first = segments.iter().rposition(|(base, _)| *base <= replay.next_offset).unwrap_or(0);
         for (index, (base, path)) in segments.iter().enumerate().skip(first) {
             replay.check_no_gap(path, *base)?;
-            replay.read_segment(storage, path, !was_clean && index + 1 == segments.len())?;
+            replay.read_segment(storage, path, *base, !was_clean && index + 1 == segments.len())?;
         }
         Ok(replay.before_transaction.unwrap_or(replay.metadata))
     }
@@ -117,28 +117,23 @@ struct Replay {
 
 impl Replay {
     fn read_snapshot(&mut self, storage: &dyn Storage, path: &Path) -> Result<()> {
-        let mut file = BatchFile::open(storage, path)?;
         let mut has_footer = false;
-        while let Some(batches) = file.next_batch()? {
-            for batch in &batches {
-                // A snapshot begins and ends with a control batch: the header at offset 0, and the footer.
-                has_footer = batch.header().is_control() && batch.header().base_offset() > Offset(0);
-                self.apply_batch(path, &batch)?;
-            }
-        }
-        if has_footer && file.is_at_end() { Ok(()) } else { Err(corrupt(path, "the metadata snapshot is incomplete")) }
+        let is_complete = for_each_batch(storage, path, Offset::ZERO, &mut |batch| {
+            // A snapshot begins and ends with a control batch: the header at offset 0, and the footer.
+            has_footer = batch.header().is_control() && batch.header().base_offset() > Offset(0);
+            self.apply_batch(path, batch)
+        })?;
+        if has_footer && is_complete { Ok(()) } else { Err(corrupt(path, "the metadata snapshot is incomplete")) }
     }
 
-    fn read_segment(&mut self, storage: &dyn Storage, path: &Path, may_be_torn: bool) -> Result<()> {
-        let mut file = BatchFile::open(storage, path)?;
-        while let Some(batches) = file.next_batch()? {
-            for batch in &batches {
-                self.check_no_gap(path, batch.header().base_offset())?;
-                self.apply_batch(path, &batch)?;
-                self.next_offset = self.next_offset.max(batch.header().next_offset());
-            }
-        }
-        if may_be_torn || file.is_at_end() { Ok(()) } else { Err(corrupt(path, "the last batch is incomplete")) }
+    fn read_segment(&mut self, storage: &dyn Storage, path: &Path, base: Offset, may_be_torn: bool) -> Result<()> {
+        let is_complete = for_each_batch(storage, path, base, &mut |batch| {
+            self.check_no_gap(path, batch.header().base_offset())?;
+            self.apply_batch(path, batch)?;
+            self.next_offset = self.next_offset.max(batch.header().next_offset());
+            Ok(())
+        })?;
+        if may_be_torn || is_complete { Ok(()) } else { Err(corrupt(path, "the last batch is incomplete")) }
     }
 
     fn check_no_gap(&self, path: &Path, offset: Offset) -> Result<()> {

@@ -1,6 +1,8 @@
 //! Recovers what is readable of a metadata log, and reconstructs the rest from the partition directories.
 
 use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
 
 use bytes::Bytes;
 
@@ -8,6 +10,7 @@ use super::report::LostSettings;
 use crate::config::TopicConfig;
 use crate::controller::{Event, MetadataImage, PRODUCER_ID_BLOCK_SIZE, is_internal};
 use crate::error::{Error, Result};
+use crate::node::batch_file::base_offset;
 use crate::node::metadata_feed::{Snapshot, decode_entry, encode_entry};
 use crate::node::metadata_log::{
     MAX_SNAPSHOT_BYTES, RECEIVED_SNAPSHOT_FILE, SNAPSHOT_FILE, SNAPSHOT_VERSION, parse_snapshot,
@@ -18,16 +21,16 @@ use crate::quorum::{Entry, HardState, RaftLog, RaftLogLoader};
 use crate::random::Random;
 use crate::record::batches::Batches;
 use crate::record::header::{BatchHeader, HEADER_BYTES, verify_checksum};
+use crate::segment::{FileScan, ReadBounds, Region};
 use crate::state_machine::{EventContext, RaftStateMachine, StateMachine};
 use crate::storage::Storage;
 use crate::storage::checkpoint::framed::{read_correcting, read_framed};
-use crate::storage::checkpoint::read_all;
 use crate::types::{LeaderEpoch, Offset, ProducerId, TopicId};
 
 /// The size of the largest batch to search for a flipped bit. The search takes quadratic time.
 const MAX_CORRECTABLE_BYTES: usize = 16 << 10;
-/// The size limit for reading one segment of the metadata log into memory.
-const MAX_SEGMENT_BYTES: u64 = 64 << 20;
+/// The most bytes of a corrupt range to search for batches. No segment of the metadata log is larger.
+const MAX_CORRUPT_BYTES: u64 = 64 << 20;
 
 /// The readable content of a metadata log.
 #[derive(Default)]
@@ -54,7 +57,7 @@ impl RecoveredMetadata {
     pub(super) fn read(storage: &dyn Storage, verified: &mut VerifiedPartition) -> Result<Self> {
         let mut records = Records::default();
         for path in &verified.segments {
-            records.read_segment(&read_all(storage, path, MAX_SEGMENT_BYTES)?.unwrap_or_default());
+            records.read_segment(storage, path).map_err(|error| Error::io("read", path, error))?;
         }
         let offsets = verified.summary.offsets.clone();
         let mut loader = RaftLogLoader::default();
@@ -214,28 +217,49 @@ struct Records {
     values: Vec<Vec<u8>>,
     /// The offset after the last record that holds a Raft entry.
     last_entry_end: Offset,
-    /// Whether the scan is in unreadable bytes, searching for the next valid batch.
+    /// Whether unreadable bytes follow the last valid batch.
     is_skipping: bool,
     /// Whether a valid batch follows unreadable bytes.
     has_gap: bool,
 }
 
 impl Records {
-    fn read_segment(&mut self, bytes: &[u8]) {
-        let (mut position, end) = (0, bytes.iter().rposition(|byte| *byte != 0).unwrap_or_default());
-        while position < end {
-            let rest = &bytes[position..];
-            let batches = parse_batch(rest).or_else(|| if self.is_skipping { None } else { correct_batch(rest) });
-            self.has_gap |= self.is_skipping && batches.is_some();
-            self.is_skipping = batches.is_none();
-            position += batches.as_ref().map_or(1, Batches::size_bytes);
-            for record in batches.iter().flatten().flat_map(|batch| batch.records()) {
+    fn read_segment(&mut self, storage: &dyn Storage, path: &Path) -> io::Result<()> {
+        let file = match storage.open_read_only(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            result => result?,
+        };
+        let base = base_offset(&path.file_name().unwrap_or_default().to_string_lossy(), ".log").unwrap_or_default();
+        let mut scan = FileScan::new(&*file, base, &ReadBounds { contiguous: true, ..ReadBounds::default() })?;
+        while let Some((bytes, region)) = scan.next_region()? {
+            match region {
+                Region::Batch(_, batch) => self.read_batches(batch),
+                Region::Corrupt { .. } | Region::Legacy => {
+                    self.read_batches(&file.read(bytes.start..bytes.end.min(bytes.start + MAX_CORRUPT_BYTES))?);
+                }
+                Region::Zeros => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the batches at the start of `bytes` that are valid, or that become valid when one bit is corrected.
+    fn read_batches(&mut self, mut bytes: &[u8]) {
+        while bytes.iter().any(|byte| *byte != 0) {
+            let Some(batches) = parse_batch(bytes).or_else(|| correct_batch(bytes)) else {
+                self.is_skipping = true;
+                return;
+            };
+            self.has_gap |= self.is_skipping;
+            self.is_skipping = false;
+            for record in batches.iter().flat_map(|batch| batch.records()) {
                 let value = record.value().unwrap_or_default();
                 if matches!(RaftRecord::decode(value), Ok(RaftRecord::Entry(_))) {
                     self.last_entry_end = record.offset().plus(1);
                 }
                 self.values.push(value.to_vec());
             }
+            bytes = bytes.get(batches.size_bytes()..).unwrap_or_default();
         }
     }
 

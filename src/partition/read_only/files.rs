@@ -1,5 +1,6 @@
 //! One listing of a partition's files, and scans of its batches.
 
+use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -9,13 +10,15 @@ use bytes::Bytes;
 use crate::error::{Corruption, Error, Result};
 use crate::partition::partition_dir::{EPOCH_CHECKPOINT_FILE, FLAGS_FILE, PartitionFlags};
 use crate::record::header::{BatchHeader, HEADER_BYTES};
-use crate::segment::{OffsetIndex, SegmentScanner, TimeIndex};
+use crate::segment::{FileScan, IndexEntry, OffsetIndex, ReadBounds, TimeIndex};
 use crate::storage::checkpoint::{line_checksum, partition_metadata, read_all, render_epochs};
 use crate::storage::{Storage, StorageFile};
 use crate::types::{LeaderEpoch, Offset, TopicId};
 
 /// An index file larger than this is ignored.
 const MAX_INDEX_BYTES: u64 = 64 << 20;
+/// The size of one read. Most scans look only for a few new batches.
+const CHUNK_BYTES: u64 = 64 << 10;
 
 /// Receives a verified batch. Returns `false` to end the scan.
 type Visitor<'a> = &'a mut dyn FnMut(&BatchLocation, &[u8]) -> Result<bool>;
@@ -27,6 +30,14 @@ pub(crate) struct SegmentFile {
     pub(crate) path: PathBuf,
     /// The size in bytes, or 0 for the active segment, whose file includes preallocation.
     pub(super) sealed_size: u64,
+    /// Whether this is a sealed segment that was merged from later ones. Only its first `sealed_size` bytes count.
+    pub(super) is_merged: bool,
+}
+
+impl SegmentFile {
+    pub(super) fn is_swap(&self) -> bool {
+        self.path.extension().is_some_and(|extension| extension == "swap")
+    }
 }
 
 /// A batch and the place where it was found.
@@ -46,8 +57,8 @@ pub(crate) struct PartitionFiles {
     /// In ascending order. Empty while the partition is being created.
     pub(crate) segments: Vec<SegmentFile>,
     pub(crate) log_start: Offset,
-    /// The offset below which the log is known to be synced. An invalid batch counts as corruption below this offset,
-    /// and as an unfinished write from this offset on.
+    /// The offset below which the log is known to be synced. An invalid batch counts as corruption below this offset.
+    /// From this offset on, it can be an unfinished write.
     pub(super) durable_end: Offset,
     /// The offset up to which records may be read, if the files specify one.
     pub(crate) high_watermark: Option<Offset>,
@@ -58,6 +69,10 @@ pub(crate) struct PartitionFiles {
     /// Each leader epoch with its start offset, in ascending order.
     pub(super) epochs: Vec<(LeaderEpoch, Offset)>,
     pub(super) flags: PartitionFlags,
+    /// Whether the directory came from a broker, whose leader epoch checkpoint can lag behind the batches.
+    pub(super) is_imported: bool,
+    /// Whether there has been no reboot and no failed sync, so that only the last write can be incomplete.
+    pub(super) unsynced_writes_survived: bool,
 }
 
 impl PartitionFiles {
@@ -114,7 +129,8 @@ impl PartitionFiles {
         self.check_first_segment(from)?;
         let mut end = self.durable_end;
         for (index, segment) in self.segments.iter().enumerate().skip(self.segment_index(from)) {
-            let hint = last.filter(|last| last.segment == segment.base_offset).map(|last| last.position);
+            let hint = last.filter(|last| last.segment == segment.base_offset && last.header.base_offset() <= from);
+            let hint = hint.map(|last| IndexEntry { offset: last.header.last_offset(), position: last.position });
             let scanned = self.scan_segment(index, from, hint, &mut |batch, bytes| {
                 *last = Some(*batch);
                 if batch.header.next_offset() > from { visit(batch, bytes) } else { Ok(true) }
@@ -128,54 +144,117 @@ impl PartitionFiles {
     /// Visits the batches of one segment, starting at or before `from`. Returns the segment's end offset, or `None` if
     /// `visit` ended the scan.
     ///
-    /// `hint` is a byte position at which to start. It is ignored unless a valid batch at or before `from` is there.
+    /// `hint` is the position and last offset of a batch at or before `from`. It is ignored if that batch is not there.
     pub(crate) fn scan_segment(
         &self,
         index: usize,
         from: Offset,
-        hint: Option<u64>,
+        hint: Option<IndexEntry>,
         visit: Visitor<'_>,
     ) -> Result<Option<Offset>> {
         let SegmentFile { base_offset, ref path, .. } = self.segments[index];
-        let next_base_offset = self.segments.get(index + 1).map(|next| next.base_offset);
-        let (file, io_error) = (self.open(path)?, |error| Error::io("read", path, error));
-        let mut scanner =
-            SegmentScanner::new(&*file, base_offset, next_base_offset, !self.flags.has_gaps).map_err(io_error)?;
-        let hinted = hint.map(|hint| scanner.try_skip_to(hint, from)).transpose().map_err(io_error)?.flatten();
-        if hinted.map_or(base_offset, |header| header.next_offset()) < from
-            && let Ok(offset_index) = OffsetIndex::from_bytes(base_offset, &self.read_index(path, "index"))
-        {
-            let entry = offset_index.lookup(from);
-            scanner.try_skip_to(entry.position, entry.offset).map_err(io_error)?;
-        }
-        let required_end = next_base_offset.unwrap_or(self.durable_end);
+        let next_segment = self.segments.get(index + 1);
+        let io_error = |error| Error::io("read", path, error);
+        let file = self.open(path)?;
+        let mut scan = self.start_scan(&*file, index, from, hint).map_err(io_error)?;
+        let required_end = next_segment.map_or(self.durable_end, |next| next.base_offset);
+        let mut previous = None;
         loop {
-            let (position, next) = (scanner.position(), scanner.next_offset());
-            let reason = match scanner.next_batch().map_err(io_error)? {
-                Ok((header, bytes)) if visit(&BatchLocation { segment: base_offset, position, header }, bytes)? => {
+            let position = scan.position();
+            let next = scan.next_offset();
+            let reason = match scan.peek().map_err(io_error)? {
+                Ok((header, bytes)) => {
+                    let batch = BatchLocation { segment: base_offset, position, header };
+                    if !visit(&batch, bytes)? {
+                        return Ok(None);
+                    }
+                    scan.advance(&header);
+                    previous = Some(batch);
                     continue;
                 }
-                Ok(_) => return Ok(None),
                 Err(reason) => reason,
             };
             // A truncation inside a batch writes the shortened batch to a new segment. The original remains at the end
-            // of this segment for a while (see `batch_split.rs`).
-            let is_replaced =
-                matches!(reason, Corruption::UnexpectedBaseOffset { found, .. } if found == required_end.to_i64());
+            // of this segment until the new one has its final name (see `batch_split.rs`).
+            let is_replaced = next_segment.is_some_and(SegmentFile::is_swap)
+                && matches!(reason, Corruption::UnexpectedBaseOffset { found, .. } if found == required_end.to_i64());
             let is_gap = (reason == Corruption::Missing || is_replaced)
                 && self.flags.has_gaps
-                && next_base_offset.is_some()
+                && next_segment.is_some()
                 && !self.missing.iter().any(|missing| missing.start < required_end && next < missing.end);
-            if next >= required_end || is_gap {
+            let is_complete = next >= required_end
+                && (next_segment.is_some() || !self.is_unsynced_batch_corrupt(&mut scan, previous, path)?);
+            if is_complete || is_gap {
                 return Ok(Some(next.max(required_end)));
             }
-            let resumed = scanner.skip_corruption().map_err(io_error)?;
+            let resumed = scan.skip_corruption().map_err(io_error)?;
             let offsets = next..resumed.unwrap_or(required_end);
             if offsets.end > from {
                 return Err(Error::Corrupt { path: path.clone(), position, offsets, reason });
             } else if resumed.is_none() {
-                return Ok(Some(required_end));
+                return Ok(Some(required_end.max(next)));
             }
+        }
+    }
+
+    /// Starts a scan of the segment at `index`, as close before `from` as `hint` or the offset index allows.
+    fn start_scan<'a>(
+        &'a self,
+        file: &'a dyn StorageFile,
+        index: usize,
+        from: Offset,
+        hint: Option<IndexEntry>,
+    ) -> io::Result<FileScan<'a>> {
+        let segment = &self.segments[index];
+        let bounds = ReadBounds {
+            next_base_offset: self.segments.get(index + 1).map(|next| next.base_offset),
+            leader_epochs: if self.is_imported { None } else { Some(&self.epochs) },
+            contiguous: !self.flags.has_gaps,
+            ..ReadBounds::default()
+        };
+        let len = if segment.is_merged { segment.sealed_size } else { file.len()? };
+        let mut scan = FileScan::with_len(file, len, segment.base_offset, &bounds);
+        scan.set_chunk_bytes(CHUNK_BYTES);
+        if bounds.next_base_offset.is_none() && self.durable_end > self.log_start {
+            scan.set_synced_offset(self.durable_end);
+        }
+        let reached = match hint {
+            Some(hint) if hint.position == 0 || scan.seek(hint)? => hint.offset.plus(1),
+            _ => segment.base_offset,
+        };
+        if reached < from
+            && let Ok(offset_index) =
+                OffsetIndex::from_bytes(segment.base_offset, &self.read_index(&segment.path, "index"))
+        {
+            scan.seek(offset_index.lookup(from))?;
+        }
+        Ok(scan)
+    }
+
+    /// Returns whether the invalid batch at which `scan` has stopped is corrupt, although it was never synced.
+    /// Otherwise it is preallocation or an unfinished write. `previous` is the batch before it, if that was scanned.
+    fn is_unsynced_batch_corrupt(
+        &self,
+        scan: &mut FileScan<'_>,
+        previous: Option<BatchLocation>,
+        path: &Path,
+    ) -> Result<bool> {
+        let io_error = |error| Error::io("read", path, error);
+        if !self.unsynced_writes_survived || scan.is_at_zeros().map_err(io_error)? {
+            return Ok(false);
+        }
+        if scan.find_next_valid_batch().map_err(io_error)?.is_none() {
+            return Ok(false);
+        }
+        // A later batch is complete, so this one must be too. The writer may have completed it in the meantime, or
+        // truncated the log and written other batches.
+        scan.discard_buffer();
+        if scan.peek().map_err(io_error)?.is_ok() {
+            return Ok(false);
+        }
+        match previous {
+            Some(previous) => self.contains(&previous),
+            None => Ok(true),
         }
     }
 

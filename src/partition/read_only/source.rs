@@ -9,13 +9,16 @@ use bytes::Bytes;
 
 use super::files::{PartitionFiles, SegmentFile};
 use crate::error::{Error, Result};
-use crate::journal::PendingReplays;
+use crate::journal::{self, Marker, PendingReplays};
 use crate::partition::findings::Findings;
-use crate::partition::leftover_files::read_next_offset;
+use crate::partition::integrity_check::end_of_lost_directory;
 use crate::partition::manifest::Manifest;
+use crate::partition::merged_segments::{Merge, find_merges, swap_end_offset};
 use crate::partition::offset_checkpoints::CheckpointKind;
-use crate::partition::partition_dir::{EPOCH_CHECKPOINT_FILE, PartitionFlags, file_base_offset, parse_base_offset};
-use crate::storage::checkpoint::{partition_metadata, read_all, read_epochs};
+use crate::partition::partition_dir::{
+    EPOCH_CHECKPOINT_FILE, FLAGS_FILE, PartitionFlags, SYNC_FAILED_FILE, file_base_offset, parse_base_offset,
+};
+use crate::storage::checkpoint::{clean_shutdown_file, partition_metadata, read_all, read_epochs};
 use crate::storage::{DirEntry, Storage};
 use crate::sync::Mutex;
 use crate::types::{Offset, TopicId, TopicPartition};
@@ -32,12 +35,40 @@ pub(crate) struct LogSource {
     /// The bytes and entries of each checkpoint file, so that it is not parsed again for every partition.
     checkpoints: [Mutex<(Bytes, BTreeMap<TopicPartition, Offset>)>; 4],
     pending_replays: PendingReplays,
+    /// The last search for merged segments in each partition that came from a broker.
+    merges: Mutex<BTreeMap<TopicPartition, KnownMerges>>,
+}
+
+/// The merged segments of a partition. They stay the same as long as its files do.
+#[derive(Debug)]
+struct KnownMerges {
+    /// The base offset and size of each segment.
+    files: Vec<(Offset, u64)>,
+    merges: Vec<Merge>,
+}
+
+impl KnownMerges {
+    /// Returns whether the result also holds for `files`. Appends matter only if they can extend a source.
+    fn applies_to(&self, files: &[(Offset, u64)]) -> bool {
+        match (self.files.split_last(), files.split_last()) {
+            (Some((old_active, old_sealed)), Some((active, sealed))) if self.merges.is_empty() => {
+                old_sealed == sealed && old_active.0 == active.0
+            }
+            _ => self.files == files,
+        }
+    }
 }
 
 impl LogSource {
     pub(crate) fn new(storage: Arc<dyn Storage>, directory: &Path) -> Self {
         let pending_replays = PendingReplays::default();
-        Self { storage, directory: directory.to_owned(), checkpoints: Default::default(), pending_replays }
+        Self {
+            storage,
+            directory: directory.to_owned(),
+            checkpoints: Default::default(),
+            pending_replays,
+            merges: Mutex::default(),
+        }
     }
 
     /// Returns the topic id in a partition's directory, unless it is missing or corrupt.
@@ -46,14 +77,14 @@ impl LogSource {
         Ok(default_if_corrupt(partition_metadata::read(&*self.storage, &path))?.map(TopicId))
     }
 
-    fn checkpoint(&self, kind: CheckpointKind, name: &TopicPartition) -> Result<Offset> {
+    fn checkpoint(&self, kind: CheckpointKind, name: &TopicPartition) -> Result<Option<Offset>> {
         let path = self.directory.join(kind.file_name());
         let mut cached = self.checkpoints[kind as usize].lock();
         let bytes = read_all(&*self.storage, &path, MAX_CHECKPOINT_BYTES)?.unwrap_or_default();
         if cached.0 != bytes {
             *cached = (bytes, kind.read(&*self.storage, &path)?.unwrap_or_default());
         }
-        Ok(cached.1.get(name).copied().unwrap_or_default())
+        Ok(cached.1.get(name).copied())
     }
 }
 
@@ -110,7 +141,7 @@ impl PartitionSource {
     /// them before it changes the segments.
     fn list(&self) -> Result<PartitionFiles> {
         let (storage, directory) = (&*self.log.storage, self.directory());
-        let checkpoint = |kind| self.log.checkpoint(kind, &self.name);
+        let checkpoint = |kind| self.log.checkpoint(kind, &self.name).map(Option::unwrap_or_default);
         let manifest = Manifest::read(storage, &directory)?;
         let is_from_current_boot = manifest.is_from_current_boot(storage);
         if !is_from_current_boot {
@@ -118,7 +149,8 @@ impl PartitionSource {
             // everything that was written, synced or not.
             self.log.pending_replays.check(storage, &self.log.directory, &directory)?;
         }
-        let durable_end = manifest.synced_offset.max(checkpoint(CheckpointKind::RecoveryPoint)?);
+        let recovery_point = self.log.checkpoint(CheckpointKind::RecoveryPoint, &self.name)?;
+        let mut durable_end = manifest.synced_offset.max(recovery_point.unwrap_or_default());
         let high_watermark = match self.visibility {
             Visibility::Written => None,
             Visibility::Synced => is_from_current_boot.then_some(durable_end),
@@ -130,20 +162,44 @@ impl PartitionSource {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             entries => entries.map_err(|error| Error::io("list", &directory, error))?,
         };
+        let exists = |name: &str| entries.iter().any(|entry| entry.name == name);
+        let is_replica = matches!(self.visibility, Visibility::Replicated(_));
+        if !is_from_current_boot && !is_replica {
+            journal::check_exists(storage, &self.log.directory, &Marker::find(&directory, &entries))?;
+        }
+        let has_flags = exists(FLAGS_FILE);
         let mut segments = current_segments(storage, &directory, &entries);
-        let checkpointed_start = checkpoint(CheckpointKind::LogStart)?;
+        let checkpointed_start =
+            self.log.checkpoint(CheckpointKind::LogStart, &self.name)?.unwrap_or(manifest.log_start);
+        if recovery_point.is_some() && segments.is_empty() && !has_flags && !is_replica {
+            let was_clean =
+                clean_shutdown_file::is_present(storage, &self.log.directory.join(clean_shutdown_file::NAME))?;
+            durable_end = end_of_lost_directory(durable_end, checkpointed_start, was_clean);
+        }
         let sizes: Vec<_> = segments.iter().map(|segment| (segment.base_offset, segment.sealed_size)).collect();
+        let is_swapping = segments.iter().any(SegmentFile::is_swap);
+        let merges = if is_swapping { Vec::new() } else { self.find_merges(&sizes, has_flags, &manifest)? };
+        for merge in &merges {
+            segments.retain(|segment| !merge.replaces(segment.base_offset));
+            if let Some(merged) = segments.iter_mut().find(|segment| segment.base_offset == merge.base_offset) {
+                merged.sealed_size = merge.len;
+                merged.is_merged = true;
+            }
+        }
         let mut missing = manifest.incomplete_segments(&sizes, checkpointed_start..durable_end);
         let findings = default_if_corrupt(Findings::read(storage, &directory))?.ranges.into_iter();
         missing.extend(findings.filter_map(|range| range.is_missing().then_some(range.offsets)));
         let first = missing.iter().map(|range| range.start).chain(sizes.first().map(|(base, _)| *base)).min();
         let log_start = checkpointed_start.max(first.unwrap_or_default());
-        segments.drain(..sizes.partition_point(|(base, _)| *base <= log_start).saturating_sub(1));
+        segments.drain(..segments.partition_point(|segment| segment.base_offset <= log_start).saturating_sub(1));
         if let Some(active) = segments.last_mut() {
             active.sealed_size = 0;
+            active.is_merged = false;
         }
         let epochs = default_if_corrupt(read_epochs(storage, &directory.join(EPOCH_CHECKPOINT_FILE)))?;
-        let flags = default_if_corrupt(PartitionFlags::read(storage, &directory))?.unwrap_or(PartitionFlags::UNKNOWN);
+        let mut flags =
+            default_if_corrupt(PartitionFlags::read(storage, &directory))?.unwrap_or(PartitionFlags::UNKNOWN);
+        flags.has_gaps |= !merges.is_empty();
         if self.topic_id.is_some() && self.log.topic_id(&self.name)? != self.topic_id {
             return Err(Error::UnknownTopic { name: self.name.topic.clone() });
         }
@@ -158,7 +214,28 @@ impl PartitionSource {
             high_watermark,
             missing,
             flags,
+            is_imported: !has_flags,
+            unsynced_writes_survived: is_from_current_boot && !exists(SYNC_FAILED_FILE),
         })
+    }
+
+    /// Returns the merged segments among `files`, which holds the base offset and size of each segment.
+    fn find_merges(&self, files: &[(Offset, u64)], has_flags: bool, manifest: &Manifest) -> Result<Vec<Merge>> {
+        if let Some(known) = self.log.merges.lock().get(&self.name)
+            && known.applies_to(files)
+        {
+            return Ok(known.merges.clone());
+        }
+        let merges = match find_merges(&*self.log.storage, &self.directory(), files, has_flags, manifest) {
+            // The writer has deleted a segment, so the next listing differs and the operation is repeated.
+            Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+            result => result?,
+        };
+        if !has_flags || !merges.is_empty() {
+            let known = KnownMerges { files: files.to_vec(), merges: merges.clone() };
+            self.log.merges.lock().insert(self.name.clone(), known);
+        }
+        Ok(merges)
     }
 }
 
@@ -168,15 +245,21 @@ fn current_segments(storage: &dyn Storage, directory: &Path, entries: &[DirEntry
     let with_suffix = |suffix| {
         entries.iter().filter_map(move |entry| {
             let base_offset = parse_base_offset(&entry.name, suffix)?;
-            Some(SegmentFile { base_offset, path: directory.join(&entry.name), sealed_size: entry.len })
+            Some(SegmentFile {
+                base_offset,
+                path: directory.join(&entry.name),
+                sealed_size: entry.len,
+                is_merged: false,
+            })
         })
     };
     let mut segments: Vec<_> = with_suffix(".log").collect();
+    let bases: Vec<_> = segments.iter().map(|segment| segment.base_offset).collect();
     let min_cleaned = entries.iter().filter_map(|entry| file_base_offset(entry.name.strip_suffix(".cleaned")?)).min();
     for swap in with_suffix(".log.swap").filter(|swap| min_cleaned.is_none_or(|min| swap.base_offset < min)) {
         // Errors can be ignored here. If the file was renamed, the next listing differs and the operation is repeated.
         // Any other error recurs when the file is scanned.
-        let end = read_next_offset(storage, &swap.path, swap.base_offset).unwrap_or_default();
+        let end = swap_end_offset(storage, directory, swap.base_offset, &bases).unwrap_or_default();
         segments.retain(|old| !(swap.base_offset..end.max(swap.base_offset.plus(1))).contains(&old.base_offset));
         segments.push(swap);
     }

@@ -171,7 +171,8 @@ fn corrupt_batch_is_reported_and_scan_continues() {
     let (problems, batches) = dump_with_bit_flip(log, 9398 + 10); // batch length
     assert_eq!(batches, 114, "{problems:?}");
     assert!(problems[0].starts_with(&format!("{log} at byte 9398: 2068 bytes")), "{problems:?}");
-    let (problems, _) = dump_with_bit_flip(log, 9398 + 6); // base offset, not covered by the checksum
+    let (problems, batches) = dump_with_bit_flip(log, 9398 + 6); // base offset, not covered by the checksum
+    assert_eq!(batches, 114, "{problems:?}");
     assert!(
         problems.iter().any(|problem| problem
             .starts_with(&format!("{log} at byte 9398: 2068 bytes are corrupt: unexpected base offset"))),

@@ -21,6 +21,7 @@ use taffrail::types::IsolationLevel;
 use taffrail::{Offset, Partition, PartitionConfig, Timestamp};
 
 use crate::support::compacted::*;
+use crate::support::damage::assert_verifies;
 use crate::support::env_count;
 
 /// Writes data that produces two kinds of segment group. Some groups have several segments, the last of which is fully
@@ -122,7 +123,11 @@ fn segment_swap_is_atomic() {
                 let context = format!("{durability:?}, operation {crash_point}, seed {seed}");
                 // Some runs also crash during recovery.
                 let survivor = crash_during_recovery(survivor, &fixture.clock, durability, crash_point + seed);
+                let crashed = survivor.snapshot();
                 let partition = builder(&survivor, &fixture.clock, small_segment_config(durability)).open().unwrap();
+                let directory = PATH;
+                assert_verifies(&crashed, directory, &context);
+                assert_verifies(&survivor, directory, &format!("{context}, then recovered"));
                 let recovered = batches(&partition);
                 let stage = stages.iter().position(|stage| *stage == recovered);
                 stage_hits[stage.unwrap_or_else(|| {

@@ -102,6 +102,34 @@ fn assert_contents(fixture: &ClientFixture) {
     assert!(fixture.log.recovery_problems().is_empty() && fixture.log.group_load_errors().is_empty());
 }
 
+#[test]
+fn merged_segment_is_imported_without_its_source() {
+    let storage = load("broker", &[]);
+    let merged = storage.contents(ORDERS_SEGMENT).unwrap();
+    let batches = Batches::parse(merged.clone(), 1 << 20).unwrap();
+    let last = batches.iter().next_back().unwrap();
+    let source = format!("orders-0/{:020}.log", last.header().base_offset().0);
+    storage.set_contents(format!("broker/{source}"), last.bytes()).unwrap();
+    assert!(import(&storage).unwrap().recovery_problems.is_empty());
+    assert!(storage.contents(format!("data/{source}")).is_none());
+    assert_contents(&ClientFixture::open(storage, clock()));
+}
+
+/// After a crash, only an incomplete last batch may be ignored.
+#[test]
+fn corrupt_header_in_the_metadata_log_fails_the_import() {
+    let intact = load("broker", &[".kafka_cleanshutdown"]);
+    let batches = Batches::parse(intact.contents(METADATA_SEGMENT).unwrap(), 1 << 20).unwrap();
+    let sizes: Vec<_> = batches.iter().map(|batch| batch.header().size()).collect();
+    let middle: u64 = sizes[..sizes.len() / 2].iter().sum();
+    // The first flip is in the length, and the second in the base offset.
+    for (byte, bit) in [(9, 7), (5, 0)] {
+        let storage = intact.snapshot();
+        storage.flip_bit(METADATA_SEGMENT, middle + byte, bit).unwrap();
+        assert!(matches!(import(&storage), Err(Error::CorruptFile { .. })), "byte {byte}");
+    }
+}
+
 /// Asserts that the group `billing` resumes from its committed offset. The broker left a transaction open with a
 /// pending offset for this group, so the group can resume only after that transaction is aborted.
 fn assert_billing_resumes(fixture: &ClientFixture) {

@@ -3,4 +3,5 @@
 mod broker_export;
 mod broker_import;
 mod import;
+mod merged_segments;
 mod partition;

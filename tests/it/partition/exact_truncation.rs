@@ -14,13 +14,14 @@ use taffrail::partition::{CompactionStatus, ReadLimit, TruncateMode};
 use taffrail::record::TransactionResult;
 use taffrail::storage::{Fault, FileStorage, MemoryStorage};
 use taffrail::types::{Compression, IsolationLevel, LeaderEpoch, ProducerEpoch, ProducerId, Sequence};
-use taffrail::verify::{ProblemKind, RepairMode, Verifier};
+use taffrail::verify::{RepairMode, Verifier};
 use taffrail::{
     BatchBuilder, Error, Log, Offset, Partition, PartitionConfig, ReadOptions, Record, Result, TopicConfig,
 };
 
 use crate::support::clients::ClientFixture;
 use crate::support::compacted::{self, append_marker, batch_layout, headers};
+use crate::support::damage::assert_verifies;
 use crate::support::env_count;
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
 use crate::support::pipeline::{read_values, values_below};
@@ -65,14 +66,6 @@ fn fill(partition: &Partition) {
 /// Forces a truncation, and asserts that the log then ends exactly at `offset`.
 fn truncate(partition: &Partition, offset: u64) -> Result<()> {
     partition.truncate_to(Offset(offset), TruncateMode::Force).map(|end| assert_eq!(end, Offset(offset)))
-}
-
-/// Checks that the verifier finds no lost records. Problems in derived files, such as indexes, are allowed: those files
-/// are not synced, so a crash can damage them.
-#[track_caller]
-fn assert_verifies(storage: &MemoryStorage, context: &str) {
-    let report = Verifier::new(DIRECTORY).storage(storage.shared()).verify().unwrap();
-    assert!(report.problems.iter().all(|problem| problem.kind == ProblemKind::DerivedFile), "{context}: {report:?}");
 }
 
 #[test]
@@ -131,11 +124,14 @@ fn interrupt_everywhere(
         (storage, partition, first)
     };
     let recover = |storage: &MemoryStorage, context: &str| {
-        assert_verifies(storage, context);
+        assert_verifies(storage, DIRECTORY, context);
         let partition = open(storage, config.clone());
         assert!(partition.recovery().is_intact(), "{context}: {:?}", partition.recovery());
         check(&partition, context);
-        partition.log_end_offset()
+        let end = partition.log_end_offset();
+        partition.close().unwrap();
+        assert_verifies(storage, DIRECTORY, &format!("{context}, then recovered"));
+        end
     };
     let (storage, partition, first) = start();
     storage.record_history();
@@ -261,6 +257,59 @@ fn reset_survives_a_crash_at_every_operation() {
             },
         );
     }
+}
+
+/// Truncating inside the second batch starts a new segment, which leaves the first one below the log start offset.
+#[test]
+fn reset_survives_a_crash_with_a_segment_below_the_log_start_offset() {
+    let prepare = |storage: &MemoryStorage| {
+        let partition = open(storage, config());
+        append(&partition, 0..1);
+        append(&partition, 1..4);
+        partition.advance_log_start_offset(Offset(2)).unwrap();
+        truncate(&partition, 3).unwrap();
+        partition
+    };
+    for step in 0.. {
+        let storage = MemoryStorage::new(1);
+        let partition = prepare(&storage);
+        storage.crash_at(storage.operation_count() + step);
+        let is_complete = partition.reset_to(Offset(100)).is_ok();
+        for seed in 0..4 {
+            let context = format!("step {step}, seed {seed}");
+            let storage = storage.crash(seed);
+            let recovered = open(&storage.snapshot(), config());
+            assert!(recovered.recovery().is_intact(), "{context}: {:?}", recovered.recovery());
+            let offsets = recovered.log_start_offset().0..recovered.log_end_offset().0;
+            assert!([2..3, 2..2, 100..100].contains(&offsets), "{context}: {offsets:?}");
+            assert_verifies(&storage, DIRECTORY, &context);
+        }
+        if is_complete {
+            break;
+        }
+    }
+}
+
+/// The batch to shorten follows a gap, so the offset at which it starts is not the end of another batch.
+#[test]
+fn truncation_after_a_gap_survives_a_crash_at_every_operation() {
+    let storage = MemoryStorage::new(1);
+    let partition = open(&storage, config());
+    append(&partition, 0..5);
+    let mut after_gap = batch(10..20);
+    after_gap.base_offset(Offset(10));
+    after_gap.leader_epoch(LeaderEpoch(0));
+    append_as_follower(&partition, after_gap.encode().unwrap()).unwrap();
+    partition.close().unwrap();
+    interrupt_everywhere(
+        &storage,
+        &config(),
+        |partition| truncate(partition, 15),
+        |partition, context| {
+            let expected = [records(0..5), records(10..partition.log_end_offset().0.max(15))].concat();
+            assert_eq!(read_all(partition).unwrap(), expected, "{context}");
+        },
+    );
 }
 
 #[test]

@@ -6,7 +6,8 @@ use taffrail::verify::{ProblemKind, RepairMode, Verifier};
 use taffrail::{Error, Offset, Partition, PartitionConfig};
 
 use crate::support::clients::ClientFixture;
-use crate::support::wal::{append, config, open};
+use crate::support::damage::Damage;
+use crate::support::wal::{DIRECTORY, append, config, open, try_open};
 
 fn value(partition: &Partition) -> Option<String> {
     partition.user_metadata().unwrap().map(|value| String::from_utf8(value.to_vec()).unwrap())
@@ -89,6 +90,42 @@ fn corrupt_value_is_reported_until_it_is_replaced() {
     assert!(matches!(partition.user_metadata(), Err(Error::CorruptFile { .. })));
     partition.set_user_metadata(b"new").unwrap();
     assert_eq!(value(&partition).unwrap(), "new");
+}
+
+#[test]
+fn deleted_value_is_reported_until_it_is_replaced() {
+    for directory in [DIRECTORY, "copy"] {
+        let storage = MemoryStorage::new(1);
+        let partition = open(&storage, config());
+        partition.set_user_metadata(b"vote").unwrap();
+        partition.export("copy").unwrap();
+        let storage = storage.crash(1);
+        Damage::Delete.apply(&storage, format!("{directory}/user-metadata.taffrail"));
+        let partition = try_open(&storage, directory, config()).unwrap();
+        let error = partition.user_metadata().unwrap_err();
+        assert!(matches!(error, Error::CorruptFile { .. }), "{error}");
+        assert!(error.to_string().contains("set_user_metadata"), "{error}");
+        assert!(matches!(partition.export("other"), Err(Error::CorruptFile { .. })));
+        let problems = Verifier::new(directory).storage(storage.shared()).verify().unwrap().problems;
+        assert_eq!(problems.iter().map(|problem| problem.kind).collect::<Vec<_>>(), [ProblemKind::UserMetadata]);
+        partition.set_user_metadata(b"new").unwrap();
+        assert_eq!(value(&partition).unwrap(), "new");
+    }
+}
+
+/// An earlier version did not record that a value exists.
+#[test]
+fn deletion_is_reported_once_an_older_value_has_been_read() {
+    let storage = MemoryStorage::new(1);
+    let partition = open(&storage, config());
+    let flags_path = format!("{DIRECTORY}/history.taffrail");
+    let flags = storage.contents(&flags_path).unwrap();
+    partition.set_user_metadata(b"vote").unwrap();
+    partition.close().unwrap();
+    storage.set_contents(&flags_path, &flags).unwrap();
+    assert_eq!(value(&open(&storage, config())).unwrap(), "vote");
+    Damage::Delete.apply(&storage, format!("{DIRECTORY}/user-metadata.taffrail"));
+    assert!(matches!(open(&storage, config()).user_metadata(), Err(Error::CorruptFile { .. })));
 }
 
 #[test]

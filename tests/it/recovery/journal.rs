@@ -24,7 +24,7 @@ use taffrail::{
     BatchBuilder, Error, Log, LogBuilder, Offset, Partition, ReadOptions, Record, Result, Timestamp, TopicConfig,
 };
 
-use crate::support::damage::{Damage, files_in};
+use crate::support::damage::{Damage, assert_verifies, files_in};
 use crate::support::env_count;
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
 
@@ -170,7 +170,12 @@ impl Model {
     /// Opens the log and checks its records.
     #[track_caller]
     fn check(&self, storage: &MemoryStorage, context: &str) {
+        let crashed = storage.snapshot();
         let log = builder(storage).open().unwrap_or_else(|error| panic!("{context}: {error}"));
+        if log.recovery_problems().is_empty() {
+            assert_verifies(&crashed, "data", context);
+            assert_verifies(storage, "data", &format!("{context}, then recovered"));
+        }
         assert_eq!(journal_files(storage), 0, "{context}: recovery must remove the journal and its markers");
         if log.list_topics().is_empty() {
             return assert!(self.required.iter().all(BTreeSet::is_empty), "{context}: the topic was lost");
@@ -499,6 +504,28 @@ fn replay_on_a_full_disk_uses_the_reserve_or_waits_for_space() {
         }
         (0..PARTITIONS).for_each(|index| model.check_partition(&log.partition("t", index).unwrap(), "full disk"));
     }
+}
+
+/// The power loss also undoes the synced offset, which would otherwise reveal the loss.
+#[test]
+fn deleted_journal_is_reported_after_a_power_loss() {
+    let (storage, _) = only_in_journal();
+    for path in files_in(&storage, "data") {
+        if path.ends_with("segments.taffrail") || path.ends_with("journal-0.taffrail") {
+            storage.shared().remove(&path).unwrap();
+        }
+    }
+    assert!(builder(&storage.snapshot()).open().unwrap().partition("t", 0).unwrap().is_offline());
+    let error = builder(&storage).open_read_only().unwrap().backup("backup").unwrap_err();
+    assert!(error.to_string().contains("journal is missing"), "{error}");
+    assert_eq!(Verifier::new("data").storage(storage.shared()).verify().unwrap().problems.len(), 4);
+
+    let log = builder(&storage).open().unwrap();
+    for index in 0..PARTITIONS {
+        log.partition("t", index).unwrap().acknowledge_corruption().unwrap();
+    }
+    log.close().unwrap();
+    assert_verifies(&storage, "data", "after the loss was acknowledged");
 }
 
 #[test]

@@ -2,8 +2,10 @@
 
 mod corrupt_headers;
 mod corruption;
+mod deleted_files;
 mod failed_sync;
 mod failing_open;
+mod header_flips;
 mod integrity;
 mod invalid_log_start;
 mod io_errors;

@@ -22,6 +22,7 @@ use taffrail::partition::TruncateMode;
 use taffrail::storage::{Fault, MemoryStorage};
 use taffrail::{Partition, PartitionConfig, Result, Timestamp};
 
+use crate::support::damage::assert_verifies;
 use crate::support::env_count;
 use crate::support::oracle::{Content, Oracle, read_content};
 
@@ -108,12 +109,23 @@ fn run_workload(storage: &MemoryStorage, durability: Durability, oracle: &mut Or
 
 /// Recovers the partition, checks it against the oracle and verifies that it accepts appends.
 fn check(survivor: &MemoryStorage, durability: Durability, oracle: &Oracle, context: &str) -> Content {
+    let crashed = survivor.snapshot();
     let partition = open(survivor, durability).unwrap_or_else(|error| panic!("{context}: reopen failed: {error}"));
+    // Recovery reports the valid batches that it finds after a torn write, and so does the verifier.
+    let is_intact = partition.recovery().is_intact();
+    if is_intact {
+        assert_verifies(&crashed, DIRECTORY, context);
+        assert_verifies(survivor, DIRECTORY, &format!("{context}, then recovered"));
+    }
     let recovered_log = oracle.check(&partition);
     let mut oracle = oracle.clone();
     append(&partition, &mut oracle, 2, 40, /* wait */ true)
         .unwrap_or_else(|error| panic!("{context}: append failed: {error}"));
     oracle.check(&partition);
+    partition.close().unwrap();
+    if is_intact {
+        assert_verifies(survivor, DIRECTORY, &format!("{context}, then closed"));
+    }
     recovered_log
 }
 

@@ -440,6 +440,36 @@ fn time_index_entry_may_name_any_offset_of_its_batch() {
     }
 }
 
+/// Offset indexes, time indexes and the checksums of transaction indexes are never synced.
+#[test]
+fn healthy_log_verifies_after_a_power_loss() {
+    let (running, _log) = small_log();
+    for original in [closed_log(), running] {
+        for seed in 0..24 {
+            let storage = original.snapshot().crash(seed);
+            assert_eq!(problems(&storage), [], "seed {seed}");
+            let log = builder(&storage).open().unwrap();
+            assert_eq!(problems(&storage), [], "seed {seed}, recovered");
+            log.close().unwrap();
+            assert_eq!(problems(&storage), [], "seed {seed}, closed");
+        }
+    }
+}
+
+#[test]
+fn index_written_after_a_reboot_is_checked() {
+    let storage = reboot(&closed_log());
+    let log = builder(&storage).open().unwrap();
+    let orders = log.partition("orders", 0).unwrap();
+    orders.roll().unwrap();
+    append_keys(&orders, &[9, 10]);
+    log.close().unwrap();
+    builder(&storage).open().unwrap().close().unwrap();
+    let path = Path::new("data/orders-0/00000000000000000009.timeindex");
+    Damage::Flip(7).apply(&storage, path);
+    assert_eq!(problems(&storage)[0].path, path);
+}
+
 #[test]
 fn hidden_directories_are_ignored() {
     for storage in [MemoryStorage::new(1), closed_log()] {

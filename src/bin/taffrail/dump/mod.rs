@@ -5,7 +5,6 @@
 
 mod directory;
 mod json;
-mod log_file;
 mod text;
 
 use std::io::{self, BufWriter, Write as _};
@@ -13,15 +12,20 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use taffrail::record::{Batch, BatchHeader};
-use taffrail::segment::{AbortedTransaction, IndexEntry, TimeIndex, TimeIndexEntry, TxnIndex};
+use taffrail::record::{Batch, BatchHeader, Batches};
+use taffrail::segment::{
+    AbortedTransaction, FileScan, IndexEntry, ReadBounds, Region, TimeIndex, TimeIndexEntry, TxnIndex,
+};
+use taffrail::storage::{FileStorage, Storage as _, StorageFile};
 use taffrail::{Offset, OffsetIndex};
 
 use crate::output::{Output, exit_code, note};
 use crate::selection::Selector;
 use crate::{Result, verify};
 use directory::{PartitionFiles, SegmentFile};
-use log_file::{LogFile, Region};
+
+/// Matches the library's default limit on the decompressed size of a batch.
+const MAX_DECOMPRESSED_BYTES: usize = 64 << 20;
 
 /// Print the segments, batches and index entries of a partition
 ///
@@ -106,13 +110,15 @@ type OnEvent<'f> = dyn FnMut(Event<'_>) -> io::Result<()> + 'f;
 /// Scans a partition directory, calling `on_event` for each item.
 fn scan(directory: &Path, on_event: &mut OnEvent<'_>) -> Result<Summary> {
     let files = PartitionFiles::read(directory)?;
+    let storage = FileStorage::new();
     let mut summary = Summary::default();
     on_event(Event::Directory(&files))?;
     for segment in &files.segments {
-        let Some(log) = unless_deleted(LogFile::open(&segment.path), &segment.path)? else { continue };
+        let opened = storage.open_read_only(&segment.path).map_err(|error| io_error("open", &segment.path, error));
+        let Some(log) = unless_deleted(opened, &segment.path)? else { continue };
         summary.segments += 1;
         on_event(Event::Segment(segment))?;
-        scan_segment(segment, &log, &mut summary, on_event)?;
+        scan_segment(segment, &*log, &mut summary, on_event)?;
         on_event(read_indexes(segment))?;
     }
     Ok(summary)
@@ -143,21 +149,38 @@ fn read_indexes(segment: &SegmentFile) -> Event<'static> {
     }
 }
 
-fn scan_segment(segment: &SegmentFile, log: &LogFile, summary: &mut Summary, on_event: &mut OnEvent<'_>) -> Result<()> {
-    for region in log.regions() {
-        match region? {
-            Region::Batch { position, batches } => {
-                for batch in &batches {
-                    summary.add_batch(batch.header());
-                    on_event(Event::Batch { segment, position, batch })?;
+fn scan_segment(
+    segment: &SegmentFile,
+    log: &dyn StorageFile,
+    summary: &mut Summary,
+    on_event: &mut OnEvent<'_>,
+) -> Result<()> {
+    let read_error = |error| io_error("read", &segment.path, error);
+    let mut scan = FileScan::new(log, segment.base, &ReadBounds::default()).map_err(read_error)?;
+    scan.allow_overflow();
+    while let Some((bytes, region)) = scan.next_region().map_err(read_error)? {
+        let position = bytes.start;
+        match region {
+            Region::Batch(header, batch) => match Batches::parse(batch.to_vec().into(), MAX_DECOMPRESSED_BYTES) {
+                Ok(batches) => {
+                    summary.add_batch(&header);
+                    for batch in &batches {
+                        on_event(Event::Batch { segment, position, batch })?;
+                    }
                 }
+                Err(taffrail::Error::InvalidBatch { reason, .. }) => {
+                    on_event(Event::Corrupt { bytes, reason: reason.to_string() })?;
+                }
+                Err(error) => {
+                    summary.add_batch(&header);
+                    on_event(Event::Undecodable { position, header, reason: error.to_string() })?;
+                }
+            },
+            Region::Corrupt { reason, .. } => on_event(Event::Corrupt { bytes, reason: reason.to_string() })?,
+            Region::Legacy => {
+                on_event(Event::Corrupt { bytes, reason: "unsupported legacy message format".to_owned() })?;
             }
-            Region::Undecodable { position, header, reason } => {
-                summary.add_batch(&header);
-                on_event(Event::Undecodable { position, header, reason })?;
-            }
-            Region::Corrupt { bytes, reason } => on_event(Event::Corrupt { bytes, reason })?,
-            Region::Preallocated { bytes } => on_event(Event::Preallocated { bytes })?,
+            Region::Zeros => on_event(Event::Preallocated { bytes })?,
         }
     }
     Ok(())
