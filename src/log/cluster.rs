@@ -23,7 +23,7 @@ pub struct ClusterDescription {
     pub under_min_isr: Vec<TopicPartition>,
     /// The partitions without a leader.
     pub offline: Vec<TopicPartition>,
-    /// The partitions that may have lost committed records in an unclean election. Each stays listed, also across
+    /// The partitions that may have lost committed records. Each stays listed, also across
     /// restarts, until it is passed to [`Log::acknowledge_data_loss`](crate::Log::acknowledge_data_loss).
     pub possible_loss: Vec<DataLoss>,
 }
@@ -46,7 +46,9 @@ pub struct NodeDescription {
 }
 
 /// The offsets at which a partition may have lost committed records in an
-/// [unclean election](crate::guide::clusters#unclean-elections). New records reuse these offsets.
+/// [unclean election](crate::guide::clusters#unclean-elections), or because
+/// [too many replicas lost data](crate::guide::clusters#if-too-many-replicas-lose-data). New records reuse these
+/// offsets.
 ///
 /// If there were several elections since the last acknowledgement, the offsets span the losses of all of them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,16 +58,15 @@ pub struct DataLoss {
     pub partition: TopicPartition,
     /// The id of the partition's topic.
     pub topic_id: TopicId,
-    /// The leader epoch that the latest unclean election started.
+    /// The leader epoch that started with the latest unclean election, or when a follower detected the loss.
     pub leader_epoch: LeaderEpoch,
     /// The first offset that may be lost, which is where the elected replica's log ended. It decreases if another
     /// replica comes back online with a log that diverges earlier.
     ///
-    /// If the controller elected the last known leader, it does not know where that node's log ended. This field is
-    /// then `None` until the node reports the offset.
+    /// If the partition has a single replica, this field is `None` until that replica's node reports the offset.
     pub first_offset: Option<Offset>,
-    /// The offset after the last record that a replica has removed to match the new leader. Some of the removed records
-    /// may never have been committed.
+    /// The offset after the last record that a replica has removed, or refuses to remove, to match the new leader. Some
+    /// of the removed records may never have been committed.
     ///
     /// This field is `None` until a replica with such records comes back online. It stays `None` if nothing was lost,
     /// or if no replica with the lost records has survived.

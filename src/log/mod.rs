@@ -1156,9 +1156,11 @@ impl Log {
         }
     }
 
-    /// Removes `loss` from [`ClusterDescription::possible_loss`] on all nodes.
+    /// Removes `loss` from [`ClusterDescription::possible_loss`] on all nodes. A follower that has
+    /// [refused to truncate](crate::guide::clusters#if-too-many-replicas-lose-data) the lost records then does so, and
+    /// keeps the old segments as `*.kept` files.
     ///
-    /// Does nothing if the partition has had another unclean election since, so that no loss is dismissed unseen.
+    /// Does nothing if the partition has had another loss since, so that no loss is dismissed unseen.
     ///
     /// # Errors
     ///
