@@ -336,9 +336,10 @@ impl FaultInjector {
             Loss::VoterIdentity => return true,
             Loss::Disk if !model.metadata.keeps_majority(Some(node)) => return false,
             Loss::Rollback if !self.can_roll_back(model, node) => return false,
-            Loss::Power | Loss::UnsyncedWrites | Loss::Disk => Damage::LostData,
+            Loss::Power | Loss::Disk => Damage::LostData,
             Loss::Rollback => Damage::Rollback,
-            Loss::Segment => Damage::Corruption,
+            // Without a reboot, recovery takes torn writes for corruption, and repairs them from other replicas.
+            Loss::Segment | Loss::UnsyncedWrites => Damage::Corruption,
         };
         protection::mark_damaged_if_safe(model, &world.plan, node, damage)
     }

@@ -37,7 +37,7 @@ impl Process {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Damage {
     /// The node lost its disk or unsynced writes. This state lasts until the node has registered again, and each of its
-    /// replicas is either in sync or no candidate for an election.
+    /// replicas is repaired, and either in sync or no candidate for an election.
     LostData,
     /// The node's disk is an old copy. This state lasts until all of the node's replicas are in sync.
     Rollback,

@@ -15,6 +15,7 @@ use taffrail::types::NodeId;
 
 use crate::model::{Damage, Model};
 use crate::plan::Plan;
+use crate::replicas::Replica;
 
 /// Marks a node as damaged and returns `true`. If the damage would put committed records at risk, leaves the node
 /// unmarked and returns `false`.
@@ -69,7 +70,8 @@ pub(crate) fn clear_damage_if_recovered(model: &mut Model, node: u32) {
     let has_recovered = assigned.all(|partition| {
         let is_in_sync = partition.state().isr.contains(&NodeId(node));
         if damage == Damage::LostData {
-            return is_in_sync || !partition.may_be_candidate(node);
+            let is_repaired = partition.replicas.get(&node).is_some_and(Replica::verify);
+            return is_repaired && (is_in_sync || !partition.may_be_candidate(node));
         }
         is_in_sync
             && partition.applied_epochs.get(&node) == Some(&partition.state().partition_epoch)

@@ -246,7 +246,7 @@ impl PartitionModel {
         let entries = match Entry::read(&replica.partition, offsets.clone()) {
             Ok(entries) => entries,
             Err(_) if !replica.is_healthy() => return false,
-            Err(Error::ReplicaUnderRepair { .. }) if damaged.get(&node) == Some(&Damage::Corruption) => return false,
+            Err(Error::ReplicaUnderRepair { .. }) if damaged.contains_key(&node) => return false,
             Err(error) => panic!("cannot read {offsets:?} of {id:?} on node {node}: {error}"),
         };
         let is_compacted = self.plan.is_compacted(id.0);
