@@ -58,6 +58,15 @@ pub(crate) struct WantedRange {
     pub(crate) leader_epoch: Option<LeaderEpoch>,
 }
 
+impl WantedRange {
+    /// Returns `false` if retention or a truncation has removed the start of the range from `partition`.
+    pub(crate) fn is_still_wanted(&self, partition: &Partition) -> bool {
+        let (view, offsets) = partition.inner.published.load();
+        let start = self.offsets.start;
+        (view.log_start..offsets.log_end).contains(&start) && view.epoch_before(start.plus(1)) == self.leader_epoch
+    }
+}
+
 impl SegmentRepair {
     /// Starts to repair the segment at `base`, sealing it if it is active. If the segment no longer exists or holds no
     /// offsets, forgets its corruption and returns `None`.

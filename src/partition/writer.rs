@@ -908,7 +908,12 @@ impl Writer {
     /// Forgets the known corruption in data that a truncation has removed.
     fn forget_corruption_from(&self, end: Offset) -> Result<()> {
         self.dir.corruption.with_state(|state| {
-            state.findings.ranges.retain(|range| range.offsets.start < end);
+            for removed in state.findings.ranges.extract_if(.., |range| range.offsets.start >= end) {
+                // The removed range may be the only one in its segment that no replica has.
+                if let Some(base) = removed.segment() {
+                    state.unrepairable.remove(&base);
+                }
+            }
             state.findings.replay_from.take_if(|offset| *offset >= end);
         });
         self.dir.save_findings()

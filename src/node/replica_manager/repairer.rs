@@ -106,7 +106,7 @@ impl Repairer {
         let (partition, topic) = (replica.partition().clone(), &replica.partition().name().topic);
         // If the previous round stalled, first check that the missing range is available now. Otherwise, the segment
         // would be copied again only to stop at the same place.
-        if let Some(wanted) = stalled_at.filter(|wanted| wanted.offsets.start >= partition.log_start_offset())
+        if let Some(wanted) = stalled_at.filter(|wanted| wanted.is_still_wanted(&partition))
             && matches!(self.search(replica, base, &wanted).await, Search::NotFound)
         {
             return Ok(Some(wanted));

@@ -7,7 +7,7 @@ use std::time::Duration;
 use taffrail::config::{CleanupPolicy, Durability, Retention};
 use taffrail::consumer::StartOffset;
 use taffrail::storage::Storage;
-use taffrail::{Error, Offset, Partition, Record, Timestamp, TopicConfig};
+use taffrail::{BatchBuilder, Error, Offset, Partition, Record, Timestamp, TopicConfig};
 
 use crate::support::cluster::TestCluster;
 use crate::support::damage::{Damage, files_in};
@@ -222,6 +222,39 @@ fn sole_in_sync_replica_waits_for_a_repair_source_and_keeps_its_newer_records() 
     cluster.log(0).producer().open().unwrap().send("t", Record::new("new")).unwrap().wait().unwrap();
     cluster.restart(second);
     assert_eq!(consume(&cluster, leader).unwrap(), [values(), vec!["new".to_owned()]].concat());
+}
+
+#[test]
+fn repair_resumes_once_the_range_that_no_replica_has_is_truncated() {
+    let (cluster, [leader, second, third]) = start(topic().min_insync_replicas(1));
+    let append = || {
+        let mut batch = BatchBuilder::new();
+        batch.push(&Record::new("xx").key("xx").timestamp(Timestamp(0))).unwrap();
+        replica(&cluster, leader).append(&mut batch).unwrap().offsets.start
+    };
+    assert_eq!(append(), Offset(12));
+    cluster.run_for(SECOND);
+    cluster.isolate(leader);
+    assert_eq!(append(), Offset(13));
+    assert_eq!(append(), Offset(14));
+    assert_eq!(append(), Offset(15));
+    cluster.stop(leader);
+    cluster.heal();
+    cluster.wait_for_new_leader("t", 0, leader);
+    cluster.stop(second);
+    cluster.stop(third);
+
+    // The partition has no leader, so the uncommitted records stay, and the repair stops at offset 14.
+    cluster.restart(leader);
+    cluster.restart(second);
+    cluster.run_for(SECOND);
+    corrupt(&cluster, leader, 12);
+    corrupt(&cluster, leader, 14);
+    assert_eq!(replica(&cluster, leader).verify().unwrap().len(), 2);
+    cluster.run_for(3 * SECOND);
+    cluster.restart(third);
+    cluster.run_for(5 * SECOND);
+    assert_eq!(wal::offsets(&replica(&cluster, leader)).unwrap(), Vec::from_iter(0..13));
 }
 
 #[test]
