@@ -3,10 +3,13 @@
 //! A replicated partition makes no replication decisions itself. The node supplies its leader epochs and high
 //! watermark.
 
+use std::io;
+
 use super::Partition;
 use super::health::FailedWrite;
 use super::internal_api::AppendTicket;
 use super::published::LogSegments;
+use super::replica_history::CatchUpPoint;
 use crate::error::{Error, Result};
 use crate::sync::Arc;
 use crate::types::{LeaderEpoch, Offset};
@@ -186,5 +189,57 @@ impl Partition {
     /// Advances a follower's log start offset towards the leader's, as far as its high watermark and pins allow.
     pub(crate) fn follow_log_start_offset(&self, leader_start: Offset) -> Result<()> {
         self.inner.retention.follow_log_start_offset(leader_start)
+    }
+
+    /// Returns the latest leader epoch in which the part of `log` below `end` had caught up with its leader. That part
+    /// has every record that was committed in earlier epochs. Elections rank logs by this epoch.
+    pub(crate) fn caught_up_epoch(&self, log: &LogState, end: Offset) -> Option<LeaderEpoch> {
+        // The epoch at the log start offset counts even without records, because retention may have deleted them.
+        let is_reached = |start: Offset| start < end || (start == log.log_start && start > Offset::ZERO);
+        let record_epoch = log.epochs().iter().rfind(|(_, start)| is_reached(*start)).map(|(epoch, _)| *epoch);
+        match self.inner.published.replica_history().caught_up {
+            Some(point) if point.offset <= end => record_epoch.max(Some(point.epoch)),
+            _ => record_epoch,
+        }
+    }
+
+    /// Durably records that the replica has caught up. The records below the point's offset must be durable.
+    pub(crate) fn record_catch_up(&self, point: CatchUpPoint) -> Result<()> {
+        self.inner.lock_writer()?.update_replica_history(|history| history.caught_up = Some(point))
+    }
+
+    /// Returns the offset below which tombstones and transaction markers may have been removed from some replica.
+    pub(crate) fn tombstone_horizon(&self) -> Offset {
+        self.inner.published.replica_history().tombstone_horizon
+    }
+
+    /// Durably raises [`Self::tombstone_horizon`] to `offset`, unless it is already higher.
+    pub(crate) fn raise_tombstone_horizon(&self, offset: Offset) -> Result<()> {
+        self.inner.lock_writer()?.raise_tombstone_horizon(offset)
+    }
+
+    /// Durably keeps the segments that have records at or after `offset` under a second name, which is
+    /// `<segment>.epoch-<epoch>.kept`. Truncating the log afterwards does not change those files.
+    pub(crate) fn keep_segments_from(&self, offset: Offset, epoch: LeaderEpoch) -> Result<()> {
+        self.sync()?;
+        let dir = &self.inner.dir;
+        let _writer = self.inner.lock_writer()?;
+        let view = self.inner.published.view();
+        for segment in view.segments.range(view.segment_index(offset)..view.segments.len()) {
+            if segment.size() == 0 {
+                continue;
+            }
+            let path = segment.path();
+            let target = path.with_extension(format!("log.epoch-{epoch}.kept"));
+            match dir.storage.link(&path, &target) {
+                Ok(()) => {}
+                // An earlier call has kept the segment, which can only have become shorter since.
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+                // The segment is one that this replica has lost.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => return Err(Error::io("link", target, error)),
+            }
+        }
+        dir.sync_directory()
     }
 }
