@@ -7,7 +7,7 @@ use std::path::Path;
 use taffrail::storage::{FileStorage, LockMode, Storage};
 use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, ReadOptions, Record};
 
-use crate::support::child::{self, isolated};
+use crate::support::child::{self, in_fork, isolated};
 
 /// The result of [`try_lock`] if the lock is already held. A child process reports this or `ACQUIRED` as its exit code.
 const BLOCKED: i32 = 10;
@@ -34,27 +34,6 @@ fn try_lock_in_child(path: &Path) -> i32 {
     child::spawn(&mut child::command("directory_lock::child_main", path)).wait().unwrap().code().unwrap()
 }
 
-/// Runs `in_child` in a forked process and returns its result, which is passed as the exit code.
-///
-/// The test must be isolated, or the fork could inherit a mutex that another test has locked.
-#[expect(unsafe_code, reason = "fork has no safe wrapper")]
-fn in_fork(in_child: impl FnOnce() -> i32) -> i32 {
-    // SAFETY: The child does not depend on other threads and terminates with `_exit`, which runs no destructors. The
-    // parent waits only for the child that it just forked.
-    unsafe {
-        match libc::fork() {
-            0 => libc::_exit(in_child()),
-            child => {
-                assert!(child > 0, "fork failed");
-                let mut status = 0;
-                assert_eq!(libc::waitpid(child, &raw mut status, 0), child);
-                assert!(libc::WIFEXITED(status), "the child did not exit normally");
-                libc::WEXITSTATUS(status)
-            }
-        }
-    }
-}
-
 #[test]
 fn lock_excludes_other_processes_until_dropped() {
     let temp_dir = tempfile::tempdir().unwrap();
@@ -64,6 +43,8 @@ fn lock_excludes_other_processes_until_dropped() {
     let lock = storage.lock(&path, LockMode::Exclusive).unwrap();
     assert_eq!(std::fs::read_to_string(&path).unwrap(), std::process::id().to_string());
     assert_eq!(try_lock_in_child(&path), BLOCKED);
+    std::fs::remove_file(&path).unwrap();
+    assert_eq!(try_lock_in_child(&path), BLOCKED, "the lock must outlast its file");
     drop(lock);
     let shared = storage.lock(&path, LockMode::Shared).unwrap();
     assert_eq!(try_lock_in_child(&path), BLOCKED);

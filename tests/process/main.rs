@@ -13,6 +13,7 @@ mod compaction_memory;
 mod compatibility;
 mod directory_lock;
 mod file_storage;
+mod fork;
 mod growth;
 mod heap;
 mod idle_memory;
@@ -21,6 +22,8 @@ mod kill_journal;
 mod kill_log;
 mod kill_partition;
 mod many_partitions;
+#[cfg(target_os = "linux")]
+mod mounts;
 mod readme;
 #[cfg(target_os = "linux")]
 mod resource_limits;

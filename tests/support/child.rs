@@ -6,6 +6,7 @@
 
 use std::ffi::OsStr;
 use std::io::Read as _;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::{Child, Command, Stdio};
 
 /// The environment variable that marks a process as a child and holds the parent's input.
@@ -54,4 +55,30 @@ pub(crate) fn run(input: &str) {
     print!("{}", String::from_utf8_lossy(&output.stdout));
     eprint!("{}", String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success(), "the child failed with {}", output.status);
+}
+
+/// Runs `in_child` in a forked process and returns its result, which is passed as the exit code.
+///
+/// The test must be isolated, or the fork could inherit a mutex that another test has locked.
+#[expect(unsafe_code, reason = "fork has no safe wrapper")]
+pub(crate) fn in_fork(in_child: impl FnOnce() -> i32) -> i32 {
+    const PANICKED: i32 = 101;
+    // SAFETY: The child does not depend on other threads and terminates with `_exit`, which runs no destructors. The
+    // parent waits only for the child that it just forked.
+    unsafe {
+        match libc::fork() {
+            0 => {
+                libc::alarm(super::WATCHDOG.as_secs().try_into().unwrap());
+                libc::_exit(catch_unwind(AssertUnwindSafe(in_child)).unwrap_or(PANICKED))
+            }
+            child => {
+                assert!(child > 0, "fork failed");
+                let mut status = 0;
+                assert_eq!(libc::waitpid(child, &raw mut status, 0), child);
+                assert!(libc::WIFEXITED(status), "the child hung or crashed");
+                assert_ne!(libc::WEXITSTATUS(status), PANICKED, "the child panicked");
+                libc::WEXITSTATUS(status)
+            }
+        }
+    }
 }

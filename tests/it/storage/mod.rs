@@ -1,4 +1,8 @@
-//! The crash and fault model of `MemoryStorage`.
+//! The crash and fault model of `MemoryStorage`, and what other programs can do to a log on the real file system.
 
+mod file_modes;
+mod foreign_files;
+mod locks;
 mod memory_crash;
 mod memory_faults;
+mod removed_files;

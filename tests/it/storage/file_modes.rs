@@ -1,0 +1,187 @@
+//! No copy of the records is more readable than its source.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+use taffrail::admin::ExportOptions;
+use taffrail::config::{CleanupPolicy, JournalConfig};
+use taffrail::partition::TruncateMode;
+use taffrail::verify::{RepairMode, Verifier};
+use taffrail::{Log, Offset, Record, TopicConfig};
+
+use crate::support::kafka::format_broker;
+use crate::support::on_disk::{FIRST_SEGMENT, open_partition, open_with_topic, send, values};
+use crate::support::trees::snapshot_directory;
+use crate::support::wal;
+
+const SECRET: &str = "a secret value";
+
+fn mode(path: &Path) -> u32 {
+    fs::metadata(path).unwrap().permissions().mode() & 0o777
+}
+
+fn set_mode(path: &Path, mode: u32) {
+    fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
+}
+
+/// Asserts that `directory` has a copy of the secret, and that only the owner can read any such copy.
+#[track_caller]
+fn assert_private(directory: &Path) {
+    let mut copies = 0;
+    for (path, contents) in snapshot_directory(directory) {
+        if String::from_utf8_lossy(&contents.unwrap_or_default()).contains(SECRET) {
+            assert_eq!(mode(&path), 0o600, "{}", path.display());
+            copies += 1;
+        }
+    }
+    assert!(copies > 0, "{} has no copy", directory.display());
+}
+
+/// Creates a log with a secret in each of two segments.
+fn create_log(path: &Path) -> Log {
+    let log = open_with_topic(path);
+    send(&log, SECRET).unwrap();
+    log.partition("t", 0).unwrap().roll().unwrap();
+    send(&log, SECRET).unwrap();
+    log
+}
+
+#[test]
+fn journal_is_as_private_as_each_of_its_partitions() {
+    let root = tempfile::tempdir().unwrap();
+    let path = root.path().join("data");
+    let log = Log::builder(&path).journal(JournalConfig::new().min_partitions(2)).background_threads(false);
+    let log = log.open().unwrap();
+    log.create_topic("t", TopicConfig::new().partitions(4)).unwrap();
+    set_mode(&path.join("t-3"), 0o700);
+    let producer = log.producer().open().unwrap();
+    let write_to_first = |count| {
+        for _ in 0..5 {
+            for partition in 0..count {
+                producer.send("t", Record::new(SECRET).partition(partition)).unwrap();
+            }
+            producer.flush().unwrap();
+        }
+    };
+    write_to_first(3);
+    assert_eq!(mode(&path.join("journal-0.taffrail")), mode(&path.join("t-0").join(FIRST_SEGMENT)));
+    write_to_first(4);
+    assert_eq!(mode(&path.join("journal-0.taffrail")), 0o600);
+}
+
+#[test]
+fn backup_and_restored_log_are_as_private_as_the_source() {
+    let segment = format!("home/data/t-0/{FIRST_SEGMENT}");
+    for (private, bits) in [("home", 0o700), ("home/data", 0o700), ("home/data/t-0", 0o700), (&segment, 0o600)] {
+        let root = tempfile::tempdir().unwrap();
+        let log = create_log(&root.path().join("home/data"));
+        set_mode(&root.path().join(private), bits);
+        let backup = root.path().join("backup");
+        log.backup(&backup).unwrap();
+        assert_private(&backup);
+        assert_eq!(mode(&backup.join("t-0")), 0o700);
+
+        let restored = Log::open(&backup).unwrap();
+        restored.partition("t", 0).unwrap().roll().unwrap();
+        send(&restored, SECRET).unwrap();
+        assert_eq!(values(&restored).len(), 3);
+        assert_private(&backup);
+    }
+}
+
+#[test]
+fn backup_of_a_readable_log_stays_readable() {
+    let root = tempfile::tempdir().unwrap();
+    let path = root.path().join("data");
+    let backup = root.path().join("backup");
+    create_log(&path).backup(&backup).unwrap();
+    for name in [".", "t-0", &format!("t-0/{FIRST_SEGMENT}")] {
+        assert_eq!(mode(&backup.join(name)), mode(&path.join(name)), "{name}");
+    }
+}
+
+#[test]
+fn exported_partition_is_as_private_as_the_source() {
+    let root = tempfile::tempdir().unwrap();
+    let partition = open_partition(&root.path().join("wal")).unwrap();
+    wal::append(&partition, 1, SECRET);
+    partition.set_user_metadata(SECRET.as_bytes()).unwrap();
+    set_mode(&root.path().join("wal"), 0o700);
+    partition.export(root.path().join("copy")).unwrap();
+    assert_private(&root.path().join("copy"));
+}
+
+#[test]
+fn export_to_kafka_and_import_are_as_private_as_the_source() {
+    let root = tempfile::tempdir().unwrap();
+    let path = root.path().join("data");
+    create_log(&path).close().unwrap();
+    set_mode(&path.join("t-0"), 0o700);
+    let broker = root.path().join("broker");
+    format_broker(&broker);
+    Log::builder(&path).export_to_kafka(&broker, &ExportOptions::new(), |_| {}).unwrap();
+    assert_private(&broker);
+
+    fs::write(broker.join("__cluster_metadata-0").join(FIRST_SEGMENT), "").unwrap();
+    let imported = root.path().join("imported");
+    Log::builder(&imported).import_from_kafka(&broker, |_| {}).unwrap();
+    assert_private(&imported);
+}
+
+#[test]
+fn repair_keeps_the_originals_and_the_repaired_segment_private() {
+    let root = tempfile::tempdir().unwrap();
+    let path = root.path().join("data");
+    let log = open_with_topic(&path);
+    for _ in 0..3 {
+        send(&log, SECRET).unwrap();
+    }
+    log.close().unwrap();
+    let segment = path.join("t-0").join(FIRST_SEGMENT);
+    let mut bytes = fs::read(&segment).unwrap();
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 1;
+    fs::write(&segment, bytes).unwrap();
+    set_mode(&segment, 0o600);
+    let report = Verifier::new(&path).repair(RepairMode::Write).unwrap();
+    assert_private(&report.originals.unwrap());
+    assert_private(&path.join("t-0"));
+}
+
+#[test]
+fn compacted_segment_is_as_private_as_each_of_its_sources() {
+    let root = tempfile::tempdir().unwrap();
+    let path = root.path().join("data");
+    let log = Log::builder(&path).background_threads(false).open().unwrap();
+    log.create_topic("t", TopicConfig::new().cleanup_policy(CleanupPolicy::Compact)).unwrap();
+    for value in ["public", SECRET] {
+        send(&log, value).unwrap();
+        log.partition("t", 0).unwrap().roll().unwrap();
+    }
+    set_mode(&path.join("t-0/00000000000000000001.log"), 0o600);
+    log.compact("t", 0).unwrap();
+    assert_eq!(values(&log), [SECRET]);
+    assert_private(&path.join("t-0"));
+}
+
+#[test]
+fn replaced_files_keep_their_mode() {
+    let root = tempfile::tempdir().unwrap();
+    let path = root.path().join("wal");
+    let partition = open_partition(&path).unwrap();
+    wal::append(&partition, 1, "first");
+    wal::append(&partition, 3, SECRET);
+    partition.set_user_metadata(b"first").unwrap();
+    partition.close().unwrap();
+    for name in [FIRST_SEGMENT, "user-metadata.taffrail", "recovery-point-offset-checkpoint"] {
+        set_mode(&path.join(name), 0o600);
+    }
+    let partition = open_partition(&path).unwrap();
+    partition.set_user_metadata(SECRET.as_bytes()).unwrap();
+    // This rewrites the second batch.
+    partition.truncate_to(Offset(2), TruncateMode::Force).unwrap();
+    partition.close().unwrap();
+    assert_private(&path);
+    assert_eq!(mode(&path.join("recovery-point-offset-checkpoint")), 0o600);
+}
