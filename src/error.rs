@@ -126,7 +126,7 @@ pub enum Corruption {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 #[non_exhaustive]
 pub enum LogDirProblem {
-    /// A file or a non-empty directory has the name of a partition that is being created.
+    /// A file, or a directory with another partition's files, has the name of a partition that is being created.
     #[error("a new partition needs this path, but it already exists; move it out of the log directory")]
     PathExists,
     /// A partition directory was opened as a log directory.
@@ -925,7 +925,7 @@ pub enum Error {
         owner.map(|id| format!(" by process {id}")).unwrap_or_default()
     )]
     Locked {
-        /// The path of the lock file.
+        /// The path of the lock file, or of the locked directory.
         path: PathBuf,
         /// The id of the process that holds the lock, if the lock file records it.
         owner: Option<u32>,

@@ -264,6 +264,26 @@ fn clients_use_routes_instead_of_partitions() {
     assert_no_violations(violations);
 }
 
+/// A wrapper that relied on a default method would silently lose a guarantee of the storage that it wraps.
+#[test]
+fn storage_wrappers_forward_every_method() {
+    let methods = |item: &str| -> BTreeSet<String> {
+        let body = item.split("\n}").next().unwrap();
+        body.split("\n    fn ").skip(1).map(|rest| rest.split('(').next().unwrap().to_owned()).collect()
+    };
+    let definition = include_str!("../src/storage/mod.rs").split("pub trait Storage:").nth(1).unwrap();
+    let expected = methods(definition);
+    let mut violations = Vec::new();
+    for source in sources().iter().filter(|source| !source.path.starts_with("storage/")) {
+        for implementation in source.code.split("\nimpl Storage for ").skip(1) {
+            for name in expected.difference(&methods(implementation)) {
+                violations.push(format!("{} does not forward `Storage::{name}`", source.path));
+            }
+        }
+    }
+    assert_no_violations(violations);
+}
+
 #[test]
 fn every_file_starts_with_module_docs() {
     for source in sources() {

@@ -201,8 +201,10 @@ impl<C: BlockingClient> AsyncPoller<C> {
 
 impl<C> Drop for AsyncPoller<C> {
     fn drop(&mut self) {
-        // End any poll in progress, so that the thread drops the client.
-        self.waker.wake();
+        if !self.thread.is_inherited() {
+            // End any poll in progress, so that the thread drops the client.
+            self.waker.wake();
+        }
     }
 }
 

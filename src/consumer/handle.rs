@@ -16,6 +16,7 @@ use super::waker::PollWaker;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
 use crate::group::{Subscription, TransactionOffsets};
+use crate::sync::ProcessLocal;
 use crate::types::{Timestamp, TopicPartition};
 
 /// Reads topics as part of a consumer group, whose committed offsets are stored in the log.
@@ -150,8 +151,8 @@ use crate::types::{Timestamp, TopicPartition};
 /// partition is assigned.
 #[doc(alias = "KafkaConsumer")]
 pub struct Consumer {
-    pub(super) core: ConsumerCore,
-    pub(super) rebalancer: Rebalancer,
+    pub(super) core: ProcessLocal<ConsumerCore>,
+    pub(super) rebalancer: ProcessLocal<Rebalancer>,
     /// Whether the first poll has finished waiting to join the group.
     initial_join_done: bool,
 }
@@ -169,7 +170,8 @@ const ASYNC_COMMIT_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Consumer {
     pub(super) fn new(core: ConsumerCore, listener: Option<Box<dyn RebalanceListener>>) -> Self {
-        Self { core, rebalancer: Rebalancer::new(listener), initial_join_done: false }
+        let rebalancer = ProcessLocal::new(Rebalancer::new(listener));
+        Self { core: ProcessLocal::new(core), rebalancer, initial_join_done: false }
     }
 
     /// Returns records from one partition, waiting up to `timeout` for some to become available.
@@ -228,12 +230,13 @@ impl Consumer {
 
     /// Brings the metadata, commits, assignment and positions up to date before a fetch.
     fn prepare_fetch(&mut self) -> Result<()> {
-        self.core.fetcher.clear_error_partition();
-        self.core.fetcher.refresh_metadata()?;
-        self.core.commits.poll_pending(&mut self.core.fetcher, &self.core.session);
-        self.rebalancer.rebalance(&mut self.core)?;
-        self.core.commits.maybe_auto_commit(&mut self.core.fetcher, &self.core.session)?;
-        self.core.maybe_initialize_positions()
+        let core = &mut *self.core;
+        core.fetcher.clear_error_partition();
+        core.fetcher.refresh_metadata()?;
+        core.commits.poll_pending(&mut core.fetcher, &core.session);
+        self.rebalancer.rebalance(core)?;
+        core.commits.maybe_auto_commit(&mut core.fetcher, &core.session)?;
+        core.maybe_initialize_positions()
     }
 
     /// Waits for the initial assignment and its start offsets on the first poll. Returns `false` if the waker
@@ -282,7 +285,7 @@ impl Pollable for Consumer {
 
     fn next_wakeup(&self, deadline: MonotonicTime) -> MonotonicTime {
         let now = self.core.now();
-        let ConsumerCore { fetcher, session, commits, initializer } = &self.core;
+        let ConsumerCore { fetcher, session, commits, initializer } = &*self.core;
         // Wake up in time to report a poll to the group, so that waiting does not exceed `max_poll_interval`.
         let keep_alive = session.max_poll_interval().map(|interval| now.after(interval / 2));
         let needs_check = commits.has_pending() && fetcher.node().groups().is_standalone();
@@ -353,7 +356,8 @@ impl Consumer {
     /// sends them. This call blocks only if 100,000 commits are waiting.
     #[doc(alias = "commitAsync")]
     pub fn commit_async(&mut self, callback: impl FnOnce(Result<()>) + Send + 'static) {
-        self.core.commits.commit_async(&mut self.core.fetcher, &self.core.session, Box::new(callback));
+        let core = &mut *self.core;
+        core.commits.commit_async(&mut core.fetcher, &core.session, Box::new(callback));
     }
 
     /// Commits explicit offsets, given as an [`Offset`](crate::Offset), a [`Position`] or a
@@ -441,7 +445,8 @@ impl Consumer {
     /// [`Consumer::seek_to_committed`] or open a new consumer.
     #[doc(alias = "sendOffsetsToTransaction")]
     pub fn transaction_offsets(&mut self) -> TransactionOffsets {
-        self.core.commits.transaction_offsets(&mut self.core.fetcher, &self.core.session)
+        let core = &mut *self.core;
+        core.commits.transaction_offsets(&mut core.fetcher, &core.session)
     }
 }
 
@@ -624,7 +629,8 @@ impl Consumer {
         let result = self.rebalancer.leave_group(&mut self.core);
         self.core.unassign_all();
         self.core.commits.end_revocation();
-        self.core.session.unsubscribe(&mut self.core.fetcher);
+        let core = &mut *self.core;
+        core.session.unsubscribe(&mut core.fetcher);
         result
     }
 

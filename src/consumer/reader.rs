@@ -12,6 +12,7 @@ use super::subscription_state::PartitionSelector;
 use super::waker::PollWaker;
 use crate::error::{Error, Result};
 use crate::node::Node;
+use crate::sync::ProcessLocal;
 use crate::types::{IsolationLevel, Timestamp, TopicPartition};
 
 /// Builder for a [`Reader`], created by [`Log::reader`](crate::Log::reader).
@@ -143,7 +144,7 @@ impl ReaderBuilder {
             fetcher.assignment_mut().assign_partition(&*self.node.find_topic(name, Some(*partition))?, *partition)?;
         }
         fetcher.seek_to(PartitionSelector::All, self.start_offset)?;
-        Ok(Reader { fetcher })
+        Ok(Reader { fetcher: ProcessLocal::new(fetcher) })
     }
 }
 
@@ -201,7 +202,7 @@ impl fmt::Debug for ReaderBuilder {
 /// ```
 #[doc(alias = "KafkaConsumer")]
 pub struct Reader {
-    pub(super) fetcher: Fetcher,
+    pub(super) fetcher: ProcessLocal<Fetcher>,
 }
 
 impl Reader {
@@ -235,7 +236,7 @@ impl Reader {
     /// - [`Error::Io`], [`Error::CodecDisabled`], [`Error::DecompressedSizeExceeded`] or [`Error::LegacyFormat`] if a
     ///   batch cannot be read or decoded.
     pub fn poll(&mut self, timeout: Duration) -> Result<ConsumerRecords> {
-        poll_waiter::poll(&mut self.fetcher, timeout)
+        poll_waiter::poll(&mut *self.fetcher, timeout)
     }
 
     /// Returns records from one partition without waiting. The result is empty if no unpaused partition has visible
@@ -248,7 +249,7 @@ impl Reader {
     ///
     /// Returns the same errors as [`Reader::poll`].
     pub fn try_poll(&mut self) -> Result<ConsumerRecords> {
-        poll_waiter::try_poll(&mut self.fetcher)
+        poll_waiter::try_poll(&mut *self.fetcher)
     }
 
     /// Returns a handle that interrupts a blocked poll from another thread.

@@ -27,7 +27,7 @@
 mod format;
 mod replay;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, btree_map};
 use std::fmt;
 use std::io::IoSlice;
 use std::path::{Path, PathBuf};
@@ -236,13 +236,16 @@ impl Journal {
         let mut buffer = if writer.position == 0 { format::file_header() } else { Vec::new() };
         let limit = MAX_COMMIT_BYTES.min(self.file_bytes() - writer.position);
         let mut included = Vec::new();
+        let mut new_sources = Vec::new();
         while let Some(weak) = next.take() {
             if let Some(client) = weak.upgrade()
                 && let Some(Tail { entry, end, generation }) = client.begin_commit()
             {
                 entry.encode(&mut buffer);
-                let marker = || Marker { directory: client.directory().to_owned(), id: entry.marker_id };
-                writer.dependents.entry(entry.marker_id).or_insert_with(|| (marker(), weak));
+                if let btree_map::Entry::Vacant(slot) = writer.dependents.entry(entry.marker_id) {
+                    slot.insert((Marker { directory: client.directory().to_owned(), id: entry.marker_id }, weak));
+                    new_sources.push(client.directory().join(format!("{:020}.log", entry.base_offset.0)));
+                }
                 included.push((client, end, generation));
             }
             if self.fits_entry(limit - buffer.len() as u64) {
@@ -253,7 +256,7 @@ impl Journal {
         if included.is_empty() {
             return;
         }
-        let result = self.write(writer, &buffer);
+        let result = self.write(writer, &buffer, &new_sources);
         match &result {
             Ok(()) => {
                 writer.has_failed = false;
@@ -290,10 +293,15 @@ impl Journal {
         Ok(file)
     }
 
-    /// Writes `bytes` at the current position and syncs them.
-    fn write(&self, writer: &mut FileWriter, bytes: &[u8]) -> Result<()> {
+    /// Writes `bytes` at the current position and syncs them. `new_sources` has a segment of each partition that had no
+    /// entry in the file yet. The file becomes no more readable than those.
+    fn write(&self, writer: &mut FileWriter, bytes: &[u8], new_sources: &[PathBuf]) -> Result<()> {
         let path = self.directory.join(FILE_NAMES[writer.current]);
         let file = self.current_file(writer)?;
+        for source in new_sources {
+            let restricted = self.storage.restrict_access(&path, source);
+            restricted.map_err(|error| Error::io("restrict the permissions of", &path, error))?;
+        }
         for (chunk, position) in bytes.chunks(WRITE_BYTES).zip((writer.position..).step_by(WRITE_BYTES)) {
             file.write(position, &[IoSlice::new(chunk)]).map_err(|error| Error::io("write", &path, error))?;
         }

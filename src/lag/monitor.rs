@@ -20,7 +20,7 @@ use crate::error::{Error, Result};
 use crate::metrics;
 use crate::node::executor::BoxFuture;
 use crate::node::{Node, RetentionLossQueue, ScheduledTask, Scheduler};
-use crate::sync::{self, Mutex, Signal};
+use crate::sync::{self, Mutex, ProcessLocal, Signal};
 use crate::trace;
 use crate::types::TopicPartition;
 
@@ -145,7 +145,7 @@ impl LagMonitorBuilder {
         self.monitors.register(&task);
         let weak_task: Weak<MonitorTask> = Arc::downgrade(&task);
         task.node.scheduler().register_slow("taffrail-lag", weak_task, signal)?;
-        Ok(LagMonitor { task })
+        Ok(LagMonitor { task: ProcessLocal::new(task) })
     }
 }
 
@@ -169,11 +169,14 @@ impl LagMonitorBuilder {
 #[derive(Debug)]
 #[must_use = "the monitor stops when it is dropped"]
 pub struct LagMonitor {
-    task: Arc<MonitorTask>,
+    task: ProcessLocal<Arc<MonitorTask>>,
 }
 
 impl Drop for LagMonitor {
     fn drop(&mut self) {
+        if self.task.is_inherited() {
+            return;
+        }
         self.task.next_check.store(NEVER, Ordering::Release);
         // Drop the callback and the values that it captured now. Use `try_lock`, because the callback itself may be
         // dropping the monitor.

@@ -31,6 +31,7 @@ use crate::quorum::{MetadataQuorum, QuorumContext};
 use crate::random::Random;
 use crate::replication::{Replication, ReplicationContext};
 use crate::storage::{FileStorage, ReadMode, Storage};
+use crate::sync::ProcessLocal;
 use crate::transport::Transport;
 use crate::types::{NodeId, Offset, PartitionState, TopicId, TopicPartition};
 
@@ -73,7 +74,7 @@ pub use topics::{EnsureTopicResult, PartitionsAdded, TopicDescription};
 /// ```
 #[derive(Clone, Debug)]
 pub struct Log {
-    inner: Arc<LogInner>,
+    inner: Arc<ProcessLocal<LogInner>>,
 }
 
 /// State shared by all clones of a [`Log`]. Dropping it closes the node.
@@ -456,7 +457,7 @@ impl LogBuilder {
             #[cfg(feature = "wire")]
             client_address,
         };
-        Ok(Log { inner: Arc::new(inner) })
+        Ok(Log { inner: Arc::new(ProcessLocal::new(inner)) })
     }
 
     /// Opens the log like [`Log::open_read_only`]. Only the storage and the clock of this builder apply.

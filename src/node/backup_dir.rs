@@ -17,9 +17,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::error::{Corruption, Error, LogDirProblem, Result};
+use crate::partition::is_own_file;
 use crate::state_machine::field_reader::{FieldReader, put_string};
 use crate::storage::checkpoint::{read_framed, write_framed};
-use crate::storage::directory::{LOCK_FILE_NAME, acquire_lock, list, list_or_create, sync_ancestors, sync_directory};
+use crate::storage::directory::{
+    LOCK_FILE_NAME, acquire_lock, list, list_or_create, remove_if_unused, restrict_access, sync_ancestors,
+    sync_directory,
+};
 use crate::storage::{DirEntry, LockMode, Storage, StorageFile, StorageLock};
 use crate::types::{Offset, Timestamp};
 
@@ -155,6 +159,11 @@ impl BackupDir {
         Ok((dir, previous.map(|previous| previous.files).unwrap_or_default()))
     }
 
+    /// Makes the whole backup no more readable than `source`, whose files are about to be copied.
+    pub(super) fn restrict_access(&self, source: &Path) -> Result<()> {
+        restrict_access(&*self.storage, &self.root, source)
+    }
+
     pub(super) fn path(&self, directory: &str, name: &str) -> PathBuf {
         self.root.join(directory).join(name)
     }
@@ -244,11 +253,14 @@ impl BackupDir {
         changed.extend(obsolete.map(|file| file.directory.as_str()));
         for name in changed.into_iter().filter(|name| !name.is_empty()) {
             let directory = self.root.join(name);
-            let paths = list_or_create(storage, &directory)?.into_iter().map(|entry| directory.join(entry.name));
+            let paths = list_or_create(storage, &directory)?
+                .into_iter()
+                .filter(is_own_file)
+                .map(|entry| directory.join(entry.name));
             paths.filter(|path| !wanted.contains(path)).try_for_each(|path| self.remove(&path))?;
             sync_directory(storage, &directory)?;
             if !directories.contains(name) {
-                storage.remove_directory(&directory).map_err(|error| Error::io("remove", directory, error))?;
+                remove_if_unused(storage, &directory)?;
             }
         }
         self.sync()?;

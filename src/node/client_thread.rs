@@ -15,6 +15,7 @@ use super::Scheduler;
 use super::environment::Environment;
 use super::thread_wait::ThreadWait;
 use crate::error::{Error, Result};
+use crate::sync::ProcessLocal;
 
 #[cfg(feature = "async")]
 pub(crate) use futures::Reply;
@@ -25,7 +26,7 @@ type Job<T> = Box<dyn FnOnce(&mut T) + Send>;
 /// exits.
 pub(crate) struct ClientThread<T> {
     env: Arc<Environment>,
-    jobs: Sender<Job<T>>,
+    jobs: ProcessLocal<Sender<Job<T>>>,
     id: ThreadId,
 }
 
@@ -51,7 +52,7 @@ impl<T: 'static> ClientThread<T> {
             }
         });
         let id = thread.map_err(|error| Error::io("start a thread for", env.directory(), error))?.thread().id();
-        Ok(Self { env, jobs, id })
+        Ok(Self { env, jobs: ProcessLocal::new(jobs), id })
     }
 
     /// Fails in a forked child process, where the thread does not exist.
@@ -82,6 +83,14 @@ impl<T: 'static> ClientThread<T> {
     }
 }
 
+#[cfg(feature = "async")]
+impl<T> ClientThread<T> {
+    /// Returns whether this is a forked child process, in which a destructor must do nothing.
+    pub(crate) fn is_inherited(&self) -> bool {
+        self.jobs.is_inherited()
+    }
+}
+
 impl<T> Clone for ClientThread<T> {
     fn clone(&self) -> Self {
         Self { env: Arc::clone(&self.env), jobs: self.jobs.clone(), id: self.id }
@@ -105,6 +114,7 @@ mod futures {
     use super::{ClientThread, Scheduler};
     use crate::error::{CloseReason, Result};
     use crate::node::executor::TaskOutput;
+    use crate::sync::ProcessLocal;
 
     /// A future for the result of a job. If the job panicked, polling resumes that panic. Dropping the future does not
     /// cancel the job.
@@ -179,11 +189,12 @@ mod futures {
             self.env().check_open()?;
             let output = TaskOutput::new();
             let guard = Guard(Arc::clone(&output), None);
-            let _task = self.executor().spawn(async move {
+            let task = self.executor().spawn(async move {
                 let mut guard = guard;
                 guard.1 = Some(future.await);
                 drop(guard);
             });
+            let _task = ProcessLocal::new(task);
             let result = std::future::poll_fn(|context| output.poll(context)).await;
             result.ok_or_else(|| self.env().client_closed_error(CloseReason::LogClosed))
         }

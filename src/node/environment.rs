@@ -147,7 +147,7 @@ impl Environment {
         }
     }
 
-    pub(super) fn check_not_forked(&self) -> Result<()> {
+    pub(crate) fn check_not_forked(&self) -> Result<()> {
         if self.storage.is_forked() { Err(Error::Forked) } else { Ok(()) }
     }
 

@@ -15,6 +15,9 @@
 //! An existing log ignores subdirectories that are not partitions. Creating a new log fails if there are such
 //! subdirectories, because they suggest a wrong path. Even a new log ignores hidden directories, and those that a Kafka
 //! broker has renamed to `*-delete`, `*-future` or `*-stray`.
+//!
+//! A partition's directory can be a symbolic link or a mount point, and can hold the files of other programs. Deleting
+//! the partition removes only its own files. If the directory has to stay, a later partition of that name uses it.
 
 use std::io;
 use std::ops::Range;
@@ -24,17 +27,19 @@ use std::sync::Arc;
 use super::backup_dir;
 use crate::config::MAX_PARTITIONS;
 use crate::error::{Error, LogDirProblem, Result};
+use crate::partition::is_own_file;
 use crate::storage::checkpoint::properties::{self, MetaProperties};
 use crate::storage::checkpoint::{clean_shutdown_file, partition_metadata, read_all, write_atomically};
 use crate::storage::directory::{
-    LOCK_FILE_NAME, acquire_lock, list, list_or_create, parent_of, sync_ancestors, sync_directory,
+    LOCK_FILE_NAME, acquire_lock, list, list_or_create, lock_if_log, lock_partition_in_log, parent_of,
+    remove_if_unused, restrict_access, sync_ancestors, sync_directory,
 };
 use crate::storage::{DirEntry, LockMode, Storage, StorageLock};
 use crate::sync::Mutex;
 use crate::trace;
 use crate::types::{NodeId, TopicId, TopicPartition};
 
-pub(super) const META_PROPERTIES_FILE: &str = "meta.properties";
+pub(super) use crate::storage::directory::META_PROPERTIES_FILE;
 
 const IGNORED_DIRS: &[&str] = &["lost+found", "remote-log-index-cache"];
 /// Suffixes of partition directories that a broker is deleting, is moving, or does not recognize.
@@ -232,7 +237,7 @@ impl LogDir {
         }
     }
 
-    /// Checks that no file or non-empty directory has the name of one of `partitions`.
+    /// Checks that the name of each of `partitions` is free, or is that of a directory without a partition's files.
     pub(super) fn check_paths_available(&self, topic: &str, partitions: Range<u32>) -> Result<()> {
         for entry in list(&*self.storage, &self.directory)? {
             let Ok(name) = TopicPartition::from_directory_name(&entry.name) else { continue };
@@ -240,7 +245,7 @@ impl LogDir {
                 continue;
             }
             let path = self.path(&entry.name);
-            if !entry.is_directory || !list(&*self.storage, &path)?.is_empty() {
+            if !entry.is_directory || list(&*self.storage, &path)?.iter().any(is_own_file) {
                 return Err(Error::InvalidLogDir { path, reason: LogDirProblem::PathExists });
             }
         }
@@ -252,8 +257,7 @@ impl LogDir {
     pub(super) fn is_unused_partition(&self, name: &TopicPartition) -> bool {
         const DERIVED_SUFFIXES: [&str; 3] = [".tmp", ".index", ".timeindex"];
         let is_unused = |entry: &DirEntry| {
-            !entry.is_directory
-                && (entry.len == 0 || DERIVED_SUFFIXES.iter().any(|suffix| entry.name.ends_with(suffix)))
+            !is_own_file(entry) || entry.len == 0 || DERIVED_SUFFIXES.iter().any(|suffix| entry.name.ends_with(suffix))
         };
         self.storage.list(&self.path(&name.to_string())).is_ok_and(|entries| entries.iter().all(is_unused))
     }
@@ -300,65 +304,117 @@ impl LogDir {
     /// deleted last, so that a crash cannot leave records whose topic is unknown.
     pub(super) fn empty_partition(&self, name: &TopicPartition) -> Result<()> {
         let directory = self.path(&name.to_string());
-        for entry in list(&*self.storage, &directory)?.iter().filter(|entry| entry.name != partition_metadata::NAME) {
-            let path = directory.join(&entry.name);
-            self.storage.remove(&path).map_err(|error| Error::io("remove", path, error))?;
-        }
-        sync_directory(&*self.storage, &directory)
+        let mut entries = list(&*self.storage, &directory)?;
+        entries.retain(|entry| entry.name != partition_metadata::NAME);
+        self.remove_own_files(&directory, &entries)
     }
 
-    /// Deletes a partition directory and its files. If the directory belongs to another topic id, leaves it unchanged
-    /// and returns `false`.
+    /// Deletes a partition's files, and its directory if nothing else needs that. If the directory belongs to another
+    /// topic id, leaves it unchanged and returns `false`.
     ///
     /// The name must not be reused until this succeeds. Call [`Self::sync`] to make the deletion durable.
     pub(super) fn remove_partition(&self, name: &TopicPartition, topic_id: TopicId) -> Result<bool> {
         let directory = self.path(&name.to_string());
         let entries = match self.storage.list(&directory) {
-            // The process that deleted the directory may have been killed before syncing the parent.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return self.sync().map(|()| true),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                self.remove_dangling_link(name)?;
+                // The process that deleted the directory may have been killed before syncing the parent.
+                return self.sync().map(|()| true);
+            }
             entries => entries.map_err(|error| Error::io("list", &directory, error))?,
         };
         if self.read_topic_id(name)?.is_some_and(|found| found != topic_id) {
             return Ok(false);
         }
-        let remove = |name: &str| {
-            let path = directory.join(name);
-            self.storage.remove(&path).map_err(|error| Error::io("remove", path, error))
-        };
-        entries.iter().try_for_each(|entry| remove(&entry.name))?;
-        // Without this sync, the files could reappear in a new directory of the same name after a power loss.
-        sync_directory(&*self.storage, &directory)?;
-        self.storage.remove_directory(&directory).map_err(|error| Error::io("remove", &directory, error))?;
+        self.remove_own_files(&directory, &entries)?;
+        remove_if_unused(&*self.storage, &directory)?;
         Ok(true)
     }
 
+    /// Durably removes the partition's own files among `entries`.
+    fn remove_own_files(&self, directory: &Path, entries: &[DirEntry]) -> Result<()> {
+        let _lock = lock_partition_in_log(&*self.storage, directory)?;
+        for entry in entries.iter().filter(|entry| is_own_file(entry)) {
+            let path = directory.join(&entry.name);
+            self.storage.remove(&path).map_err(|error| Error::io("remove", path, error))?;
+        }
+        // Without this sync, the files could reappear in a new directory of the same name after a power loss.
+        sync_directory(&*self.storage, directory)
+    }
+
+    /// Returns the partitions whose directory is a symbolic link to a missing target.
+    pub(super) fn list_dangling_links(&self) -> Result<Vec<TopicPartition>> {
+        let mut names = Vec::new();
+        for entry in list(&*self.storage, &self.directory)? {
+            if !entry.is_directory
+                && let Ok(name) = TopicPartition::from_directory_name(&entry.name)
+                && let Err(error) = self.storage.modified(&self.path(&entry.name))
+                && error.kind() == io::ErrorKind::NotFound
+            {
+                names.push(name);
+            }
+        }
+        Ok(names)
+    }
+
+    /// Removes the link, if any, of a deleted partition whose directory cannot be found. Otherwise the partition would
+    /// come back with the link's target, and its name could not be reused until then.
+    pub(super) fn remove_dangling_link(&self, name: &TopicPartition) -> Result<()> {
+        let path = self.path(&name.to_string());
+        match self.storage.remove(&path) {
+            Ok(()) => trace::warn(&path, || "removed the deleted partition's link, but could not reach its files"),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(Error::io("remove", path, error)),
+        }
+        Ok(())
+    }
+
     /// Moves a partition to a directory named `<topic>-<n>.<32 hex digits>-stray`, as Kafka does, and returns its path.
-    ///
+    /// If the partition is on another file system, that directory is created inside the partition's.
+    pub(super) fn set_aside(&self, name: &TopicPartition, topic_id: TopicId) -> Result<PathBuf> {
+        let directory = self.path(&name.to_string());
+        let lock = lock_partition_in_log(&*self.storage, &directory)?;
+        let target = match self.move_to_stray_directory(name, topic_id, &self.directory) {
+            Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::CrossesDevices => {
+                self.move_to_stray_directory(name, topic_id, &directory)?
+            }
+            result => result?,
+        };
+        drop(lock);
+        remove_if_unused(&*self.storage, &directory)?;
+        Ok(target)
+    }
+
     /// [`Storage`] cannot rename directories, so the files move one by one. `partition.metadata` moves last, which lets
     /// the next call continue after a crash.
-    pub(super) fn set_aside(&self, name: &TopicPartition, topic_id: TopicId) -> Result<PathBuf> {
-        let (storage, source) = (&*self.storage, self.path(&name.to_string()));
+    fn move_to_stray_directory(&self, name: &TopicPartition, topic_id: TopicId, parent: &Path) -> Result<PathBuf> {
+        let storage = &*self.storage;
+        let source = self.path(&name.to_string());
         let is_topic_id = |entry: &DirEntry| entry.name == partition_metadata::NAME;
         let mut suffix = u128::from_be_bytes(topic_id.0);
         let target = loop {
             // The topic name is shortened so that the whole name fits in 255 bytes.
-            let target = self.path(&format!("{:.200}-{}.{suffix:032x}-stray", name.topic, name.partition));
+            let target = parent.join(format!("{:.200}-{}.{suffix:032x}-stray", name.topic, name.partition));
             if !list_or_create(storage, &target)?.iter().any(is_topic_id) {
                 break target;
             }
             suffix = suffix.wrapping_add(1);
         };
-        self.sync()?;
-        let (last, first): (Vec<_>, Vec<_>) = list(storage, &source)?.into_iter().partition(is_topic_id);
+        restrict_access(storage, &target, &source)?;
+        sync_directory(storage, parent)?;
+        let (last, first): (Vec<_>, Vec<_>) =
+            list(storage, &source)?.into_iter().filter(is_own_file).partition(is_topic_id);
         for entries in [first, last] {
             for entry in entries {
                 let path = source.join(&entry.name);
-                storage.rename(&path, &target.join(&entry.name)).map_err(|error| Error::io("rename", path, error))?;
+                if let Err(error) = storage.rename(&path, &target.join(&entry.name)) {
+                    remove_if_unused(storage, &target)?;
+                    return Err(Error::io("rename", path, error));
+                }
             }
             sync_directory(storage, &target)?;
             sync_directory(storage, &source)?;
         }
-        storage.remove_directory(&source).map_err(|error| Error::io("remove", &source, error))?;
         Ok(target)
     }
 
@@ -412,9 +468,10 @@ pub(super) fn check_no_import_needed(directory: &Path, entries: &[DirEntry]) -> 
 
 /// Takes a shared lock on the parent directory if it is a log, so that a log cannot be opened inside an open one.
 fn lock_parent_log(storage: &dyn Storage, directory: &Path) -> Result<Option<Box<dyn StorageLock>>> {
-    let lock = parent_of(directory).map(|parent| parent.join(LOCK_FILE_NAME));
-    let lock = lock.filter(|lock| storage.modified(lock).is_ok());
-    lock.map(|lock| acquire_lock(storage, &lock, LockMode::Shared)).transpose()
+    match parent_of(directory) {
+        Some(parent) => lock_if_log(storage, parent),
+        None => Ok(None),
+    }
 }
 
 /// Returns whether `entries` include a file that only a partition has.

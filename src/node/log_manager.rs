@@ -263,6 +263,13 @@ impl LogManager {
                 _ => {}
             }
         }
+        for name in self.log_dir.list_dangling_links()? {
+            let is_needed = image.topic(&name.topic).is_some_and(|topic| !is_stray(topic.id, &name));
+            if !is_needed {
+                self.checkpoints.remove(&name);
+                result = result.and(self.log_dir.remove_dangling_link(&name));
+            }
+        }
         // Save the checkpoints before deleting, because after a crash, a checkpoint entry without a directory would
         // look like a lost replica. Ignore a failure, because on a full disk the save can succeed only after the
         // deletion.

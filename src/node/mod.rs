@@ -123,10 +123,10 @@ mod txn_coordinator;
 mod txn_marker;
 pub(crate) mod verify;
 
-use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 use std::thread::ThreadId;
+use std::{fmt, mem};
 
 use self::admin::Admin;
 use self::apis::produce::ProduceHandler;
@@ -154,7 +154,7 @@ use crate::clock::Clock;
 use crate::config::GroupConfig;
 use crate::error::{CloseReason, Result};
 use crate::storage::checkpoint::properties::MetaProperties;
-use crate::sync::{Mutex, MutexGuard};
+use crate::sync::{Mutex, MutexGuard, ProcessLocal};
 use crate::trace;
 use crate::types::{Acks, TopicPartition};
 
@@ -208,8 +208,8 @@ pub(crate) struct Node {
     transactions: Arc<TransactionClient>,
     appender: LeaderAppender,
     maintenance: Arc<Maintenance>,
-    /// Held for the duration of [`Node::close`].
-    close_lock: Mutex<()>,
+    /// Held for the duration of [`Node::close`]. Also tells whether this process opened the node.
+    close_lock: ProcessLocal<Mutex<()>>,
     /// The last thread that acquired `close_lock` without waiting.
     closing_thread: Mutex<Option<ThreadId>>,
 }
@@ -371,7 +371,7 @@ impl Node {
             transactions,
             appender,
             maintenance,
-            close_lock: Mutex::new(()),
+            close_lock: ProcessLocal::new(Mutex::new(())),
             closing_thread: Mutex::new(None),
         }
     }
@@ -586,7 +586,14 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        if self.check_open().is_ok() || self.env.failure().is_some() {
+        if self.close_lock.is_inherited() {
+            // Leak the components, so that a forked child runs none of their destructors. These hold all the others.
+            mem::forget(Arc::clone(&self.maintenance));
+            mem::forget(Arc::clone(&self.partitions));
+            mem::forget(Arc::clone(&self.groups));
+            mem::forget(Arc::clone(&self.transactions));
+            mem::forget(self.appender.clone());
+        } else if self.check_open().is_ok() || self.env.failure().is_some() {
             drop(self.close_with(CloseReason::LogDropped));
         }
     }

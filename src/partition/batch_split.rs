@@ -54,7 +54,8 @@ impl BatchSplit {
     pub(super) fn prepare(dir: &PartitionDir, view: &LogSegments, end: Offset, config: &SegmentConfig) -> Result<Self> {
         const NO_BATCH: Error = Error::Internal("no batch contains the truncation offset");
         let index = view.segment_index(end);
-        let read = view.segments.get(index).ok_or(NO_BATCH)?.read(end, 0, &view.read_bounds(index, Offset::MAX))?;
+        let source = view.segments.get(index).ok_or(NO_BATCH)?;
+        let read = source.read(end, 0, &view.read_bounds(index, Offset::MAX))?;
         let batch = read.batches.iter().next().ok_or(NO_BATCH)?;
         let original = batch.header().base_offset()..batch.header().next_offset();
         let mut rewriter = BatchRewriter::default();
@@ -63,7 +64,7 @@ impl BatchSplit {
         rewriter.skip_compression_above(config.max_decompressed_bytes);
         let bytes = rewriter.finish()?;
         let header = BatchHeader::parse(bytes).map_err(|reason| Error::InvalidBatch { position: 0, reason })?;
-        let mut segment = segment_swap::create(dir, original.start, config)?;
+        let mut segment = segment_swap::create(dir, original.start, config, &[source.path()])?;
         segment.append(bytes, &[header])?;
         segment.seal()?;
         segment.sync()?;

@@ -35,6 +35,7 @@ use super::writer::Writer;
 use crate::config::CorruptionPolicy;
 use crate::error::{Error, Result};
 use crate::segment::SegmentReader;
+use crate::storage::directory::restrict_access;
 use crate::sync::{self, Mutex};
 use crate::types::{LeaderEpoch, Offset};
 
@@ -67,6 +68,7 @@ impl Partition {
         if target.list()?.iter().any(|entry| entry.name != ".lock") {
             return Err(Error::PolicyViolation("the export directory must be empty"));
         }
+        restrict_access(&*target.storage, &target.path, &inner.dir.path)?;
         target.begin_export()?;
         // Copy the user metadata before the log. The metadata may refer to offsets, and this order ensures that the
         // export contains the records at those offsets.

@@ -10,7 +10,7 @@ use super::role::LeadershipId;
 use super::{Components, Partition};
 use crate::clock::MonotonicTime;
 use crate::error::Result;
-use crate::sync::{Arc, Signal};
+use crate::sync::{Arc, ProcessLocal, Signal};
 use crate::types::{LeaderEpoch, Offset, ProducerEpoch, ProducerId};
 
 /// Identifies an append so that its durability can be checked later, without borrowing the partition.
@@ -38,7 +38,7 @@ impl AppendTicket {
 
 /// A handle that does not keep the partition open.
 #[derive(Clone, Debug)]
-pub(crate) struct WeakPartition(Weak<Components>);
+pub(crate) struct WeakPartition(Weak<ProcessLocal<Components>>);
 
 impl WeakPartition {
     /// Returns the partition, unless all strong handles have been dropped.

@@ -97,7 +97,7 @@ use crate::clock::Clock;
 use crate::config::{CleanerConfig, PartitionConfig};
 use crate::epochs::end_offset_for;
 use crate::error::{CloseReason, Error, Result};
-use crate::sync::{Mutex, MutexGuard};
+use crate::sync::{Mutex, MutexGuard, ProcessLocal};
 use crate::trace;
 use crate::types::{LeaderEpoch, Offset, TopicPartition};
 
@@ -135,7 +135,7 @@ pub(crate) use offset_checkpoints::{CheckpointKind, OffsetCheckpoints};
 pub(crate) use offset_location::{AppendTotals, OffsetLocation};
 pub(crate) use open::LogContext;
 pub use open::PartitionBuilder;
-pub(crate) use partition_dir::{SYNC_FAILED_FILE, enclosing_log};
+pub(crate) use partition_dir::{SYNC_FAILED_FILE, enclosing_log, is_own_file};
 pub use pins::RetentionPin;
 pub(crate) use problem::{PartitionSummary, Problem, ProblemKind};
 pub(crate) use producer_state::{AppendOrigin, OpenTransaction};
@@ -186,7 +186,7 @@ pub use writer::TruncateMode;
 /// ```
 #[derive(Clone)]
 pub struct Partition {
-    inner: Arc<Components>,
+    inner: Arc<ProcessLocal<Components>>,
 }
 
 impl fmt::Debug for Partition {

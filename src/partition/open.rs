@@ -25,6 +25,7 @@ use crate::error::Result;
 use crate::journal::Journal;
 use crate::segment::SegmentConfig;
 use crate::storage::{FileStorage, Storage};
+use crate::sync::ProcessLocal;
 use crate::types::TopicId;
 
 /// Builder for a [`Partition`] with custom storage, clock or configuration.
@@ -204,7 +205,7 @@ impl PartitionBuilder {
         let writer = Writer::new(&handles, self.config, loaded.segment_files, loaded.metadata, loaded.producer_files);
         handles.high_watermark.refresh_last_stable();
         let inner = Components::new(handles, writer, self.cleaner, loaded.report);
-        Ok(Partition { inner: Arc::new(inner) })
+        Ok(Partition { inner: Arc::new(ProcessLocal::new(inner)) })
     }
 }
 

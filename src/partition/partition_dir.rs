@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! <parent>/
-//!   .lock                         locked shared, if present
+//!   .lock                         locked shared, if the parent is a log
 //!   *-offset-checkpoint           read if the local checkpoint is missing
 //!   .kafka_cleanshutdown          used only if there is no local .lock
 //!   <topic>-<partition>/
@@ -24,7 +24,7 @@
 //!     export-unfinished.taffrail  present until an export completes; prevents opening
 //! ```
 //!
-//! Inside a log, the lock, clean-shutdown file and [`OffsetCheckpoints`] belong to the log. A local `.lock` shows that
+//! Inside a log, the lock file, clean-shutdown file and [`OffsetCheckpoints`] belong to the log. A local `.lock` shows that
 //! the partition was opened standalone. The partition's own files then take precedence over the log's, and are removed
 //! once the log has saved their contents.
 //!
@@ -77,8 +77,8 @@ use crate::storage::checkpoint::{
     self, OffsetCheckpoint, clean_shutdown_file, framed, line_checksum, partition_metadata,
 };
 use crate::storage::directory::{
-    LOCK_FILE_NAME, PROBE_FILE_NAME, acquire_lock, list, list_or_create, list_or_create_unsynced, parent_of,
-    sync_ancestors, sync_directory,
+    LOCK_FILE_NAME, META_PROPERTIES_FILE, PROBE_FILE_NAME, acquire_lock, list, list_or_create, list_or_create_unsynced,
+    lock_if_log, lock_partition_in_log, lock_standalone_partition, parent_of, sync_ancestors, sync_directory,
 };
 use crate::storage::{DirEntry, LockMode, Storage, StorageLock};
 use crate::sync::Mutex;
@@ -179,6 +179,8 @@ pub(super) struct PartitionDir {
     pub(super) path: PathBuf,
     pub(super) name: TopicPartition,
     store: CheckpointStore,
+    /// Released on close or drop.
+    locks: Mutex<Vec<Box<dyn StorageLock>>>,
     /// Whether the directory already had its own `.lock` file when it was opened.
     had_lock_file: bool,
     /// The listing made on open, until [`Self::take_listing`] consumes it.
@@ -197,11 +199,11 @@ pub(super) struct PartitionDir {
     pub(super) manifest: Option<ManifestWriter>,
 }
 
-/// The owner of the lock, the offset checkpoints and the clean-shutdown file.
+/// The owner of the lock file, the offset checkpoints and the clean-shutdown file.
 #[derive(Debug)]
 enum CheckpointStore {
-    /// The partition owns them. The locks are released on close or drop.
-    Standalone(Mutex<Vec<Box<dyn StorageLock>>>),
+    /// The partition owns them.
+    Standalone,
     Log {
         checkpoints: Arc<OffsetCheckpoints>,
     },
@@ -221,32 +223,31 @@ impl PartitionDir {
         };
         let name = TopicPartition::of_standalone_directory(&file_name.to_string_lossy());
         // Lock the parent first, so that nothing is created inside a log that is open elsewhere.
-        let parent_lock = enclosing_log(directory)
-            .map(|parent| parent.join(LOCK_FILE_NAME))
-            .filter(|lock| storage.modified(lock).is_ok());
-        let parent_lock = parent_lock.map(|lock| acquire_lock(&*storage, &lock, LockMode::Shared)).transpose()?;
+        let parent_lock = match enclosing_log(directory) {
+            Some(parent) => lock_if_log(&*storage, parent)?,
+            None => None,
+        };
         let entries = list_or_create(&*storage, directory)?;
-        if entries.iter().any(|entry| entry.name == "meta.properties" || entry.name.starts_with("__taffrail_")) {
+        if entries.iter().any(|entry| entry.name == META_PROPERTIES_FILE || entry.name.starts_with("__taffrail_")) {
             return Err(Error::InvalidLogDir { path: directory.to_owned(), reason: LogDirProblem::IsLog });
         }
         let had_lock_file = entries.iter().any(|entry| entry.name == LOCK_FILE_NAME);
         if !had_lock_file {
             sync_ancestors(&*storage, directory)?;
         }
-        let local_lock = acquire_lock(&*storage, &directory.join(LOCK_FILE_NAME), LockMode::Exclusive)?;
+        let local_lock = lock_standalone_partition(&*storage, directory, &entries)?;
         let locks: Vec<_> = std::iter::once(local_lock).chain(parent_lock).collect();
         if !had_lock_file {
             sync_directory(&*storage, directory)?;
         }
-        let store = CheckpointStore::Standalone(Mutex::new(locks));
         Ok(Self {
             corruption: CorruptionTracker::new(CorruptionHandling::Report(policy), &name.topic),
             manifest: Some(ManifestWriter::new(&storage, directory)),
             storage,
             path: directory.to_owned(),
             name,
-
-            store,
+            store: CheckpointStore::Standalone,
+            locks: Mutex::new(locks),
             had_lock_file,
             initial_entries: Mutex::new(Some(entries)),
             has_deferred_epochs: AtomicBool::new(false),
@@ -255,8 +256,8 @@ impl PartitionDir {
         })
     }
 
-    /// Opens or creates a partition directory inside a log. The log holds the lock and is responsible for syncing the
-    /// parent directory.
+    /// Opens or creates a partition directory inside a log. The log has locked the parent directory, and is responsible
+    /// for syncing it.
     pub(super) fn open_in_log(
         storage: Arc<dyn Storage>,
         directory: &Path,
@@ -271,8 +272,9 @@ impl PartitionDir {
             // Take the lock only to check that the partition is not open standalone elsewhere.
             drop(acquire_lock(&*storage, &directory.join(LOCK_FILE_NAME), LockMode::Exclusive)?);
         }
+        let lock = lock_partition_in_log(&*storage, directory)?;
         // Resume a creation that an earlier attempt left unfinished.
-        let is_creating = entries.is_empty() || checkpoints.is_creating(&name);
+        let is_creating = !entries.iter().any(is_own_file) || checkpoints.is_creating(&name);
         if is_creating {
             checkpoints.begin_creation(&name);
         }
@@ -283,8 +285,8 @@ impl PartitionDir {
             storage,
             path: directory.to_owned(),
             name,
-
             store,
+            locks: Mutex::new(lock.into_iter().collect()),
             had_lock_file,
             has_deferred_epochs: AtomicBool::new(false),
             is_creating: AtomicBool::new(is_creating),
@@ -294,7 +296,7 @@ impl PartitionDir {
     }
 
     pub(super) fn is_standalone(&self) -> bool {
-        matches!(self.store, CheckpointStore::Standalone(_))
+        matches!(self.store, CheckpointStore::Standalone)
     }
 
     /// Returns whether recovery must fail, rather than truncate, on corruption that a torn write cannot explain.
@@ -358,9 +360,7 @@ impl PartitionDir {
     }
 
     pub(super) fn unlock(&self) {
-        if let CheckpointStore::Standalone(locks) = &self.store {
-            locks.lock().clear();
-        }
+        self.locks.lock().clear();
     }
 
     /// Returns whether the directory had its own `.lock` file on open, which shows that it was once opened standalone.
@@ -489,7 +489,7 @@ impl PartitionDir {
         match (&self.store, self.had_lock_file) {
             (_, true) => remove_local(),
             (CheckpointStore::Log { checkpoints }, false) => Ok(checkpoints.had_clean_shutdown(&self.name)),
-            (CheckpointStore::Standalone(_), false) => {
+            (CheckpointStore::Standalone, false) => {
                 let marker = self.parent_path(clean_shutdown_file::NAME);
                 let in_parent = marker.map_or(Ok(false), |path| clean_shutdown_file::is_present(&*self.storage, &path));
                 Ok(remove_local()? || in_parent?)
@@ -518,8 +518,8 @@ impl PartitionDir {
                 checkpoints.record_close(&self.name, self.has_deferred_epochs());
                 Ok(())
             }
-            CheckpointStore::Standalone(_) if self.has_deferred_epochs() => Ok(()),
-            CheckpointStore::Standalone(_) => {
+            CheckpointStore::Standalone if self.has_deferred_epochs() => Ok(()),
+            CheckpointStore::Standalone => {
                 clean_shutdown_file::write(&*self.storage, &self.join(clean_shutdown_file::NAME))
             }
         }
@@ -538,7 +538,7 @@ impl PartitionDir {
     fn read_checkpoint(&self, kind: CheckpointKind) -> Result<Option<Offset>> {
         let name = kind.file_name();
         let (local_path, parent_path) = match &self.store {
-            CheckpointStore::Standalone(_) => (Some(self.join(name)), self.parent_path(name)),
+            CheckpointStore::Standalone => (Some(self.join(name)), self.parent_path(name)),
             CheckpointStore::Log { .. } => (Some(self.join(name)).filter(|_| self.had_lock_file), None),
         };
         let read = |path: Option<PathBuf>| path.map_or(Ok(None), |path| kind.read(&*self.storage, &path));
@@ -549,7 +549,7 @@ impl PartitionDir {
             return Ok(offsets.get(&self.name).copied());
         }
         match &self.store {
-            CheckpointStore::Standalone(_) => Ok(None),
+            CheckpointStore::Standalone => Ok(None),
             CheckpointStore::Log { checkpoints } => Ok(checkpoints.get(kind, &self.name)),
         }
     }
@@ -557,7 +557,7 @@ impl PartitionDir {
     /// Sets a checkpoint durably.
     pub(super) fn write_checkpoint(&self, kind: CheckpointKind, offset: Offset) -> Result<()> {
         match &self.store {
-            CheckpointStore::Standalone(_) => {
+            CheckpointStore::Standalone => {
                 let entries = std::iter::once((self.name.clone(), offset)).collect();
                 OffsetCheckpoint::write(&*self.storage, &self.join(kind.file_name()), &entries)
             }
@@ -568,7 +568,7 @@ impl PartitionDir {
     /// Sets a checkpoint that is safe to lose. Inside a log, the write is deferred and shared with other partitions.
     pub(super) fn stage_checkpoint(&self, kind: CheckpointKind, offset: Offset) -> Result<()> {
         match &self.store {
-            CheckpointStore::Standalone(_) => self.write_checkpoint(kind, offset),
+            CheckpointStore::Standalone => self.write_checkpoint(kind, offset),
             CheckpointStore::Log { checkpoints } => {
                 checkpoints.stage(kind, &self.name, offset);
                 Ok(())
@@ -579,7 +579,7 @@ impl PartitionDir {
     /// Makes a checkpoint durable if it was only staged.
     pub(super) fn save_staged_checkpoint(&self, kind: CheckpointKind) -> Result<()> {
         match &self.store {
-            CheckpointStore::Standalone(_) => Ok(()),
+            CheckpointStore::Standalone => Ok(()),
             CheckpointStore::Log { checkpoints } => checkpoints.save_file(kind),
         }
     }
@@ -706,6 +706,27 @@ pub(super) fn parse_base_offset(name: &str, suffix: &str) -> Option<Offset> {
 /// Returns the offset in the name of a log, index or producer snapshot file.
 pub(super) fn file_base_offset(name: &str) -> Option<Offset> {
     [".log", ".index", ".timeindex", ".txnindex", ".snapshot"].iter().find_map(|suffix| parse_base_offset(name, suffix))
+}
+
+/// Returns whether an entry of a partition's directory is a file that Kafka or taffrail creates there. Any other entry
+/// belongs to another program, and is never removed.
+pub(crate) fn is_own_file(entry: &DirEntry) -> bool {
+    const NAMES: [&str; 4] =
+        [LOCK_FILE_NAME, EPOCH_CHECKPOINT_FILE, partition_metadata::NAME, clean_shutdown_file::NAME];
+    if entry.is_directory {
+        return false;
+    }
+    let name = entry.name.as_str();
+    let is_set_aside = name.split_once('.').is_some_and(|(base, suffix)| {
+        parse_base_offset(base, "").is_some() && (suffix.starts_with("cut-") || suffix.ends_with(".kept"))
+    });
+    NAMES.contains(&name)
+        || CheckpointKind::ALL.iter().any(|kind| kind.file_name() == name)
+        || name.trim_end_matches(".tmp").ends_with(".taffrail")
+        || name.ends_with(".copy.deleted")
+        || file_base_offset(name.trim_end_matches(".swap")).is_some()
+        || is_leftover(name)
+        || is_set_aside
 }
 
 /// Returns whether `name` is a temporary file of Kafka or taffrail that is safe to delete.

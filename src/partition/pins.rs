@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::sync::Mutex;
+use crate::sync::{Mutex, ProcessLocal};
 use crate::types::Offset;
 
 /// Protects the records at and after an offset from deletion and compaction until the pin is dropped.
@@ -14,7 +14,7 @@ use crate::types::Offset;
 pub struct RetentionPin {
     id: u64,
     offset: Offset,
-    registry: Arc<PinRegistry>,
+    registry: ProcessLocal<Arc<PinRegistry>>,
 }
 
 impl RetentionPin {
@@ -27,7 +27,9 @@ impl RetentionPin {
 
 impl Drop for RetentionPin {
     fn drop(&mut self) {
-        self.registry.table.lock().offsets.remove(&self.id);
+        if !self.registry.is_inherited() {
+            self.registry.table.lock().offsets.remove(&self.id);
+        }
     }
 }
 
@@ -53,7 +55,7 @@ impl PinRegistry {
         let id = table.next_id;
         table.next_id += 1;
         table.offsets.insert(id, offset);
-        RetentionPin { id, offset, registry: Arc::clone(self) }
+        RetentionPin { id, offset, registry: ProcessLocal::new(Arc::clone(self)) }
     }
 
     pub(super) fn min_offset(&self) -> Option<Offset> {

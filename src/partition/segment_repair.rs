@@ -92,7 +92,7 @@ impl SegmentRepair {
             return forget_segment(partition, base).map(|()| None);
         };
         let config = SegmentConfig::from(writer.config());
-        let mut output = CleanedSegmentWriter::new(&inner.dir, base, config)?;
+        let mut output = CleanedSegmentWriter::new(&inner.dir, base, config, &[original.path()])?;
         let aborted = match original.aborted_transactions() {
             Err(Error::CorruptFile { .. }) => None,
             Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => None,

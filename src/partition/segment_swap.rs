@@ -20,17 +20,23 @@
 //! files are kept until their last reader is dropped.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 
 use super::partition_dir::{PartitionDir, file_base_offset};
 use crate::error::Result;
 use crate::segment::{Segment, SegmentConfig};
+use crate::storage::directory::restrict_access;
 use crate::types::Offset;
 
-/// Creates an empty `.cleaned` segment.
-pub(super) fn create(dir: &PartitionDir, base: Offset, config: &SegmentConfig) -> Result<Segment> {
+/// Creates an empty `.cleaned` segment that is no more readable than any of the `.log` files `sources`.
+pub(super) fn create(dir: &PartitionDir, base: Offset, config: &SegmentConfig, sources: &[PathBuf]) -> Result<Segment> {
     dir.cleaned_segments.fetch_add(1, Ordering::Relaxed);
-    Segment::create_cleaned(&dir.storage, &dir.path, base, config)
+    let segment = Segment::create_cleaned(&dir.storage, &dir.path, base, config)?;
+    for source in sources {
+        restrict_access(&*dir.storage, &segment.reader().path(), source)?;
+    }
+    Ok(segment)
 }
 
 /// Removes all `.cleaned` and `.swap` files except the `.cleaned` files of `new`.

@@ -168,6 +168,8 @@ impl AsyncTransaction<'_> {
 
 impl Drop for AsyncTransaction<'_> {
     fn drop(&mut self) {
-        self.producer.thread.submit(|producer| drop(producer.open_transaction()));
+        if !self.producer.thread.is_inherited() {
+            self.producer.thread.submit(|producer| drop(producer.open_transaction()));
+        }
     }
 }

@@ -61,6 +61,7 @@ use std::sync::{Arc, Weak};
 use crate::error::{Error, Result};
 use crate::node::{ClientThread, Node, ScheduledTask};
 use crate::record::builder::Record;
+use crate::sync::ProcessLocal;
 use crate::types::{ProducerId, Timestamp};
 
 #[cfg(feature = "async")]
@@ -117,8 +118,8 @@ use transaction_manager::TransactionManager;
 pub struct Producer {
     context: Arc<ProducerContext>,
     accumulator: Arc<RecordAccumulator>,
-    metadata: Arc<ProducerMetadata>,
-    _close_guard: Arc<CloseGuard>,
+    metadata: ProcessLocal<Arc<ProducerMetadata>>,
+    _close_guard: Arc<ProcessLocal<CloseGuard>>,
 }
 
 /// A send with a callback blocks if this many jobs are queued for the producer's thread. A job runs the callbacks of at
@@ -140,7 +141,8 @@ impl Producer {
         for task in tasks {
             context.node.scheduler().register(task);
         }
-        Self { _close_guard: Arc::new(CloseGuard(Arc::clone(&accumulator))), context, accumulator, metadata }
+        let close_guard = Arc::new(ProcessLocal::new(CloseGuard(Arc::clone(&accumulator))));
+        Self { context, accumulator, metadata: ProcessLocal::new(metadata), _close_guard: close_guard }
     }
 
     fn start_thread(node: &Node) -> Result<ClientThread<()>> {

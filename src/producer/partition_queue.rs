@@ -509,6 +509,15 @@ pub(super) struct BatchCompletion {
     is_flush_requested: AtomicBool,
 }
 
+impl Drop for BatchCompletion {
+    fn drop(&mut self) {
+        // A delivery can outlive its producer. `ProcessLocal` would cost two system calls for every batch.
+        if self.queue.context.node.env().check_not_forked().is_err() {
+            std::mem::forget(Arc::clone(&self.queue));
+        }
+    }
+}
+
 impl BatchCompletion {
     fn new(queue: &Arc<PartitionQueue>, id: BatchId) -> Arc<Self> {
         Arc::new(Self {

@@ -609,7 +609,7 @@ impl Transaction<'_> {
 
 impl Drop for Transaction<'_> {
     fn drop(&mut self) {
-        if self.is_ended {
+        if self.is_ended || self.producer.producer.metadata.is_inherited() {
             return;
         }
         if let Err(error) = self.producer.abort_dropped() {

@@ -340,6 +340,9 @@ impl Drop for SegmentFiles {
         if !matches!(*self.state.lock(), FileState::Deleted(_) | FileState::Cleaned) {
             return;
         }
+        if self.storage.is_forked() {
+            return;
+        }
         for kind in FileKind::ALL {
             let path = self.path(kind);
             match self.storage.remove(&path) {

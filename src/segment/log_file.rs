@@ -13,6 +13,7 @@ use super::scan::{BatchCursor, HEADER_CHUNK_BYTES, find_next_valid_batch};
 use super::validator::{BatchValidator, ExpectedOffset};
 use crate::error::{Corruption, Error, Result};
 use crate::record::header::BatchHeader;
+use crate::storage::directory::restrict_access;
 use crate::storage::{Storage, StorageFile};
 use crate::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use crate::types::{Offset, Timestamp};
@@ -184,6 +185,7 @@ impl LogFile {
     /// Copies a byte range of the `.log` to a new file and syncs it.
     pub(super) fn copy_range(&self, range: Range<u64>, destination: &Path, storage: &Arc<dyn Storage>) -> Result<()> {
         let copy = storage.create(destination, 0).map_err(|e| Error::io("create", destination, e))?;
+        restrict_access(&**storage, destination, &self.path())?;
         let mut position = range.start;
         while position < range.end {
             let chunk = position..range.end.min(position + CHUNK_BYTES);

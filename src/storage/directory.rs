@@ -1,15 +1,17 @@
-//! Helpers that list, create, sync and lock directories, and attach the path to errors.
+//! Helpers that list, create, remove, sync and lock directories, and attach the path to errors.
 
 use std::io;
 use std::path::Path;
 
-use super::checkpoint::read_all;
+use super::checkpoint::{partition_metadata, read_all};
 use super::{DirEntry, LockMode, Storage, StorageFile, StorageLock};
 use crate::error::{Error, Result};
 use crate::trace;
 
 /// The name of a directory's lock file, which holds the owner's process id.
 pub(crate) const LOCK_FILE_NAME: &str = ".lock";
+/// The name of a file that every log directory has.
+pub(crate) const META_PROPERTIES_FILE: &str = "meta.properties";
 const MAX_LOCK_FILE_BYTES: u64 = 64;
 /// The name of the file that [`probe_directory`] creates.
 pub(crate) const PROBE_FILE_NAME: &str = "write-probe.tmp";
@@ -53,6 +55,56 @@ pub(crate) fn acquire_lock(storage: &dyn Storage, path: &Path, mode: LockMode) -
         io::ErrorKind::WouldBlock => Error::Locked { path: path.to_owned(), owner: read_lock_owner(storage, path) },
         _ => Error::io("lock", path, error),
     })
+}
+
+/// Takes a shared lock on `directory` if it is a log's, which fails while that log is open.
+pub(crate) fn lock_if_log(storage: &dyn Storage, directory: &Path) -> Result<Option<Box<dyn StorageLock>>> {
+    let lock_file = directory.join(LOCK_FILE_NAME);
+    if storage.modified(&lock_file).is_err() && storage.modified(&directory.join(META_PROPERTIES_FILE)).is_err() {
+        return Ok(None);
+    }
+    acquire_lock(storage, &lock_file, LockMode::Shared).map(Some)
+}
+
+/// Locks the directory of a partition that is opened on its own. Fails if a log has it open, even if `directory` is a
+/// symbolic link from outside that log.
+pub(crate) fn lock_standalone_partition(
+    storage: &dyn Storage,
+    directory: &Path,
+    entries: &[DirEntry],
+) -> Result<Box<dyn StorageLock>> {
+    let contains = |name: &str| entries.iter().any(|entry| entry.name == name);
+    let is_from_log = contains(partition_metadata::NAME) && !contains(LOCK_FILE_NAME);
+    // The operating system resolves `..` after following the link.
+    let _log_lock = if is_from_log { lock_if_log(storage, &directory.join(".."))? } else { None };
+    acquire_lock(storage, &directory.join(LOCK_FILE_NAME), LockMode::Exclusive)
+}
+
+/// Locks the directory of a partition for the log that contains it.
+pub(crate) fn lock_partition_in_log(storage: &dyn Storage, directory: &Path) -> Result<Option<Box<dyn StorageLock>>> {
+    storage.lock_subdirectory(directory).map_err(|error| match error.kind() {
+        io::ErrorKind::WouldBlock => Error::Locked { path: directory.to_owned(), owner: None },
+        _ => Error::io("lock", directory, error),
+    })
+}
+
+/// Makes `copy` no more readable than `source`. Call this before writing to it.
+pub(crate) fn restrict_access(storage: &dyn Storage, copy: &Path, source: &Path) -> Result<()> {
+    match storage.restrict_access(copy, source) {
+        // A source that does not exist has nothing to protect.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result.map_err(|error| Error::io("restrict the permissions of", copy, error)),
+    }
+}
+
+/// Removes a directory that the log no longer needs. Keeps it if it has the files of other programs, or is a symbolic
+/// link or a mount point.
+pub(crate) fn remove_if_unused(storage: &dyn Storage, directory: &Path) -> Result<()> {
+    let Err(error) = storage.remove_directory(directory) else { return Ok(()) };
+    match error.kind() {
+        io::ErrorKind::DirectoryNotEmpty | io::ErrorKind::NotADirectory | io::ErrorKind::ResourceBusy => Ok(()),
+        _ => Err(Error::io("remove", directory, error)),
+    }
 }
 
 /// Reads the holder's process id from a lock file.

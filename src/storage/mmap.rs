@@ -37,14 +37,13 @@ use memmap2::{MmapOptions, MmapRaw, UncheckedAdvice};
 use rustix::process::{Resource, getrlimit};
 
 use super::lease::MmapLease;
-use crate::sync::StaticMutex;
+use crate::sync::{ProcessLocal, StaticMutex};
 
 /// A file mapped for reading.
 #[derive(Debug)]
 pub(super) struct FileMap {
     raw: MmapRaw,
-    _count_guard: MapCountGuard,
-    _reservation: MapReservation,
+    _accounting: ProcessLocal<(MapCountGuard, MapReservation)>,
 }
 
 impl FileMap {
@@ -57,8 +56,7 @@ impl FileMap {
         let guard = MapCountGuard::new(&file.metadata()?);
         Ok(Self {
             raw: MmapOptions::new().len(len).map_raw_read_only(file)?,
-            _count_guard: guard,
-            _reservation: reservation,
+            _accounting: ProcessLocal::new((guard, reservation)),
         })
     }
 

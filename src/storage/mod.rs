@@ -4,7 +4,8 @@
 //! [`LogBuilder::storage`](crate::LogBuilder::storage) to choose the [`ReadMode`] or to limit open files.
 //!
 //! To store data elsewhere, implement [`Storage`] and [`StorageFile`]. The `testkit` feature provides a conformance
-//! suite for them, and `MemoryStorage`, which keeps files in memory and simulates crashes and I/O errors.
+//! suite for them, and `MemoryStorage`, which keeps files in memory and simulates crashes and I/O errors. An
+//! implementation that wraps another one must forward every method, including those that have a default.
 //!
 //! # Disk model
 //!
@@ -179,15 +180,40 @@ pub trait Storage: Send + Sync + fmt::Debug + 'static {
     /// Fails if the directory cannot be opened or synced. The changes may then not be durable.
     fn sync_directory(&self, path: &Path) -> io::Result<()>;
 
-    /// Locks the file at `path` without blocking, creating it if necessary.
+    /// Locks the directory that contains the lock file `path`, without blocking.
     ///
-    /// An exclusive holder writes its process id to the file in decimal, if there is space. Removing the file does
-    /// not release existing locks, but the next call locks a new file.
+    /// The lock belongs to the directory, so it stays in effect if the file is removed or replaced. An exclusive holder
+    /// creates the file if necessary, and writes its process id to it in decimal, if there is space.
     ///
     /// # Errors
     ///
     /// Returns [`io::ErrorKind::WouldBlock`] if this or another process holds a conflicting lock.
     fn lock(&self, path: &Path, mode: LockMode) -> io::Result<Box<dyn StorageLock>>;
+
+    /// Locks a subdirectory of a directory that the caller has locked exclusively, without blocking or creating a file.
+    ///
+    /// This excludes those who reach the subdirectory by another path, such as a symbolic link. The default returns
+    /// `None`, which suits a storage in which a directory has only one path.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`io::ErrorKind::WouldBlock`] if this or another process holds a lock on the subdirectory.
+    fn lock_subdirectory(&self, _path: &Path) -> io::Result<Option<Box<dyn StorageLock>>> {
+        Ok(None)
+    }
+
+    /// Withdraws access to the file or directory `copy` from the users who cannot read `source`. If `source` is a
+    /// directory, that includes those who cannot read one of its files.
+    ///
+    /// The log calls this before it copies data. The default does nothing, which suits a storage without permissions.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`io::ErrorKind::NotFound`] if either path does not exist. Also fails if the permissions of `copy` must
+    /// change, but cannot.
+    fn restrict_access(&self, _copy: &Path, _source: &Path) -> io::Result<()> {
+        Ok(())
+    }
 
     /// Returns the id of the current boot, or `None` if it is unknown.
     fn boot_id(&self) -> Option<BootId>;
@@ -214,6 +240,8 @@ pub trait Storage: Send + Sync + fmt::Debug + 'static {
 /// bytes being overwritten, may be copied on every read.
 pub trait StorageFile: Send + Sync + fmt::Debug {
     /// Writes all of `slices` consecutively, starting at `position`.
+    ///
+    /// If other programs can remove or replace the file, writes should start to fail soon after that has happened.
     ///
     /// # Errors
     ///

@@ -7,12 +7,13 @@
 //! - [`GroupCommit`] shares one fsync among concurrent waiters.
 //! - [`ArcCell`] publishes immutable snapshots.
 //!
-//! [`Notify`] is the counterpart of [`Event`] for futures.
+//! [`Notify`] is the counterpart of [`Event`] for futures. [`ProcessLocal`] guards handles against `fork`.
 
 mod arc_cell;
 mod event;
 mod group_commit;
 mod notify;
+mod process_local;
 
 pub(crate) use arc_cell::ArcCell;
 pub(crate) use event::{Event, Signal};
@@ -20,6 +21,7 @@ pub(crate) use group_commit::GroupCommit;
 #[cfg(feature = "wire")]
 pub(crate) use notify::NotifyGuard;
 pub(crate) use notify::{Notify, signal_waker};
+pub(crate) use process_local::ProcessLocal;
 
 #[cfg(not(loom))]
 mod primitives {

@@ -236,14 +236,10 @@ fn locks(storage: &dyn Storage, directory: &Path) {
     drop(shared);
     let old_lock = lock(LockMode::Exclusive).expect("dropping a lock should release it");
     storage.remove(&path).expect("removing a held lock file failed");
-    let new_lock = lock(LockMode::Exclusive).expect("lock should recreate a removed lock file");
+    assert_fails(lock(LockMode::Exclusive), ErrorKind::WouldBlock, "locking after the held lock file was removed");
+    assert_fails(lock(LockMode::Shared), ErrorKind::WouldBlock, "sharing a lock after its held file was removed");
     drop(old_lock);
-    assert_fails(
-        lock(LockMode::Exclusive),
-        ErrorKind::WouldBlock,
-        "locking after only the removed file's lock was released",
-    );
-    drop(new_lock);
+    drop(lock(LockMode::Exclusive).expect("lock should recreate a removed lock file"));
     let result = storage.lock(&directory.join("none/.lock"), LockMode::Exclusive);
     assert_fails(result, ErrorKind::NotFound, "locking in a missing directory");
 }

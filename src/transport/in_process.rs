@@ -9,7 +9,7 @@ use crossbeam_channel::{Receiver, Select, Sender};
 
 use super::{Frame, MAX_FRAME_BYTES, Spinner, Transport};
 use crate::clock::SystemClock;
-use crate::sync::{Mutex, RwLock};
+use crate::sync::{Mutex, ProcessLocal, RwLock};
 use crate::types::NodeId;
 
 const MAX_QUEUED_FRAMES: usize = 4096;
@@ -53,8 +53,14 @@ impl InProcessNetwork {
         let mut members = self.members.write();
         members.inboxes.insert(node, Inbox { sender: sender.clone(), queued_bytes: Arc::clone(&queued_bytes) });
         members.disconnected.remove(&node);
-        let (sender, spinner) = (Mutex::new(Some(sender)), Spinner::default());
-        InProcessTransport { network: self.clone(), node, sender, receiver, queued_bytes, spinner }
+        InProcessTransport {
+            network: ProcessLocal::new(self.clone()),
+            node,
+            sender: ProcessLocal::new(Mutex::new(Some(sender))),
+            receiver: ProcessLocal::new(receiver),
+            queued_bytes,
+            spinner: Spinner::default(),
+        }
     }
 
     /// Drops all frames that are sent to or from `node` until it [reconnects](Self::reconnect) or joins again. To the
@@ -72,13 +78,13 @@ impl InProcessNetwork {
 /// One node's connection to an [`InProcessNetwork`]. The node leaves the network when this is closed or dropped.
 #[derive(Debug)]
 pub struct InProcessTransport {
-    network: InProcessNetwork,
+    network: ProcessLocal<InProcessNetwork>,
     node: NodeId,
     /// Keeps the channel open until `close`. When the node joins again with a new transport, the network drops its own
     /// sender. Without this second sender, `recv` on the old transport would then return immediately instead of
     /// waiting.
-    sender: Mutex<Option<Sender<(NodeId, Frame)>>>,
-    receiver: Receiver<(NodeId, Frame)>,
+    sender: ProcessLocal<Mutex<Option<Sender<(NodeId, Frame)>>>>,
+    receiver: ProcessLocal<Receiver<(NodeId, Frame)>>,
     queued_bytes: Arc<AtomicUsize>,
     spinner: Spinner,
 }
@@ -132,7 +138,9 @@ impl Transport for InProcessTransport {
 
 impl Drop for InProcessTransport {
     fn drop(&mut self) {
-        self.close();
+        if !self.network.is_inherited() {
+            self.close();
+        }
     }
 }
 

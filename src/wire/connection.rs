@@ -22,7 +22,7 @@ use crate::node::executor::BoxFuture;
 use crate::protocol::{
     ApiVersionsRequest, OffsetCommitRequest, ProduceRequest, Request, SaslAuthenticateRequest, SaslHandshakeRequest,
 };
-use crate::sync::NotifyGuard;
+use crate::sync::{NotifyGuard, ProcessLocal};
 
 /// The number of pipelined requests that may wait for their acknowledgement on one connection.
 const MAX_IN_FLIGHT: usize = 64;
@@ -66,10 +66,10 @@ impl Shared {
 /// facility for blocking code, such as Tokio's `block_in_place`.
 pub struct Connection {
     shared: Arc<Shared>,
-    session: Arc<Session>,
+    session: ProcessLocal<Arc<Session>>,
     sasl: SaslState,
-    input: InputBuffer,
-    in_flight: VecDeque<InFlight>,
+    input: ProcessLocal<InputBuffer>,
+    in_flight: ProcessLocal<VecDeque<InFlight>>,
     /// The time of the latest complete request or response. It does not advance until the client has authenticated.
     active_at: MonotonicTime,
     /// The time at which the incomplete request began to need shared memory.
@@ -77,7 +77,7 @@ pub struct Connection {
     /// Whether the client is waiting for the server, and is therefore not idle.
     is_handling: bool,
     /// Wakes the application when the log is closed.
-    shutdown: Option<(Waker, NotifyGuard)>,
+    shutdown: ProcessLocal<Option<(Waker, NotifyGuard)>>,
 }
 
 impl Connection {
@@ -88,13 +88,13 @@ impl Connection {
         Ok(Self {
             shared: Arc::clone(shared),
             sasl: if session.config.authenticator.is_some() { SaslState::ExpectHandshake } else { SaslState::Complete },
-            input: InputBuffer::new(Arc::clone(&shared.memory)),
-            in_flight: VecDeque::new(),
+            input: ProcessLocal::new(InputBuffer::new(Arc::clone(&shared.memory))),
+            in_flight: ProcessLocal::new(VecDeque::new()),
             active_at: session.node.clock().monotonic(),
             large_frame_since: None,
             is_handling: false,
-            shutdown: None,
-            session: Arc::new(session),
+            shutdown: ProcessLocal::new(None),
+            session: ProcessLocal::new(Arc::new(session)),
         })
     }
 
@@ -193,7 +193,7 @@ impl Connection {
     fn check_open(&mut self, context: &Context<'_>) -> Result<(), Disconnect> {
         let (node, waker) = (&self.session.node, context.waker());
         if self.shutdown.as_ref().is_none_or(|(subscribed, _)| !subscribed.will_wake(waker)) {
-            self.shutdown = Some((waker.clone(), node.env().stopped().subscribe(waker.clone())));
+            *self.shutdown = Some((waker.clone(), node.env().stopped().subscribe(waker.clone())));
         }
         self.session.check_available()
     }
@@ -299,7 +299,7 @@ impl Drop for Connection {
 
 impl fmt::Debug for Connection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Session { principal, host, .. } = &*self.session;
+        let Session { principal, host, .. } = &**self.session;
         f.debug_struct("Connection").field("principal", principal).field("host", host).finish_non_exhaustive()
     }
 }

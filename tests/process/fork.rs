@@ -4,6 +4,7 @@
 //! parent's files and sockets.
 
 use std::any::Any;
+use std::mem::ManuallyDrop;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Barrier};
 
@@ -22,12 +23,13 @@ use crate::support::wal;
 
 /// Drops `handle` in a forked child, and returns it in the parent.
 fn drop_in_child<T>(handle: T) -> T {
-    let mut handle = Some(handle);
+    // If the child hangs, so would a drop while the test unwinds.
+    let mut handle = ManuallyDrop::new(Some(handle));
     in_fork(|| {
         drop(handle.take());
         0
     });
-    handle.unwrap()
+    handle.take().unwrap()
 }
 
 /// Drops `handle` in a forked child, and returns whether that changed the size of the heap. Destructors that do any

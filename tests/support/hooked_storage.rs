@@ -160,6 +160,14 @@ impl Storage for HookedStorage {
         self.inner.lock(path, mode)
     }
 
+    fn lock_subdirectory(&self, path: &Path) -> io::Result<Option<Box<dyn StorageLock>>> {
+        self.inner.lock_subdirectory(path)
+    }
+
+    fn restrict_access(&self, copy: &Path, source: &Path) -> io::Result<()> {
+        self.inner.restrict_access(copy, source)
+    }
+
     fn boot_id(&self) -> Option<BootId> {
         self.inner.boot_id()
     }

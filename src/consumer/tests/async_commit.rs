@@ -138,11 +138,8 @@ fn retry_does_not_overwrite_later_commit() {
     // Simulate other threads making progress after `commit_async` has found the first commit still pending.
     fixture.describe_group();
     run_heartbeats(&fixture);
-    consumer.core.commits.begin_commit(
-        &mut consumer.core.fetcher,
-        &consumer.core.session,
-        Box::new(record_result(6, &events)),
-    );
+    let core = &mut *consumer.core;
+    core.commits.begin_commit(&mut core.fetcher, &core.session, Box::new(record_result(6, &events)));
     consumer.poll(Duration::ZERO).unwrap();
     consumer.close().unwrap();
     assert_eq!(events.take(), ["5 committed", "6 committed", "2 revoked"]);

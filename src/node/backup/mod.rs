@@ -32,7 +32,7 @@ use std::sync::Arc;
 
 use super::Node;
 use super::backup_dir::{BackupDir, BackupFile, FileList};
-use super::log_dir::{METADATA_DIR, NODE_STATE_FILE};
+use super::log_dir::{META_PROPERTIES_FILE, METADATA_DIR, NODE_STATE_FILE};
 use super::metadata_log::files_for_image;
 use super::stored_log::StoredLog;
 use crate::controller::{MetadataImage, TopicImage};
@@ -74,6 +74,8 @@ pub(crate) fn backup(
         "the topic configs are not available; back up a voter, or call `Log::backup` on a node that has joined its cluster",
     ))?;
     let (dir, previous_files) = BackupDir::begin(storage, target, &cluster_id)?;
+    dir.restrict_access(&log.source.directory.join(META_PROPERTIES_FILE))?;
+    dir.restrict_access(&log.source.directory.join(METADATA_DIR))?;
     let mut previous: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for file in previous_files {
         previous.entry(file.directory.clone()).or_default().push(file);
@@ -183,6 +185,7 @@ impl Backup<'_> {
             let topic_id = topic_id.map(|_| topic.id);
             let source =
                 PartitionSource { log: Arc::clone(&self.log.source), name: name.clone(), topic_id, visibility };
+            self.staging.dir.restrict_access(&source.directory())?;
             let copy = earlier_copies.remove(&name).filter(|copy| copy.topic_id == topic.id).unwrap_or_else(|| {
                 let previous = self.previous.remove(&name.to_string()).unwrap_or_default();
                 PartitionCopy::new(source, topic, &previous, &mut self.staging)

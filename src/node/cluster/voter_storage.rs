@@ -24,12 +24,12 @@ use crate::node::controller::QuorumController;
 use crate::node::log_dir::{LogDir, METADATA_DIR, VOTER_FILE};
 use crate::node::metadata_feed::MetadataFeed;
 use crate::node::metadata_log::MetadataLog;
-use crate::partition::OffsetCheckpoints;
+use crate::partition::{OffsetCheckpoints, is_own_file};
 use crate::quorum::{QuorumContext, QuorumFactory, RaftLog, ReplicaKey, SingleNodeQuorum};
 use crate::random::Random;
 use crate::state_machine::field_reader::FieldReader;
 use crate::storage::checkpoint::{read_framed, write_framed};
-use crate::storage::directory::{list, list_or_create, sync_directory};
+use crate::storage::directory::{list, list_or_create, restrict_access, sync_directory};
 use crate::trace;
 use crate::types::{LeaderEpoch, NodeId, TopicId, TopicPartition};
 
@@ -189,13 +189,14 @@ impl VoterStorage {
             )
         });
         list_or_create(storage, &target)?;
+        restrict_access(storage, &target, &source)?;
         // Ignore errors, because the identity file is saved only for diagnosis, and may be missing.
         let identity = source.join(VOTER_FILE);
         drop(storage.link(&identity, &target.join(VOTER_FILE)));
         // Corrupt the identity on purpose by emptying it. After a crash, the next start then calls this method again,
         // instead of using a log that lacks some of its files.
         write_framed(storage, &identity, VERSION, &[])?;
-        for entry in list(storage, &source)?.iter().filter(|entry| entry.name != VOTER_FILE) {
+        for entry in list(storage, &source)?.iter().filter(|entry| is_own_file(entry) && entry.name != VOTER_FILE) {
             let path = source.join(&entry.name);
             storage.rename(&path, &target.join(&entry.name)).map_err(|error| Error::io("rename", path, error))?;
         }

@@ -63,7 +63,14 @@ impl Activity {
 
     #[cold]
     fn on_error(&self, error: &io::Error) {
-        let is_routine = matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::AlreadyExists);
+        let is_routine = matches!(
+            error.kind(),
+            io::ErrorKind::NotFound
+                | io::ErrorKind::AlreadyExists
+                | io::ErrorKind::DirectoryNotEmpty
+                | io::ErrorKind::NotADirectory
+                | io::ErrorKind::ResourceBusy
+        );
         if !is_routine && !is_out_of_space(error) {
             self.has_error.store(true, Ordering::Release);
             self.error_seen.notify();
@@ -146,6 +153,14 @@ impl Storage for MonitoredStorage {
 
     fn lock(&self, path: &Path, mode: LockMode) -> io::Result<Box<dyn StorageLock>> {
         self.activity.track(|| self.inner.lock(path, mode))
+    }
+
+    fn lock_subdirectory(&self, path: &Path) -> io::Result<Option<Box<dyn StorageLock>>> {
+        self.activity.track(|| self.inner.lock_subdirectory(path))
+    }
+
+    fn restrict_access(&self, copy: &Path, source: &Path) -> io::Result<()> {
+        self.activity.track(|| self.inner.restrict_access(copy, source))
     }
 
     fn boot_id(&self) -> Option<BootId> {

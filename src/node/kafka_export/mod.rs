@@ -27,7 +27,7 @@ use self::coordinators::Coordinators;
 pub use self::options::{ExportOptions, ExportProgress, ExportReport};
 use self::partition::{Maxima, ScannedPartition};
 use self::target::{Target, encode_batches};
-use super::log_dir::{META_PROPERTIES_FILE, REPAIR_MARKER_FILE};
+use super::log_dir::{META_PROPERTIES_FILE, METADATA_DIR, REPAIR_MARKER_FILE};
 use super::startup::NodeOptions;
 use super::stored_log::StoredLog;
 use crate::clock::ClockReading;
@@ -38,7 +38,7 @@ use crate::record::{EndTxnMarker, Record, TransactionResult};
 use crate::state_machine::{CoordinatorRecord, ProducerIdentity};
 use crate::storage::LockMode;
 use crate::storage::checkpoint::{OffsetCheckpoint, clean_shutdown_file, properties};
-use crate::storage::directory::{LOCK_FILE_NAME, acquire_lock};
+use crate::storage::directory::{LOCK_FILE_NAME, acquire_lock, restrict_access};
 use crate::types::{LeaderEpoch, NodeId, Offset, ProducerId, Timestamp, TopicPartition};
 use crate::{sync, trace};
 
@@ -64,7 +64,7 @@ pub(crate) fn export_to_kafka(
     let target = Target::read(storage, target)?;
     let replicas = options.replicas(target.node_id)?;
     let export = Export::plan(&source, options, replicas, node.clock.now())?;
-    let report = export.write(&target, on_progress)?;
+    let report = export.write(&node.directory, &target, on_progress)?;
     trace::info(&node.directory, || {
         format!("exported {} topics to {}", report.topics.len(), target.directory.display())
     });
@@ -193,8 +193,15 @@ impl<'a> Export<'a> {
         Ok(Self { topics, copies, state_topics, coordinators, replicas, maxima, now: now.wall, report })
     }
 
-    fn write(mut self, target: &Target<'_>, on_progress: &mut dyn FnMut(ExportProgress)) -> Result<ExportReport> {
+    fn write(
+        mut self,
+        source: &Path,
+        target: &Target<'_>,
+        on_progress: &mut dyn FnMut(ExportProgress),
+    ) -> Result<ExportReport> {
         let _lock = target.begin()?;
+        restrict_access(target.storage, target.directory, &source.join(META_PROPERTIES_FILE))?;
+        restrict_access(target.storage, target.directory, &source.join(METADATA_DIR))?;
         let epoch = self.maxima.leader_epoch;
         let total_bytes = self.copies.iter().map(|(_, partition)| partition.bytes).sum();
         let mut progress = ExportProgress { copied_bytes: 0, total_bytes };
@@ -225,7 +232,7 @@ impl<'a> Export<'a> {
             for (partition, records) in (0..).zip(partitions) {
                 let name = TopicPartition { topic: topic.name.clone(), partition };
                 let (bytes, end) = encode_batches(records.iter().map(to_record), Offset::ZERO, epoch, self.now)?;
-                target.create_partition(&name, topic.id)?;
+                target.create_partition(&name, topic.id, &source.join(name.to_string()))?;
                 target.write_segment(&name, Offset::ZERO, &bytes)?;
                 end_offsets.insert(name, end);
             }

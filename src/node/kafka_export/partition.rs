@@ -139,7 +139,7 @@ impl ScannedPartition {
         on_copied: &mut dyn FnMut(u64),
     ) -> Result<()> {
         let name = &self.source.name;
-        let directory = target.create_partition(name, topic_id)?;
+        let directory = target.create_partition(name, topic_id, &self.source.directory())?;
         self.source.with_files(|files| {
             let count = files.segments.partition_point(|segment| segment.base_offset < self.log_end);
             (0..count).try_for_each(|index| self.copy_segment(files, index, target, on_copied))?;

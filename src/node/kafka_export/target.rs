@@ -11,7 +11,7 @@ use crate::node::log_dir::{KAFKA_METADATA_DIR, META_PROPERTIES_FILE};
 use crate::partition::CheckpointKind;
 use crate::record::{BatchBuilder, ControlRecord, Record, set_base_offset};
 use crate::storage::checkpoint::{OffsetCheckpoint, partition_metadata, properties, write_atomically};
-use crate::storage::directory::{LOCK_FILE_NAME, acquire_lock, list, sync_directory};
+use crate::storage::directory::{LOCK_FILE_NAME, acquire_lock, list, restrict_access, sync_directory};
 use crate::storage::{LockMode, Storage, StorageLock};
 use crate::types::{LeaderEpoch, NodeId, Offset, Timestamp, TopicId, TopicPartition};
 
@@ -71,10 +71,11 @@ impl<'a> Target<'a> {
         Ok(lock)
     }
 
-    /// Creates a partition's directory, and returns its path.
-    pub(super) fn create_partition(&self, name: &TopicPartition, topic_id: TopicId) -> Result<PathBuf> {
+    /// Creates a partition's directory, no more readable than its `source`, and returns its path.
+    pub(super) fn create_partition(&self, name: &TopicPartition, topic_id: TopicId, source: &Path) -> Result<PathBuf> {
         let path = self.directory.join(name.to_string());
         self.storage.create_directory(&path).map_err(|error| Error::io("create", &path, error))?;
+        restrict_access(self.storage, &path, source)?;
         let text = partition_metadata::render(&topic_id.0);
         write_atomically(self.storage, &path.join(partition_metadata::NAME), text.as_bytes())?;
         Ok(path)

@@ -29,7 +29,7 @@ use crate::partition::{LogContext, OffsetCheckpoints, Partition, RecoveryReport}
 use crate::random::Random;
 use crate::storage::Storage;
 use crate::storage::checkpoint::{partition_metadata, write_atomically};
-use crate::storage::directory::{LOCK_FILE_NAME, list, list_or_create, sync_directory};
+use crate::storage::directory::{LOCK_FILE_NAME, list, list_or_create, restrict_access, sync_directory};
 use crate::trace;
 use crate::types::{NodeId, TopicId, TopicPartition};
 
@@ -48,6 +48,7 @@ pub(crate) fn import_from_kafka(
     let storage = &*options.storage;
     let (source, mut report) = Source::read(storage, source)?;
     let target = prepare_target(options)?;
+    restrict_access(storage, &target.directory, &source.directory.join(KAFKA_METADATA_DIR))?;
     OffsetCheckpoints::copy(storage, source.directory, &target.directory, &|name| {
         source.partitions.contains_key(name)
     })?;
@@ -116,6 +117,7 @@ impl Import<'_> {
         let (storage, source) = (&*self.options.storage, self.source);
         let (from, to) = (source.directory.join(name.to_string()), self.target.path(&name.to_string()));
         storage.create_directory(&to).map_err(|error| Error::io("create", &to, error))?;
+        restrict_access(storage, &to, &from)?;
         for file in source.files(name) {
             self.copy_file(&from.join(&file.name), &to.join(&file.name), file.len)?;
         }

@@ -11,7 +11,7 @@ use crate::error::{Error, Result};
 use crate::node::log_dir::REPAIR_MARKER_FILE;
 use crate::storage::Storage;
 use crate::storage::checkpoint::{read_framed, write_framed};
-use crate::storage::directory::{LOCK_FILE_NAME, list, list_or_create, sync_directory};
+use crate::storage::directory::{LOCK_FILE_NAME, list, list_or_create, restrict_access, sync_directory};
 
 const MARKER_VERSION: u16 = 0;
 const MAX_MARKER_BYTES: u64 = 255;
@@ -54,6 +54,7 @@ impl<'a> Originals<'a> {
         let mut target = self.path();
         target.extend(directory.file_name().filter(|_| directory != self.root));
         list_or_create(self.storage, &target)?;
+        restrict_access(self.storage, &target, directory)?;
         for entry in list_or_create(self.storage, directory)? {
             if !entry.is_directory && entry.name != LOCK_FILE_NAME && is_selected(&entry.name) {
                 let source = directory.join(&entry.name);

@@ -21,8 +21,8 @@ use crate::partition::{
     is_affected_by_repair, repair_partition,
 };
 use crate::quorum::RaftLog;
-use crate::storage::directory::{LOCK_FILE_NAME, acquire_lock, list, list_or_create, parent_of, sync_directory};
-use crate::storage::{LockMode, Storage};
+use crate::storage::Storage;
+use crate::storage::directory::{list, list_or_create, lock_standalone_partition, parent_of, sync_directory};
 use crate::trace;
 use crate::types::TopicPartition;
 
@@ -52,7 +52,7 @@ pub(crate) fn repair(
     let (log_dir, partition_lock) = match mode {
         RepairMode::DryRun => (None, None),
         RepairMode::Write if is_partition => {
-            (None, Some(acquire_lock(&**storage, &path.join(LOCK_FILE_NAME), LockMode::Exclusive)?))
+            (None, Some(lock_standalone_partition(&**storage, path, &list(&**storage, path)?)?))
         }
         RepairMode::Write => (Some(LogDir::open(Arc::clone(storage), path, None)?), None),
     };

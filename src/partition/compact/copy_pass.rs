@@ -185,7 +185,8 @@ impl CopyPass {
         let end_index = self.next_source + first_group_len(&candidates, &plan.segment_config);
         let has_batches = |index: &usize| sources.get(*index).is_some_and(|source| source.size() > 0);
         let last_non_empty = (self.next_source..end_index).rev().find(has_batches).unwrap_or(self.next_source);
-        let output = CleanedSegmentWriter::new(dir, first.base_offset(), plan.segment_config)?;
+        let paths: Vec<_> = sources[self.next_source..end_index].iter().map(|source| source.path()).collect();
+        let output = CleanedSegmentWriter::new(dir, first.base_offset(), plan.segment_config, &paths)?;
         let group = SegmentGroup {
             start_index: self.next_source,
             end_index,

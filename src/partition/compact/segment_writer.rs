@@ -4,6 +4,7 @@
 //! outgrow that segment, in which case a new segment starts at the next batch. Writes are buffered, and synced
 //! periodically to keep the final fsync short.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::super::partition_dir::PartitionDir;
@@ -33,13 +34,18 @@ pub(in crate::partition) struct CleanedSegmentWriter {
 }
 
 impl CleanedSegmentWriter {
-    /// Creates a writer with an empty segment at `base`.
-    pub(in crate::partition) fn new(dir: &Arc<PartitionDir>, base: Offset, config: SegmentConfig) -> Result<Self> {
+    /// Creates a writer with an empty segment at `base`, for records from the `.log` files `sources`.
+    pub(in crate::partition) fn new(
+        dir: &Arc<PartitionDir>,
+        base: Offset,
+        config: SegmentConfig,
+        sources: &[PathBuf],
+    ) -> Result<Self> {
         Ok(Self {
             dir: Arc::clone(dir),
             config,
             sealed: Vec::new(),
-            current: segment_swap::create(dir, base, &config)?,
+            current: segment_swap::create(dir, base, &config, sources)?,
             unsynced_bytes: 0,
             buffer: Vec::new(),
             headers: Vec::new(),
@@ -131,7 +137,7 @@ impl CleanedSegmentWriter {
 
     /// Seals and syncs the current segment, and starts a new one at `base`.
     fn roll(&mut self, base: Offset) -> Result<()> {
-        let next = segment_swap::create(&self.dir, base, &self.config)?;
+        let next = segment_swap::create(&self.dir, base, &self.config, &[self.current.reader().path()])?;
         let mut previous = std::mem::replace(&mut self.current, next);
         previous.seal()?;
         previous.sync()?;

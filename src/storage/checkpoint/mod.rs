@@ -59,7 +59,7 @@ pub(crate) fn write_and_rename(storage: &dyn Storage, path: &Path, bytes: &[u8])
     let mut name = path.as_os_str().to_owned();
     name.push(".tmp");
     let temporary = PathBuf::from(name);
-    let written = write_temporary(storage, &temporary, bytes);
+    let written = write_temporary(storage, &temporary, path, bytes);
     if written.as_ref().is_err_and(is_out_of_space) {
         drop(storage.remove(&temporary));
     }
@@ -85,6 +85,7 @@ pub(crate) fn skip_if_disk_full(result: Result<()>) -> Result<bool> {
 fn write_temporary(
     storage: &dyn Storage,
     path: &Path,
+    replaced: &Path,
     bytes: &[u8],
 ) -> io::Result<std::sync::Arc<dyn super::StorageFile>> {
     let created = match storage.create(path, 0) {
@@ -95,6 +96,10 @@ fn write_temporary(
         result => result,
     };
     let file = created?;
+    match storage.restrict_access(path, replaced) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        result => result?,
+    }
     file.write(0, &[IoSlice::new(bytes)])?;
     file.sync()?;
     Ok(file)

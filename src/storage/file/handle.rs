@@ -17,6 +17,9 @@
 //!
 //! A closed file is reopened at its current path and must have the same identity.
 //!
+//! Writes to a file that was removed or replaced would succeed, and be lost. A write therefore first checks that the
+//! path still refers to the file, if there has been a sync or [`PATH_CHECK_INTERVAL`] has passed since the last check.
+//!
 //! The operating system may report a writeback error only once, to one descriptor. A file with unsynced writes is
 //! therefore never closed: the pool must sync it first. If that sync fails, the handle saves the error and returns it
 //! from the next `sync` call by its *owner*, the code that opened the file.
@@ -35,14 +38,19 @@ use bytes::Bytes;
 use super::super::StorageFile;
 use super::super::lease::{Extent, LeaseResult, Mapping, MmapSlot};
 use super::super::mmap::{FileMap, lease_into_bytes, process_map_count};
-use super::base_dir::BaseDir;
+use super::location::{FileId, removed_error};
 use super::pool::{CloseResult, DescriptorPool, PooledFile};
-use super::{OpenedFile, open_with_eviction, replace_with_prefix_copy, sync_parent_directory, write_slices};
+use super::resolver::Resolver;
+use super::{OpenedFile, open_with_eviction, replace_with_prefix_copy, retry_with_eviction, write_slices};
+use crate::clock::{Clock, MonotonicTime, SystemClock};
 use crate::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::sync::{self, Mutex, RwLock};
 
 /// Files whose length and capacity are both below this size are cheaper to copy than to map.
 const MIN_MAPPED_BYTES: u64 = 64 << 10;
+
+/// The longest time for which unsynced writes continue without a check that the file is still at its path.
+const PATH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Zeros are written in blocks of this size.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
@@ -51,7 +59,7 @@ static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 pub(super) struct FileHandle {
     weak_self: Weak<FileHandle>,
     pool: Arc<DescriptorPool>,
-    base_dir: BaseDir,
+    resolver: Arc<Resolver>,
     /// The size in bytes that the file is expected to reach. It is used to size memory maps.
     capacity: u64,
     use_mmap: bool,
@@ -59,6 +67,8 @@ pub(super) struct FileHandle {
     is_writable: AtomicBool,
     /// The value of the pool's logical clock when the file was last used.
     last_used: AtomicU64,
+    /// The [`MonotonicTime`] from which a write checks the path again. A sync resets it to 0.
+    next_path_check: AtomicU64,
     /// Counts modifications. The file is dirty while this differs from `synced_changes`.
     changes: AtomicU64,
     synced_changes: AtomicU64,
@@ -72,7 +82,7 @@ pub(super) struct FileHandle {
 }
 
 struct FileLocation {
-    /// The resolved path, as passed to the operating system.
+    /// The absolute path.
     path: PathBuf,
     identity: FileIdentity,
 }
@@ -110,7 +120,7 @@ impl FileHandle {
     /// Wraps a newly opened file and registers it with the pool.
     pub(super) fn new(
         pool: &Arc<DescriptorPool>,
-        base_dir: &BaseDir,
+        resolver: &Arc<Resolver>,
         path: &Path,
         opened: OpenedFile,
         capacity: u64,
@@ -123,15 +133,16 @@ impl FileHandle {
         let handle = Arc::new_cyclic(|weak_self| Self {
             weak_self: Weak::clone(weak_self),
             pool: Arc::clone(pool),
-            base_dir: base_dir.clone(),
+            resolver: Arc::clone(resolver),
             capacity,
             use_mmap: use_mmap && capacity.max(length) >= MIN_MAPPED_BYTES,
             is_writable: AtomicBool::new(is_writable),
             last_used: AtomicU64::new(pool.current_tick()),
+            next_path_check: AtomicU64::new(SystemClock.monotonic().after(PATH_CHECK_INTERVAL).0),
             changes: AtomicU64::new(0),
             synced_changes: AtomicU64::new(0),
             deferred_sync_error: Mutex::new(None),
-            location: Mutex::new(FileLocation { path: path.to_path_buf(), identity: identity(&metadata) }),
+            location: Mutex::new(FileLocation { path: resolver.absolute(path), identity: identity(&metadata) }),
             file: RwLock::new(Some(Arc::clone(&file))),
             mmap_slot: MmapSlot::new(sync::Arc::clone(&extent)),
             writer: Mutex::new(Writer { file: Some(file), extent }),
@@ -174,7 +185,8 @@ impl FileHandle {
         if let Some(file) = cached {
             return Ok(file);
         }
-        let OpenedFile { file, metadata, is_writable } = open_with_eviction(&self.pool, &location.path)?;
+        let resolved = self.resolver.resolve(&location.path)?;
+        let OpenedFile { file, metadata, is_writable } = open_with_eviction(&self.pool, &resolved)?;
         if identity(&metadata) != location.identity {
             return Err(file_replaced_error());
         }
@@ -191,10 +203,25 @@ impl FileHandle {
     /// Checks that the path still refers to this file. If the file is closed, its length must also equal the tracked
     /// length. Only the writer calls this, so no write can change the length during the check.
     fn check_identity(&self, location: &FileLocation) -> io::Result<()> {
-        let metadata = fs::metadata(&location.path)?;
+        let resolved = self.resolver.resolve(&location.path)?;
+        let metadata = retry_with_eviction(&self.pool, || resolved.open_read_only())?.metadata()?;
         let same_identity = identity(&metadata) == location.identity;
         let same_length = self.file.read().is_some() || metadata.len() == self.mmap_slot.length();
         if same_identity && same_length { Ok(()) } else { Err(file_replaced_error()) }
+    }
+
+    /// Checks that the path still refers to this file, which must be open. A failed check stays due.
+    #[cold]
+    fn check_path(&self, now: MonotonicTime) -> io::Result<()> {
+        let location = self.location.lock();
+        let (device, inode, _) = location.identity;
+        match self.resolver.resolve(&location.path).and_then(|resolved| resolved.id()) {
+            Ok(id) if id == (FileId { device, inode }) => {}
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => return Err(removed_error()),
+        }
+        self.next_path_check.store(now.after(PATH_CHECK_INTERVAL).0, Ordering::Relaxed);
+        Ok(())
     }
 
     /// Returns the length for a new map. `has_grown` means that the file has outgrown its previous map. On Linux a map
@@ -328,7 +355,8 @@ impl FileHandle {
         stable_end: u64,
     ) -> io::Result<()> {
         self.check_identity(location)?;
-        let (copy, metadata) = replace_with_prefix_copy(writer.file(), &location.path, len)?;
+        let resolved = self.resolver.resolve(&location.path)?;
+        let (copy, metadata) = replace_with_prefix_copy(writer.file(), &resolved, len)?;
         let copy = Arc::new(copy);
         let extent = sync::Arc::new(Extent::new(len, stable_end));
         location.identity = identity(&metadata);
@@ -336,7 +364,7 @@ impl FileHandle {
         *self.file.write() = Some(Arc::clone(&copy));
         self.mmap_slot.replace(sync::Arc::clone(&extent));
         *writer = Writer { file: Some(copy), extent };
-        sync_parent_directory(&location.path)
+        resolved.parent().open_directory()?.sync_all()
     }
 }
 
@@ -362,6 +390,10 @@ impl StorageFile for FileHandle {
         self.ensure_writer_open(&mut writer)?;
         if position > writer.extent.length() {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "write position is past the end of the file"));
+        }
+        let now = SystemClock.monotonic();
+        if now.0 >= self.next_path_check.load(Ordering::Relaxed) {
+            self.check_path(now)?;
         }
         let mut stable_end = 0;
         if position < writer.extent.stable_end() {
@@ -468,7 +500,7 @@ impl StorageFile for FileHandle {
     }
 
     fn rename(&self, to: &Path) -> io::Result<()> {
-        let to = self.base_dir.resolve(to);
+        let to = self.resolver.absolute(to);
         let mut location = self.location.lock();
         if to.parent() != location.path.parent() {
             return Err(io::Error::new(
@@ -477,8 +509,8 @@ impl StorageFile for FileHandle {
             ));
         }
         self.check_identity(&location)?;
-        fs::rename(&location.path, &to)?;
-        location.path = to.into_owned();
+        self.resolver.resolve(&location.path)?.rename(&self.resolver.resolve(&to)?)?;
+        location.path = to;
         Ok(())
     }
 
@@ -488,6 +520,7 @@ impl StorageFile for FileHandle {
         // writer switches to a copy of the file in between, because a copy is synced when it is created.
         let changes = self.changes.load(Ordering::Acquire);
         let result = self.descriptor()?.sync_data();
+        self.next_path_check.store(0, Ordering::Relaxed);
         if let Some(code) = self.deferred_sync_error.lock().take() {
             return Err(io::Error::from_raw_os_error(code));
         }
@@ -555,7 +588,7 @@ mod tests {
         let opened = OpenedFile { file, metadata, is_writable: true };
         FileHandle::new(
             &Arc::new(DescriptorPool::new(1)),
-            &BaseDir::current(),
+            &Arc::new(Resolver::new()),
             path,
             opened,
             0,
@@ -574,7 +607,7 @@ mod tests {
         let opened = OpenedFile { file, metadata, is_writable: false };
         let file = FileHandle::new(
             &Arc::new(DescriptorPool::new(1)),
-            &BaseDir::current(),
+            &Arc::new(Resolver::new()),
             &path,
             opened,
             0,

@@ -1,72 +1,177 @@
-//! Locks a directory with an advisory lock (`flock`) on a file inside it.
+//! Locks a directory with an advisory lock (`flock`) on the directory itself, which holds whichever path leads to it.
 //!
-//! The lock belongs to the open file description, not to the process. A second attempt in the same process therefore
+//! The lock file inside the directory is locked too. That excludes earlier versions, and other hosts on a network file
+//! system, where the lock on a directory is only local.
+//!
+//! A lock belongs to the open file description, not to the process. A second attempt in the same process therefore
 //! fails, and a forked child shares the lock. Only the process that acquired the lock unlocks it explicitly, so a child
 //! cannot release the lock by dropping its handle. Unlocking explicitly also releases the lock while a child still has
 //! the file open.
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::{FileExt, MetadataExt};
-use std::path::Path;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::super::mmap::ForkDetector;
 use super::super::{LockMode, StorageLock};
+use super::access::CreationMode;
+use super::location::{Location, Status};
+use super::pool::{DescriptorPool, LockSlot};
+use super::resolver::{LockedDirectory, Resolver};
 use crate::error::is_out_of_space;
+use crate::sync::ProcessLocal;
 
-/// A lock that is held until it is dropped.
+/// A lock on a directory, which is held until it is dropped.
 #[derive(Debug)]
-pub(super) struct FileLock {
-    file: fs::File,
-    fork_detector: Arc<ForkDetector>,
+pub(super) struct DirectoryLock {
+    /// The first field, so that it is removed before the next holder can add its own.
+    _registration: Option<Registration>,
+    _file: Option<Flock>,
+    _directory: Option<Flock>,
+    _slot: Option<LockSlot>,
 }
 
-impl FileLock {
-    pub(super) fn acquire(path: &Path, mode: LockMode, fork_detector: &Arc<ForkDetector>) -> io::Result<Self> {
-        loop {
-            let file = fs::File::options().read(true).write(true).create(true).truncate(false).open(path)?;
-            let locked = match mode {
-                LockMode::Exclusive => file.try_lock(),
-                LockMode::Shared => file.try_lock_shared(),
-            };
-            locked.map_err(|error| match error {
-                fs::TryLockError::Error(error) => error,
-                fs::TryLockError::WouldBlock => io::ErrorKind::WouldBlock.into(),
-            })?;
-            if !is_same_file(path, &file)? {
-                continue; // the previous holder removed the file after we opened it
-            }
-            if mode == LockMode::Exclusive {
-                let pid = std::process::id().to_string();
-                file.set_len(0)?;
-                match file.write_all_at(pid.as_bytes(), 0) {
-                    // Ignore a full disk, because the process id is only used in error messages.
-                    Err(error) if is_out_of_space(&error) => {}
-                    result => result?,
-                }
-            }
-            return Ok(Self { file, fork_detector: Arc::clone(fork_detector) });
+impl StorageLock for ProcessLocal<DirectoryLock> {}
+
+impl DirectoryLock {
+    /// Locks the directory of the lock file at `path`, and creates that file if necessary.
+    pub(super) fn exclusive(resolver: &Arc<Resolver>, path: &Path, mode: CreationMode) -> io::Result<Self> {
+        let path = resolver.absolute(path);
+        let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
+            return Err(io::ErrorKind::InvalidInput.into());
+        };
+        let descriptor = Arc::new(resolver.resolve(&path)?.parent().open_directory()?);
+        let directory = Flock::on_directory(Arc::clone(&descriptor), LockMode::Exclusive)?;
+        let file = lock_file(&Location::inside(&descriptor, Path::new(name)), mode)?;
+        let registration = Registration::new(resolver, parent, LockedDirectory::Root(descriptor));
+        Ok(Self { _registration: Some(registration), _file: Some(file), _directory: directory, _slot: None })
+    }
+
+    /// Locks the directory of the lock file at `location`, without changing anything in it.
+    pub(super) fn shared(location: &Location) -> io::Result<Self> {
+        let directory = share_directory(&location.parent())?;
+        let file = match location.open_read_only() {
+            Ok(file) => Some(Flock::acquire(Arc::new(file), LockMode::Shared)?),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            Err(error) => return Err(error),
+        };
+        Ok(Self { _registration: None, _file: file, _directory: directory, _slot: None })
+    }
+
+    /// Locks a subdirectory of a locked directory.
+    ///
+    /// A log can have more partitions than the process has descriptors. If the pool has none to spare, the lock is only
+    /// tested, and others must find the parent's lock instead. They cannot find it from a directory that is stored
+    /// elsewhere, so that always keeps its own.
+    pub(super) fn subdirectory(resolver: &Arc<Resolver>, pool: &Arc<DescriptorPool>, path: &Path) -> io::Result<Self> {
+        let location = resolver.resolve(path)?;
+        let descriptor = Arc::new(location.open_directory()?);
+        let id = Status::of(&descriptor)?.id;
+        let mut directory = Flock::on_directory(descriptor, LockMode::Exclusive)?;
+
+        let parent = location.parent().id()?;
+        let actual_parent = location.join("..");
+        let is_linked = actual_parent.id()? != parent;
+        if is_linked {
+            // The link may lead into another log, which may rely on its own lock alone.
+            share_directory(&actual_parent)?;
         }
+        let is_stored_elsewhere = is_linked || id.device != parent.device;
+        let slot = pool.reserve_for_lock();
+        if slot.is_none() && !is_stored_elsewhere {
+            directory = None;
+        }
+        let registration = Registration::new(resolver, &resolver.absolute(path), LockedDirectory::Subdirectory(id));
+        Ok(Self { _registration: Some(registration), _file: None, _directory: directory, _slot: slot })
     }
 }
 
-/// Returns whether `path` still refers to `file`.
-fn is_same_file(path: &Path, file: &fs::File) -> io::Result<bool> {
-    let opened = file.metadata()?;
-    match fs::metadata(path) {
-        Ok(current) => Ok((current.dev(), current.ino()) == (opened.dev(), opened.ino())),
+/// Takes a shared lock on a directory, unless this process may not read it.
+fn share_directory(location: &Location) -> io::Result<Option<Flock>> {
+    match location.open_directory() {
+        Ok(directory) => Flock::on_directory(Arc::new(directory), LockMode::Shared),
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Locks the lock file exclusively, and writes the process id to it.
+fn lock_file(location: &Location, mode: CreationMode) -> io::Result<Flock> {
+    loop {
+        let file = match mode.create_file(location) {
+            // The file may be a symlink to one that does not exist yet.
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => location.open_or_create(0o666),
+            created => created,
+        };
+        let file = Arc::new(file?);
+        let lock = Flock::acquire(Arc::clone(&file), LockMode::Exclusive)?;
+        if !is_same_file(location, &file)? {
+            continue; // the previous holder removed the file after we opened it
+        }
+        file.set_len(0)?;
+        return match file.write_all_at(std::process::id().to_string().as_bytes(), 0) {
+            Err(error) if !is_out_of_space(&error) => Err(error),
+            // Ignore a full disk, because the process id is only used in error messages.
+            _ => Ok(lock),
+        };
+    }
+}
+
+/// Returns whether `location` still refers to `file`.
+fn is_same_file(location: &Location, file: &fs::File) -> io::Result<bool> {
+    match location.id() {
+        Ok(current) => Ok(current == Status::of(file)?.id),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         Err(error) => Err(error),
     }
 }
 
-impl StorageLock for FileLock {}
+/// The lock on one open file or directory.
+#[derive(Debug)]
+struct Flock(Arc<fs::File>);
 
-impl Drop for FileLock {
-    fn drop(&mut self) {
-        if !self.fork_detector.is_forked() {
-            let _ = self.file.unlock(); // closing also unlocks, unless a child shares the descriptor
+impl Flock {
+    fn acquire(file: Arc<fs::File>, mode: LockMode) -> io::Result<Self> {
+        match mode {
+            LockMode::Exclusive => file.try_lock()?,
+            LockMode::Shared => file.try_lock_shared()?,
         }
+        Ok(Self(file))
+    }
+
+    /// Returns `None` if the file system cannot lock directories, which they report in various ways.
+    fn on_directory(directory: Arc<fs::File>, mode: LockMode) -> io::Result<Option<Self>> {
+        match Self::acquire(directory, mode) {
+            Ok(lock) => Ok(Some(lock)),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Err(error),
+            Err(_) => Ok(None),
+        }
+    }
+}
+
+impl Drop for Flock {
+    fn drop(&mut self) {
+        let _ = self.0.unlock(); // closing also unlocks, unless a child shares the descriptor
+    }
+}
+
+/// Makes the resolver treat a directory as locked, until this is dropped.
+#[derive(Debug)]
+struct Registration {
+    resolver: Arc<Resolver>,
+    directory: PathBuf,
+}
+
+impl Registration {
+    fn new(resolver: &Arc<Resolver>, directory: &Path, locked: LockedDirectory) -> Self {
+        resolver.add(directory, locked);
+        Self { resolver: Arc::clone(resolver), directory: directory.to_owned() }
+    }
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        self.resolver.remove(&self.directory);
     }
 }

@@ -1,32 +1,38 @@
 //! A [`Storage`] backed by the operating system's file system.
 //!
 //! On top of plain files it provides zero-copy reads through memory maps, a limit on open descriptors ([`pool`]),
-//! handles that reopen their files transparently ([`handle`]), and relative paths that are unaffected by changes of the
-//! working directory ([`base_dir`]).
+//! handles that reopen their files transparently ([`handle`]), and paths that keep their meaning if the working
+//! directory changes or a locked directory is renamed ([`resolver`]). The calls on paths are in [`location`], and the
+//! rules for permissions are in [`access`].
 //!
 //! Linux and macOS are supported. Windows is not, because it can neither truncate nor rename a mapped file.
 
-mod base_dir;
+mod access;
 mod handle;
+mod location;
 mod lock;
 mod pool;
+mod resolver;
 mod system;
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, IoSlice};
 use std::os::unix::fs::{FileExt, MetadataExt};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use super::mmap::ForkDetector;
 use super::{BootId, DirEntry, LockMode, Storage, StorageFile, StorageLock};
-use crate::sync::Mutex;
+use crate::sync::{Mutex, ProcessLocal};
 use crate::types::{Timestamp, named_variants};
-use base_dir::BaseDir;
+use access::CreationMode;
 use handle::FileHandle;
+use location::Location;
+use lock::DirectoryLock;
 use pool::DescriptorPool;
+use resolver::Resolver;
 
 /// Selects memory-mapped or buffered reads for a [`FileStorage`].
 ///
@@ -69,6 +75,10 @@ named_variants!(ReadMode { Auto = "auto", Mapped = "mapped", Buffered = "buffere
 /// Relative paths are resolved against the working directory at the time the storage was created. If that directory
 /// cannot be determined, they are passed to the operating system unchanged.
 ///
+/// While a directory is [locked](Storage::lock), the paths in it refer to that directory, even if it is renamed or
+/// another one takes its place. If an open file is removed or replaced, writes to it fail after the next sync, and at
+/// the latest after a second.
+///
 /// # Examples
 ///
 /// ```
@@ -89,10 +99,11 @@ named_variants!(ReadMode { Auto = "auto", Mapped = "mapped", Buffered = "buffere
 pub struct FileStorage {
     read_mode: ReadMode,
     pool: Arc<DescriptorPool>,
-    base_dir: BaseDir,
+    resolver: Arc<Resolver>,
+    creation_mode: CreationMode,
     /// Caches, by device id, whether the file system is known to be local.
     local_devices: Mutex<BTreeMap<u64, bool>>,
-    fork_detector: Arc<ForkDetector>,
+    fork_detector: ForkDetector,
 }
 
 impl Default for FileStorage {
@@ -108,9 +119,10 @@ impl FileStorage {
         Self {
             read_mode: ReadMode::Auto,
             pool: DescriptorPool::shared(system::default_max_open_files()),
-            base_dir: BaseDir::current(),
+            resolver: Arc::new(Resolver::new()),
+            creation_mode: CreationMode::Inherited,
             local_devices: Mutex::new(BTreeMap::new()),
-            fork_detector: Arc::new(ForkDetector::new()),
+            fork_detector: ForkDetector::new(),
         }
     }
 
@@ -124,7 +136,9 @@ impl FileStorage {
     /// Gives this storage its own limit on open file descriptors. A value of 0 is treated as 1.
     ///
     /// By default, all storages in the process share one limit: half of the process's soft limit on open files (`ulimit
-    /// -n`), clamped to between 8 and 16,384. The lock file of each log or standalone partition is not counted.
+    /// -n`), clamped to between 8 and 16,384. Up to a quarter of the limit holds locks on the directories of
+    /// partitions. Not counted are two descriptors that lock each log or standalone partition, and one for each further
+    /// partition that is a symbolic link or a mount point.
     ///
     /// Any number of files can be in use: the least recently used ones are closed, and reopened on demand. Files with
     /// unsynced writes are closed last, after being synced. Concurrent calls can briefly exceed the limit by one file
@@ -135,96 +149,112 @@ impl FileStorage {
         self
     }
 
-    fn should_map(&self, path: &Path, device: u64) -> bool {
+    /// Sets the permissions of new files, such as `0o640`, regardless of the umask. New directories get the same
+    /// permissions, and can be searched by those who can read them. Existing files do not change.
+    ///
+    /// By default the umask applies, except that a user who cannot search a log's or a partition's directory gets no
+    /// permissions for new files in it.
+    ///
+    /// In either case, a copy such as the journal or a backup is never more readable than its source. The owner can
+    /// always read and write, and bits outside `0o666` are ignored.
+    #[must_use]
+    pub fn file_mode(mut self, mode: u32) -> Self {
+        self.creation_mode = CreationMode::Exact((mode & 0o666) | 0o600);
+        self
+    }
+
+    fn should_map(&self, opened: &OpenedFile) -> bool {
         match self.read_mode {
             ReadMode::Mapped => true,
             ReadMode::Buffered => false,
-            ReadMode::Auto => *self.local_devices.lock().entry(device).or_insert_with(|| system::is_local(path)),
+            ReadMode::Auto => {
+                let mut local_devices = self.local_devices.lock();
+                *local_devices.entry(opened.metadata.dev()).or_insert_with(|| system::is_local(&opened.file))
+            }
         }
     }
 
     fn new_handle(&self, path: &Path, capacity: u64, opened: OpenedFile) -> Arc<dyn StorageFile> {
-        let use_mmap = self.should_map(path, opened.metadata.dev());
-        FileHandle::new(&self.pool, &self.base_dir, path, opened, capacity, use_mmap)
+        let use_mmap = self.should_map(&opened);
+        FileHandle::new(&self.pool, &self.resolver, path, opened, capacity, use_mmap)
     }
 }
 
 impl Storage for FileStorage {
     fn open(&self, path: &Path, capacity: u64) -> io::Result<Arc<dyn StorageFile>> {
         self.pool.evict_if_full();
-        let path = self.base_dir.resolve(path);
-        let opened = open_with_eviction(&self.pool, &path)?;
-        Ok(self.new_handle(&path, capacity, opened))
+        let opened = open_with_eviction(&self.pool, &self.resolver.resolve(path)?)?;
+        Ok(self.new_handle(path, capacity, opened))
     }
 
     fn open_read_only(&self, path: &Path) -> io::Result<Arc<dyn StorageFile>> {
         self.pool.evict_if_full();
-        let path = self.base_dir.resolve(path);
-        let file = retry_with_eviction(&self.pool, || fs::File::open(&path))?;
+        let location = self.resolver.resolve(path)?;
+        let file = retry_with_eviction(&self.pool, || location.open_read_only())?;
         let opened = OpenedFile { metadata: file.metadata()?, file, is_writable: false };
-        Ok(FileHandle::new(&self.pool, &self.base_dir, &path, opened, 0, /* use_mmap */ false))
+        Ok(FileHandle::new(&self.pool, &self.resolver, path, opened, 0, /* use_mmap */ false))
     }
 
     fn create(&self, path: &Path, capacity: u64) -> io::Result<Arc<dyn StorageFile>> {
         self.pool.evict_if_full();
-        let path = self.base_dir.resolve(path);
-        let file = retry_with_eviction(&self.pool, || fs::File::create_new(&path))?;
+        let location = self.resolver.resolve(path)?;
+        let file = retry_with_eviction(&self.pool, || self.creation_mode.create_file(&location))?;
         let metadata = file.metadata()?;
-        Ok(self.new_handle(&path, capacity, OpenedFile { file, metadata, is_writable: true }))
+        Ok(self.new_handle(path, capacity, OpenedFile { file, metadata, is_writable: true }))
     }
 
     fn create_directory(&self, path: &Path) -> io::Result<()> {
-        let path = self.base_dir.resolve(path);
-        match fs::create_dir(&path) {
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => Ok(()),
+        let location = self.resolver.resolve(path)?;
+        let is_directory = || location.status().is_ok_and(|status| status.is_directory);
+        match self.creation_mode.create_directory(&location) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists && is_directory() => Ok(()),
             result => result,
         }
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        fs::remove_file(self.base_dir.resolve(path))
+        self.resolver.resolve(path)?.remove()
     }
 
     fn remove_directory(&self, path: &Path) -> io::Result<()> {
-        fs::remove_dir(self.base_dir.resolve(path))
+        self.resolver.resolve(path)?.remove_directory()
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        fs::rename(self.base_dir.resolve(from), self.base_dir.resolve(to))
+        self.resolver.resolve(from)?.rename(&self.resolver.resolve(to)?)
     }
 
     fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
-        // Resolve symlinks first. A hard link to the symlink itself would follow later replacements of its target.
-        fs::hard_link(fs::canonicalize(self.base_dir.resolve(from))?, self.base_dir.resolve(to))
+        self.resolver.resolve(from)?.link(&self.resolver.resolve(to)?)
     }
 
     fn list(&self, directory: &Path) -> io::Result<Vec<DirEntry>> {
+        let directory = self.resolver.resolve(directory)?;
         let mut entries = Vec::new();
-        for entry in fs::read_dir(self.base_dir.resolve(directory))? {
-            let entry = entry?;
-            let (is_directory, len) = match fs::metadata(entry.path()) {
-                Ok(metadata) if metadata.is_dir() => (true, 0),
-                Ok(metadata) => (false, metadata.len()),
+        for name in retry_with_eviction(&self.pool, || directory.names())? {
+            let entry = directory.join(&name);
+            let (is_directory, len) = match entry.status() {
+                Ok(status) if status.is_directory => (true, 0),
+                Ok(status) => (false, status.len),
                 // List dangling and inaccessible symlinks too, so that opening them reports the error. Omitting them
                 // would make a segment on an unmounted disk appear not to exist.
-                Err(_) if fs::symlink_metadata(entry.path()).is_ok() => (false, 0),
+                Err(_) if entry.has_entry() => (false, 0),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue, // removed concurrently
                 Err(_) => (false, 0),
             };
-            entries.push(DirEntry { name: entry.file_name().to_string_lossy().into_owned(), len, is_directory });
+            entries.push(DirEntry { name: name.to_string_lossy().into_owned(), len, is_directory });
         }
         entries.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(entries)
     }
 
     fn modified(&self, path: &Path) -> io::Result<Timestamp> {
-        let metadata = fs::metadata(self.base_dir.resolve(path))?;
-        Ok(Timestamp(metadata.mtime().saturating_mul(1000).saturating_add(metadata.mtime_nsec() / 1_000_000)))
+        Ok(self.resolver.resolve(path)?.status()?.modified)
     }
 
     fn set_modified(&self, path: &Path, time: Timestamp) -> io::Result<()> {
-        let path = self.base_dir.resolve(path);
-        let file = retry_with_eviction(&self.pool, || fs::OpenOptions::new().append(true).open(&path))?;
+        let location = self.resolver.resolve(path)?;
+        let file = retry_with_eviction(&self.pool, || location.open_writable())?;
         let from_epoch = Duration::from_millis(time.0.unsigned_abs());
         let epoch = UNIX_EPOCH;
         let time = if time.0 < 0 { epoch.checked_sub(from_epoch) } else { epoch.checked_add(from_epoch) };
@@ -232,12 +262,28 @@ impl Storage for FileStorage {
     }
 
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
-        let path = self.base_dir.resolve(path);
-        retry_with_eviction(&self.pool, || fs::File::open(&path))?.sync_all()
+        let location = self.resolver.resolve(path)?;
+        retry_with_eviction(&self.pool, || location.open_read_only())?.sync_all()
     }
 
     fn lock(&self, path: &Path, mode: LockMode) -> io::Result<Box<dyn StorageLock>> {
-        Ok(Box::new(lock::FileLock::acquire(&self.base_dir.resolve(path), mode, &self.fork_detector)?))
+        let lock = retry_with_eviction(&self.pool, || match mode {
+            LockMode::Exclusive => DirectoryLock::exclusive(&self.resolver, path, self.creation_mode),
+            LockMode::Shared => DirectoryLock::shared(&self.resolver.resolve(path)?),
+        })?;
+        Ok(Box::new(ProcessLocal::new(lock)))
+    }
+
+    fn lock_subdirectory(&self, path: &Path) -> io::Result<Option<Box<dyn StorageLock>>> {
+        self.pool.evict_if_full();
+        let lock = retry_with_eviction(&self.pool, || DirectoryLock::subdirectory(&self.resolver, &self.pool, path))?;
+        Ok(Some(Box::new(ProcessLocal::new(lock))))
+    }
+
+    fn restrict_access(&self, copy: &Path, source: &Path) -> io::Result<()> {
+        let copy = self.resolver.resolve(copy)?;
+        let source = self.resolver.resolve(source)?;
+        retry_with_eviction(&self.pool, || access::restrict(&copy, &source))
     }
 
     fn boot_id(&self) -> Option<BootId> {
@@ -260,10 +306,10 @@ struct OpenedFile {
 }
 
 /// Opens a file for reading and writing, falling back to read-only if writing is not permitted.
-fn open_file(path: &Path) -> io::Result<OpenedFile> {
-    let (file, is_writable) = match fs::File::options().read(true).write(true).open(path) {
+fn open_file(location: &Location) -> io::Result<OpenedFile> {
+    let (file, is_writable) = match location.open_writable() {
         Err(error) if matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem) => {
-            (fs::File::open(path)?, false)
+            (location.open_read_only()?, false)
         }
         result => (result?, true),
     };
@@ -271,8 +317,8 @@ fn open_file(path: &Path) -> io::Result<OpenedFile> {
     Ok(OpenedFile { file, metadata, is_writable })
 }
 
-fn open_with_eviction(pool: &DescriptorPool, path: &Path) -> io::Result<OpenedFile> {
-    retry_with_eviction(pool, || open_file(path))
+fn open_with_eviction(pool: &DescriptorPool, location: &Location) -> io::Result<OpenedFile> {
+    retry_with_eviction(pool, || open_file(location))
 }
 
 /// Calls `open`, closing a pooled file and retrying whenever the process or system is out of descriptors.
@@ -321,22 +367,23 @@ fn write_coalesced(file: &fs::File, mut position: u64, slices: &[IoSlice<'_>]) -
     Ok(position)
 }
 
-/// Replaces `file`, located at `path`, with a synced copy of its first `len` bytes.
-fn replace_with_prefix_copy(file: &fs::File, path: &Path, len: u64) -> io::Result<(fs::File, fs::Metadata)> {
-    let copy_path = with_suffix(path, ".copy.deleted");
-    let result = copy_prefix(file, &copy_path, len).and_then(|copy| {
-        fs::rename(&copy_path, path)?;
+/// Replaces `file`, which is at `location`, with a synced copy of its first `len` bytes.
+fn replace_with_prefix_copy(file: &fs::File, location: &Location, len: u64) -> io::Result<(fs::File, fs::Metadata)> {
+    let temporary = location.with_suffix(".copy.deleted");
+    let result = copy_prefix(file, &temporary, len).and_then(|copy| {
+        temporary.rename(location)?;
         Ok(copy)
     });
     if result.is_err() {
-        let _ = fs::remove_file(&copy_path); // report the original error
+        let _ = temporary.remove(); // report the original error
     }
     result
 }
 
-fn copy_prefix(file: &fs::File, copy_path: &Path, len: u64) -> io::Result<(fs::File, fs::Metadata)> {
+fn copy_prefix(file: &fs::File, target: &Location, len: u64) -> io::Result<(fs::File, fs::Metadata)> {
     const BLOCK_BYTES: u64 = 256 << 10;
-    let copy = fs::File::options().read(true).write(true).create(true).truncate(true).open(copy_path)?;
+    let copy = target.open_or_create(0o600)?;
+    copy.set_len(0)?;
     copy.set_permissions(file.metadata()?.permissions())?;
     let mut block = Vec::new();
     let mut position = 0;
@@ -349,15 +396,4 @@ fn copy_prefix(file: &fs::File, copy_path: &Path, len: u64) -> io::Result<(fs::F
     copy.sync_all()?;
     let metadata = copy.metadata()?;
     Ok((copy, metadata))
-}
-
-fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
-    let mut name = path.as_os_str().to_owned();
-    name.push(suffix);
-    PathBuf::from(name)
-}
-
-fn sync_parent_directory(path: &Path) -> io::Result<()> {
-    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-    fs::File::open(parent.unwrap_or(Path::new(".")))?.sync_all()
 }

@@ -49,8 +49,20 @@ struct QueueEntry {
 pub(super) struct DescriptorPool {
     max_open: AtomicUsize,
     open_count: AtomicUsize,
+    /// The number of live [`LockSlot`]s, which count towards `max_open`.
+    lock_count: AtomicUsize,
     tick: AtomicU64,
     queue: Mutex<VecDeque<QueueEntry>>,
+}
+
+/// The right to keep one descriptor open for a lock. The pool cannot close such a descriptor.
+#[derive(Debug)]
+pub(super) struct LockSlot(Arc<DescriptorPool>);
+
+impl Drop for LockSlot {
+    fn drop(&mut self) {
+        self.0.lock_count.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 impl fmt::Debug for DescriptorPool {
@@ -67,6 +79,7 @@ impl DescriptorPool {
         Self {
             max_open: AtomicUsize::new(max_open.max(1)),
             open_count: AtomicUsize::new(0),
+            lock_count: AtomicUsize::new(0),
             tick: AtomicU64::new(0),
             queue: Mutex::new(VecDeque::new()),
         }
@@ -88,6 +101,13 @@ impl DescriptorPool {
 
     pub(super) fn open_count(&self) -> usize {
         self.open_count.load(Ordering::Relaxed)
+    }
+
+    /// Returns `None` if locks already take a quarter of the limit.
+    pub(super) fn reserve_for_lock(self: &Arc<Self>) -> Option<LockSlot> {
+        let earlier = self.lock_count.fetch_add(1, Ordering::Relaxed);
+        let slot = LockSlot(Arc::clone(self));
+        if earlier < self.max_open.load(Ordering::Relaxed) / 4 { Some(slot) } else { None }
     }
 
     /// Returns the logical time that files record as their last use.
@@ -114,7 +134,11 @@ impl DescriptorPool {
 
     /// Closes files until one more may be opened, or until none can be closed.
     pub(super) fn evict_if_full(&self) {
-        while self.open_count() >= self.max_open.load(Ordering::Relaxed) && self.evict_one() {}
+        while self.is_full() && self.evict_one() {}
+    }
+
+    fn is_full(&self) -> bool {
+        self.open_count() + self.lock_count.load(Ordering::Relaxed) >= self.max_open.load(Ordering::Relaxed)
     }
 
     /// Closes the least recently used file that can be closed. Returns `false` if there is none.

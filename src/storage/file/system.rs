@@ -4,7 +4,6 @@
 //! error is returned.
 
 use std::fs;
-use std::path::Path;
 
 use rustix::process::{Resource, getrlimit};
 
@@ -44,9 +43,9 @@ fn max_open_files_for(soft_limit: Option<u64>) -> usize {
     (limit / 2).clamp(8, MAX_DEFAULT_OPEN_FILES)
 }
 
-/// Returns whether `path` is on a known local file system.
-pub(super) fn is_local(path: &Path) -> bool {
-    cfg!(target_os = "linux") && rustix::fs::statfs(path).is_ok_and(|stats| is_local_type(stats.f_type.into()))
+/// Returns whether `file` is on a known local file system.
+pub(super) fn is_local(file: &fs::File) -> bool {
+    cfg!(target_os = "linux") && rustix::fs::fstatfs(file).is_ok_and(|stats| is_local_type(stats.f_type.into()))
 }
 
 /// The width and sign of `f_type` depend on the target, but a magic number always has 32 bits.
@@ -72,11 +71,11 @@ mod tests {
 
     #[test]
     #[cfg(target_os = "linux")]
-    fn detects_the_file_system_of_a_path() {
-        let tmpfs = Path::new("/dev/shm");
-        assert_eq!(is_local(tmpfs), tmpfs.exists());
-        assert!(!is_local(Path::new("/proc")));
-        assert!(!is_local(&tmpfs.join("does/not/exist")));
+    fn detects_the_file_system_of_a_file() {
+        if let Ok(tmpfs) = fs::File::open("/dev/shm") {
+            assert!(is_local(&tmpfs));
+        }
+        assert!(!is_local(&fs::File::open("/proc").unwrap()));
     }
 
     #[test]

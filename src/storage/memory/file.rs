@@ -87,24 +87,24 @@ impl StorageFile for MemoryFile {
 /// A lock that is held until it is dropped.
 pub(super) struct MemoryLock {
     machine: Arc<Mutex<SimulatedMachine>>,
-    inode: u64,
+    directory: String,
 }
 
 impl MemoryLock {
-    pub(super) fn new(machine: &Arc<Mutex<SimulatedMachine>>, inode: u64) -> Self {
-        Self { machine: Arc::clone(machine), inode }
+    pub(super) fn new(machine: &Arc<Mutex<SimulatedMachine>>, directory: String) -> Self {
+        Self { machine: Arc::clone(machine), directory }
     }
 }
 
 impl fmt::Debug for MemoryLock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("MemoryLock").field(&self.inode).finish()
+        f.debug_tuple("MemoryLock").field(&self.directory).finish()
     }
 }
 
 impl Drop for MemoryLock {
     fn drop(&mut self) {
-        self.machine.lock().unlock(self.inode);
+        self.machine.lock().unlock(&self.directory);
     }
 }
 

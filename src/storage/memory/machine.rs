@@ -59,8 +59,8 @@ pub(super) struct SimulatedMachine {
     /// The handles on which `release` was called. They count as closed when the used disk space is computed.
     pub(super) released_handles: BTreeSet<u64>,
     next_handle: u64,
-    /// The held locks, by inode number.
-    pub(super) locks: BTreeMap<u64, LockState>,
+    /// The held locks, by the path of their directory.
+    pub(super) locks: BTreeMap<String, LockState>,
     pub(super) faults: FaultInjector,
     /// The modification time that writes record.
     pub(super) time: Timestamp,

@@ -363,8 +363,8 @@ impl Storage for MemoryStorage {
     }
 
     fn lock(&self, path: &Path, mode: LockMode) -> io::Result<Box<dyn StorageLock>> {
-        let inode = self.machine.lock().lock(&normalize_path(path)?, mode)?;
-        Ok(Box::new(MemoryLock::new(&self.machine, inode)))
+        let directory = self.machine.lock().lock(&normalize_path(path)?, mode)?;
+        Ok(Box::new(MemoryLock::new(&self.machine, directory)))
     }
 
     fn boot_id(&self) -> Option<BootId> {

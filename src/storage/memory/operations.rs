@@ -111,31 +111,33 @@ impl SimulatedMachine {
         Ok(())
     }
 
-    /// Acquires a lock and returns the lock file's inode number.
-    pub(super) fn lock(&mut self, path: &str, mode: LockMode) -> io::Result<u64> {
+    /// Locks the directory of the lock file at `path`, and returns that directory.
+    pub(super) fn lock(&mut self, path: &str, mode: LockMode) -> io::Result<String> {
         self.begin_operation(&PendingOperation::new(OperationKind::Lock, path))?;
-        let inode = match self.lookup_file(path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => self.create_lock_file(path)?,
-            result => result?,
-        };
-        let state = match (mode, self.locks.get(&inode)) {
+        let directory = parent(path);
+        self.check_directory(directory)?;
+        let state = match (mode, self.locks.get(directory)) {
             (LockMode::Exclusive, None) => LockState::Exclusive,
             (LockMode::Shared, None) => LockState::Shared(1),
             (LockMode::Shared, Some(LockState::Shared(holders))) => LockState::Shared(holders + 1),
             _ => return Err(path_error(io::ErrorKind::WouldBlock, "is already locked", path)),
         };
         if matches!(state, LockState::Exclusive) {
-            let (owner, time) = (Content::from_bytes(std::process::id().to_string().as_bytes()), self.time);
-            *self.inode_mut(inode) = Inode::new_durable(owner, time);
+            let inode = match self.lookup_file(path) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => self.create_lock_file(path)?,
+                result => result?,
+            };
+            let owner = Content::from_bytes(std::process::id().to_string().as_bytes());
+            *self.inode_mut(inode) = Inode::new_durable(owner, self.time);
         }
-        self.locks.insert(inode, state);
-        Ok(inode)
+        self.locks.insert(directory.to_owned(), state);
+        Ok(directory.to_owned())
     }
 
-    pub(super) fn unlock(&mut self, inode: u64) {
-        match self.locks.get_mut(&inode) {
+    pub(super) fn unlock(&mut self, directory: &str) {
+        match self.locks.get_mut(directory) {
             Some(LockState::Shared(holders)) if *holders > 1 => *holders -= 1,
-            _ => drop(self.locks.remove(&inode)),
+            _ => drop(self.locks.remove(directory)),
         }
     }
 

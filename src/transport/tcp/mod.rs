@@ -34,6 +34,7 @@ use self::peers::Peers;
 use self::queue::Priority;
 use self::settings::{Settings, with_context};
 use super::{Frame, Transport};
+use crate::sync::ProcessLocal;
 use crate::types::NodeId;
 
 pub use status::{PeerStatus, TcpStatus};
@@ -64,7 +65,8 @@ pub use tls::TlsConfig;
 pub struct TcpTransport {
     peers: Arc<Peers>,
     inbox: Arc<Inbox>,
-    listener: Listener,
+    /// Also holds the other two fields, so a forked child drops none of them.
+    listener: ProcessLocal<Listener>,
 }
 
 impl TcpTransport {
@@ -75,7 +77,7 @@ impl TcpTransport {
 
     /// Returns the address that the transport listens on.
     #[must_use]
-    pub const fn local_addr(&self) -> SocketAddr {
+    pub fn local_addr(&self) -> SocketAddr {
         self.listener.address()
     }
 
@@ -122,7 +124,9 @@ impl Transport for TcpTransport {
 
 impl Drop for TcpTransport {
     fn drop(&mut self) {
-        self.close();
+        if !self.listener.is_inherited() {
+            self.close();
+        }
     }
 }
 
@@ -228,6 +232,6 @@ impl TcpTransportBuilder {
         }
         let inbox = Arc::new(Inbox::new(settings.max_queued_bytes));
         let listener = Listener::start(listener, settings, Arc::clone(&peers), Arc::clone(&inbox))?;
-        Ok(TcpTransport { peers, inbox, listener })
+        Ok(TcpTransport { peers, inbox, listener: ProcessLocal::new(listener) })
     }
 }

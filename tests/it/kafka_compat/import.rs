@@ -430,7 +430,7 @@ fn conflicting_path_is_reported_before_metadata_changes() {
     assert_eq!(Log::open(&path).unwrap().list_topics(), ["bills", "orders"]);
 }
 
-/// An unknown file or subdirectory in a deleted topic's directory blocks only the removal of that topic's files.
+/// The directory of a deleted topic stays if it has an unknown subdirectory, but is not imported as a topic.
 #[test]
 fn deleted_topic_leftovers_do_not_affect_other_topics() {
     let temp_dir = tempfile::tempdir().unwrap();
@@ -438,16 +438,12 @@ fn deleted_topic_leftovers_do_not_affect_other_topics() {
     create_log(&path);
     let log = Log::open(&path).unwrap();
     std::fs::create_dir(path.join("orders-1/notes")).unwrap();
-    assert!(log.delete_topic("orders").is_err());
+    log.delete_topic("orders").unwrap();
     assert!(log.partition("bills", 0).is_ok());
     log.close().unwrap();
-    let log = Log::open(&path).unwrap();
-    assert_eq!(log.list_topics(), ["bills"]);
+    assert_eq!(Log::open(&path).unwrap().list_topics(), ["bills"]);
     assert!(path.join("orders-1/notes").exists());
-    std::fs::remove_dir(path.join("orders-1/notes")).unwrap();
-    log.close().unwrap();
-    drop(Log::open(&path).unwrap());
-    assert!(!path.join("orders-1").exists());
+    assert!(!path.join("orders-0").exists());
 }
 
 /// A log inside a partition directory would create a subdirectory that the partition's own log could never remove.

@@ -3,10 +3,12 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+use std::sync::Arc;
 
 use taffrail::admin::ExportOptions;
 use taffrail::config::{CleanupPolicy, JournalConfig};
 use taffrail::partition::TruncateMode;
+use taffrail::storage::FileStorage;
 use taffrail::verify::{RepairMode, Verifier};
 use taffrail::{Log, Offset, Record, TopicConfig};
 
@@ -98,6 +100,24 @@ fn backup_of_a_readable_log_stays_readable() {
     create_log(&path).backup(&backup).unwrap();
     for name in [".", "t-0", &format!("t-0/{FIRST_SEGMENT}")] {
         assert_eq!(mode(&backup.join(name)), mode(&path.join(name)), "{name}");
+    }
+}
+
+#[test]
+fn configured_mode_applies_to_new_files_but_does_not_widen_copies() {
+    let root = tempfile::tempdir().unwrap();
+    let path = root.path().join("data");
+    let log = Log::builder(&path).storage(Arc::new(FileStorage::new().file_mode(0o660))).open().unwrap();
+    log.create_topic("t", TopicConfig::new()).unwrap();
+    send(&log, SECRET).unwrap();
+    set_mode(&path.join("t-0"), 0o700);
+    log.backup(root.path().join("backup")).unwrap();
+    assert_eq!(mode(&root.path().join("backup")), 0o700);
+    set_mode(&path.join("t-0"), 0o770);
+    log.close().unwrap();
+    assert_eq!(mode(&path), 0o770);
+    for (path, contents) in snapshot_directory(&path) {
+        assert_eq!(mode(&path), if contents.is_some() { 0o660 } else { 0o770 }, "{}", path.display());
     }
 }
 

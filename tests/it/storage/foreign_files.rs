@@ -40,6 +40,9 @@ fn delete_and_recreate(path: &Path, remaining: &[&str]) {
         let mut log = Log::open(path).unwrap();
         send(&log, "old").unwrap();
         log.partition("t", 0).unwrap().roll().unwrap();
+        for suffix in ["cut-61", "log.kept", "log.epoch-3.kept", "index.swap", "log.7.deleted"] {
+            fs::write(path.join(format!("t-0/{:020}.{suffix}", 9)), "old").unwrap();
+        }
         log.delete_topic("t").unwrap();
         assert_eq!(names(&path.join("t-0")), remaining);
         if is_reopened {

@@ -201,14 +201,13 @@ fn locks_conflict_until_released() {
 }
 
 #[test]
-fn lock_belongs_to_file_not_path() {
+fn lock_belongs_to_directory_not_file() {
     let storage = MemoryStorage::new(1);
     let held = storage.lock(Path::new("/.lock"), LockMode::Exclusive).unwrap();
     storage.remove(Path::new("/.lock")).unwrap();
-    let other = storage.lock(Path::new("/.lock"), LockMode::Exclusive).unwrap();
-    drop(held);
     assert_eq!(error_kind(storage.lock(Path::new("/.lock"), LockMode::Shared)), Some(ErrorKind::WouldBlock));
-    drop(other);
+    drop(held);
+    storage.lock(Path::new("/.lock"), LockMode::Exclusive).unwrap();
 }
 
 #[test]

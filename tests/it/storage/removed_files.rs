@@ -19,7 +19,8 @@ fn append(partition: &Partition) -> Result<()> {
 #[track_caller]
 fn assert_names_segment<T: std::fmt::Debug>(result: Result<T>) {
     let error = result.unwrap_err();
-    assert!(matches!(&error, Error::Io { path, .. } if path.ends_with(FIRST_SEGMENT)), "{error:?}");
+    let cause = if let Error::Poisoned { cause, .. } = &error { &**cause } else { &error };
+    assert!(matches!(cause, Error::Io { path, .. } if path.ends_with(FIRST_SEGMENT)), "{error:?}");
 }
 
 #[test]

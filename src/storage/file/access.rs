@@ -1,0 +1,127 @@
+//! Chooses the Unix permissions of new files, and keeps copies from being more readable than their sources.
+
+use std::fs;
+use std::io;
+
+use super::location::{FileId, Location, Status};
+
+const GROUP: u32 = 0o070;
+const OTHERS: u32 = 0o007;
+/// Permission bits of the class *others*. Those of the group are three bits higher.
+const READ: u32 = 0o4;
+const SEARCH: u32 = 0o1;
+
+/// How the permissions of new files and directories are chosen.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum CreationMode {
+    /// The umask applies. In a locked directory, a class of users that cannot search the parent gets no permissions.
+    Inherited,
+    /// Files get exactly these permissions. Directories can also be searched by those who can read them.
+    Exact(u32),
+}
+
+impl CreationMode {
+    pub(super) fn create_file(self, location: &Location) -> io::Result<fs::File> {
+        let Self::Exact(mode) = self else { return location.create(inherited_mode(location) & 0o666) };
+        let file = location.create(mode)?;
+        location.set_mode(mode)?;
+        Ok(file)
+    }
+
+    pub(super) fn create_directory(self, location: &Location) -> io::Result<()> {
+        let Self::Exact(file_mode) = self else { return location.create_directory(inherited_mode(location)) };
+        let mode = file_mode | ((file_mode & 0o444) >> 2);
+        location.create_directory(mode)?;
+        // Keep the set-group-id bit, which comes from the parent.
+        location.set_mode((location.status()?.mode & !0o777) | mode)
+    }
+}
+
+fn inherited_mode(location: &Location) -> u32 {
+    let mut mode = 0o777;
+    // If the parent cannot be inspected, creating an entry in it fails too. If it belongs to another user, as under
+    // `sudo`, that user must still be able to read the new file.
+    if location.is_inside_open_directory()
+        && let Ok(parent) = location.parent().status()
+        && parent.owner == rustix::process::geteuid().as_raw()
+    {
+        if parent.mode & (SEARCH << 3) == 0 {
+            mode &= !GROUP;
+        }
+        if parent.mode & SEARCH == 0 {
+            mode &= !OTHERS;
+        }
+    }
+    mode
+}
+
+/// Implements [`Storage::restrict_access`](crate::storage::Storage::restrict_access).
+pub(super) fn restrict(copy: &Location, source: &Location) -> io::Result<()> {
+    let source_status = source.status()?;
+    let copy_status = copy.status()?;
+    let denied_by = |status: &Status, needed: u32| denied_classes(status, needed, copy_status.group);
+
+    let mut denied = 0;
+    if source_status.is_directory {
+        denied |= denied_by(&source_status, READ | SEARCH);
+        for name in source.names()? {
+            // An entry that cannot be inspected cannot be copied either.
+            if let Ok(file) = source.join(name).status()
+                && !file.is_directory
+            {
+                denied |= denied_by(&file, READ);
+            }
+        }
+    } else {
+        denied |= denied_by(&source_status, READ);
+    }
+
+    // A directory that contains both protects the copy as it protects the source.
+    let are_siblings =
+        !source_status.is_directory && !copy_status.is_directory && source.parent().id()? == copy.parent().id()?;
+    if !are_siblings {
+        let shared: Vec<FileId> = ancestors(copy, &copy_status).iter().map(|ancestor| ancestor.id).collect();
+        for ancestor in ancestors(source, &source_status) {
+            if !shared.contains(&ancestor.id) {
+                denied |= denied_by(&ancestor, SEARCH);
+            }
+        }
+    }
+
+    if copy_status.mode & denied == 0 {
+        return Ok(());
+    }
+    copy.set_mode(copy_status.mode & !denied)?;
+    // Under `sudo`, the owner of a file must still be able to read its replacement.
+    if are_siblings && copy_status.owner != source_status.owner && rustix::process::geteuid().is_root() {
+        std::os::unix::fs::fchown(copy.open_read_only()?, Some(source_status.owner), None)?;
+    }
+    Ok(())
+}
+
+/// Returns all permission bits of the classes of users that lack the `needed` permissions for a source.
+fn denied_classes(source: &Status, needed: u32, copy_group: u32) -> u32 {
+    let allows_others = source.mode & needed == needed;
+    let allows_group = (source.mode >> 3) & needed == needed;
+    match (allows_group, allows_others) {
+        (true, true) => 0,
+        // If the groups differ, the members of the copy's group are among the others.
+        (true, false) if source.group == copy_group => OTHERS,
+        _ => GROUP | OTHERS,
+    }
+}
+
+/// Returns the directories above `location`, as far up as this process may search.
+fn ancestors(location: &Location, status: &Status) -> Vec<Status> {
+    let mut ancestors: Vec<Status> = Vec::new();
+    let mut next = if status.is_directory { location.join("..") } else { location.parent() };
+    while let Ok(ancestor) = next.status() {
+        // The root directory is its own parent.
+        if ancestors.last().is_some_and(|last| last.id == ancestor.id) {
+            break;
+        }
+        ancestors.push(ancestor);
+        next = next.join("..");
+    }
+    ancestors
+}

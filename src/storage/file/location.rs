@@ -1,0 +1,221 @@
+//! The Unix calls on paths. Each can start at an open directory, so that it does not depend on that directory's name.
+
+use std::ffi::OsStr;
+use std::fs;
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use rustix::fs::{AtFlags, CWD, Dir, FileType, Mode, OFlags, RawMode, Stat};
+
+use crate::types::Timestamp;
+
+/// Identifies a file or directory for as long as it exists or is open.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct FileId {
+    pub(super) device: u64,
+    pub(super) inode: u64,
+}
+
+/// The attributes of a file or directory.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Status {
+    pub(super) id: FileId,
+    pub(super) is_directory: bool,
+    pub(super) len: u64,
+    pub(super) modified: Timestamp,
+    /// The permission bits.
+    pub(super) mode: u32,
+    pub(super) owner: u32,
+    pub(super) group: u32,
+    has_links: bool,
+}
+
+impl Status {
+    pub(super) fn of(file: &fs::File) -> io::Result<Self> {
+        Ok(Self::from_stat(&rustix::fs::fstat(file)?))
+    }
+
+    #[allow(
+        clippy::cast_lossless,
+        clippy::cast_possible_wrap,
+        clippy::cast_sign_loss,
+        clippy::unnecessary_cast,
+        reason = "the types of the fields depend on the target"
+    )]
+    fn from_stat(stat: &Stat) -> Self {
+        let milliseconds = stat.st_mtime_nsec as i64 / 1_000_000;
+        Self {
+            id: FileId { device: stat.st_dev as u64, inode: stat.st_ino as u64 },
+            is_directory: FileType::from_raw_mode(stat.st_mode) == FileType::Directory,
+            len: stat.st_size as u64,
+            modified: Timestamp((stat.st_mtime as i64).saturating_mul(1000).saturating_add(milliseconds)),
+            mode: stat.st_mode as u32 & 0o7777,
+            owner: stat.st_uid,
+            group: stat.st_gid,
+            has_links: stat.st_nlink > 0,
+        }
+    }
+}
+
+/// A path, and the directory at which it starts.
+#[derive(Clone, Debug)]
+pub(super) struct Location {
+    /// `None` stands for the working directory.
+    start: Option<Arc<fs::File>>,
+    path: PathBuf,
+}
+
+impl Location {
+    pub(super) fn new(path: &Path) -> Self {
+        Self { start: None, path: path.to_owned() }
+    }
+
+    /// Returns the location of `path` in an open directory. An empty path is the directory itself.
+    pub(super) fn inside(directory: &Arc<fs::File>, path: &Path) -> Self {
+        Self { start: Some(Arc::clone(directory)), path: Path::new(".").join(path) }
+    }
+
+    /// Returns whether the path starts at an open directory.
+    pub(super) const fn is_inside_open_directory(&self) -> bool {
+        self.start.is_some()
+    }
+
+    pub(super) fn join(&self, name: impl AsRef<Path>) -> Self {
+        Self { start: self.start.clone(), path: self.path.join(name) }
+    }
+
+    /// Returns the directory that has the path's last component as an entry.
+    pub(super) fn parent(&self) -> Self {
+        let path = match self.path.parent() {
+            Some(parent) if !parent.as_os_str().is_empty() => parent,
+            _ => Path::new("."),
+        };
+        Self { start: self.start.clone(), path: path.to_owned() }
+    }
+
+    pub(super) fn with_suffix(&self, suffix: &str) -> Self {
+        let mut path = self.path.clone();
+        path.as_mut_os_string().push(suffix);
+        Self { start: self.start.clone(), path }
+    }
+
+    fn start(&self) -> BorrowedFd<'_> {
+        match &self.start {
+            Some(directory) => directory.as_fd(),
+            None => CWD,
+        }
+    }
+
+    fn open(&self, flags: OFlags, mode: u32) -> io::Result<fs::File> {
+        let open = || rustix::fs::openat(self.start(), &self.path, flags | OFlags::CLOEXEC, to_mode(mode));
+        Ok(rustix::io::retry_on_intr(open)?.into())
+    }
+
+    pub(super) fn open_read_only(&self) -> io::Result<fs::File> {
+        self.open(OFlags::RDONLY, 0)
+    }
+
+    pub(super) fn open_writable(&self) -> io::Result<fs::File> {
+        self.open(OFlags::RDWR, 0)
+    }
+
+    pub(super) fn open_directory(&self) -> io::Result<fs::File> {
+        self.open(OFlags::RDONLY | OFlags::DIRECTORY, 0)
+    }
+
+    /// Creates a file that does not exist yet. The umask applies to `mode`.
+    pub(super) fn create(&self, mode: u32) -> io::Result<fs::File> {
+        self.open(OFlags::RDWR | OFlags::CREATE | OFlags::EXCL, mode)
+    }
+
+    /// Opens a file, and creates it if necessary. The umask applies to `mode`.
+    pub(super) fn open_or_create(&self, mode: u32) -> io::Result<fs::File> {
+        self.open(OFlags::RDWR | OFlags::CREATE, mode)
+    }
+
+    /// Creates a directory. The umask applies to `mode`.
+    pub(super) fn create_directory(&self, mode: u32) -> io::Result<()> {
+        Ok(rustix::fs::mkdirat(self.start(), &self.path, to_mode(mode))?)
+    }
+
+    pub(super) fn remove(&self) -> io::Result<()> {
+        Ok(rustix::fs::unlinkat(self.start(), &self.path, AtFlags::empty())?)
+    }
+
+    pub(super) fn remove_directory(&self) -> io::Result<()> {
+        Ok(rustix::fs::unlinkat(self.start(), &self.path, AtFlags::REMOVEDIR)?)
+    }
+
+    pub(super) fn rename(&self, to: &Self) -> io::Result<()> {
+        Ok(rustix::fs::renameat(self.start(), &self.path, to.start(), &to.path)?)
+    }
+
+    /// Creates a hard link. Follows a symlink, because a link to that would follow later replacements of its target.
+    pub(super) fn link(&self, to: &Self) -> io::Result<()> {
+        Ok(rustix::fs::linkat(self.start(), &self.path, to.start(), &to.path, AtFlags::SYMLINK_FOLLOW)?)
+    }
+
+    pub(super) fn set_mode(&self, mode: u32) -> io::Result<()> {
+        Ok(rustix::fs::chmodat(self.start(), &self.path, to_mode(mode), AtFlags::empty())?)
+    }
+
+    /// Returns the attributes, following a symlink.
+    pub(super) fn status(&self) -> io::Result<Status> {
+        Ok(Status::from_stat(&rustix::fs::statat(self.start(), &self.path, AtFlags::empty())?))
+    }
+
+    /// Returns whether the directory entry exists, even as a dangling symlink.
+    pub(super) fn has_entry(&self) -> bool {
+        rustix::fs::statat(self.start(), &self.path, AtFlags::SYMLINK_NOFOLLOW).is_ok()
+    }
+
+    /// Returns the id without reading the timestamps, which would force Linux to update them on the next write.
+    pub(super) fn id(&self) -> io::Result<FileId> {
+        #[cfg(target_os = "linux")]
+        if let Ok(found) = rustix::fs::statx(self.start(), &self.path, AtFlags::empty(), rustix::fs::StatxFlags::INO) {
+            let device = rustix::fs::makedev(found.stx_dev_major, found.stx_dev_minor);
+            return Ok(FileId { device, inode: found.stx_ino });
+        }
+        Ok(self.status()?.id)
+    }
+
+    /// Returns the names of a directory's entries, in no particular order.
+    pub(super) fn names(&self) -> io::Result<Vec<PathBuf>> {
+        let mut names = Vec::new();
+        for entry in Dir::new(self.open_directory()?)? {
+            let entry = entry?;
+            let name = OsStr::from_bytes(entry.file_name().to_bytes());
+            if name != "." && name != ".." {
+                names.push(PathBuf::from(name));
+            }
+        }
+        // A directory that was removed while it was open reads as empty.
+        if names.is_empty() && self.is_inside_open_directory() && self.is_removed()? {
+            return Err(removed_error());
+        }
+        Ok(names)
+    }
+
+    /// The link count alone does not tell, because some file systems always report 0. A removed directory also lacks
+    /// the entry `.`.
+    fn is_removed(&self) -> io::Result<bool> {
+        if self.status()?.has_links {
+            return Ok(false);
+        }
+        Ok(Dir::new(self.open_directory()?)?.next().is_none())
+    }
+}
+
+/// The error for a file or directory that is open, but can no longer be found.
+pub(super) fn removed_error() -> io::Error {
+    let message = "it was removed or replaced while in use; close the log, and put it back or restore it from a copy";
+    io::Error::new(io::ErrorKind::NotFound, message)
+}
+
+#[allow(clippy::cast_possible_truncation, clippy::unnecessary_cast, reason = "a mode has 12 bits on every target")]
+const fn to_mode(mode: u32) -> Mode {
+    Mode::from_bits_truncate(mode as RawMode)
+}

@@ -1,0 +1,93 @@
+//! Resolves the application's paths. Every path passes through here before it reaches the operating system.
+//!
+//! - A relative path starts at the working directory that the storage was created in. This prevents a later change of
+//!   working directory from splitting a log across two locations.
+//! - A path in a locked directory starts at that directory's descriptor. A log therefore keeps to its directory if that
+//!   is renamed, and never touches another directory that takes its place.
+//! - A path in a locked subdirectory resolves only while that subdirectory is still in its place. A partition that was
+//!   moved away is no longer part of its log, so it must not be followed.
+//!
+//! Paths reported back to the application keep their original form.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{env, fs, io};
+
+use super::location::{FileId, Location};
+use crate::sync::RwLock;
+
+#[derive(Debug)]
+pub(super) struct Resolver {
+    /// If the working directory was unknown or inaccessible, relative paths are left unchanged.
+    working_directory: Option<PathBuf>,
+    /// The locked directories, by absolute path.
+    locked: RwLock<BTreeMap<PathBuf, LockedDirectory>>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum LockedDirectory {
+    /// A directory that was locked with `Storage::lock`.
+    Root(Arc<fs::File>),
+    /// A directory that was locked with `Storage::lock_subdirectory`.
+    Subdirectory(FileId),
+}
+
+impl Resolver {
+    /// Captures the current working directory.
+    pub(super) fn new() -> Self {
+        let working_directory = env::current_dir().ok().filter(|directory| fs::metadata(directory).is_ok());
+        Self { working_directory, locked: RwLock::new(BTreeMap::new()) }
+    }
+
+    /// Makes a relative path absolute. An empty path stays empty, and therefore invalid.
+    pub(super) fn absolute(&self, path: &Path) -> PathBuf {
+        match &self.working_directory {
+            Some(base) if !path.as_os_str().is_empty() => base.join(path),
+            _ => path.to_owned(),
+        }
+    }
+
+    pub(super) fn resolve(&self, path: &Path) -> io::Result<Location> {
+        let path = self.absolute(path);
+        let mut subdirectory = None;
+        for ancestor in path.ancestors() {
+            let locked = self.locked.read().get(ancestor).cloned();
+            match locked {
+                Some(LockedDirectory::Subdirectory(id)) => subdirectory = Some((ancestor, id)),
+                Some(LockedDirectory::Root(root)) => {
+                    let locate = |path: &Path| Location::inside(&root, path.strip_prefix(ancestor).unwrap_or(path));
+                    if let Some((subdirectory, id)) = subdirectory {
+                        check_in_place(&locate(subdirectory), id)?;
+                    }
+                    return Ok(locate(&path));
+                }
+                None => {}
+            }
+            // In `data/../backup`, `data` does not contain the rest of the path.
+            if ancestor.file_name().is_none() {
+                break;
+            }
+        }
+        Ok(Location::new(&path))
+    }
+
+    /// Applies to the paths in `directory`, which must be absolute, until [`Self::remove`].
+    pub(super) fn add(&self, directory: &Path, locked: LockedDirectory) {
+        self.locked.write().insert(directory.to_owned(), locked);
+    }
+
+    pub(super) fn remove(&self, directory: &Path) {
+        self.locked.write().remove(directory);
+    }
+}
+
+fn check_in_place(subdirectory: &Location, id: FileId) -> io::Result<()> {
+    if subdirectory.id()? == id {
+        return Ok(());
+    }
+    // This is not `NotFound`, which callers may take to mean that an optional file was never written.
+    Err(io::Error::other(
+        "the partition's directory was replaced or unmounted while in use; put it back, and open the log again",
+    ))
+}
