@@ -34,6 +34,8 @@ pub(crate) struct Options {
     pub(crate) process: u64,
     pub(crate) acks: Acks,
     pub(crate) send_interval: Duration,
+    /// The size of a header that the producer adds to each record.
+    pub(crate) padding_bytes: usize,
 }
 
 /// The threads of one node's clients.
@@ -140,12 +142,15 @@ impl Context {
     /// Sends to each partition in turn, without waiting for earlier records to be acknowledged.
     fn produce(&self) -> Result<()> {
         let producer = self.log.producer().acks(self.options.acks).open()?;
+        let padding = vec![b'-'; self.options.padding_bytes];
         let mut pending = Vec::new();
         for partition in (0..PARTITIONS).cycle() {
             if self.is_producing.load(Ordering::Relaxed) {
                 let id = self.new_id();
                 self.recorder.record(Event::Sending { partition, id });
-                pending.push((id, producer.send(INPUT, Record::new(&format!("{id} 0")).partition(partition))?));
+                let value = format!("{id} 0");
+                let record = Record::new(&value).header("padding", &padding).partition(partition);
+                pending.push((id, producer.send(INPUT, record)?));
             } else if pending.is_empty() {
                 break;
             }

@@ -1,7 +1,7 @@
 //! Starts, stops and connects the nodes, and waits for their clients to make progress.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
@@ -41,8 +41,15 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     pub(crate) fn start(acks: Acks) -> Self {
+        Self::start_with(acks, 0, |_| {})
+    }
+
+    /// Starts a cluster in which the producer on [`CLIENT`] pads its records. `prepare` receives the root directory
+    /// before any node uses it.
+    pub(crate) fn start_with(acks: Acks, padding_bytes: usize, prepare: impl FnOnce(&Path)) -> Self {
         let running = RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
         let root = TempDir::with_prefix("taffrail-chaos-").unwrap();
+        prepare(root.path());
         let history = History::create(&root.path().join(HISTORY_FILE), CLIENT);
         let proxies: BTreeMap<_, _> =
             NODES.into_iter().flat_map(|from| NODES.map(|to| ((from, to), Proxy::start()))).collect();
@@ -66,7 +73,8 @@ impl Cluster {
         let config = TopicConfig::new().partitions(PARTITIONS).replication_factor(3).segment_bytes(32 << 10);
         cluster.log.create_topic(INPUT, config.clone()).unwrap();
         cluster.log.create_topic(OUTPUT, config.durability(Durability::Sync)).unwrap();
-        let options = Options { node: CLIENT, process: 0, acks, send_interval: Duration::from_millis(50) };
+        let options =
+            Options { node: CLIENT, process: 0, acks, send_interval: Duration::from_millis(50), padding_bytes };
         cluster.clients = Some(Clients::start(&cluster.log, cluster.history.recorder(), options));
         cluster.wait_for_clients();
         cluster.wait_for_recovery();
@@ -130,6 +138,28 @@ impl Cluster {
         self.processes.retain(|node, _| !nodes.contains(node));
     }
 
+    /// Shuts a node down cleanly, and ends its process.
+    pub(crate) fn close(&mut self, node: u32) {
+        self.command(node, "stop-clients");
+        self.command(node, "close");
+        self.kill(&[node]);
+    }
+
+    /// Stops a node's process until it gets `SIGCONT`. Its files do not change after this returns.
+    pub(crate) fn suspend(&self, node: u32) {
+        self.signal(node, Signal::STOP);
+        self.processes[&node].wait_until_stopped();
+    }
+
+    /// Adds an entry to the metadata log of every voter.
+    pub(crate) fn change_metadata(&mut self) {
+        let log = self.log.clone();
+        let topic = format!("unused-{}", self.started_processes);
+        let config = TopicConfig::new().replication_factor(3);
+        self.wait_until("a topic is created", |_| log.ensure_topic(&topic, config.clone()).is_ok());
+        self.wait_for_replicas();
+    }
+
     pub(crate) fn signal(&self, node: u32, signal: Signal) {
         self.history.recorder().note(format_args!("sending {signal:?} to node {node}"));
         self.processes[&node].signal(signal);
@@ -176,8 +206,13 @@ impl Cluster {
     /// Each client reports the end of an iteration with an event. Two events per client are needed, because the first
     /// may end an iteration that began before this call.
     pub(crate) fn wait_for_clients(&mut self) {
+        self.wait_for_clients_on(&NODES);
+    }
+
+    /// Like [`Self::wait_for_clients`], but only for the clients on `nodes`.
+    pub(crate) fn wait_for_clients_on(&mut self, nodes: &[u32]) {
         let started = Instant::now();
-        for expected in NODES.into_iter().flat_map(|node| [(node, Event::OffsetsCommitted), (node, Event::Processed)]) {
+        for expected in nodes.iter().flat_map(|&node| [(node, Event::OffsetsCommitted), (node, Event::Processed)]) {
             let mut count = 0;
             self.wait_for_event(&format!("{expected:?} occurs twice"), started, |node, event| {
                 count += u32::from((node, event) == expected);
@@ -191,8 +226,24 @@ impl Cluster {
     pub(crate) fn wait_for_recovery(&mut self) {
         let started = Instant::now();
         self.wait_for_replicas();
+        self.wait_for_consumers(started);
+    }
+
+    /// Waits until the group has read a record, and the pipeline has committed a transaction, after the time `started`.
+    pub(crate) fn wait_for_consumers(&mut self, started: Instant) {
         self.wait_for_event("the group reads", started, |_, event| matches!(event, Event::Polled { .. }));
         self.wait_for_event("a transaction commits", started, |_, event| matches!(event, Event::Committed { .. }));
+    }
+
+    /// Waits until every input partition has been seen with a leader, and without `node` in its ISR.
+    pub(crate) fn wait_until_out_of_sync(&mut self, node: u32) {
+        let log = self.log.clone();
+        for partition in 0..PARTITIONS as usize {
+            self.wait_until(&format!("node {node} leaves the ISR of {INPUT}-{partition}"), |_| {
+                let state = &log.partition_states(INPUT).unwrap()[partition];
+                state.leader.is_some() && !state.isr.contains(&NodeId(node))
+            });
+        }
     }
 
     /// Waits until all replicas and voters are in sync, and moves the leaders to their preferred nodes.

@@ -201,9 +201,7 @@ fn restart_gracefully(cluster: &mut Cluster, servers: [u32; 3]) {
     cluster.wait_for_clients();
     let started = Instant::now();
     for node in servers {
-        cluster.command(node, "stop-clients");
-        cluster.command(node, "close");
-        cluster.kill(&[node]);
+        cluster.close(node);
         cluster.spawn(node);
         cluster.wait_for_replicas();
     }

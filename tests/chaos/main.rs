@@ -15,9 +15,14 @@
 //! | `CHAOS_SEED` | Selects the faults and their targets. The timing still differs between runs. |
 //! | `CHAOS_FAULT` | Injects only this fault, such as `Wipe`. |
 //! | `CHAOS_CHECK_PAUSES` | If set, the test fails if a failover pauses writes for too long. Needs an idle machine. |
+//! | `CHAOS_DISK_CYCLES` | How often the test in `disk_faults` injects each of its faults. Default: 1. |
+//!
+//! The test in `disk_faults` puts each node on a loop-mounted ext4 volume, and breaks those. It needs Linux and root,
+//! so it runs only with `--ignored`.
 //!
 //! A failed test keeps the nodes' directories and the history, which includes the `tracing` events of nodes 1 to 3.
 #![cfg(unix)]
+#![cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "the disk faults need Linux"))]
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 #[path = "../support/mod.rs"]
@@ -26,6 +31,8 @@ mod support;
 mod checker;
 mod clients;
 mod cluster;
+#[cfg(target_os = "linux")]
+mod disk_faults;
 mod faults;
 mod history;
 mod node;
@@ -33,6 +40,8 @@ mod pauses;
 mod proxy;
 #[cfg(feature = "tracing")]
 mod subscriber;
+#[cfg(target_os = "linux")]
+mod volume;
 
 use std::time::Instant;
 

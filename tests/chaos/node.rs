@@ -7,7 +7,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 use taffrail::config::{ClusterConfig, GroupConfig};
 use taffrail::transport::TcpTransport;
 use taffrail::types::NodeId;
@@ -39,8 +39,13 @@ pub(crate) fn cluster_config() -> ClusterConfig {
         .transaction_topic_partitions(PARTITIONS)
 }
 
-pub(crate) fn directory(root: &Path, node: u32) -> PathBuf {
+/// Returns the parent of a node's directory, at which a test can mount a volume.
+pub(crate) fn volume_directory(root: &Path, node: u32) -> PathBuf {
     root.join(format!("node-{node}"))
+}
+
+pub(crate) fn directory(root: &Path, node: u32) -> PathBuf {
+    volume_directory(root, node).join("log")
 }
 
 /// Opens a node, and returns its log and the port on which it listens. The node reaches each of [`NODES`] through the
@@ -62,11 +67,17 @@ pub(crate) struct NodeProcess(Child);
 impl NodeProcess {
     pub(crate) fn spawn(root: &Path, node: u32, process: u64, ports: &[u16], history: &History) -> Self {
         let mut command = child::command(&child::current_test(), serde_json::json!([node, process, ports]).to_string());
+        command.arg("--include-ignored");
         Self(child::spawn(command.current_dir(root).stdin(Stdio::piped()).stderr(history.pipe())))
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
         kill_process(Pid::from_child(&self.0), signal).unwrap();
+    }
+
+    /// Waits until all threads have stopped after a `SIGSTOP`.
+    pub(crate) fn wait_until_stopped(&self) {
+        waitpid(Some(Pid::from_child(&self.0)), WaitOptions::UNTRACED).unwrap();
     }
 
     /// Sends one of the commands in [`run_if_child`].
@@ -104,7 +115,7 @@ pub(crate) fn run_if_child(acks: Acks) {
     while log.partition_states(OUTPUT).is_err() {
         thread::sleep(CHECK_INTERVAL);
     }
-    let options = Options { node, process, acks, send_interval: Duration::from_millis(150) };
+    let options = Options { node, process, acks, send_interval: Duration::from_millis(150), padding_bytes: 0 };
     let mut clients = Clients::start(&log, &recorder, options);
     loop {
         match commands.recv().unwrap().split(' ').collect::<Vec<_>>()[..] {

@@ -16,18 +16,7 @@ pub(crate) struct Pauses(BTreeMap<(Fault, bool), Vec<Duration>>);
 impl Pauses {
     /// Computes a round's pause from its history entries, stores the pause and returns it.
     pub(crate) fn add(&mut self, round: &Round, entries: &[Entry]) -> Duration {
-        let (mut sent_at, mut pause) = (BTreeMap::new(), Duration::ZERO);
-        for entry in entries.iter().filter(|entry| entry.node == CLIENT) {
-            match entry.event {
-                Event::Sending { id, .. } => {
-                    sent_at.insert(id, entry.time);
-                }
-                Event::Acknowledged { id, .. } => {
-                    pause = pause.max(entry.time - sent_at.remove(&id).unwrap_or(entries[0].time));
-                }
-                _ => {}
-            }
-        }
+        let pause = longest_pause(entries);
         let pauses = self.0.entry((round.fault, round.targets_controller)).or_default();
         pauses.push(pause);
         pauses.sort();
@@ -55,6 +44,24 @@ impl fmt::Display for Pauses {
         let [worst, bound] = [self.worst_single_failure(), bound()].map(|pause| pause.as_secs_f64());
         write!(f, "worst pause for a single failure: {worst:.2} s (bound: {bound:.2} s)")
     }
+}
+
+/// Returns the pause of the round that has these history entries.
+pub(crate) fn longest_pause(entries: &[Entry]) -> Duration {
+    let mut sent_at = BTreeMap::new();
+    let mut pause = Duration::ZERO;
+    for entry in entries.iter().filter(|entry| entry.node == CLIENT) {
+        match entry.event {
+            Event::Sending { id, .. } => {
+                sent_at.insert(id, entry.time);
+            }
+            Event::Acknowledged { id, .. } => {
+                pause = pause.max(entry.time - sent_at.remove(&id).unwrap_or(entries[0].time));
+            }
+            _ => {}
+        }
+    }
+    pause
 }
 
 /// Returns the longest pause that the failure of a single node may cause.
