@@ -460,3 +460,29 @@ fn faulty_custom_replication_commits_nothing() {
     cluster.run_for(SECOND);
     assert_eq!(replica(&cluster, leader).high_watermark(), Offset(0));
 }
+
+/// A replica that could not write for a while still has all committed records.
+#[test]
+fn electing_a_replica_whose_disk_was_full_is_not_reported_as_loss() {
+    let cluster = TestCluster::new(3);
+    cluster.create_topic("t", TopicConfig::new().replication_factor(3).durability(Durability::Os));
+    let producer = cluster.log(0).producer().open().unwrap();
+    producer.send("t", Record::new("committed")).unwrap().wait().unwrap();
+    let leader = cluster.leader("t", 0);
+    let followers = cluster.followers("t", 0);
+    cluster.stop(followers[1]);
+
+    // The remaining follower is elected, but cannot store its leader epoch.
+    cluster.storage(followers[0]).set_disk_full();
+    cluster.kill(leader);
+    cluster.run_for(Duration::from_secs(15));
+    cluster.storage(followers[0]).clear_disk_full();
+    cluster.run_for(Duration::from_secs(15));
+
+    cluster.power_loss(leader);
+    cluster.restart(leader);
+    cluster.restart(followers[1]);
+    cluster.run_until("all replicas are in sync", || cluster.isr("t", 0) == [1, 2, 3]);
+    assert_eq!(cluster.values(leader, "t", 0), ["committed"]);
+    assert_eq!(cluster.log(0).describe_cluster().unwrap().possible_loss, []);
+}
