@@ -224,7 +224,8 @@ impl ClusterReplica {
         };
         if is_new_epoch {
             drop(state);
-            let result = Leader::begin_epoch(&self.partition, epoch, assignment.accepted_loss_epoch);
+            let is_only_replica = assignment.state.replicas.len() == 1;
+            let result = Leader::begin_epoch(&self.partition, epoch, assignment.accepted_loss_epoch, is_only_replica);
             state = self.state.lock();
             match result {
                 Ok(leader) => state.set_role(Role::Leader(Box::new(leader))),

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -12,9 +13,13 @@ use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
 use crate::partition::{CatchUpPoint, LogState, Partition};
 use crate::replication::{Fetch, FetchDecision, FetchResponse, IsrChange, IsrOutcome, LeaderOutput};
+use crate::storage::checkpoint::skip_if_disk_full;
 use crate::sync::Mutex;
 use crate::trace;
 use crate::types::{LeaderEpoch, NodeId, Offset, PartitionState};
+
+/// The pause between attempts to store the leader's epoch on a full disk.
+const CATCH_UP_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The leader's state within one leader epoch.
 #[derive(Debug)]
@@ -24,6 +29,9 @@ pub(super) struct Leader {
     epoch_start_offset: Offset,
     /// The latest epoch in which this replica had caught up when it began to lead.
     caught_up_epoch: Option<LeaderEpoch>,
+    /// Set while the disk is too full to store `caught_up_epoch`: the time of the next attempt. Nothing is committed
+    /// until an attempt succeeds.
+    retry_catch_up_at: Option<MonotonicTime>,
     /// The latest high watermark passed to the partition, which publishes it once the records below it are durable.
     high_watermark: Offset,
     /// Every assigned replica has synced the records below this offset.
@@ -37,25 +45,46 @@ pub(super) struct Leader {
 }
 
 impl Leader {
-    /// Durably starts `epoch` in the partition. Blocks on the disk.
+    /// Starts `epoch` in the partition. Blocks on the disk. `is_only_replica` means that no other log exists with which
+    /// this one could be compared.
     pub(super) fn begin_epoch(
         partition: &Partition,
         epoch: LeaderEpoch,
         accepted_loss_epoch: Option<LeaderEpoch>,
+        is_only_replica: bool,
     ) -> Result<Self> {
         let start = partition.become_leader(epoch)?;
         let log = partition.log_state();
-        let mut caught_up_epoch = partition.caught_up_epoch(&log, start);
-        // If this epoch changes which of the existing records are committed, no record shows that it did. Store the
-        // epoch, so that this log outranks an old copy of another replica. An idle partition needs no such write.
-        if log.high_watermark < start || caught_up_epoch < accepted_loss_epoch {
-            if log.durable < start {
-                partition.sync_to(start)?;
-            }
-            partition.record_catch_up(CatchUpPoint { epoch, offset: start })?;
-            caught_up_epoch = Some(epoch);
+        let caught_up_epoch = partition.caught_up_epoch(&log, start);
+        let changes_what_is_committed = log.high_watermark < start || caught_up_epoch < accepted_loss_epoch;
+        if is_only_replica || !changes_what_is_committed {
+            return Ok(Self::new(start, caught_up_epoch));
         }
-        Ok(Self::new(start, caught_up_epoch))
+        // No record will show that this epoch committed the existing ones. Store the epoch, so that this log outranks
+        // an old copy of another replica.
+        if log.durable < start {
+            partition.sync_to(start)?;
+        }
+        let mut leader = Self::new(start, Some(epoch));
+        let is_stored = skip_if_disk_full(partition.record_catch_up(CatchUpPoint { epoch, offset: start }))?;
+        if !is_stored {
+            leader.retry_catch_up_at = Some(MonotonicTime::default());
+        }
+        Ok(leader)
+    }
+
+    fn retry_catch_up(&mut self, log: &mut ReplicatedLog, now: MonotonicTime) {
+        if self.retry_catch_up_at.is_none_or(|time| now < time) {
+            return;
+        }
+        let point = CatchUpPoint { epoch: self.epoch(), offset: self.epoch_start_offset };
+        self.retry_catch_up_at = match log.partition.record_catch_up(point) {
+            Ok(()) => None,
+            Err(error) => {
+                log.writes.on_failure(log.partition.path(), 0, &error, now);
+                Some(now.after(CATCH_UP_RETRY_INTERVAL))
+            }
+        };
     }
 
     fn new(epoch_start_offset: Offset, caught_up_epoch: Option<LeaderEpoch>) -> Self {
@@ -64,6 +93,7 @@ impl Leader {
             min_isr: 1,
             epoch_start_offset,
             caught_up_epoch,
+            retry_catch_up_at: None,
             high_watermark: Offset::ZERO,
             fully_replicated_offset: Offset::ZERO,
             followers: BTreeMap::new(),
@@ -150,7 +180,11 @@ impl Leader {
         isr_changes: &WorkQueue,
         now: MonotonicTime,
     ) -> Option<MonotonicTime> {
+        self.retry_catch_up(log, now);
         let mut offsets = log.partition.log_state();
+        if self.retry_catch_up_at.is_some() {
+            offsets.durable = offsets.high_watermark;
+        }
         let output = log.replication.poll(&view(&offsets), now);
         let violation = self.find_violation(&output, &offsets);
         if let Some(violation) = violation.filter(|_| self.violation.is_none()) {
@@ -171,7 +205,7 @@ impl Leader {
             invalid => invalid,
         };
         self.update_followers(log, &offsets);
-        let Some(rejected) = rejected else { return output.deadline };
+        let Some(rejected) = rejected else { return output.deadline.into_iter().chain(self.retry_catch_up_at).min() };
         log.replication.on_isr_outcome(&rejected, IsrOutcome::Rejected, now);
         Some(now)
     }

@@ -147,6 +147,32 @@ fn killing_all_nodes_needs_no_operator() {
 }
 
 #[test]
+fn full_disks_cause_neither_repeated_elections_nor_a_loss_report() {
+    let cluster = start(TopicConfig::new());
+    send(&cluster, 0..1);
+    // The followers receive record 1, but do not learn that it is committed.
+    cluster.block(2, 1);
+    cluster.block(3, 1);
+    append(&cluster, 1, "1");
+    cluster.run_for(SECOND);
+    cluster.kill(1);
+    cluster.heal();
+    cluster.storage(2).set_disk_full();
+    cluster.storage(3).set_disk_full();
+    cluster.run_for(OUTAGE);
+    let state = cluster.state("t", 0);
+    assert!(state.leader.is_some());
+    cluster.run_for(OUTAGE);
+    assert_eq!(cluster.state("t", 0), state);
+
+    cluster.storage(2).clear_disk_full();
+    cluster.storage(3).clear_disk_full();
+    start_nodes(&cluster, &[1]);
+    assert_nothing_lost(&cluster, &values(0..2));
+    assert_eq!(cluster.log(2).partition("t", 0).unwrap().high_watermark(), Offset(2));
+}
+
+#[test]
 fn two_of_three_killed_replicas_suffice_for_an_election() {
     let cluster = start(TopicConfig::new());
     send(&cluster, 0..3);
