@@ -37,8 +37,8 @@ pub(crate) fn run(plan: Plan, model: &SharedModel) {
 fn roll_back_two_replicas(cluster: &TestCluster, rng: &mut Rng) {
     let intact = rng.between(1, 3) as u32;
     let damaged: Vec<u32> = (1..=3).filter(|node| *node != intact).collect();
-    let copied = rng.below(10);
-    send(cluster, 0..copied);
+    let early_count = rng.below(10);
+    send(cluster, 0..early_count);
     let mut copies = Vec::new();
     for &node in &damaged {
         if rng.one_in(3) {
@@ -50,8 +50,8 @@ fn roll_back_two_replicas(cluster: &TestCluster, rng: &mut Rng) {
             copies.push(cluster.storage(node).snapshot());
         }
     }
-    let acknowledged = copied + rng.between(1, 20);
-    send(cluster, copied..acknowledged);
+    let acknowledged = early_count + rng.between(1, 20);
+    send(cluster, early_count..acknowledged);
 
     for (&node, copy) in damaged.iter().zip(copies) {
         cluster.restore(node, copy);
@@ -60,7 +60,9 @@ fn roll_back_two_replicas(cluster: &TestCluster, rng: &mut Rng) {
     cluster.stop(intact);
     cluster.heal();
     cluster.run_for(SETTLE_TIME);
-    damaged.iter().for_each(|node| cluster.restart(*node));
+    for &node in &damaged {
+        cluster.restart(node);
+    }
     cluster.run_for(SETTLE_TIME);
     if cluster.isr(EVENTS, 0) == damaged {
         send(cluster, 100..100 + rng.below(30));
@@ -94,11 +96,15 @@ fn roll_back_sole_voter(cluster: &TestCluster, rng: &mut Rng) {
     let before = [1, 2, 3].map(segments);
 
     let restarted: Vec<u32> = (1..=3).filter(|_node| rng.one_in(2)).collect();
-    restarted.iter().for_each(|node| cluster.kill(*node));
+    for &node in &restarted {
+        cluster.kill(node);
+    }
     cluster.restore(0, copy);
     cluster.restart(0);
     cluster.run_for(millis(rng.below(2_000)));
-    restarted.iter().for_each(|node| cluster.restart(*node));
+    for &node in &restarted {
+        cluster.restart(node);
+    }
     cluster.run_for(SETTLE_TIME);
     for node in 1..=3 {
         let result = cluster.log(node).wait_for_nodes(1, SETTLE_TIME);

@@ -329,11 +329,10 @@ impl FaultInjector {
         let model = &mut *world.model.lock();
         let would_hide_corruption = protection::has_unseen_corruption(model, node);
         let damage = match loss {
-            Loss::Nothing => return true,
             Loss::Power | Loss::UnsyncedWrites if would_hide_corruption => return false,
             Loss::Power if world.plan.durability == Durability::Sync => return true,
             Loss::Disk | Loss::VoterIdentity | Loss::Rollback if self.rolled_back_voter.is_some() => return false,
-            Loss::VoterIdentity => return true,
+            Loss::Nothing | Loss::VoterIdentity => return true,
             Loss::Disk if !model.metadata.keeps_majority(Some(node)) => return false,
             Loss::Rollback if !self.can_roll_back(model, node) => return false,
             Loss::Power | Loss::Disk => Damage::LostData,

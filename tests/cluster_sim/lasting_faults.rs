@@ -225,7 +225,7 @@ fn write(world: &World, rng: &mut Rng, process: &Process, partition: PartitionId
     let producer = world.success(process, format_args!("round opens a producer"), opened)?;
     let sender = (rng.next_seed(), None);
     let (id, sent) = world.send(rng, partition, sender, &|topic, record| producer.send(topic, record));
-    let result = sent.and_then(|delivery| delivery.wait());
+    let result = sent.and_then(taffrail::producer::Delivery::wait);
     let metadata = world.success(process, format_args!("round writes record {id} to {partition:?}"), result)?;
     world.model.lock().history.on_acknowledged(id, metadata.offset);
     Some(metadata.offset)

@@ -45,14 +45,20 @@ pub(super) struct Follower {
     recheck_pins_at: Option<MonotonicTime>,
     /// The point that the leader requires this follower to reach, until it has.
     required: Option<CatchUpPoint>,
-    /// Whether the follower has refused to truncate committed records in this epoch.
-    has_diverged: bool,
-    unreported_divergence: Option<Divergence>,
+    refusal: Refusal,
     retry_at: Option<MonotonicTime>,
     backoff: Duration,
     has_logged_error: bool,
     /// The high watermark, and the time since which it has stayed at that value while below the log end offset.
     awaiting_commit: Option<(Offset, MonotonicTime)>,
+}
+
+/// Whether a follower has refused to truncate committed records in its epoch.
+#[derive(Debug)]
+enum Refusal {
+    None,
+    Unreported(Divergence),
+    Reported,
 }
 
 impl Follower {
@@ -67,8 +73,7 @@ impl Follower {
             target_log_start: Offset::ZERO,
             recheck_pins_at: None,
             required: None,
-            has_diverged: false,
-            unreported_divergence: None,
+            refusal: Refusal::None,
             retry_at: None,
             backoff: MIN_BACKOFF,
             has_logged_error: false,
@@ -92,11 +97,14 @@ impl Follower {
     }
 
     pub(super) const fn has_unreported_divergence(&self) -> bool {
-        self.unreported_divergence.is_some()
+        matches!(self.refusal, Refusal::Unreported(_))
     }
 
-    pub(super) const fn take_divergence(&mut self) -> Option<Divergence> {
-        self.unreported_divergence.take()
+    pub(super) fn take_divergence(&mut self) -> Option<Divergence> {
+        let Refusal::Unreported(divergence) = &self.refusal else { return None };
+        let divergence = divergence.clone();
+        self.refusal = Refusal::Reported;
+        Some(divergence)
     }
 
     /// Wakes the fetcher if the leader needs a new position. Returns the next time to poll.
@@ -243,10 +251,9 @@ impl Follower {
     }
 
     fn refuse_truncation(&mut self, partition: &Partition, offsets: Range<Offset>) {
-        if self.has_diverged {
+        if !matches!(self.refusal, Refusal::None) {
             return;
         }
-        self.has_diverged = true;
         trace::warn(partition.path(), || {
             format!(
                 "stopping this replica, because the leader of epoch {} lacks the committed offsets {offsets:?}; this \
@@ -254,7 +261,7 @@ impl Follower {
                 self.epoch
             )
         });
-        self.unreported_divergence = Some(Divergence { leader_epoch: self.epoch, offsets });
+        self.refusal = Refusal::Unreported(Divergence { leader_epoch: self.epoch, offsets });
     }
 
     fn can_advance_log_start(&self, offsets: &LogState) -> bool {

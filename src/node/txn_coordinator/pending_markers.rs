@@ -80,12 +80,11 @@ impl PendingTxnMarkers {
             let Some(partition) = topic.and_then(|topic| topic.partition(name.partition).ok()) else {
                 continue; // The topic was deleted.
             };
-            match targets.groups.submit_marker(&name, marker, now) {
-                Some(responder) => self.delegated.push((name, responder)),
-                None => {
-                    let result = marker.write(partition, None, now, |_, _| {});
-                    self.on_write_result(&topics, targets.errors, name, now, result);
-                }
+            if let Some(responder) = targets.groups.submit_marker(&name, marker, now) {
+                self.delegated.push((name, responder));
+            } else {
+                let result = marker.write(partition, None, now, |_, _| {});
+                self.on_write_result(&topics, targets.errors, name, now, result);
             }
         }
         for (name, responder) in std::mem::take(&mut self.delegated) {

@@ -192,6 +192,7 @@ impl DirtyRatio {
 
 /// The size of a compacted partition, divided by what compaction can do with each part.
 #[derive(Clone, Copy, Debug)]
+#[expect(clippy::struct_field_names, reason = "the suffix is the unit")]
 pub(crate) struct CompactionBacklog {
     /// Bytes that are already compacted.
     pub(crate) clean_bytes: u64,

@@ -254,7 +254,7 @@ fn repair_resumes_once_the_range_that_no_replica_has_is_truncated() {
     cluster.run_for(3 * SECOND);
     cluster.restart(third);
     cluster.run_for(5 * SECOND);
-    assert_eq!(wal::offsets(&replica(&cluster, leader)).unwrap(), Vec::from_iter(0..13));
+    assert_eq!(wal::offsets(&replica(&cluster, leader)).unwrap(), (0..13).collect::<Vec<_>>());
 }
 
 #[test]

@@ -94,7 +94,7 @@ fn transaction_state_does_not_fill_the_quota() {
     for policy in POLICIES {
         let disk = Disk::in_memory(32);
         let log = open(&disk, 100_000, policy);
-        let mut producer = log.transactional_producer(&"i".repeat(200)).open().unwrap();
+        let mut producer = log.transactional_producer("i".repeat(200)).open().unwrap();
         for _ in 0..250 {
             let transaction = producer.begin().unwrap();
             transaction.send("user", Record::new("v")).unwrap();

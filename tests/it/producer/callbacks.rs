@@ -185,7 +185,8 @@ fn callbacks_that_fill_each_others_queues_return() {
     let log = open(in_memory(&MemoryStorage::new(1)));
     let producers = [(); 2].map(|()| log.producer().acks(taffrail::Acks::Leader).batch_size(1).open().unwrap());
     let mut actions: Vec<Box<dyn FnOnce() + Send>> = Vec::new();
-    for other in producers.iter().rev().cloned() {
+    for producer in producers.iter().rev() {
+        let other = producer.clone();
         actions.push(Box::new(move || {
             for _ in 0..4_200 {
                 other.send_with_callback("t", Record::new("b"), |_| {}).unwrap();
