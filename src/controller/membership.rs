@@ -45,7 +45,8 @@ pub(super) fn register(
         return Ok((Vec::new(), Reply::Registered { node_epoch: previous.epoch }));
     }
     let is_new_directory = previous.is_some_and(|node| node.registration.directory_id != registration.directory_id);
-    // A node stores its registration before it becomes active, so a directory without it is an old copy.
+    // A node stores its registration before it becomes active, so a directory without it is an old copy. A disk that was
+    // full for the whole run looks the same.
     let is_old_copy = previous.is_some_and(|node| previous_run.metadata_version < node.last_active_epoch);
     let mut is_trusted = previous.is_none_or(|node| previous_run.clean_node_epoch == Some(node.epoch));
     if mutants::is_enabled(mutants::CLUSTER_TRUSTS_STALE_EPOCH) {

@@ -43,8 +43,6 @@ pub(super) struct Follower {
     /// The time of the next attempt to advance the log start offset. Set only if the previous attempt was blocked by a
     /// *retention pin*, which a reader holds to protect records from deletion.
     recheck_pins_at: Option<MonotonicTime>,
-    /// The point that the leader requires this follower to reach, until it has.
-    required: Option<CatchUpPoint>,
     refusal: Refusal,
     retry_at: Option<MonotonicTime>,
     backoff: Duration,
@@ -72,7 +70,6 @@ impl Follower {
             may_be_awaited: false,
             target_log_start: Offset::ZERO,
             recheck_pins_at: None,
-            required: None,
             refusal: Refusal::None,
             retry_at: None,
             backoff: MIN_BACKOFF,
@@ -117,7 +114,6 @@ impl Follower {
             (offsets.high_watermark < offsets.log_end).then(|| unchanged.unwrap_or((offsets.high_watermark, now)));
         let has_changed = self.reported != Some(view(&offsets).fetch_position())
             || self.reported_synced_offset != log.partition.synced_offset()
-            || self.required.is_some_and(|point| point.offset <= offsets.durable)
             || self.reported_standing_aside != log.writes.stands_aside()
             || self.can_advance_log_start(&offsets);
         if has_changed && self.retry_at.is_none() {
@@ -177,26 +173,30 @@ impl Follower {
                 "the `Replication` implementation returned a fetch position that does not match the log",
             ));
         }
-        // Storing the epoch could fail too, which must not keep a full replica from following the log start offset.
-        if log.writes.stands_aside() {
-            self.required = None;
-        }
-        self.record_catch_up(&log.partition, &offsets)?;
         log.partition.request_flush();
         self.reported = Some(view(&offsets).fetch_position());
         Ok(position)
     }
 
-    /// Stores the epoch that the leader requires once the log has reached its offset, unless a record shows that epoch.
-    fn record_catch_up(&mut self, partition: &Partition, offsets: &LogState) -> Result<()> {
-        let Some(point) = self.required else { return Ok(()) };
-        if offsets.durable < point.offset {
+    /// Writes the records of a response, and what it says about the history of the leader's log.
+    fn store(&mut self, log: &ReplicatedLog, response: &PartitionResponse) -> Result<()> {
+        let partition = &log.partition;
+        if discard_if_tombstones_are_missed(partition, response.tombstone_horizon)? {
             return Ok(());
         }
-        if partition.caught_up_epoch(offsets, offsets.durable) < Some(point.epoch) {
-            partition.record_catch_up(point)?;
+        if !response.records.is_empty() {
+            partition.append_from_leader(&response.records, self.epoch)?;
         }
-        self.required = None;
+        // The leader repeats the point in its response to each fetch, until the follower has reached it.
+        let Some(point) = response.required else { return Ok(()) };
+        let offsets = partition.log_state();
+        if offsets.durable < point.offset || log.writes.stands_aside() {
+            return Ok(());
+        }
+        if partition.caught_up_epoch(&offsets, offsets.durable) < Some(point.epoch) {
+            partition.record_catch_up(point)?;
+            self.reported = None;
+        }
         Ok(())
     }
 
@@ -305,23 +305,13 @@ impl Follower {
                     && high_watermark <= summary.high_watermark
                     && log_start_offset <= summary.log_start_offset =>
             {
-                if discard_if_tombstones_are_missed(partition, response.tombstone_horizon)? {
-                    return Ok(true);
-                }
-                if !log.writes.stands_aside() {
-                    self.required = response.required;
-                }
-                let appended = if response.records.is_empty() {
-                    Ok(())
-                } else {
-                    partition.append_from_leader(&response.records, self.epoch).map(drop)
-                };
-                // Update the offsets even if the append failed. A follower with a full disk frees space by advancing
+                let stored = self.store(log, response);
+                // Update the offsets even if a write failed. A follower with a full disk frees space by advancing
                 // its log start offset.
                 partition.update_high_watermark(high_watermark);
                 partition.set_fully_replicated_offset(response.fully_replicated_offset);
                 self.target_log_start = log_start_offset;
-                appended?;
+                stored?;
             }
             FollowerAction::Truncate(offset) => {
                 if !self.truncate(log, offset)? {
