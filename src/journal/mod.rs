@@ -355,12 +355,18 @@ impl Journal {
         while state.is_committing {
             self.commit_finished.wait(&mut state);
         }
-        let previous = [std::mem::take(&mut state.unsynced), std::mem::take(&mut state.failed)];
+        state.unsynced.clear();
+        state.failed.clear();
         drop(state);
-        let FileWriter { dependents, is_used, files, .. } = std::mem::take(&mut *self.writer.lock());
+        let FileWriter { is_used, files, .. } = std::mem::take(&mut *self.writer.lock());
         drop(files);
-        let mut markers = previous.iter().chain([&dependents]).flat_map(BTreeMap::values).map(|(marker, _)| marker);
-        if is_used && markers.all(|marker| marker.is_removed(&*self.storage)) {
+        if !is_used {
+            return Ok(());
+        }
+        // Look at the directories, because a marker outlives the checkpoint of its entries. Recovery would take a marker
+        // without a journal for a loss.
+        let Some(found) = LogMarkers::find(&*self.storage, &self.directory)? else { return Ok(()) };
+        if found.markers.is_empty() && found.error.is_none() {
             remove_files(&*self.storage, &self.directory)?;
         }
         Ok(())

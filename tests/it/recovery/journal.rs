@@ -529,6 +529,26 @@ fn deleted_journal_is_reported_after_a_power_loss() {
 }
 
 #[test]
+fn partition_that_fails_to_close_after_a_checkpoint_reports_no_loss() {
+    let storage = MemoryStorage::new(1);
+    let (log, _) = start(builder(&storage).journal(JournalConfig::new().max_bytes(3_000).min_partitions(3)), 1);
+    // The other partitions write more than the journal holds, so it no longer has entries of partition 0.
+    let others: Vec<_> = (1..PARTITIONS).map(|index| log.partition("t", index).unwrap()).collect();
+    for _ in 0..20 {
+        for partition in &others {
+            append(partition, "other").unwrap();
+        }
+        Partition::sync_many(&others).unwrap();
+        log.tick();
+    }
+    storage.fail_when(|operation| operation.path.starts_with("data/t-0").then_some(Fault::SyncFailure));
+    log.close().unwrap_err();
+
+    let log = builder(&storage.crash(1)).open().unwrap();
+    assert!(log.partition("t", 0).unwrap().recovery().is_intact());
+}
+
+#[test]
 fn reading_without_recovery_does_not_miss_records() {
     let (storage, model) = only_in_journal();
     let is_rejected =
