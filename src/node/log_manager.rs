@@ -14,7 +14,7 @@ use super::flush_queue::{FlushQueue, PartitionFlusher};
 use super::journal_replay::replay_journal;
 use super::local_topics::{LocalTopics, Route, Topic, Topics};
 use super::log_cleaner::LogCleaner;
-use super::log_dir::LogDir;
+use super::log_dir::{LogDir, METADATA_DIR};
 use super::metrics::LogMetrics;
 use super::scheduler::Scheduler;
 use super::space_reclaimer::SpaceReclaimer;
@@ -264,8 +264,12 @@ impl LogManager {
             }
         }
         for name in self.log_dir.list_dangling_links()? {
-            let is_needed = image.topic(&name.topic).is_some_and(|topic| !is_stray(topic.id, &name));
-            if !is_needed {
+            // A link that never belonged to a replica is not this log's to remove.
+            let is_obsolete = match image.topic(&name.topic) {
+                Some(topic) => is_stray(topic.id, &name),
+                None => self.checkpoints.contains(&name) && name.to_string() != METADATA_DIR,
+            };
+            if is_obsolete {
                 self.checkpoints.remove(&name);
                 result = result.and(self.log_dir.remove_dangling_link(&name));
             }

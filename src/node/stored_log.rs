@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use super::backup_dir;
 use super::log_dir::{
-    METADATA_DIR, NODE_STATE_FILE, check_no_import_needed, parse_partition_dir, reject_partition_dir,
+    METADATA_DIR, NODE_STATE_FILE, check_no_import_needed, is_partition_listing, parse_partition_dir,
+    reject_partition_dir,
 };
 use super::metadata_log::read_image;
 use super::shard_loader::LoadedShard;
@@ -113,6 +114,11 @@ impl StoredLog {
         }
         let entries = list(&*self.source.storage, &self.source.directory)?;
         let mut names: Vec<_> = entries.iter().filter_map(|entry| parse_partition_dir(entry).ok().flatten()).collect();
+        // The directory of a deleted partition stays if it is a link or has foreign files.
+        names.retain(|name| match self.source.storage.list(&self.source.directory.join(name.to_string())) {
+            Ok(entries) => is_partition_listing(&entries),
+            Err(_) => true,
+        });
         names.sort();
         for name in names.iter().filter(|name| is_wanted(&name.topic) && check_allowed_topic_name(&name.topic).is_ok())
         {
