@@ -17,7 +17,7 @@
 //!
 //! - Actors: `producers`, `transactions`, `readers`, `groups`, `admin`, `reassignments` and `voters`.
 //! - Faults: `faults`, `corruption` and `rollback`. `protection` keeps them from destroying the last copy of a
-//!   record. `excess_faults` checks what happens beyond that limit.
+//!   record. `scenarios` adds directed rollbacks, also beyond that limit.
 //! - Checks: `observer` and `replicas` build one `committed_log` per partition and compare all replicas with it.
 //!   `history` compares the committed logs with the clients' results, like Jepsen's Kafka workload. `quorum_observer`
 //!   and `metadata` check the metadata quorum. `model` holds all this state.
@@ -32,7 +32,6 @@
 mod admin;
 mod committed_log;
 mod corruption;
-mod excess_faults;
 mod faults;
 mod groups;
 mod history;
@@ -53,6 +52,7 @@ mod replicas;
 mod rng;
 mod rollback;
 mod scale;
+mod scenarios;
 mod simulation;
 #[path = "../support/mod.rs"]
 mod support;

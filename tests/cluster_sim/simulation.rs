@@ -26,7 +26,7 @@ use crate::support::cluster::TestCluster;
 use crate::transactions::TransactionActor;
 use crate::voters::VoterAdmin;
 use crate::world::{Actor, World};
-use crate::{excess_faults, groups, observer, quorum_observer, transactions};
+use crate::{groups, observer, quorum_observer, scenarios, transactions};
 
 /// The time within which everything must recover after the faults.
 const RECOVERY_TIME: Duration = Duration::from_secs(12);
@@ -81,7 +81,7 @@ pub(crate) fn run(plan: Plan, model: &SharedModel) {
         world.log(format_args!("the files of node {node} have the hash {:x}", hasher.finish()));
     }
     drop(actors);
-    excess_faults::run(plan, model);
+    scenarios::run(plan, model);
 }
 
 fn start(plan: Plan, model: &SharedModel) -> World {

@@ -54,8 +54,8 @@ impl Member {
         require(context.election_timeout >= Duration::from_millis(1), "the election timeout must be at least 1 ms")?;
         let payload_bytes = (context.max_message_bytes - MESSAGE_OVERHEAD_BYTES).min(MAX_APPEND_BYTES);
         let engine = Engine::new(context, payload_bytes)?;
-        let other_voters = engine.voter_set().voters.iter().copied().filter(|key| key.node_id != context.local.node_id);
-        let vote_guard = VoteGuard::new(other_voters, context.seed, context.election_timeout);
+        let mut vote_guard = VoteGuard::new(context.local.node_id, context.seed, context.election_timeout);
+        vote_guard.add_voters(&engine.voter_set().voters);
         Ok(Self {
             local: context.local,
             engine,
@@ -146,14 +146,13 @@ impl Member {
             Body::Removed { term, index } => self.engine.on_removed(term, index),
             Body::StateRequest { round } => {
                 let (last_term, last_index) = self.engine.log_end();
-                self.send(
-                    from,
-                    &Body::StateResponse(VoterState { round, term: self.engine.term(), last_term, last_index }),
-                );
+                let voters = self.engine.voter_set().voters.clone();
+                let state = VoterState { round, term: self.engine.term(), last_term, last_index, voters };
+                self.send(from, &Body::StateResponse(state));
             }
             Body::StateResponse(state) => {
                 self.engine.check_term(state.term)?;
-                if self.vote_guard.on_response(from, state, self.now) {
+                if self.vote_guard.on_response(from, &state, self.now) {
                     self.engine.observe_term(state.term);
                     self.vote_guard.update(self.engine.log_end(), self.now);
                 }
@@ -176,6 +175,9 @@ impl Member {
     }
 
     fn step_raft(&mut self, header: Header, message: Message) -> Result<(), String> {
+        if matches!(message.msg_type, MessageType::MsgRequestPreVote | MessageType::MsgRequestVote) {
+            self.vote_guard.add_voters(&[header.from]);
+        }
         if self.must_abstain(&message) {
             return Ok(());
         }

@@ -124,13 +124,14 @@ pub(super) enum Body {
 }
 
 /// A voter's response to [`Body::StateRequest`].
-#[derive(Clone, Copy)]
 pub(super) struct VoterState {
     pub(super) round: u64,
     pub(super) term: u64,
     /// The term and the Raft index of the last entry.
     pub(super) last_term: u64,
     pub(super) last_index: u64,
+    /// The latest voters in the log. They are encoded as a count in one byte, followed by the keys.
+    pub(super) voters: Vec<ReplicaKey>,
 }
 
 /// Asks an initial voter for its directory id.
@@ -197,6 +198,10 @@ impl Body {
                 for number in [state.round, state.term, state.last_term, state.last_index] {
                     bytes.put_u64(number);
                 }
+                bytes.push(u8::try_from(state.voters.len()).unwrap_or(u8::MAX));
+                for voter in &state.voters {
+                    voter.encode(&mut bytes);
+                }
             }
         }
         bytes
@@ -233,12 +238,16 @@ impl Body {
 }
 
 fn read_voter_state(reader: &mut FieldReader<'_>) -> Result<VoterState, String> {
-    let state = VoterState {
+    let mut state = VoterState {
         round: reader.u64("the round")?,
         term: reader.u64("the term")?,
         last_term: reader.u64("the term of the last entry")?,
         last_index: reader.u64("the index of the last entry")?,
+        voters: Vec::new(),
     };
+    for _ in 0..reader.u8("the voter count")? {
+        state.voters.push(ReplicaKey::decode(reader)?);
+    }
     require(state.term <= MAX_TERM, "the term is too high")?;
     Ok(state)
 }

@@ -3,7 +3,8 @@
 //! Raft assumes that a voter remembers its votes and entries. A voter that has forgotten them could vote twice in one
 //! term, or elect a leader that lacks committed entries. It cannot tell from its own files, so after every start it
 //! asks the other voters for their terms and the ends of their logs. It then votes as if it had the best of those logs,
-//! and only in later terms.
+//! and only in later terms. Its list of voters may be outdated too, so it also asks the voters that they name, and any
+//! other node that wants its vote.
 //!
 //! A voter that does not respond is ignored after one election timeout, because the quorum must work without it. A
 //! rollback is therefore harmless only while the other voters are reachable.
@@ -13,21 +14,29 @@ use std::time::Duration;
 use super::message::VoterState;
 use crate::clock::MonotonicTime;
 use crate::quorum::ReplicaKey;
+use crate::types::NodeId;
 
 /// The number of election timeouts after which the guard ends in any case. The voter with the best log may be unable to
 /// win an election, for example because that log removes it from the quorum.
 const MAX_ELECTION_TIMEOUTS: u32 = 10;
+
+/// The maximum number of voters to ask, which bounds the memory that their responses can claim.
+const MAX_ASKED_VOTERS: usize = 64;
 
 /// The term and the Raft index of a log's last entry. A greater value is a more up-to-date log.
 pub(super) type LogEnd = (u64, u64);
 
 /// What a voter has learned from the other voters since it started.
 pub(super) struct VoteGuard {
+    node_id: NodeId,
     /// Identifies this start, so that responses to an earlier one are ignored.
     round: u64,
     election_timeout: Duration,
     /// The voters that have not responded yet, or whose log is ahead of this node's.
     peers: Vec<Peer>,
+    /// Every voter that has been among the `peers`.
+    asked: Vec<ReplicaKey>,
+    has_ended: bool,
     /// The highest term in which this node may have voted before it started.
     highest_term: u64,
     started_at: Option<MonotonicTime>,
@@ -38,18 +47,34 @@ struct Peer {
     key: ReplicaKey,
     /// The end of the peer's log in its first response.
     log_end: Option<LogEnd>,
-    last_response_at: Option<MonotonicTime>,
+    /// The time of the peer's latest response, or of the first request to it.
+    silent_since: Option<MonotonicTime>,
 }
 
 impl VoteGuard {
-    pub(super) fn new(other_voters: impl Iterator<Item = ReplicaKey>, round: u64, election_timeout: Duration) -> Self {
+    pub(super) fn new(node_id: NodeId, round: u64, election_timeout: Duration) -> Self {
         Self {
+            node_id,
             round,
             election_timeout,
-            peers: other_voters.map(|key| Peer { key, log_end: None, last_response_at: None }).collect(),
+            peers: Vec::new(),
+            asked: Vec::new(),
+            has_ended: false,
             highest_term: 0,
             started_at: None,
             next_request_at: MonotonicTime::default(),
+        }
+    }
+
+    /// Waits for a response from each of `voters` that has not been asked yet.
+    pub(super) fn add_voters(&mut self, voters: &[ReplicaKey]) {
+        for &key in voters {
+            let is_new = key.node_id != self.node_id && !self.asked.contains(&key);
+            if is_new && !self.has_ended && self.asked.len() < MAX_ASKED_VOTERS {
+                self.asked.push(key);
+                self.peers.push(Peer { key, log_end: None, silent_since: None });
+                self.next_request_at = MonotonicTime::default();
+            }
         }
     }
 
@@ -69,15 +94,16 @@ impl VoteGuard {
     }
 
     /// Records a response. Returns `false` if it was not expected.
-    pub(super) fn on_response(&mut self, from: ReplicaKey, state: VoterState, now: MonotonicTime) -> bool {
+    pub(super) fn on_response(&mut self, from: ReplicaKey, state: &VoterState, now: MonotonicTime) -> bool {
         let Some(peer) = self.peers.iter_mut().find(|peer| peer.key == from) else { return false };
         if state.round != self.round {
             return false;
         }
-        peer.last_response_at = Some(now);
+        peer.silent_since = Some(now);
         if peer.log_end.is_none() {
             peer.log_end = Some((state.last_term, state.last_index));
             self.highest_term = self.highest_term.max(state.term);
+            self.add_voters(&state.voters);
         }
         true
     }
@@ -87,9 +113,13 @@ impl VoteGuard {
         let started_at = *self.started_at.get_or_insert(now);
         if now.since(started_at) >= self.election_timeout.saturating_mul(MAX_ELECTION_TIMEOUTS) {
             self.peers.clear();
+            self.has_ended = true;
+        }
+        for peer in &mut self.peers {
+            peer.silent_since.get_or_insert(now);
         }
         self.peers.retain(|peer| {
-            let is_silent = now.since(peer.last_response_at.unwrap_or(started_at)) >= self.election_timeout;
+            let is_silent = now.since(peer.silent_since.unwrap_or(now)) >= self.election_timeout;
             let has_caught_up = peer.log_end.is_some_and(|end| end <= own_log_end);
             !is_silent && !has_caught_up
         });

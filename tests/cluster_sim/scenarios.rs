@@ -1,13 +1,15 @@
-//! Injects more faults than a cluster tolerates, and checks that the nodes that still have the records keep them.
+//! Rollbacks that the main simulation seldom or never reaches. Each runs on a small cluster of its own, in which node 0
+//! is the only voter.
 //!
-//! The model of the main simulation assumes that nothing committed is ever lost, so these runs use a cluster of their
-//! own. Node 0 is its only voter.
+//! The main model assumes that nothing committed is ever lost, so it cannot follow a cluster that has more faults than
+//! it tolerates. In such a cluster, the nodes that still have the records must keep them.
 
 use std::ops::Range;
 use std::time::Duration;
 
 use taffrail::config::Durability;
 use taffrail::error::LogDirProblem;
+use taffrail::storage::MemoryStorage;
 use taffrail::{Error, Record, TopicConfig};
 
 use crate::model::SharedModel;
@@ -24,6 +26,7 @@ pub(crate) fn run(plan: Plan, model: &SharedModel) {
     let (event, scenario): (_, fn(&TestCluster, &mut Rng)) = match rng.below(8) {
         0 => ("rollbacks of two replicas", roll_back_two_replicas),
         1 => ("rollbacks of a sole voter", roll_back_sole_voter),
+        2 => ("rollbacks of one replica during an outage", roll_back_one_replica),
         _ => return,
     };
     model.lock().trace.count(event);
@@ -34,22 +37,46 @@ pub(crate) fn run(plan: Plan, model: &SharedModel) {
     scenario(&cluster, &mut rng);
 }
 
+/// Stops all nodes, rolls one of them back, and starts them one at a time in a random order.
+fn roll_back_one_replica(cluster: &TestCluster, rng: &mut Rng) {
+    let damaged = rng.between(1, 3) as u32;
+    let early_count = rng.below(10);
+    send(cluster, 0..early_count);
+    let copy = copy_disk(cluster, rng, damaged);
+    let acknowledged = early_count + rng.between(1, 20);
+    send(cluster, early_count..acknowledged);
+
+    for node in shuffled_nodes(rng) {
+        if rng.one_in(2) {
+            cluster.stop(node);
+        } else {
+            cluster.kill(node);
+        }
+    }
+    cluster.restore(damaged, copy);
+    cluster.run_for(SETTLE_TIME);
+    for node in shuffled_nodes(rng) {
+        cluster.restart(node);
+        cluster.run_for(SETTLE_TIME);
+    }
+
+    let expected: Vec<_> = (0..acknowledged).map(value).collect();
+    for node in 1..=3 {
+        assert_eq!(
+            cluster.values(node, EVENTS, 0),
+            expected,
+            "lost records: node {node} after a rollback of {damaged}"
+        );
+    }
+    assert_eq!(cluster.log(0).describe_cluster().unwrap().possible_loss, []);
+}
+
 fn roll_back_two_replicas(cluster: &TestCluster, rng: &mut Rng) {
     let intact = rng.between(1, 3) as u32;
     let damaged: Vec<u32> = (1..=3).filter(|node| *node != intact).collect();
     let early_count = rng.below(10);
     send(cluster, 0..early_count);
-    let mut copies = Vec::new();
-    for &node in &damaged {
-        if rng.one_in(3) {
-            cluster.stop(node);
-            copies.push(cluster.storage(node).snapshot());
-            cluster.restart(node);
-            cluster.run_for(SETTLE_TIME);
-        } else {
-            copies.push(cluster.storage(node).snapshot());
-        }
-    }
+    let copies: Vec<_> = damaged.iter().map(|node| copy_disk(cluster, rng, *node)).collect();
     let acknowledged = early_count + rng.between(1, 20);
     send(cluster, early_count..acknowledged);
 
@@ -113,6 +140,22 @@ fn roll_back_sole_voter(cluster: &TestCluster, rng: &mut Rng) {
         assert!(has_refused, "node {node} follows a rolled-back voter: {result:?}");
     }
     assert!([1, 2, 3].map(segments) == before, "lost records: a node has changed its log for a rolled-back voter");
+}
+
+/// Copies the disk of a running node, or stops the node for the copy.
+fn copy_disk(cluster: &TestCluster, rng: &mut Rng, node: u32) -> MemoryStorage {
+    if rng.one_in(2) {
+        return cluster.storage(node).snapshot();
+    }
+    cluster.stop(node);
+    let copy = cluster.storage(node).snapshot();
+    cluster.restart(node);
+    cluster.run_for(SETTLE_TIME);
+    copy
+}
+
+fn shuffled_nodes(rng: &mut Rng) -> [u32; 3] {
+    rng.pick(&[[1, 2, 3], [1, 3, 2], [2, 1, 3], [2, 3, 1], [3, 1, 2], [3, 2, 1]])
 }
 
 fn value(number: u64) -> String {
