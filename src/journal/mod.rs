@@ -347,9 +347,9 @@ impl Journal {
         true
     }
 
-    /// Stops commits, and removes the files unless a partition that failed to close still needs them. The partitions
-    /// must be closed.
-    pub(crate) fn close(&self) -> Result<()> {
+    /// Stops commits, and removes the files unless a partition may still have a marker. The partitions must be closed.
+    /// If one has failed to close, a power loss can bring back a marker that it has removed.
+    pub(crate) fn close(&self, all_closed_cleanly: bool) -> Result<()> {
         let mut state = self.state.lock();
         state.is_enabled = false;
         while state.is_committing {
@@ -360,7 +360,7 @@ impl Journal {
         drop(state);
         let FileWriter { is_used, files, .. } = std::mem::take(&mut *self.writer.lock());
         drop(files);
-        if !is_used {
+        if !is_used || !all_closed_cleanly {
             return Ok(());
         }
         // Look at the directories, because a marker outlives the checkpoint of its entries. Recovery would take a marker

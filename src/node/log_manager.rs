@@ -402,7 +402,8 @@ impl LogManager {
         let topics = self.topics.snapshot();
         let partitions: Vec<_> = self.all_partitions(&topics).collect();
         let results = self.scheduler.parallel_map(&partitions, |partition| partition.close_with_reason(reason));
-        results.into_iter().chain([self.journal.close()]).collect()
+        let journal_result = self.journal.close(results.iter().all(Result::is_ok));
+        results.into_iter().chain([journal_result]).collect()
     }
 
     fn all_partitions<'a>(&'a self, topics: &'a Topics) -> impl Iterator<Item = &'a Partition> {

@@ -545,7 +545,8 @@ fn partition_that_fails_to_close_after_a_checkpoint_reports_no_loss() {
     log.close().unwrap_err();
 
     let log = builder(&storage.crash(1)).open().unwrap();
-    assert!(log.partition("t", 0).unwrap().recovery().is_intact());
+    let report = log.partition("t", 0).unwrap().recovery();
+    assert!(report.is_intact(), "{report:?}");
 }
 
 #[test]
