@@ -233,6 +233,13 @@ impl ClientFixture {
         cluster.storage(cluster.leader(topic, index))
     }
 
+    /// Returns the storage of each of a partition's replicas. A fault on fewer of them only causes a failover.
+    pub(crate) fn replica_storages(&self, topic: &str, index: u32) -> Vec<MemoryStorage> {
+        self.settle();
+        let Some(cluster) = &self.cluster else { return vec![self.storage.clone()] };
+        cluster.state(topic, index).replicas.iter().map(|node| cluster.storage(node.0)).collect()
+    }
+
     /// Flips a bit in every replica's copy of the segment of `topic` at `path`, and waits until the replicas have given
     /// up repairing it.
     pub(crate) fn corrupt_all_replicas(&self, topic: &str, path: &str, position: u64, bit: u8) {

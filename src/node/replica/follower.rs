@@ -185,7 +185,7 @@ impl Follower {
             return Ok(());
         }
         if !response.records.is_empty() {
-            partition.append_from_leader(&response.records, self.epoch)?;
+            let _appended = partition.append_from_leader(&response.records, self.epoch)?;
         }
         // The leader repeats the point in its response to each fetch, until the follower has reached it.
         let Some(point) = response.required else { return Ok(()) };

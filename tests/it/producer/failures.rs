@@ -46,8 +46,10 @@ fn failed_append_of_a_full_batch_does_not_fail_the_next_send(mode: Mode) {
     let fixture = Fixture::unsynced(mode, 1);
     let producer = fixture.builder().batch_size(200).linger(HOUR).open().unwrap();
     let value = "v".repeat(100);
-    let storage = fixture.leader_storage("orders", 0);
-    storage.fail_from(storage.operation_count(), Fault::NoSpace);
+    let storages = fixture.replica_storages("orders", 0);
+    for storage in &storages {
+        storage.fail_from(storage.operation_count(), Fault::NoSpace);
+    }
     let failed = send(&producer, &value);
     let next = send(&producer, &value);
     if fixture.is_remote() {
@@ -55,7 +57,9 @@ fn failed_append_of_a_full_batch_does_not_fail_the_next_send(mode: Mode) {
         fixture.advance(DELIVERY_TIMEOUT);
     }
     fixture.assert_disk_full(&failed.try_wait().unwrap().unwrap_err());
-    storage.clear_faults();
+    for storage in &storages {
+        storage.clear_faults();
+    }
     assert_eq!(next.wait().unwrap().offset.0, 0);
 }
 
@@ -63,7 +67,9 @@ fn acks_none_reports_failure_only_to_delivery(mode: Mode) {
     let fixture = Fixture::unsynced(mode, 1);
     let producer = fixture.builder().acks(Acks::None).linger(HOUR).open().unwrap();
     let delivery = send(&producer, "a");
-    fixture.leader_storage("orders", 0).set_disk_full();
+    for storage in fixture.replica_storages("orders", 0) {
+        storage.set_disk_full();
+    }
     producer.flush().unwrap();
     fixture.assert_disk_full(&delivery.wait().expect_err("the delivery should report the failure"));
     producer.close().unwrap();

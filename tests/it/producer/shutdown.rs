@@ -34,8 +34,8 @@ fn close_reports_failure(mode: Mode) {
     let fixture = Fixture::unsynced(mode, 1);
     let producer = fixture.lingering_producer();
     producer.send("orders", Record::new("a")).unwrap();
-    fixture
-        .leader_storage("orders", 0)
-        .fail_when(|operation| (operation.kind == OperationKind::Write).then_some(Fault::NoSpace));
+    for storage in fixture.replica_storages("orders", 0) {
+        storage.fail_when(|operation| (operation.kind == OperationKind::Write).then_some(Fault::NoSpace));
+    }
     fixture.assert_disk_full(&producer.close().unwrap_err());
 }

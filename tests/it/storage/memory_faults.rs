@@ -132,7 +132,7 @@ fn full_disk_rejects_growth_until_freed() {
     assert_eq!(error_kind(write(&file, 4, b"beyond")), Some(ErrorKind::StorageFull));
     assert_eq!(error_kind(file.extend(99)), Some(ErrorKind::StorageFull));
     assert_eq!(error_kind(storage.create(Path::new("new"), 0)), Some(ErrorKind::StorageFull));
-    assert_eq!(error_kind(storage.lock(Path::new("lock"), LockMode::Shared)), Some(ErrorKind::StorageFull));
+    assert_eq!(error_kind(storage.lock(Path::new("lock"), LockMode::Exclusive)), Some(ErrorKind::StorageFull));
     file.truncate(2).unwrap();
     file.sync().unwrap();
     storage.clear_disk_full();

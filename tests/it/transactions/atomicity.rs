@@ -179,15 +179,19 @@ fn failed_append_fails_commit(mode: Mode) {
     let builder = fixture.log.transactional_producer("billing").delivery_timeout(Duration::from_secs(10));
     let mut producer = builder.open().unwrap();
     let transaction = producer.begin().unwrap();
-    let storage = fixture.leader_storage("orders", 0);
+    let storages = fixture.replica_storages("orders", 0);
     let fails = |path: &Path| path.to_string_lossy().contains("orders-0");
-    storage.fail_when(move |operation| {
-        (operation.kind == OperationKind::Write && fails(&operation.path)).then_some(Fault::NoSpace)
-    });
+    for storage in &storages {
+        storage.fail_when(move |operation| {
+            (operation.kind == OperationKind::Write && fails(&operation.path)).then_some(Fault::NoSpace)
+        });
+    }
     transaction.send("orders", Record::new("a").partition(0)).unwrap();
     let result = transaction.commit();
     assert!(matches!(result, Err(Error::TransactionAbortable { .. })), "{result:?}");
-    storage.clear_faults();
+    for storage in &storages {
+        storage.clear_faults();
+    }
     commit_one(&mut producer, "b");
     tick_for(&fixture, Duration::from_secs(1));
     assert_eq!(committed_values(&fixture, "orders"), set(&["b"]));
