@@ -75,6 +75,9 @@ impl InProcessNetwork {
     }
 }
 
+/// A frame and its sender.
+type ReceivedFrame = (NodeId, Frame);
+
 /// One node's connection to an [`InProcessNetwork`]. The node leaves the network when this is closed or dropped.
 #[derive(Debug)]
 pub struct InProcessTransport {
@@ -83,8 +86,8 @@ pub struct InProcessTransport {
     /// Keeps the channel open until `close`. When the node joins again with a new transport, the network drops its own
     /// sender. Without this second sender, `recv` on the old transport would then return immediately instead of
     /// waiting.
-    sender: ProcessLocal<Mutex<Option<Sender<(NodeId, Frame)>>>>,
-    receiver: ProcessLocal<Receiver<(NodeId, Frame)>>,
+    sender: ProcessLocal<Mutex<Option<Sender<ReceivedFrame>>>>,
+    receiver: ProcessLocal<Receiver<ReceivedFrame>>,
     queued_bytes: Arc<AtomicUsize>,
     spinner: Spinner,
 }
@@ -152,7 +155,7 @@ struct Members {
 
 #[derive(Debug)]
 struct Inbox {
-    sender: Sender<(NodeId, Frame)>,
+    sender: Sender<ReceivedFrame>,
     queued_bytes: Arc<AtomicUsize>,
 }
 

@@ -56,6 +56,10 @@ impl Member {
         let engine = Engine::new(context, payload_bytes)?;
         let mut vote_guard = VoteGuard::new(context.local.node_id, context.seed, context.election_timeout);
         vote_guard.add_voters(&engine.voter_set().voters);
+        if context.log.hard_state().quorum_id.is_none() {
+            // A node that is new to the quorum has nothing to forget.
+            vote_guard.end();
+        }
         Ok(Self {
             local: context.local,
             engine,
@@ -148,6 +152,7 @@ impl Member {
                 let (last_term, last_index) = self.engine.log_end();
                 let voters = self.engine.voter_set().voters.clone();
                 let state = VoterState { round, term: self.engine.term(), last_term, last_index, voters };
+                self.current_header = Some(header);
                 self.send(from, &Body::StateResponse(state));
             }
             Body::StateResponse(state) => {

@@ -78,6 +78,12 @@ impl VoteGuard {
         }
     }
 
+    /// Stops waiting for any voter, now or later.
+    pub(super) fn end(&mut self) {
+        self.peers.clear();
+        self.has_ended = true;
+    }
+
     pub(super) const fn round(&self) -> u64 {
         self.round
     }
@@ -112,8 +118,7 @@ impl VoteGuard {
     pub(super) fn update(&mut self, own_log_end: LogEnd, now: MonotonicTime) {
         let started_at = *self.started_at.get_or_insert(now);
         if now.since(started_at) >= self.election_timeout.saturating_mul(MAX_ELECTION_TIMEOUTS) {
-            self.peers.clear();
-            self.has_ended = true;
+            self.end();
         }
         for peer in &mut self.peers {
             peer.silent_since.get_or_insert(now);
