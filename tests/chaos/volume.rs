@@ -13,7 +13,7 @@ use crate::node::CHECK_INTERVAL;
 
 const IMAGE_BYTES: u64 = 512 << 20;
 /// `FS_IOC_SHUTDOWN` and its flag `FS_SHUTDOWN_FLAGS_NOLOGFLUSH`, from `linux/fs.h`.
-const SHUTDOWN_REQUEST: u32 = 0x8004_587D;
+const SHUTDOWN_REQUEST: libc::c_ulong = 0x8004_587D;
 const SHUTDOWN_WITHOUT_FLUSH: u32 = 2;
 
 /// Freezes the file system `$0` until standard input is closed, or for five minutes at most.

@@ -44,5 +44,6 @@ pub(crate) fn names(directory: &Path) -> Vec<String> {
 
 #[track_caller]
 pub(crate) fn assert_locked<T: std::fmt::Debug>(result: Result<T>) {
-    assert!(matches!(result, Err(Error::Locked { .. })), "{result:?}");
+    let error = result.expect_err("the directory should be locked");
+    assert!(matches!(error, Error::Locked { .. }), "{error:?}");
 }
