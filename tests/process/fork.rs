@@ -113,7 +113,8 @@ fn dropping_a_handle_runs_no_destructors() {
 /// `MemoryStorage` does not detect forks, as an application's own storage may not.
 #[test]
 fn dropping_the_last_handle_does_not_close_the_log() {
-    let open_handles: [fn(&Log) -> Box<dyn Any>; 4] = [
+    type OpenHandle = fn(&Log) -> Box<dyn Any>;
+    let open_handles: [OpenHandle; 4] = [
         |log| Box::new(log.producer()),
         |log| Box::new(log.producer().open().unwrap().send("t", Record::new("a")).unwrap()),
         |log| Box::new(log.consumer("group").subscribe(["t"]).open().unwrap()),
