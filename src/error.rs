@@ -159,10 +159,11 @@ pub enum LogDirProblem {
     /// The directory of a node in a cluster was opened as a standalone log.
     #[error("it belongs to a cluster; open it with `LogBuilder::cluster`")]
     InCluster,
-    /// The directory of a standalone log was used for a node in a cluster.
+    /// The directory of a standalone log was used for a node in a cluster, or the node has lost `node.taffrail`.
     #[error(
         "it contains a standalone log, which cannot join a cluster; give the node another directory, or make the log \
-         the first node of a new cluster with `Log::convert_to_cluster`"
+         the first node of a new cluster with `Log::convert_to_cluster`; if it was this node's directory before, \
+         then `node.taffrail` is missing, so keep the directory and start the node on a new one"
     )]
     Standalone,
     /// The directory belongs to another node.
@@ -186,6 +187,13 @@ pub enum LogDirProblem {
          and keep this one, which may hold the last copy of its records"
     )]
     MetadataLogRolledBack,
+    /// The directory is a copy from when the node was the only voter, and other voters have continued the metadata log
+    /// since. The node stops, because it would otherwise form a second cluster.
+    #[error(
+        "it is a copy from when this node was the only voter, and other voters have continued since; put the node's \
+         latest directory back, or keep this one and start the node on a new directory"
+    )]
+    OutdatedVoter,
     /// [`Log::convert_to_cluster`](crate::Log::convert_to_cluster) was interrupted.
     #[error("its conversion to a cluster was interrupted; call `Log::convert_to_cluster` again")]
     UnfinishedConversion,

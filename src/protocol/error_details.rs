@@ -123,6 +123,7 @@ variants! {
         WrongNodeId { found, expected },
         MetadataLogReplaced,
         MetadataLogRolledBack,
+        OutdatedVoter,
         UnfinishedConversion,
         NothingToConvert,
         KafkaBroker,

@@ -254,7 +254,8 @@ pub struct QuorumStatus {
     pub voters: Vec<ReplicaStatus>,
     /// The members that become voters once they have caught up.
     pub learners: Vec<ReplicaStatus>,
-    /// The error that stopped the quorum, if any.
+    /// The error that stopped the quorum, if any. The node then restores the quorum from its log. After
+    /// [`Error::InvalidLogDir`] it stops instead, and reports that error with the path of its directory.
     pub error: Option<Error>,
 }
 

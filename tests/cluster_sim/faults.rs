@@ -152,7 +152,7 @@ impl Actor for FaultInjector {
 }
 
 impl FaultInjector {
-    pub(crate) fn new(rng: &mut Rng) -> Self {
+    pub(crate) fn new(world: &World, rng: &mut Rng) -> Self {
         let weights = WEIGHTS.map(|(weight, kind)| (weight * rng.pick(&[0, 1, 1, 3]), kind));
         Self {
             weights,
@@ -161,7 +161,7 @@ impl FaultInjector {
             awaits_vote: false,
             repairs: BTreeMap::new(),
             blocked_until: BTreeMap::new(),
-            copies: DiskCopies::default(),
+            copies: DiskCopies::new(world),
             rolled_back_voter: None,
         }
     }

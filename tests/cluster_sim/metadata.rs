@@ -235,10 +235,16 @@ impl MetadataModel {
         self.voter_sets.values().chain([&self.initial_voter_set]).any(|set| ids(&set.voters) == [node])
     }
 
-    /// Returns `true` unless the node is a voter that lacks committed entries.
+    /// Returns `true` unless the node lacks committed entries, and is a voter according to those or to its own log.
+    /// A former voter never catches up, and only the current voters can tell it that its log is outdated.
     pub(crate) fn has_caught_up(&self, node: u32) -> bool {
-        let voters = &self.voter_set_of(&self.committed).voters;
-        voters.iter().filter(|key| key.node_id.0 == node).all(|key| self.members[key].log.starts_with(&self.committed))
+        let mut keys = self.identities(node);
+        keys.retain(|key| !self.wiped.contains(key));
+        keys.iter().all(|key| {
+            let synced = &self.members[key];
+            let is_voter = |log: &[LeaderEpoch]| self.voter_set_of(log).voters.contains(key);
+            synced.log.starts_with(&self.committed) || !(is_voter(&self.committed) || is_voter(&synced.log))
+        })
     }
 
     /// Returns the node ids of the committed voters.

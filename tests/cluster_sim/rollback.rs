@@ -17,10 +17,20 @@ struct DiskCopy {
 }
 
 /// The copies of each node's current disk.
-#[derive(Default)]
 pub(crate) struct DiskCopies(BTreeMap<u32, Vec<DiskCopy>>);
 
 impl DiskCopies {
+    /// Starts with a copy of each initial voter from just after it was formatted. Call this before the first fault.
+    pub(crate) fn new(world: &World) -> Self {
+        let model = world.model.lock();
+        let mut copies = BTreeMap::new();
+        for voter in &world.cluster.config().voters {
+            let storage = world.cluster.formatted_storage(voter.0);
+            copies.insert(voter.0, vec![DiskCopy { storage, identities: model.metadata.identities(voter.0) }]);
+        }
+        Self(copies)
+    }
+
     /// Copies a node's disk, unless that would bring other damage back later.
     pub(crate) fn take(&mut self, world: &World, node: u32) {
         let model = world.model.lock();

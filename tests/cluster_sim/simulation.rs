@@ -52,8 +52,9 @@ struct Simulation {
 pub(crate) fn run(plan: Plan, model: &SharedModel) {
     model.lock().trace.log(format_args!("{plan:?}"));
     let (world, group) = (start(plan, model), SharedGroup::default());
+    let actors = create_actors(&world, &group);
     // Leak the simulation if the run panics, because dropping a client could panic again.
-    let simulation = ManuallyDrop::new(Arc::new(Simulation { actors: create_actors(plan, &group), world }));
+    let simulation = ManuallyDrop::new(Arc::new(Simulation { actors, world }));
     let (world, weak) = (&simulation.world, Arc::downgrade(&simulation));
     world.cluster.on_step(move || weak.upgrade().map_or(MonotonicTime(u64::MAX), |simulation| simulation.step()));
 
@@ -121,10 +122,11 @@ fn start(plan: Plan, model: &SharedModel) -> World {
     World { plan, model: model.clone(), faults_end: cluster.now().after(plan.duration), cluster }
 }
 
-fn create_actors(plan: Plan, group: &SharedGroup) -> Vec<Mutex<Scheduled>> {
+fn create_actors(world: &World, group: &SharedGroup) -> Vec<Mutex<Scheduled>> {
+    let plan = world.plan;
     let mut rng = Rng::seeded(plan.seed);
     let mut actors: Vec<(_, Box<dyn Actor>)> = vec![
-        ("the fault injector", Box::new(FaultInjector::new(&mut rng))),
+        ("the fault injector", Box::new(FaultInjector::new(world, &mut rng))),
         ("a producer", Box::<ProducerActor>::default()),
         ("a producer", Box::<ProducerActor>::default()),
         ("a reader", Box::<ReaderActor>::default()),

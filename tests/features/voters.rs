@@ -342,7 +342,7 @@ fn formatting_twice_is_refused() {
 
 #[test]
 fn voter_that_lost_its_metadata_replaces_its_old_identity() {
-    let losses: [fn(&TestCluster, u32); 5] = [
+    let losses: [fn(&TestCluster, u32); 6] = [
         TestCluster::wipe,
         |cluster, id| {
             cluster.wipe(id);
@@ -351,6 +351,7 @@ fn voter_that_lost_its_metadata_replaces_its_old_identity() {
         |cluster, id| cluster.storage(id).flip_bit(METADATA_SEGMENT, 70, 0).unwrap(),
         |cluster, id| cluster.storage(id).remove(Path::new(METADATA_SEGMENT)).unwrap(),
         |cluster, id| cluster.storage(id).flip_bit(format!("{METADATA_DIR}/voter.taffrail"), 12, 0).unwrap(),
+        |cluster, id| cluster.storage(id).remove(&Path::new(METADATA_DIR).join("voter.taffrail")).unwrap(),
     ];
     let cluster = start(three_voters(3));
     write(&cluster.log(0).producer().open().unwrap(), "a");
@@ -405,6 +406,124 @@ fn wiped_and_formatted_voter_does_not_help_an_outdated_voter_to_win() {
     cluster.restart(controller);
     wait_until_healthy(&cluster, wiped);
     assert_eq!(cluster.log(wiped).list_topics(), ["t", "u"]);
+}
+
+/// Creates the topic `u` while one voter is cut off. Then rolls back another voter to its disk in `copies`, and delays
+/// the messages of the third, so that the outdated voter asks for votes first.
+fn assert_rolled_back_voter_elects_no_outdated_voter(cluster: &TestCluster, copies: &[MemoryStorage]) {
+    let [intact, rolled_back, outdated] = controller_and_followers(cluster);
+    cluster.isolate(outdated);
+    cluster.log(0).create_topic("u", TopicConfig::new()).unwrap();
+    cluster.run_for(2 * SECOND);
+    cluster.restore(rolled_back, copies[rolled_back as usize - 1].snapshot());
+    cluster.heal();
+    cluster.restart(intact);
+    cluster.block(intact, outdated);
+    cluster.restart(rolled_back);
+    cluster.run_for(5 * SECOND);
+    cluster.heal();
+    for id in 1..=3 {
+        wait_until_healthy(cluster, id);
+        cluster.log(id).describe_topic("u").unwrap();
+    }
+}
+
+#[test]
+fn voter_from_just_after_formatting_does_not_help_an_outdated_voter_to_win() {
+    for seed in 0..8 {
+        let cluster = start(three_voters(3).seed(seed));
+        let copies = [1, 2, 3].map(|id| cluster.formatted_storage(id));
+        assert_rolled_back_voter_elects_no_outdated_voter(&cluster, &copies);
+    }
+}
+
+#[test]
+fn voter_from_before_a_voter_change_does_not_help_an_outdated_voter_to_win() {
+    for seed in 0..8 {
+        let cluster = start(TestCluster::builder(5).voters([1, 4, 5]).seed(seed));
+        let first_copy = cluster.storage(1).snapshot();
+        cluster.log(0).add_voter(NodeId(2)).unwrap();
+        let second_copy = cluster.storage(2).snapshot();
+        cluster.log(0).add_voter(NodeId(3)).unwrap();
+        let third_copy = cluster.storage(3).snapshot();
+        cluster.log(0).remove_voter(NodeId(4)).unwrap();
+        cluster.log(0).remove_voter(NodeId(5)).unwrap();
+        assert_rolled_back_voter_elects_no_outdated_voter(&cluster, &[first_copy, second_copy, third_copy]);
+    }
+}
+
+#[test]
+fn former_voters_do_not_elect_one_of_them_after_a_rollback() {
+    for seed in 0..4 {
+        let cluster = start(TestCluster::builder(5).voters([1, 2, 3]).seed(seed));
+        let copy = cluster.storage(2).snapshot();
+        cluster.log(0).remove_voter(NodeId(3)).unwrap();
+        cluster.log(0).add_voter(NodeId(4)).unwrap();
+        cluster.log(0).remove_voter(NodeId(2)).unwrap();
+        cluster.log(0).add_voter(NodeId(5)).unwrap();
+        // The only current voter that the copy knows must not be the leader, which would tell it of its removal.
+        cluster.stop(1);
+        cluster.restart(1);
+        wait_until_healthy(&cluster, 1);
+        let epoch = quorum(&cluster).epoch;
+
+        cluster.restore(2, copy);
+        cluster.restart(2);
+        cluster.restart(3);
+        cluster.run_for(30 * SECOND);
+        for id in 1..=5 {
+            wait_until_healthy(&cluster, id);
+            assert_eq!(cluster.log(id).describe_cluster().unwrap().quorum.epoch, epoch);
+        }
+    }
+}
+
+#[test]
+fn voter_from_when_it_was_the_only_one_stops_and_the_others_continue() {
+    for seed in 0..6 {
+        let cluster = start(TestCluster::builder(3).voters([1]).seed(seed));
+        let copy = cluster.storage(1).snapshot();
+        cluster.log(0).add_voter(NodeId(2)).unwrap();
+        cluster.log(0).add_voter(NodeId(3)).unwrap();
+        cluster.log(0).create_topic("u", TopicConfig::new()).unwrap();
+        write(&cluster.log(0).producer().open().unwrap(), "a");
+        cluster.run_for(SECOND);
+
+        cluster.restore(1, copy);
+        if seed % 3 == 0 {
+            cluster.run_for(15 * SECOND);
+        }
+        cluster.restart(1);
+        if seed % 3 == 1 {
+            for id in [0, 2, 3] {
+                cluster.restart(id);
+            }
+        }
+        cluster.run_for(30 * SECOND);
+        let result = cluster.log(1).wait_for_nodes(1, SECOND);
+        assert!(matches!(result, Err(Error::InvalidLogDir { reason: LogDirProblem::OutdatedVoter, .. })), "{result:?}");
+        write(&cluster.log(0).producer().open().unwrap(), "b");
+        cluster.log(0).delete_topic("u").unwrap();
+
+        cluster.wipe(1);
+        cluster.try_restart(1, ClusterConfig::new("test", [1, 2, 3].map(NodeId))).unwrap();
+        wait_until_healthy(&cluster, 1);
+        assert_eq!(cluster.values(1, "t", 0), ["a", "b"]);
+        assert_eq!(cluster.log(0).describe_cluster().unwrap().possible_loss, []);
+    }
+}
+
+#[test]
+fn voter_that_joined_later_does_not_pass_for_the_founder_without_its_identity() {
+    let cluster = start(TestCluster::builder(2).voters([1]));
+    cluster.log(0).add_voter(NodeId(2)).unwrap();
+    cluster.log(0).remove_voter(NodeId(1)).unwrap();
+    cluster.run_for(SECOND);
+    cluster.stop(2);
+    let identity = Path::new(METADATA_DIR).join("voter.taffrail");
+    cluster.storage(2).remove(&identity).unwrap();
+    let result = cluster.try_restart(2, cluster.config().clone());
+    assert!(matches!(&result, Err(Error::CorruptFile { path, .. }) if *path == identity), "{result:?}");
 }
 
 #[test]

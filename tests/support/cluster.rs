@@ -75,9 +75,11 @@ impl TestClusterBuilder {
             running: Mutex::default(),
             on_step: OnceLock::new(),
         };
-        let cluster = TestCluster { world: Arc::new(world), disks: Mutex::default(), options: self };
-        for voter in &cluster.config().voters {
+        let mut cluster =
+            TestCluster { world: Arc::new(world), disks: Mutex::default(), formatted: BTreeMap::new(), options: self };
+        for voter in cluster.config().voters.clone() {
             cluster.format(voter.0).unwrap();
+            cluster.formatted.insert(voter.0, cluster.storage(voter.0).snapshot());
         }
         let ids = 0..=cluster.options.data_nodes;
         for id in ids.clone() {
@@ -93,6 +95,8 @@ impl TestClusterBuilder {
 pub struct TestCluster {
     world: Arc<World>,
     disks: Mutex<BTreeMap<u32, MemoryStorage>>,
+    /// The disk of each initial voter before its first start.
+    formatted: BTreeMap<u32, MemoryStorage>,
     options: TestClusterBuilder,
 }
 
@@ -228,6 +232,11 @@ impl TestCluster {
     /// Returns a node's storage. Killing the node invalidates the handle.
     pub fn storage(&self, id: u32) -> MemoryStorage {
         lock(&self.disks).entry(id).or_insert_with(|| MemoryStorage::new(self.random())).clone()
+    }
+
+    /// Returns a copy of an initial voter's disk from just after it was formatted.
+    pub fn formatted_storage(&self, id: u32) -> MemoryStorage {
+        self.formatted[&id].snapshot()
     }
 
     /// Stops running a node until it is resumed, and queues its incoming frames. As an exception, the node still runs

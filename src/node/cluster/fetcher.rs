@@ -70,6 +70,12 @@ impl MetadataFetcher {
                 connection.locator().mark_unavailable(controller);
                 return Err(Error::NotController { node: controller });
             }
+            if !response.is_rolled_back {
+                connection.locator().confirm(&quorum);
+            } else if connection.locator().search_other_voters(&quorum) {
+                // The controller is an old copy from when it was the only voter.
+                return Err(Error::NotController { node: controller });
+            }
             connection.locator().observe(controller, quorum);
         }
         check_log_id(self.env.directory(), connection.locator().log_id(), Some(response.log_id))?;

@@ -40,6 +40,8 @@ struct LocatorState {
     /// `is_active` is set while the controller is known to respond.
     quorum: QuorumState,
     last_contact: MonotonicTime,
+    /// The voters of the latest controller that was known to have all the metadata that this node has seen.
+    confirmed_voters: Vec<NodeId>,
 }
 
 impl ControllerLocator {
@@ -50,12 +52,11 @@ impl ControllerLocator {
         stored: &NodeState,
     ) -> Self {
         let voters = stored.known_voters(&config);
-        let quorum = QuorumState {
-            controller: voters.first().copied().unwrap_or_default(),
-            voters: voters.iter().map(|&node_id| QuorumReplica { node_id, ..Default::default() }).collect(),
-            ..Default::default()
-        };
-        let state = Mutex::new(LocatorState { quorum, last_contact: env.clock().monotonic() });
+        let state = Mutex::new(LocatorState {
+            quorum: quorum_of(voters),
+            last_contact: env.clock().monotonic(),
+            confirmed_voters: voters.to_vec(),
+        });
         let (stored_log_id, stored_nodes) = (stored.log_id, stored.nodes.clone());
         Self { env, config, feed, stored_log_id, stored_nodes, state, changed: Notify::default() }
     }
@@ -103,8 +104,7 @@ impl ControllerLocator {
     /// happens if a voter is formatted as a new cluster by mistake. Such a quorum is ignored, because the other voters
     /// may still have the right log.
     pub(super) fn is_unrelated(&self, quorum: &QuorumState) -> bool {
-        let is_included = |id: &NodeId| quorum.voters.iter().any(|voter| voter.node_id == *id);
-        self.log_id().is_some_and(|id| Some(id) != quorum.log_id) && !self.voters().iter().all(is_included)
+        self.log_id().is_some_and(|id| Some(id) != quorum.log_id) && !includes_voters(quorum, &self.voters())
     }
 
     /// Adopts the description of the quorum that node `from` sent, unless it is outdated, invalid or
@@ -124,11 +124,28 @@ impl ControllerLocator {
             let accepts_lower_epoch =
                 !state.quorum.is_active && now.since(state.last_contact) > self.config.session_timeout;
             if quorum.is_active && (order.is_ge() || accepts_lower_epoch) {
-                *state = LocatorState { quorum, last_contact: now };
+                state.quorum = quorum;
+                state.last_contact = now;
             } else if quorum.epoch > state.quorum.epoch || (order.is_gt() && !state.quorum.is_active) {
                 state.quorum = quorum;
             }
         });
+    }
+
+    /// Records that the controller of `quorum` has all the metadata that this node has seen.
+    pub(super) fn confirm(&self, quorum: &QuorumState) {
+        self.state.lock().confirmed_voters = quorum.voters.iter().map(|voter| voter.node_id).collect();
+    }
+
+    /// Handles a controller that lacks metadata that this node has seen. Returns `true` if some confirmed voters are
+    /// not part of its `quorum`. They may still have that metadata, so the search starts over with them.
+    pub(super) fn search_other_voters(&self, quorum: &QuorumState) -> bool {
+        let confirmed_voters = self.state.lock().confirmed_voters.clone();
+        if includes_voters(quorum, &confirmed_voters) {
+            return false;
+        }
+        self.update(|state| state.quorum = quorum_of(&confirmed_voters));
+        true
     }
 
     /// Records the result of an election that this node has seen as a member of the quorum.
@@ -250,4 +267,17 @@ impl ControllerLocator {
         let first = round.wrapping_mul(OTHER_NODES_PER_ROUND) % nodes.len().max(1);
         nodes.iter().cycle().skip(first).take(nodes.len().min(OTHER_NODES_PER_ROUND)).copied().collect()
     }
+}
+
+/// Describes a quorum of which only the voters are known.
+fn quorum_of(voters: &[NodeId]) -> QuorumState {
+    QuorumState {
+        controller: voters.first().copied().unwrap_or_default(),
+        voters: voters.iter().map(|&node_id| QuorumReplica { node_id, ..Default::default() }).collect(),
+        ..Default::default()
+    }
+}
+
+fn includes_voters(quorum: &QuorumState, nodes: &[NodeId]) -> bool {
+    nodes.iter().all(|node| quorum.voters.iter().any(|voter| voter.node_id == *node))
 }

@@ -219,7 +219,6 @@ impl ClusterMember {
         let error = race(fetcher.run(), race(lifecycle, publish)).await;
         trace::warn(self.env.directory(), || format!("this node cannot be part of the cluster: {error}"));
         self.env.fail(error);
-        self.scheduler.notify_listeners();
     }
 
     /// Waits for the node to fail, then stops its heartbeats and makes its replicas resign. This is a separate task,
@@ -227,6 +226,7 @@ impl ClusterMember {
     async fn resign_on_failure(self: Arc<Self>, membership: Task<()>) {
         self.env.failed().await;
         drop(membership);
+        self.scheduler.notify_listeners();
         let executor = self.scheduler.executor();
         let publisher = Arc::clone(&self.publisher);
         executor.run_blocking(move || publisher.with_loader(|loader| loader.resign(&publisher.image()))).await;

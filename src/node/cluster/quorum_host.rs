@@ -12,7 +12,7 @@ use super::connection::ControllerConnection;
 use super::voter_storage::{LocalVoter, MAX_QUORUM_MESSAGE_BYTES, VoterStorage};
 use crate::clock::MonotonicTime;
 use crate::controller::{Command, Reply};
-use crate::error::{Error, Result};
+use crate::error::{Error, LogDirProblem, Result};
 use crate::node::completion::Completion;
 use crate::node::controller::{Input, Outbound, QuorumController, Responder};
 use crate::node::disk_monitor::DiskMonitor;
@@ -24,6 +24,7 @@ use crate::protocol::{
 };
 use crate::quorum::{ReplicaStatus, VoterChange};
 use crate::sync::{Mutex, Notify};
+use crate::trace;
 use crate::types::{LeaderEpoch, NodeId};
 
 const MAX_QUEUED_INPUTS: usize = 4096;
@@ -207,6 +208,10 @@ impl QuorumHost {
         let executor = self.connection.executor();
         loop {
             if controller.has_failed() {
+                if let Some(Error::InvalidLogDir { reason, .. }) = controller.check_status().error {
+                    self.stop_node(reason);
+                    return;
+                }
                 executor.sleep(RECOVERY_BACKOFF).await;
             } else {
                 let has_input = self.input_queued.until(|| (!self.inputs.lock().is_empty()).then_some(()));
@@ -228,6 +233,14 @@ impl QuorumHost {
             }
             yield_now().await;
         }
+    }
+
+    /// Fails the node, whose metadata log must not take part in the quorum again.
+    fn stop_node(&self, reason: LogDirProblem) {
+        *self.state.lock() = HostState::default();
+        let error = self.log_manager.log_dir().error(reason);
+        trace::warn(self.env.directory(), || format!("this node cannot be part of the cluster: {error}"));
+        self.env.fail(error);
     }
 
     /// Returns `true` if this node is the active controller, and another voter could take over.
@@ -302,7 +315,10 @@ impl QuorumHost {
         drop(state);
         let locator = self.connection.locator();
         match leadership {
-            Some(quorum) => locator.observe(node_id, quorum),
+            Some(quorum) => {
+                locator.confirm(&quorum);
+                locator.observe(node_id, quorum);
+            }
             None => locator.mark_unavailable(node_id),
         }
         if let Some(leader) = status.leader {

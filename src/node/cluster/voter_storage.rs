@@ -25,7 +25,7 @@ use crate::node::log_dir::{LogDir, METADATA_DIR, VOTER_FILE};
 use crate::node::metadata_feed::MetadataFeed;
 use crate::node::metadata_log::MetadataLog;
 use crate::partition::{OffsetCheckpoints, is_own_file};
-use crate::quorum::{QuorumContext, QuorumFactory, RaftLog, ReplicaKey, SingleNodeQuorum};
+use crate::quorum::{QuorumContext, QuorumFactory, RaftLog, ReplicaKey, SingleNodeQuorum, VoterSet};
 use crate::random::Random;
 use crate::state_machine::field_reader::FieldReader;
 use crate::storage::checkpoint::{read_framed, write_framed};
@@ -136,8 +136,18 @@ impl VoterStorage {
         if log.is_empty() && (has_joined_cluster || identity.is_none()) {
             return Ok(None);
         }
-        let founder = VoterIdentity { directory_id: log_directory_id, initial_voters: vec![self.node_id] };
-        self.start(log, identity.unwrap_or(founder)).map(Some)
+        if let Some(identity) = identity {
+            return self.start(log, identity).map(Some);
+        }
+        let identity = VoterIdentity { directory_id: log_directory_id, initial_voters: vec![self.node_id] };
+        let voter = self.start(log, identity)?;
+        let founder = ReplicaKey { node_id: self.node_id, directory_id: log_directory_id };
+        if has_other_identity(voter.controller.raft_log(), founder) {
+            let path = log_dir.path(METADATA_DIR).join(VOTER_FILE);
+            let reason = "the file is missing, although this node joined the quorum with it".to_owned();
+            return Err(Error::CorruptFile { path, reason: Corruption::Malformed(reason) });
+        }
+        Ok(Some(voter))
     }
 
     /// Creates an empty metadata log with a new identity. The node takes no part in the quorum until the leader adds
@@ -230,4 +240,13 @@ fn is_only_voter(log: &RaftLog, local: ReplicaKey, is_only_founder: bool) -> boo
     let mut changes = log.entries().iter().filter_map(|entry| entry.voter_set.as_ref());
     log.voter_set_before(log.start_index()).map_or(is_only_founder, |set| set.voters == [local])
         && changes.all(|set| set.voters == [local])
+}
+
+/// Returns `true` if `log` knows the node of `key`, but never with that directory id.
+fn has_other_identity(log: &RaftLog, key: ReplicaKey) -> bool {
+    let changes = log.entries().iter().filter_map(|entry| entry.voter_set.as_ref());
+    let voter_sets = log.voter_set_before(log.start_index()).into_iter().chain(changes);
+    let mut identities: Vec<_> = voter_sets.flat_map(VoterSet::members).collect();
+    identities.retain(|member| member.node_id == key.node_id);
+    !identities.is_empty() && !identities.contains(&key)
 }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use raft::eraftpb::{ConfChange, ConfChangeType, Message, MessageType};
 use raft::{ProgressState, RawNode, SnapshotStatus, StateRole};
 
-use super::message::require;
+use super::message::{VoterState, require};
 use super::outbox::{Announcement, Outbox};
 use super::storage::{
     LogStore, decode_voter_set, encode_voter_set, to_entry, to_entry_id, to_epoch, to_node_id, to_raft_id, to_term,
@@ -106,6 +106,37 @@ impl Engine {
     pub(super) fn log_end(&self) -> LogEnd {
         let log = &self.node.raft.raft_log;
         (log.last_term(), log.last_index())
+    }
+
+    /// Describes this node's log, in response to a request of the given round.
+    pub(super) fn state(&self, round: u64) -> VoterState {
+        let (last_term, last_index) = self.log_end();
+        let (committed_index, committed_term) = self.last_committed();
+        VoterState {
+            round,
+            term: self.term(),
+            last_term,
+            last_index,
+            committed_term,
+            committed_index,
+            voter_set_index: self.voter_set_position(),
+            voters: self.voter_set.voters.clone(),
+        }
+    }
+
+    /// Returns `true` if another member is a copy from when it was the only voter. Whatever it has committed since it
+    /// started is not part of this quorum's log.
+    pub(super) fn is_outdated_sole_voter(&self, other: &VoterState) -> bool {
+        other.voters.len() == 1 && other.voter_set_index <= self.voter_set_position()
+    }
+
+    /// Returns `true` if another member has a later change of the voters, which this node's log lacks.
+    pub(super) fn lacks_voter_change(&self, other: &VoterState) -> bool {
+        other.voter_set_index > self.voter_set_position() && other.voters != self.voter_set.voters
+    }
+
+    fn voter_set_position(&self) -> u64 {
+        self.voter_set_index.unwrap_or(self.log().start_index()).0
     }
 
     /// Fails if another member's term is too far ahead to be genuine.

@@ -38,6 +38,11 @@ pub(super) struct Member {
     /// The header of the message being processed. Responses are addressed with it, because the sender may be missing
     /// from this node's voter set.
     current_header: Option<Header>,
+    /// The quorum id in the latest Raft message. It stands in for this node's own while the log is empty.
+    offered_quorum_id: Option<[u8; 16]>,
+    /// Whether this node was the only voter when it last was the leader.
+    has_led_alone: bool,
+    is_outdated: bool,
     max_message_bytes: usize,
     tick_interval: Duration,
     /// The time of the engine's latest tick.
@@ -56,8 +61,9 @@ impl Member {
         let engine = Engine::new(context, payload_bytes)?;
         let mut vote_guard = VoteGuard::new(context.local.node_id, context.seed, context.election_timeout);
         vote_guard.add_voters(&engine.voter_set().voters);
-        if context.log.hard_state().quorum_id.is_none() {
-            // A node that is new to the quorum has nothing to forget.
+        let discovery = Discovery::new(context);
+        if context.log.hard_state().quorum_id.is_none() && discovery.is_none() {
+            // A node that joins an existing quorum has a new identity, so it has nothing to forget.
             vote_guard.end();
         }
         Ok(Self {
@@ -65,11 +71,14 @@ impl Member {
             engine,
             vote_guard,
             outbox: Outbox::new(context.log),
-            discovery: Discovery::new(context),
+            discovery,
             leader: None,
             outgoing: OutgoingTransfers::new(payload_bytes, context.seed),
             incoming: IncomingTransfer::default(),
             current_header: None,
+            offered_quorum_id: None,
+            has_led_alone: false,
+            is_outdated: false,
             max_message_bytes: context.max_message_bytes,
             tick_interval: context.election_timeout / ELECTION_TICKS.into(),
             last_tick: None,
@@ -103,7 +112,8 @@ impl Member {
             self.send(voter, &Body::StateRequest { round: self.vote_guard.round() });
         }
         for _ in 0..ticks {
-            if self.engine.tick(!self.vote_guard.is_active()) {
+            let may_lead = self.vote_guard.allows_leading(self.engine.log_end());
+            if self.engine.tick(may_lead) {
                 self.on_heartbeat();
             }
         }
@@ -131,6 +141,8 @@ impl Member {
         match Body::decode(body)? {
             Body::DiscoveryRequest(request) => {
                 if self.discovery.as_ref().map_or(Ok(false), |discovery| discovery.accepts(request))? {
+                    // The quorum is only being created, so this node has nothing to forget.
+                    self.vote_guard.end();
                     self.send(from, &Body::DiscoveryResponse { round: request.round });
                 }
             }
@@ -149,19 +161,10 @@ impl Member {
             Body::Raft(message) => self.step_raft(header, *message)?,
             Body::Removed { term, index } => self.engine.on_removed(term, index),
             Body::StateRequest { round } => {
-                let (last_term, last_index) = self.engine.log_end();
-                let voters = self.engine.voter_set().voters.clone();
-                let state = VoterState { round, term: self.engine.term(), last_term, last_index, voters };
                 self.current_header = Some(header);
-                self.send(from, &Body::StateResponse(state));
+                self.send(from, &Body::StateResponse(self.engine.state(round)));
             }
-            Body::StateResponse(state) => {
-                self.engine.check_term(state.term)?;
-                if self.vote_guard.on_response(from, &state, self.now) {
-                    self.engine.observe_term(state.term);
-                    self.vote_guard.update(self.engine.log_end(), self.now);
-                }
-            }
+            Body::StateResponse(state) => self.on_voter_state(from, &state)?,
             Body::EntriesLost => self.engine.reset_progress(from),
             Body::Chunk(chunk) => self.receive_chunk(header, &chunk)?,
             Body::ChunkResponse { transfer_id, position } => {
@@ -173,6 +176,42 @@ impl Member {
         Ok(())
     }
 
+    fn on_voter_state(&mut self, from: ReplicaKey, state: &VoterState) -> Result<(), String> {
+        self.engine.check_term(state.term)?;
+        if state.round != self.vote_guard.round() {
+            return Ok(());
+        }
+        if self.has_led_alone {
+            self.on_rival_state(from, state);
+        } else if self.engine.is_outdated_sole_voter(state) {
+            self.vote_guard.ignore(from);
+        } else if self.vote_guard.on_response(from, state, self.now) {
+            self.engine.observe_term(state.term);
+            self.vote_guard.update(self.engine.log_end(), self.now);
+        }
+        Ok(())
+    }
+
+    /// Decides, on a sole voter, whether its own log or that of a rival is outdated.
+    fn on_rival_state(&mut self, rival: ReplicaKey, state: &VoterState) {
+        if self.engine.lacks_voter_change(state) {
+            // A change that is not committed may have been overwritten.
+            self.is_outdated = state.committed_index >= state.voter_set_index;
+        } else if !self.is_member(rival) && self.engine.can_change_voters() {
+            self.notify_removed(rival);
+        }
+    }
+
+    fn is_member(&self, key: ReplicaKey) -> bool {
+        self.engine.voter_set().members().any(|member| member == key)
+    }
+
+    /// Returns `true` if this node has turned out to be a copy from when it was the only voter. It may have committed
+    /// entries of its own since it started, so it cannot follow the real leader.
+    pub(super) const fn is_outdated(&self) -> bool {
+        self.is_outdated
+    }
+
     /// Returns `true` if the log belongs to the given quorum, or is still empty.
     fn can_follow(&self, quorum_id: [u8; 16]) -> bool {
         let log = self.engine.log();
@@ -180,7 +219,24 @@ impl Member {
     }
 
     fn step_raft(&mut self, header: Header, message: Message) -> Result<(), String> {
-        if matches!(message.msg_type, MessageType::MsgRequestPreVote | MessageType::MsgRequestVote) {
+        // A sole voter has no rival, unless one of the two logs lacks a change of the voters. The response will tell.
+        let is_from_rival = matches!(
+            message.msg_type,
+            MessageType::MsgRequestPreVote
+                | MessageType::MsgRequestVote
+                | MessageType::MsgAppend
+                | MessageType::MsgHeartbeat
+                | MessageType::MsgSnapshot
+        );
+        if self.has_led_alone && is_from_rival {
+            self.send(header.from, &Body::StateRequest { round: self.vote_guard.round() });
+            return Ok(());
+        }
+        self.offered_quorum_id = Some(header.quorum_id);
+        let is_from_candidate =
+            matches!(message.msg_type, MessageType::MsgRequestPreVote | MessageType::MsgRequestVote);
+        // An initial voter with an empty log knows no other voter yet.
+        if is_from_candidate || self.discovery.is_some() {
             self.vote_guard.add_voters(&[header.from]);
         }
         if self.must_abstain(&message) {
@@ -193,7 +249,7 @@ impl Member {
         if has_lost_entries {
             self.send(header.from, &Body::EntriesLost);
         }
-        let is_member = self.engine.voter_set().members().any(|member| member == header.from);
+        let is_member = self.is_member(header.from);
         match (kind, &mut self.leader) {
             (MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse, Some(leader)) if is_member => {
                 leader.on_response(header.from);
@@ -209,11 +265,12 @@ impl Member {
 
     /// Returns `true` if acting on the message could contradict a vote or an entry that this node has forgotten.
     fn must_abstain(&self, message: &Message) -> bool {
+        let candidate_log_end = (message.log_term, message.index);
         match message.msg_type {
-            MessageType::MsgRequestVote => {
-                !self.vote_guard.allows_vote(message.term, (message.log_term, message.index))
-            }
-            MessageType::MsgTimeoutNow => self.vote_guard.is_active(),
+            // A candidate that cannot win would keep starting elections, and restart the timers of those that can.
+            MessageType::MsgRequestPreVote => self.vote_guard.knows_better_log(candidate_log_end),
+            MessageType::MsgRequestVote => !self.vote_guard.allows_vote(message.term, candidate_log_end),
+            MessageType::MsgTimeoutNow => !self.vote_guard.allows_leading(self.engine.log_end()),
             _ => false,
         }
     }
@@ -314,6 +371,7 @@ impl Member {
         self.current_header = None;
         if let Some(discovery) = &mut self.discovery {
             if let Some(voter_set) = discovery.voter_set() {
+                self.vote_guard.end();
                 self.engine.create_quorum(&voter_set, &mut self.outbox)?;
                 return self.flush_engine();
             }
@@ -348,6 +406,9 @@ impl Member {
         if self.engine.log().hard_state().quorum_id.is_some() {
             self.discovery = None;
         }
+        if self.engine.is_leader() {
+            self.has_led_alone = self.engine.voter_set().voters == [self.local];
+        }
         if !self.engine.is_leader() {
             self.leader = None;
             self.outgoing.clear();
@@ -376,13 +437,10 @@ impl Member {
         self.outbox.send(to.node_id, Header { from: self.local, to, quorum_id: self.quorum_id() }.encode(&body));
     }
 
-    /// Returns the id of this node's quorum. A node with an empty log has none, and uses the id in the current message.
+    /// Returns the id of this node's quorum. A node with an empty log has none, and uses the id that it was sent.
     fn quorum_id(&self) -> [u8; 16] {
-        self.engine
-            .log()
-            .hard_state()
-            .quorum_id
-            .or(self.current_header.map(|header| header.quorum_id))
-            .unwrap_or_default()
+        let own = self.engine.log().hard_state().quorum_id;
+        let current = self.current_header.map(|header| header.quorum_id);
+        own.or(current).or(self.offered_quorum_id).unwrap_or_default()
     }
 }

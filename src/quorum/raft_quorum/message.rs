@@ -130,6 +130,11 @@ pub(super) struct VoterState {
     /// The term and the Raft index of the last entry.
     pub(super) last_term: u64,
     pub(super) last_index: u64,
+    /// The term and the Raft index of the last entry that is known to be committed.
+    pub(super) committed_term: u64,
+    pub(super) committed_index: u64,
+    /// The index of the entry with the latest voters, or the start of the log if they come from a snapshot.
+    pub(super) voter_set_index: u64,
     /// The latest voters in the log. They are encoded as a count in one byte, followed by the keys.
     pub(super) voters: Vec<ReplicaKey>,
 }
@@ -198,6 +203,9 @@ impl Body {
                 for number in [state.round, state.term, state.last_term, state.last_index] {
                     bytes.put_u64(number);
                 }
+                for number in [state.committed_term, state.committed_index, state.voter_set_index] {
+                    bytes.put_u64(number);
+                }
                 bytes.push(u8::try_from(state.voters.len()).unwrap_or(u8::MAX));
                 for voter in &state.voters {
                     voter.encode(&mut bytes);
@@ -243,6 +251,9 @@ fn read_voter_state(reader: &mut FieldReader<'_>) -> Result<VoterState, String> 
         term: reader.u64("the term")?,
         last_term: reader.u64("the term of the last entry")?,
         last_index: reader.u64("the index of the last entry")?,
+        committed_term: reader.u64("the term of the committed entry")?,
+        committed_index: reader.u64("the index of the committed entry")?,
+        voter_set_index: reader.u64("the index of the voter set")?,
         voters: Vec::new(),
     };
     for _ in 0..reader.u8("the voter count")? {

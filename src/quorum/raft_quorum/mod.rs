@@ -22,6 +22,7 @@ mod vote_guard;
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::PathBuf;
 
 use bytes::Bytes;
 
@@ -31,7 +32,7 @@ use super::{
     VoterChange, VoterChangeError,
 };
 use crate::clock::MonotonicTime;
-use crate::error::Error;
+use crate::error::{Error, LogDirProblem};
 use crate::types::{LeaderEpoch, NodeId, Offset};
 
 /// The [`MetadataQuorum`] for a cluster with several voters. Requires the `raft` feature.
@@ -49,6 +50,8 @@ use crate::types::{LeaderEpoch, NodeId, Offset};
 ///   rejected unless a majority of the remaining voters has responded within the election timeout.
 /// - **Rollbacks.** A voter that starts asks the others where their logs end, and elects no leader that lacks their
 ///   entries. A directory that is an old copy therefore does no harm, provided that the other voters are reachable.
+///   A copy from when the node was the only voter stops with [`LogDirProblem::OutdatedVoter`] once the real leader
+///   contacts it.
 /// - **Trust.** Malformed messages and messages from other quorums are rejected. Like any Raft implementation, this one
 ///   does not tolerate a member that sends well-formed but false messages.
 ///
@@ -105,9 +108,11 @@ impl MetadataQuorum for RaftQuorum {
     }
 
     fn step(&mut self, from: NodeId, message: &[u8]) -> Result<(), InvalidMessage> {
-        self.run(|member| member.step(from, message))
-            .unwrap_or(Ok(()))
-            .map_err(|reason| InvalidMessage { from, reason })
+        let result = self.run(|member| member.step(from, message));
+        if self.member.is_outdated() {
+            self.error = Some(Error::InvalidLogDir { path: PathBuf::new(), reason: LogDirProblem::OutdatedVoter });
+        }
+        result.unwrap_or(Ok(())).map_err(|reason| InvalidMessage { from, reason })
     }
 
     fn propose(&mut self, epoch: LeaderEpoch, batch: Bytes) -> Result<Offset, NotLeader> {

@@ -8,6 +8,9 @@
 //!
 //! A voter that does not respond is ignored after one election timeout, because the quorum must work without it. A
 //! rollback is therefore harmless only while the other voters are reachable.
+//!
+//! An entry that another voter reports as committed is required for as long as this node runs. This keeps former voters
+//! with outdated logs from electing one of their own.
 
 use std::time::Duration;
 
@@ -39,6 +42,8 @@ pub(super) struct VoteGuard {
     has_ended: bool,
     /// The highest term in which this node may have voted before it started.
     highest_term: u64,
+    /// The last entry that a voter has reported as committed. Every future leader has it.
+    committed: LogEnd,
     started_at: Option<MonotonicTime>,
     next_request_at: MonotonicTime,
 }
@@ -61,6 +66,7 @@ impl VoteGuard {
             asked: Vec::new(),
             has_ended: false,
             highest_term: 0,
+            committed: (0, 0),
             started_at: None,
             next_request_at: MonotonicTime::default(),
         }
@@ -88,24 +94,32 @@ impl VoteGuard {
         self.round
     }
 
-    /// Returns `true` while this node may lack entries that it has acknowledged, and so must not become the leader.
-    pub(super) const fn is_active(&self) -> bool {
-        !self.peers.is_empty()
+    /// Stops waiting for one voter.
+    pub(super) fn ignore(&mut self, voter: ReplicaKey) {
+        self.peers.retain(|peer| peer.key != voter);
+    }
+
+    /// Returns `false` while this node may lack entries that it has acknowledged, or that are committed.
+    pub(super) fn allows_leading(&self, own_log_end: LogEnd) -> bool {
+        self.peers.is_empty() && own_log_end >= self.committed
+    }
+
+    /// Returns `true` if the responses so far rule out a vote for a candidate whose log ends at `log_end`.
+    pub(super) fn knows_better_log(&self, log_end: LogEnd) -> bool {
+        self.committed > log_end || self.peers.iter().any(|peer| peer.log_end > Some(log_end))
     }
 
     /// Returns `true` if this node may vote in `term` for a candidate whose log ends at `log_end`.
     pub(super) fn allows_vote(&self, term: u64, log_end: LogEnd) -> bool {
-        let is_covered = |peer: &Peer| peer.log_end.is_some_and(|end| end <= log_end);
-        term > self.highest_term && self.peers.iter().all(is_covered)
+        let have_all_responded = self.peers.iter().all(|peer| peer.log_end.is_some());
+        term > self.highest_term && have_all_responded && !self.knows_better_log(log_end)
     }
 
     /// Records a response. Returns `false` if it was not expected.
     pub(super) fn on_response(&mut self, from: ReplicaKey, state: &VoterState, now: MonotonicTime) -> bool {
         let Some(peer) = self.peers.iter_mut().find(|peer| peer.key == from) else { return false };
-        if state.round != self.round {
-            return false;
-        }
         peer.silent_since = Some(now);
+        self.committed = self.committed.max((state.committed_term, state.committed_index));
         if peer.log_end.is_none() {
             peer.log_end = Some((state.last_term, state.last_index));
             self.highest_term = self.highest_term.max(state.term);
@@ -141,6 +155,6 @@ impl VoteGuard {
 
     /// Returns the time of the next requests, if there are any.
     pub(super) fn deadline(&self) -> Option<MonotonicTime> {
-        self.is_active().then_some(self.next_request_at)
+        if self.peers.is_empty() { None } else { Some(self.next_request_at) }
     }
 }
