@@ -15,7 +15,6 @@ use taffrail::types::NodeId;
 
 use crate::model::{Damage, Model};
 use crate::plan::Plan;
-use crate::replicas::Replica;
 
 /// Marks a node as damaged and returns `true`. If the damage would put committed records at risk, leaves the node
 /// unmarked and returns `false`.
@@ -69,16 +68,13 @@ pub(crate) fn clear_damage_if_recovered(model: &mut Model, node: u32) {
     let mut assigned = model.partitions.values().filter(|partition| partition.state().replicas.contains(&NodeId(node)));
     let has_recovered = assigned.all(|partition| {
         let is_in_sync = partition.state().isr.contains(&NodeId(node));
+        // Any kind of damage needs the verification, because it may stand for an earlier power loss too.
+        let Some(replica) = partition.replicas.get(&node) else { return false };
         if damage == Damage::LostData {
-            let is_repaired = partition.replicas.get(&node).is_some_and(Replica::verify);
-            return is_repaired && (is_in_sync || !partition.may_be_candidate(node));
+            return replica.verify() && (is_in_sync || !partition.may_be_candidate(node));
         }
-        is_in_sync
-            && partition.applied_epochs.get(&node) == Some(&partition.state().partition_epoch)
-            && partition
-                .replicas
-                .get(&node)
-                .is_some_and(|replica| replica.is_healthy() && (damage != Damage::Corruption || replica.verify()))
+        let has_current_state = partition.applied_epochs.get(&node) == Some(&partition.state().partition_epoch);
+        is_in_sync && has_current_state && replica.is_healthy() && replica.verify()
     });
     if has_recovered {
         model.damaged.remove(&node);

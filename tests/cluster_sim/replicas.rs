@@ -191,6 +191,8 @@ impl PartitionModel {
     pub(crate) fn check(&mut self, history: &mut History, damaged: &Damaged) {
         let id = self.id;
         for node in self.plan.nodes() {
+            // A replica that is still catching up starts over if the leader may have removed tombstones meanwhile.
+            let may_start_over = self.plan.is_compacted(id.0) && self.electable().all(|other| other != node);
             let Some(replica) = self.replicas.get_mut(&node) else { continue };
             let Replica { partition, checked, .. } = &*replica;
             let (checked, high_watermark, end) = (*checked, partition.high_watermark(), partition.log_end_offset());
@@ -201,7 +203,7 @@ impl PartitionModel {
             let offsets = [start, last_stable, high_watermark, end];
             assert!(offsets.is_sorted(), "{id:?} on node {node} has the offsets {offsets:?}");
             assert!(
-                high_watermark >= checked || damaged.contains_key(&node),
+                high_watermark >= checked || damaged.contains_key(&node) || may_start_over,
                 "the high watermark of {id:?} on node {node} fell from {checked} to {high_watermark}"
             );
             (replica.checked, replica.end) = (high_watermark, end);
