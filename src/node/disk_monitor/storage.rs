@@ -61,6 +61,17 @@ impl Activity {
         result
     }
 
+    /// Like [`Self::track`], for an operation whose target must exist. If it does not, the whole log directory may have
+    /// been removed.
+    #[inline]
+    fn track_write<T>(&self, operation: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        let result = self.track(operation);
+        if matches!(&result, Err(error) if error.kind() == io::ErrorKind::NotFound) {
+            self.set_error();
+        }
+        result
+    }
+
     #[cold]
     fn on_error(&self, error: &io::Error) {
         let is_routine = matches!(
@@ -72,9 +83,14 @@ impl Activity {
                 | io::ErrorKind::ResourceBusy
         );
         if !is_routine && !is_out_of_space(error) {
-            self.has_error.store(true, Ordering::Release);
-            self.error_seen.notify();
+            self.set_error();
         }
+    }
+
+    #[cold]
+    fn set_error(&self) {
+        self.has_error.store(true, Ordering::Release);
+        self.error_seen.notify();
     }
 }
 
@@ -95,28 +111,30 @@ pub(super) struct MonitoredStorage {
 }
 
 impl MonitoredStorage {
-    fn open_with(&self, open: impl FnOnce() -> io::Result<Arc<dyn StorageFile>>) -> io::Result<Arc<dyn StorageFile>> {
-        let inner = self.activity.track(open)?;
-        Ok(Arc::new(MonitoredFile { inner, activity: Arc::clone(&self.activity) }))
+    fn monitor(&self, file: Arc<dyn StorageFile>) -> Arc<dyn StorageFile> {
+        Arc::new(MonitoredFile { inner: file, activity: Arc::clone(&self.activity) })
     }
 }
 
 #[warn(clippy::missing_trait_methods, reason = "a default method would hide that of the inner storage")]
 impl Storage for MonitoredStorage {
     fn open(&self, path: &Path, capacity: u64) -> io::Result<Arc<dyn StorageFile>> {
-        self.open_with(|| self.inner.open(path, capacity))
+        let file = self.activity.track(|| self.inner.open(path, capacity))?;
+        Ok(self.monitor(file))
     }
 
     fn open_read_only(&self, path: &Path) -> io::Result<Arc<dyn StorageFile>> {
-        self.open_with(|| self.inner.open_read_only(path))
+        let file = self.activity.track(|| self.inner.open_read_only(path))?;
+        Ok(self.monitor(file))
     }
 
     fn create(&self, path: &Path, capacity: u64) -> io::Result<Arc<dyn StorageFile>> {
-        self.open_with(|| self.inner.create(path, capacity))
+        let file = self.activity.track_write(|| self.inner.create(path, capacity))?;
+        Ok(self.monitor(file))
     }
 
     fn create_directory(&self, path: &Path) -> io::Result<()> {
-        self.activity.track(|| self.inner.create_directory(path))
+        self.activity.track_write(|| self.inner.create_directory(path))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
@@ -185,7 +203,7 @@ struct MonitoredFile {
 #[warn(clippy::missing_trait_methods, reason = "a default method would hide that of the inner file")]
 impl StorageFile for MonitoredFile {
     fn write(&self, position: u64, slices: &[IoSlice<'_>]) -> io::Result<()> {
-        self.activity.track(|| self.inner.write(position, slices))
+        self.activity.track_write(|| self.inner.write(position, slices))
     }
 
     fn write_hint(&self, position: u64, bytes: &[u8]) -> io::Result<()> {
@@ -193,7 +211,7 @@ impl StorageFile for MonitoredFile {
     }
 
     fn extend(&self, len: u64) -> io::Result<()> {
-        self.activity.track(|| self.inner.extend(len))
+        self.activity.track_write(|| self.inner.extend(len))
     }
 
     fn read(&self, range: Range<u64>) -> io::Result<Bytes> {

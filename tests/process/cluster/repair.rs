@@ -8,7 +8,27 @@ use taffrail::transport::InProcessNetwork;
 use taffrail::types::NodeId;
 
 use super::workload::{VOTER, Writers, assert_exactly_once, cluster_config, topic_config};
+use crate::support::cluster::active_nodes;
 use crate::support::{WATCHDOG, wait_until};
+
+#[test]
+fn node_whose_directory_is_removed_is_fenced() {
+    let root = tempfile::tempdir().unwrap();
+    let network = InProcessNetwork::new();
+    let directory = |id: NodeId| root.path().join(format!("node-{id}"));
+    let open = |id| Log::builder(directory(id)).cluster(id, cluster_config(), network.join(id)).open().unwrap();
+    Log::format(directory(VOTER), VOTER, &cluster_config()).unwrap();
+    let [first, second, _third] = [VOTER, NodeId(2), NodeId(3)].map(open);
+    first.wait_for_nodes(3, WATCHDOG).unwrap();
+    first.create_topic("input", topic_config()).unwrap();
+    let writers = Writers::start(&[&first, &second], "input");
+
+    // The node may create files meanwhile.
+    wait_until("the directory is removed", || fs::remove_dir_all(directory(NodeId(3))).is_ok());
+    wait_until("the node is fenced", || active_nodes(&first) == [VOTER.0, 2]);
+    writers.wait_for_progress();
+    assert_exactly_once(&first, "input", &writers.finish());
+}
 
 #[test]
 fn replicas_restore_real_files_under_load() {
