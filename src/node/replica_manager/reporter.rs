@@ -8,7 +8,7 @@ use super::registry::Registry;
 use crate::controller::{self, ReplicaCondition};
 use crate::error::{Error, Result};
 use crate::node::executor::{BoxFuture, Executor};
-use crate::node::replica::{ControllerQueues, Divergence, PartitionId};
+use crate::node::replica::{ControllerQueues, Divergence, PartitionId, WorkQueue};
 use crate::replication::{IsrChange, IsrOutcome};
 use crate::trace;
 
@@ -73,10 +73,19 @@ impl Reporter {
     }
 
     async fn report_unwritable_replicas(self: Arc<Self>) {
+        self.report_queued(&self.queues.unwritable, ReplicaCondition::Unwritable).await;
+    }
+
+    async fn report_corrupt_leaders(self: Arc<Self>) {
+        self.report_queued(&self.queues.corrupt_leaders, ReplicaCondition::Corrupt).await;
+    }
+
+    /// Reports each replica that is added to `queue`. Never returns.
+    async fn report_queued(&self, queue: &WorkQueue, condition: ReplicaCondition) {
         loop {
-            self.queues.unwritable.ready().await;
-            let unwritable: Vec<_> = self.queues.unwritable.drain().collect();
-            self.report(&unwritable, ReplicaCondition::Unwritable).await;
+            queue.ready().await;
+            let partitions: Vec<_> = queue.drain().collect();
+            self.report(&partitions, condition).await;
         }
     }
 
@@ -87,14 +96,6 @@ impl Reporter {
                 let Some(replica) = self.registry.get(id) else { continue };
                 self.executor.run_scan(move || replica.probe_writes()).await;
             }
-        }
-    }
-
-    async fn report_corrupt_leaders(self: Arc<Self>) {
-        loop {
-            self.queues.corrupt_leaders.ready().await;
-            let corrupt: Vec<_> = self.queues.corrupt_leaders.drain().collect();
-            self.report(&corrupt, ReplicaCondition::Corrupt).await;
         }
     }
 
