@@ -21,6 +21,7 @@
 //!  17 NodeRegistered        registration, 8 node epoch
 //!  18 NodeStatusChanged     4 node id, 1 status (0 fenced, 1 active, 2 shut down)
 //!  19 PartitionsChanged     16 topic id, 4 count; for each: 4 index, partition
+//!  20 RegistrationStored    4 node id
 //!  50 NodeCordoned          4 node id, 1 cordoned (0 or 1)
 //!  51 NodeUnregistered      4 node id, 16 directory id
 //!  60 LossReportChanged     16 topic id, 4 index, 4 acknowledged epoch, 8 first offset, 8 end offset
@@ -84,6 +85,7 @@ const CLUSTER_ENABLED: u8 = 16;
 const NODE_REGISTERED: u8 = 17;
 const NODE_STATUS_CHANGED: u8 = 18;
 const PARTITIONS_CHANGED: u8 = 19;
+const REGISTRATION_STORED: u8 = 20;
 const NODE_CORDONED: u8 = 50;
 const NODE_UNREGISTERED: u8 = 51;
 const LOSS_REPORT_CHANGED: u8 = 60;
@@ -151,6 +153,10 @@ pub(super) fn encode(event: &Event, into: &mut Vec<u8>) {
             into.push(NODE_REGISTERED);
             put_registration(registration, into);
             into.extend_from_slice(&epoch.to_be_bytes());
+        }
+        Event::RegistrationStored { node } => {
+            into.push(REGISTRATION_STORED);
+            into.extend_from_slice(&node.0.to_be_bytes());
         }
         Event::NodeCordoned { node, is_cordoned } => {
             into.push(NODE_CORDONED);
@@ -220,6 +226,7 @@ fn decode_body(reader: &mut FieldReader<'_>) -> DecodeResult<Event> {
         NODE_REGISTERED => {
             Ok(Event::NodeRegistered { registration: read_registration(reader)?, epoch: reader.u64("the node epoch")? })
         }
+        REGISTRATION_STORED => Ok(Event::RegistrationStored { node: NodeId(reader.u32("the node id")?) }),
         NODE_CORDONED => Ok(Event::NodeCordoned {
             node: NodeId(reader.u32("the node id")?),
             is_cordoned: reader.flag("the cordoned flag")?,

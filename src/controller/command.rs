@@ -59,11 +59,8 @@ pub(crate) enum Command {
     /// Unless `previous_run` shows that the node's latest registration ended in a clean shutdown, its replicas become
     /// untrusted.
     RegisterNode { registration: Registration, previous_run: PreviousRun },
-    /// Extends a node's session. `metadata_version` is the version of the image that the node has applied.
-    ///
-    /// If `shutting_down` is set, the controller moves the node's leaderships to other nodes, and fences the node until
-    /// it registers again. If `wants_fence` is set, it does the same until a heartbeat without that flag.
-    Heartbeat { node: NodeId, node_epoch: u64, metadata_version: u64, shutting_down: bool, wants_fence: bool },
+    /// Extends a node's session.
+    Heartbeat(Heartbeat),
     /// Fences the nodes whose sessions have expired. The active controller submits this command itself when the
     /// earliest session expires.
     FenceExpiredNodes,
@@ -250,4 +247,19 @@ pub(crate) enum ReplicaCondition {
     /// The replica has lost nothing, but cannot store more records. It leaves the ISR, unless the ISR would then be
     /// below its minimum size.
     Unwritable,
+}
+
+/// What a node reports in a heartbeat.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Heartbeat {
+    pub(crate) node: NodeId,
+    pub(crate) node_epoch: u64,
+    /// The version of the image that the node has applied.
+    pub(crate) metadata_version: u64,
+    /// The version that the node has stored in its directory. It lags behind while the disk is full.
+    pub(crate) stored_version: u64,
+    /// Moves the node's leaderships to other nodes, and fences the node until it registers again.
+    pub(crate) shutting_down: bool,
+    /// Fences the node until a heartbeat without this flag.
+    pub(crate) wants_fence: bool,
 }

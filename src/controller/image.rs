@@ -331,9 +331,9 @@ impl MetadataImage {
             Event::ProducerIdsAllocated { next } => self.next_producer_id = self.next_producer_id.max(next.0),
             Event::ClusterEnabled { log_id } => self.enable_cluster(*log_id),
             Event::NodeRegistered { registration, epoch } => {
-                let last_active_epoch = self.node(registration.id).map_or(0, |node| node.last_active_epoch);
+                let stored_epoch = self.node(registration.id).map_or(0, |node| node.stored_epoch);
                 let status = NodeStatus::Fenced;
-                let node = NodeImage { registration: registration.clone(), epoch: *epoch, last_active_epoch, status };
+                let node = NodeImage { registration: registration.clone(), epoch: *epoch, stored_epoch, status };
                 self.nodes.insert(registration.id, node);
                 self.unregistered_nodes.remove(&registration.id);
                 let incarnation_id = registration.incarnation_id;
@@ -343,6 +343,7 @@ impl MetadataImage {
             Event::NodeCordoned { node, is_cordoned: false } => _ = self.cordoned_nodes.remove(node),
             Event::NodeUnregistered { node, directory_id } => self.unregister(*node, *directory_id),
             Event::NodeStatusChanged { node, status } => self.set_node_status(*node, *status),
+            Event::RegistrationStored { node } => self.mark_registration_stored(*node),
             Event::LossReportChanged { id, index, report } => self.update(*id, |topic| {
                 topic.loss_reports.insert(*index, *report);
             }),
@@ -372,10 +373,14 @@ impl MetadataImage {
     }
 
     fn set_node_status(&mut self, id: NodeId, status: NodeStatus) {
-        let Some(node) = self.nodes.get_mut(&id) else { return };
-        node.status = status;
-        if status == NodeStatus::Active {
-            node.last_active_epoch = node.epoch;
+        if let Some(node) = self.nodes.get_mut(&id) {
+            node.status = status;
+        }
+    }
+
+    fn mark_registration_stored(&mut self, id: NodeId) {
+        if let Some(node) = self.nodes.get_mut(&id) {
+            node.stored_epoch = node.epoch;
         }
     }
 

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use super::leadership::change_partitions;
 use super::reassignment::grow_internal_topics;
-use super::{ControllerResult, Event, MetadataImage, NodeStatus, PreviousRun, Registration, Reply};
+use super::{ControllerResult, Event, Heartbeat, MetadataImage, NodeStatus, PreviousRun, Registration, Reply};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
 use crate::mutants;
@@ -45,9 +45,7 @@ pub(super) fn register(
         return Ok((Vec::new(), Reply::Registered { node_epoch: previous.epoch }));
     }
     let is_new_directory = previous.is_some_and(|node| node.registration.directory_id != registration.directory_id);
-    // A node stores its registration before it becomes active, so a directory without it is an old copy. A disk that was
-    // full for the whole run looks the same.
-    let is_old_copy = previous.is_some_and(|node| previous_run.metadata_version < node.last_active_epoch);
+    let is_old_copy = previous.is_some_and(|node| previous_run.metadata_version < node.stored_epoch);
     let mut is_trusted = previous.is_none_or(|node| previous_run.clean_node_epoch == Some(node.epoch));
     if mutants::is_enabled(mutants::CLUSTER_TRUSTS_STALE_EPOCH) {
         is_trusted |= previous_run.clean_node_epoch.is_some();
@@ -107,15 +105,8 @@ fn check_registration(image: &MetadataImage, registration: &Registration) -> Res
     Err(Error::InvalidConfig { setting, reason })
 }
 
-pub(super) fn heartbeat(
-    image: &mut MetadataImage,
-    now: MonotonicTime,
-    id: NodeId,
-    node_epoch: u64,
-    metadata_version: u64,
-    shutting_down: bool,
-    wants_fence: bool,
-) -> ControllerResult {
+pub(super) fn heartbeat(image: &mut MetadataImage, now: MonotonicTime, heartbeat: Heartbeat) -> ControllerResult {
+    let Heartbeat { node: id, node_epoch, metadata_version, stored_version, shutting_down, wants_fence } = heartbeat;
     let node = image.node_in_epoch(id, node_epoch)?.clone();
     let status = match node.status {
         _ if shutting_down => NodeStatus::ShutDown,
@@ -130,7 +121,10 @@ pub(super) fn heartbeat(
     }
     // A heartbeat that does not change the status serves as a periodic trigger for adding replicas to the internal
     // topics.
-    let events = if status == node.status { grow_internal_topics(image) } else { set_status(image, &[id], status) };
+    let mut events = if status == node.status { grow_internal_topics(image) } else { set_status(image, &[id], status) };
+    if stored_version >= node.epoch && node.stored_epoch != node.epoch {
+        events.push(Event::RegistrationStored { node: id });
+    }
     let metadata_version = image.version_after(&events);
     Ok((events, Reply::Heartbeat { is_fenced: status != NodeStatus::Active, metadata_version }))
 }

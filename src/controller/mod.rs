@@ -51,8 +51,8 @@ use crate::state_machine::{Decision, EventContext, RaftStateMachine, StateMachin
 use crate::types::{NodeId, ProducerId, TopicId};
 
 pub(crate) use command::{
-    Command, IsrChange, IsrRejection, LogComparison, PreviousRun, Registration, ReplicaCondition, ReplicaLog,
-    ReplicaReport, Reply,
+    Command, Heartbeat, IsrChange, IsrRejection, LogComparison, PreviousRun, Registration, ReplicaCondition,
+    ReplicaLog, ReplicaReport, Reply,
 };
 pub(crate) use history::MetadataPosition;
 pub(crate) use image::{MetadataImage, PendingDeletion, TopicImage};
@@ -111,6 +111,10 @@ pub(crate) enum Event {
     NodeStatusChanged {
         node: NodeId,
         status: NodeStatus,
+    },
+    /// Records that a node's directory has its current registration. A directory without it is then an old copy.
+    RegistrationStored {
+        node: NodeId,
     },
     /// Sets whether a node is excluded from receiving new replicas.
     NodeCordoned {

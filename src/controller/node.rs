@@ -12,8 +12,8 @@ pub(crate) struct NodeImage {
     pub(crate) registration: Registration,
     /// The version of the first image that contains this registration (Kafka's broker epoch).
     pub(crate) epoch: u64,
-    /// The epoch of the node's latest registration that became active, or 0 if none did.
-    pub(super) last_active_epoch: u64,
+    /// The epoch of the latest registration that the node has stored in its directory, or 0 if there is none.
+    pub(super) stored_epoch: u64,
     pub(crate) status: NodeStatus,
 }
 

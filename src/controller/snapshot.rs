@@ -19,7 +19,7 @@
 //!                     .. a `partition` for each of the topic's partitions
 //!  at the end         16 metadata log id
 //!                     4  node count; for each, in id order: registration, 8 node epoch, 1 status,
-//!                        and if the highest bit of the status is set, 8 epoch in which the node was last active
+//!                        and if the highest bit of the status is set, 8 latest epoch that the node has stored
 //!                     4  count of recently deleted topics; for each, oldest first: 16 id
 //!                     4  count of recent registrations; for each, oldest first: 8 image version, 16 incarnation id
 //!                     .. events that restore cordoned nodes, unregistered nodes and loss reports;
@@ -48,7 +48,7 @@ const VERSION: u16 = 1;
 const VERSION_WITHOUT_PRODUCER_IDS: u16 = 0;
 const CLUSTER_VERSION: u16 = 2;
 /// The bit that is set in a node's encoded status if the node has not been active in its current epoch.
-const HAS_LAST_ACTIVE_EPOCH: u8 = 0x80;
+const HAS_STORED_EPOCH: u8 = 0x80;
 
 pub(super) fn encode(image: &MetadataImage) -> Vec<u8> {
     let mut content = image.version().to_be_bytes().to_vec();
@@ -155,11 +155,11 @@ fn put_cluster_topic(topic: &TopicImage, into: &mut Vec<u8>) {
 fn put_node(node: &NodeImage, into: &mut Vec<u8>) {
     put_registration(&node.registration, into);
     into.extend_from_slice(&node.epoch.to_be_bytes());
-    if node.last_active_epoch == node.epoch {
+    if node.stored_epoch == node.epoch {
         into.push(node.status as u8);
     } else {
-        into.push(node.status as u8 | HAS_LAST_ACTIVE_EPOCH);
-        into.extend_from_slice(&node.last_active_epoch.to_be_bytes());
+        into.push(node.status as u8 | HAS_STORED_EPOCH);
+        into.extend_from_slice(&node.stored_epoch.to_be_bytes());
     }
 }
 
@@ -186,10 +186,9 @@ fn read_node(reader: &mut FieldReader<'_>) -> DecodeResult<NodeImage> {
     let registration = read_registration(reader)?;
     let epoch = reader.u64("the node epoch")?;
     let code = reader.u8("the node status")?;
-    let status = decode_node_status(code & !HAS_LAST_ACTIVE_EPOCH)?;
-    let last_active_epoch =
-        if code & HAS_LAST_ACTIVE_EPOCH == 0 { epoch } else { reader.u64("the last active epoch")? };
-    Ok(NodeImage { registration, epoch, last_active_epoch, status })
+    let status = decode_node_status(code & !HAS_STORED_EPOCH)?;
+    let stored_epoch = if code & HAS_STORED_EPOCH == 0 { epoch } else { reader.u64("the stored epoch")? };
+    Ok(NodeImage { registration, epoch, stored_epoch, status })
 }
 
 fn read_position(reader: &mut FieldReader<'_>) -> DecodeResult<MetadataPosition> {

@@ -141,13 +141,14 @@ impl Cluster {
 
     pub(super) fn send_heartbeat(&mut self, node: u32, metadata_version: u64, shutting_down: bool) -> Reply {
         let node_epoch = self.node(node).epoch;
-        self.run(Command::Heartbeat {
+        self.run(Command::Heartbeat(Heartbeat {
             node: NodeId(node),
             node_epoch,
             metadata_version,
+            stored_version: metadata_version,
             shutting_down,
             wants_fence: false,
-        })
+        }))
         .unwrap()
     }
 

@@ -15,13 +15,13 @@ fn node_is_fenced_until_it_has_caught_up() {
     );
     assert_eq!(
         cluster.send_heartbeat(1, 2, /* shutting_down */ false),
-        Reply::Heartbeat { is_fenced: false, metadata_version: 3 }
+        Reply::Heartbeat { is_fenced: false, metadata_version: 4 }
     );
     // Delayed duplicates change nothing.
     assert_eq!(cluster.register(registration(1)).unwrap(), Reply::Registered { node_epoch: 2 });
     assert_eq!(
         cluster.send_heartbeat(1, 1, /* shutting_down */ false),
-        Reply::Heartbeat { is_fenced: false, metadata_version: 3 }
+        Reply::Heartbeat { is_fenced: false, metadata_version: 4 }
     );
 }
 
@@ -59,13 +59,7 @@ fn stale_and_future_node_epochs_are_rejected() {
     cluster.restart(1);
     for (node, node_epoch) in [(NodeId(1), stale), (NodeId(1), u64::MAX), (NodeId(9), stale)] {
         for command in [
-            Command::Heartbeat {
-                node,
-                node_epoch,
-                metadata_version: u64::MAX,
-                shutting_down: true,
-                wants_fence: false,
-            },
+            Command::Heartbeat(Heartbeat { node, node_epoch, shutting_down: true, ..Heartbeat::default() }),
             Command::AlterPartition { node, node_epoch, changes: vec![cluster.proposal(&[1])] },
             Command::ReportReplicas { node, node_epoch, reports: Vec::new() },
         ] {

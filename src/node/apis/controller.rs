@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use crate::config::TopicConfig;
 use crate::controller::{
-    Command, IsrChange, LogComparison, PRODUCER_ID_BLOCK_SIZE, PreviousRun, Registration, ReplicaCondition, ReplicaLog,
-    ReplicaReport, Reply, is_internal,
+    Command, Heartbeat, IsrChange, LogComparison, PRODUCER_ID_BLOCK_SIZE, PreviousRun, Registration, ReplicaCondition,
+    ReplicaLog, ReplicaReport, Reply, is_internal,
 };
 use crate::error::{Error, Result};
 use crate::node::cluster::{ControllerService, TOPIC_RESOURCE, is_unavailable};
@@ -103,15 +103,20 @@ impl Handler {
     }
 
     async fn heartbeat(self, request: BrokerHeartbeatRequest) -> Result<BrokerHeartbeatResponse> {
-        let (node, node_epoch) = (self.check_sender(request.broker_id)?, request.broker_epoch);
-        let (metadata_version, shutting_down) = (request.current_metadata_offset.unwrap_or(0), request.want_shut_down);
-        let wants_fence = request.want_fence;
-        let command = Command::Heartbeat { node, node_epoch, metadata_version, shutting_down, wants_fence };
-        let reply = self.service.execute(command).await?;
+        let heartbeat = Heartbeat {
+            node: self.check_sender(request.broker_id)?,
+            node_epoch: request.broker_epoch,
+            metadata_version: request.current_metadata_offset.unwrap_or(0),
+            stored_version: request.stored_version,
+            shutting_down: request.want_shut_down,
+            wants_fence: request.want_fence,
+        };
+        let reply = self.service.execute(Command::Heartbeat(heartbeat)).await?;
         let Reply::Heartbeat { is_fenced, .. } = reply else { return Err(UNEXPECTED_REPLY) };
         // A node epoch is a metadata version, so this checks that the node has applied its own registration.
-        let is_caught_up = metadata_version >= node_epoch;
-        Ok(BrokerHeartbeatResponse { is_fenced, is_caught_up, should_shut_down: shutting_down, ..Default::default() })
+        let is_caught_up = heartbeat.metadata_version >= heartbeat.node_epoch;
+        let should_shut_down = heartbeat.shutting_down;
+        Ok(BrokerHeartbeatResponse { is_fenced, is_caught_up, should_shut_down, ..Default::default() })
     }
 
     async fn alter_partition(self, request: AlterPartitionRequest) -> Result<AlterPartitionResponse> {

@@ -173,6 +173,7 @@ impl Lifecycle {
             broker_id: self.registration.id,
             broker_epoch: node_epoch,
             current_metadata_offset: Some(self.publisher.ready_version()),
+            stored_version: self.publisher.stored_version(),
             want_fence: self.wants_fence(),
             want_shut_down: self.is_shutting_down.load(Ordering::Acquire),
         };

@@ -35,6 +35,7 @@ pub(super) struct MetadataPublisher {
     loader: Mutex<ReplicaLoader>,
     applied_version: AtomicU64,
     ready_version: AtomicU64,
+    stored_version: AtomicU64,
     changed: Notify,
 }
 
@@ -54,7 +55,6 @@ impl MetadataPublisher {
         incarnation_id: [u8; 16],
         loader: ReplicaLoader,
     ) -> Self {
-        let (applied_version, ready_version, changed) = Default::default();
         Self {
             env,
             connection,
@@ -62,9 +62,10 @@ impl MetadataPublisher {
             cache,
             incarnation_id,
             loader: Mutex::new(loader),
-            applied_version,
-            ready_version,
-            changed,
+            applied_version: AtomicU64::new(0),
+            ready_version: AtomicU64::new(0),
+            stored_version: AtomicU64::new(0),
+            changed: Notify::default(),
         }
     }
 
@@ -76,6 +77,11 @@ impl MetadataPublisher {
     /// version, so that a starting node stays fenced until it has reported those replicas.
     pub(super) fn ready_version(&self) -> u64 {
         self.ready_version.load(Ordering::Acquire)
+    }
+
+    /// Returns the version in `node.taffrail`, or 0 until an image has been applied.
+    pub(super) fn stored_version(&self) -> u64 {
+        self.stored_version.load(Ordering::Acquire)
     }
 
     /// Fires after an image has been applied.
@@ -181,6 +187,7 @@ impl MetadataPublisher {
         }
         loader.apply(&self.cache, image, self.node_epoch(image), recorded);
         let reports = loader.reports();
+        self.stored_version.store(loader.stored_version(), Ordering::Release);
         self.applied_version.store(image.version(), Ordering::Release);
         if reports.is_empty() {
             self.ready_version.store(image.version(), Ordering::Release);

@@ -95,6 +95,11 @@ impl ReplicaLoader {
         Ok(())
     }
 
+    /// Returns the metadata version in `node.taffrail`.
+    pub(super) const fn stored_version(&self) -> u64 {
+        self.state.applied.version
+    }
+
     /// Returns the reports that the controller has yet to record.
     pub(super) fn reports(&self) -> Vec<ReplicaReport> {
         let unreported = self.withheld.iter().filter(|(_, replica)| replica.needs_report);

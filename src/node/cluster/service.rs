@@ -63,7 +63,7 @@ impl ControllerService {
             return self.confirmed(Err(Error::InvalidReassignment { reason })).await;
         }
         // Skip the leadership confirmation for heartbeats. They are frequent, and an outdated reply is harmless.
-        let is_heartbeat = matches!(command, Command::Heartbeat { .. });
+        let is_heartbeat = matches!(command, Command::Heartbeat(_));
         let reply = self.host.execute(command).await;
         if is_heartbeat { reply } else { self.confirmed(reply).await }
     }

@@ -59,6 +59,8 @@ structs! {
         current_metadata_offset: Option<u64>,
         want_fence: bool,
         want_shut_down: bool,
+        /// The version of the metadata image that the node has stored in its directory.
+        stored_version: u64 [tag 10000],
     }
 
     struct BrokerHeartbeatResponse {

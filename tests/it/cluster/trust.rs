@@ -4,15 +4,16 @@
 //! Node 0 is the controller and holds no replicas. The data nodes are numbered from 1.
 
 use std::ops::Range;
+use std::path::Path;
 use std::time::Duration;
 
 use taffrail::admin::DataLoss;
 use taffrail::clock::Clock;
 use taffrail::config::{CleanupPolicy, Durability};
-use taffrail::storage::MemoryStorage;
+use taffrail::storage::{MemoryStorage, Storage};
 use taffrail::{BatchBuilder, Offset, Record, TopicConfig};
 
-use crate::support::cluster::TestCluster;
+use crate::support::cluster::{TestCluster, active_nodes};
 
 const SECOND: Duration = Duration::from_secs(1);
 /// Longer than the session timeout.
@@ -259,6 +260,36 @@ fn stale_sole_replica_is_reported() {
     cluster.restore(1, copy);
     start_nodes(&cluster, &[1]);
     assert_eq!(losses(&cluster)[0].first_offset, Some(Offset(3)));
+}
+
+#[test]
+fn node_whose_disk_was_full_for_a_whole_run_is_not_taken_for_an_old_copy() {
+    let cluster = TestCluster::builder(1).customize(|_, builder| builder.disk_reserve_bytes(0)).start();
+    cluster.create_topic("t", TopicConfig::new());
+    send(&cluster, 0..3);
+    cluster.kill(1);
+    cluster.storage(1).set_disk_full();
+    start_nodes(&cluster, &[1]);
+    assert_eq!(active_nodes(&cluster.log(0)), [0, 1]);
+    cluster.kill(1);
+    cluster.storage(1).clear_disk_full();
+    start_nodes(&cluster, &[1]);
+    assert_nothing_lost(&cluster, &values(0..3));
+}
+
+#[test]
+fn node_without_its_state_file_refuses_to_start_and_keeps_its_records() {
+    let cluster = start(TopicConfig::new());
+    send(&cluster, 0..3);
+    for node in [1, 0] {
+        cluster.stop(node);
+        let storage = cluster.storage(node);
+        storage.remove(Path::new("/log/node.taffrail")).unwrap();
+        let paths = storage.paths();
+        let error = cluster.try_restart(node, cluster.config().clone()).unwrap_err();
+        assert!(error.to_string().contains("`node.taffrail`"), "{error}");
+        assert_eq!(storage.paths(), paths);
+    }
 }
 
 #[test]
