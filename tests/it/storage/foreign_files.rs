@@ -131,6 +131,44 @@ fn replica_behind_a_link_can_be_deleted_and_recreated() {
     }
 }
 
+/// Formats `path` as the only node of a cluster, and opens it.
+fn open_new_node(path: &Path) -> Log {
+    let config = ClusterConfig::new("cluster", [NodeId(1)]);
+    Log::format(path, NodeId(1), &config).unwrap();
+    let builder = Log::builder(path).cluster(NodeId(1), config, InProcessNetwork::new().join(NodeId(1)));
+    let log = builder.open().unwrap();
+    log.wait_for_nodes(1, WATCHDOG).unwrap();
+    log
+}
+
+#[test]
+fn node_keeps_a_dangling_link_that_never_was_a_replica() {
+    let root = tempfile::tempdir().unwrap();
+    let log = open_new_node(root.path());
+    let link = root.path().join("archive-2024");
+    symlink("unmounted", &link).unwrap();
+    log.create_topic("t", TopicConfig::new().replication_factor(1)).unwrap();
+    send(&log, "old").unwrap();
+    log.delete_topic("t").unwrap();
+    wait_until("the replica is deleted", || !root.path().join("t-0").exists());
+    log.close().unwrap();
+    assert!(link.is_symlink());
+}
+
+#[test]
+fn read_only_node_omits_the_leftovers_of_a_deleted_replica() {
+    let root = tempfile::tempdir().unwrap();
+    let log = open_new_node(root.path());
+    log.create_topic("t", TopicConfig::new().replication_factor(1)).unwrap();
+    send(&log, "old").unwrap();
+    add_foreign_files(&FileStorage::new(), &root.path().join("t-0"));
+    log.delete_topic("t").unwrap();
+    wait_until("the replica is deleted", || names(&root.path().join("t-0")) == FOREIGN_NAMES);
+    log.close().unwrap();
+    let topics = Log::open_read_only(root.path()).unwrap().topics().unwrap();
+    assert!(topics.is_empty(), "{topics:?}");
+}
+
 #[test]
 fn backup_keeps_foreign_files_when_it_drops_a_topic() {
     let root = tempfile::tempdir().unwrap();
