@@ -32,6 +32,8 @@ use crate::types::Offset;
 pub(crate) const FILE_NAMES: [&str; 2] = ["journal-0.taffrail", "journal-1.taffrail"];
 pub(super) const VERSION: u16 = 1;
 pub(super) const ENTRY_HEADER_BYTES: usize = 32;
+const MARKER_PREFIX: &str = "journaled-v2-";
+const LEGACY_MARKER_PREFIX: &str = "journaled-";
 const MAGIC: [u8; 4] = *b"TAFJ";
 /// The checksum covers an entry from this byte position onwards.
 const CHECKSUMMED_START: usize = 8;
@@ -94,21 +96,36 @@ impl Entry {
 pub(crate) struct Marker {
     pub(crate) directory: PathBuf,
     pub(crate) id: u64,
+    /// Whether an earlier version created the file. Such a marker does not prove that the journal's files must exist.
+    pub(crate) is_legacy: bool,
 }
 
 impl Marker {
+    pub(crate) fn new(directory: &Path, id: u64) -> Self {
+        Self { directory: directory.to_owned(), id, is_legacy: false }
+    }
+
     /// Returns the markers in the listing of a partition directory.
     pub(crate) fn find(directory: &Path, entries: &[DirEntry]) -> Vec<Self> {
-        let parse = |entry: &DirEntry| {
-            let digits = entry.name.strip_prefix("journaled-")?.strip_suffix(".taffrail")?;
-            let id = u64::from_str_radix(digits, 16).ok()?;
-            (!entry.is_directory && entry.name == marker_name(id)).then(|| Self { directory: directory.to_owned(), id })
-        };
-        entries.iter().filter_map(parse).collect()
+        let files = entries.iter().filter(|entry| !entry.is_directory);
+        files.filter_map(|entry| Self::parse(directory, &entry.name)).collect()
+    }
+
+    fn parse(directory: &Path, name: &str) -> Option<Self> {
+        let (_, digits) = name.strip_suffix(".taffrail")?.rsplit_once('-')?;
+        let id = u64::from_str_radix(digits, 16).ok()?;
+        let is_legacy = !name.starts_with(MARKER_PREFIX);
+        let marker = Self { directory: directory.to_owned(), id, is_legacy };
+        if marker.name() == name { Some(marker) } else { None }
+    }
+
+    fn name(&self) -> String {
+        let prefix = if self.is_legacy { LEGACY_MARKER_PREFIX } else { MARKER_PREFIX };
+        format!("{prefix}{:016x}.taffrail", self.id)
     }
 
     pub(crate) fn path(&self) -> PathBuf {
-        self.directory.join(marker_name(self.id))
+        self.directory.join(self.name())
     }
 
     /// Returns `true` if the file is known not to exist.
@@ -124,10 +141,6 @@ impl Marker {
             _ => sync_directory(storage, &self.directory),
         }
     }
-}
-
-fn marker_name(id: u64) -> String {
-    format!("journaled-{id:016x}.taffrail")
 }
 
 #[cfg(test)]

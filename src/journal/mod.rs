@@ -18,6 +18,8 @@
 //!    removes the marker before it truncates or replaces a segment, and a new marker gets a new id. Any valid entry can
 //!    therefore be replayed at any time, even a stale one in a reused file or one from a failed commit.
 //! 3. An entry is overwritten only after its bytes are synced in the segment, or its marker is removed.
+//! 4. Both files are durable before a marker is created, and are removed only after the removal of every marker is
+//!    durable. A marker without both files therefore shows that entries may have been lost.
 //!
 //! # Locks
 //!
@@ -44,7 +46,7 @@ use crate::{mutants, trace};
 
 use format::ENTRY_HEADER_BYTES;
 pub(crate) use format::{Entry, FILE_NAMES, Marker};
-pub(crate) use replay::{JournalContents, LogMarkers, PendingReplays, check_exists, is_lost, remove_files};
+pub(crate) use replay::{JournalContents, LogMarkers, PendingReplays, check_exists, remove_files};
 
 /// The maximum size of a tail that goes into the journal. A larger tail is synced in its segment instead, because
 /// writing it twice would cost more than an fsync.
@@ -117,8 +119,8 @@ struct State {
 
 #[derive(Default)]
 struct FileWriter {
-    /// The files that have been created durably.
-    files: [Option<Arc<dyn StorageFile>>; 2],
+    /// The files, once both have been created durably.
+    files: Option<[Arc<dyn StorageFile>; 2]>,
     /// The index of the file that receives commits.
     current: usize,
     position: u64,
@@ -175,7 +177,7 @@ impl Journal {
         // A run with the same seed repeats the random numbers. Mix in the directory name, so that a marker left over
         // from such a run cannot match the entries of another partition.
         let name = crc32fast::hash(directory.file_name().unwrap_or_default().as_encoded_bytes());
-        Marker { directory: directory.to_owned(), id: self.new_key() ^ u64::from(name) }
+        Marker::new(directory, self.new_key() ^ u64::from(name))
     }
 
     /// Includes a partition in the next commit.
@@ -226,7 +228,7 @@ impl Journal {
     }
 
     fn commit_waiting(&self, writer: &mut FileWriter, key: u64) {
-        // The file is created before any marker, so that a marker without a journal shows that the journal was lost.
+        // Create the files before any marker (invariant 4).
         if let Err(error) = self.current_file(writer) {
             self.record_failure(writer, &error);
             return;
@@ -243,7 +245,7 @@ impl Journal {
             {
                 entry.encode(&mut buffer);
                 if let btree_map::Entry::Vacant(slot) = writer.dependents.entry(entry.marker_id) {
-                    slot.insert((Marker { directory: client.directory().to_owned(), id: entry.marker_id }, weak));
+                    slot.insert((Marker::new(client.directory(), entry.marker_id), weak));
                     new_sources.push(client.directory().join(format!("{:020}.log", entry.base_offset.0)));
                 }
                 included.push((client, end, generation));
@@ -278,29 +280,44 @@ impl Journal {
         writer.position = self.file_bytes();
     }
 
-    /// Returns the file that receives commits, after durably creating it if necessary.
+    /// Returns the file that receives commits, after durably creating both files if necessary.
     fn current_file(&self, writer: &mut FileWriter) -> Result<Arc<dyn StorageFile>> {
-        if let Some(file) = &writer.files[writer.current] {
-            return Ok(Arc::clone(file));
+        if let Some(files) = &writer.files {
+            return Ok(Arc::clone(&files[writer.current]));
         }
-        let path = self.directory.join(FILE_NAMES[writer.current]);
         writer.is_used = true;
-        // An earlier attempt may have created the file and then failed to sync the directory.
-        let file = self.storage.open(&path, 0).or_else(|_| self.storage.create(&path, 0));
-        let file = file.map_err(|error| Error::io("create", &path, error))?;
+        let files = [self.create_file(FILE_NAMES[0])?, self.create_file(FILE_NAMES[1])?];
         sync_directory(&*self.storage, &self.directory)?;
-        writer.files[writer.current] = Some(Arc::clone(&file));
-        Ok(file)
+        let current = Arc::clone(&files[writer.current]);
+        writer.files = Some(files);
+        Ok(current)
+    }
+
+    fn create_file(&self, name: &str) -> Result<Arc<dyn StorageFile>> {
+        let path = self.directory.join(name);
+        // An earlier attempt may have created the file and then failed.
+        let file = self.storage.open(&path, 0).or_else(|_| self.storage.create(&path, 0));
+        file.map_err(|error| Error::io("create", &path, error))
+    }
+
+    /// Makes both files no more readable than `source`. That includes the one that is still empty, because another user
+    /// could open it now and read it later.
+    fn restrict_access(&self, source: &Path) -> Result<()> {
+        for name in FILE_NAMES {
+            let path = self.directory.join(name);
+            let restricted = self.storage.restrict_access(&path, source);
+            restricted.map_err(|error| Error::io("restrict the permissions of", &path, error))?;
+        }
+        Ok(())
     }
 
     /// Writes `bytes` at the current position and syncs them. `new_sources` has a segment of each partition that had no
-    /// entry in the file yet. The file becomes no more readable than those.
+    /// entry in the file yet. The journal becomes no more readable than those.
     fn write(&self, writer: &mut FileWriter, bytes: &[u8], new_sources: &[PathBuf]) -> Result<()> {
         let path = self.directory.join(FILE_NAMES[writer.current]);
         let file = self.current_file(writer)?;
         for source in new_sources {
-            let restricted = self.storage.restrict_access(&path, source);
-            restricted.map_err(|error| Error::io("restrict the permissions of", &path, error))?;
+            self.restrict_access(source)?;
         }
         for (chunk, position) in bytes.chunks(WRITE_BYTES).zip((writer.position..).step_by(WRITE_BYTES)) {
             file.write(position, &[IoSlice::new(chunk)]).map_err(|error| Error::io("write", &path, error))?;

@@ -9,7 +9,7 @@ use super::format::{Entry, FILE_NAMES, Marker, VERSION};
 use crate::error::{Corruption, Error, LogDirProblem, Result};
 use crate::storage::checkpoint::{framed, read_all};
 use crate::storage::directory::{list, sync_directory};
-use crate::storage::{Storage, StorageFile};
+use crate::storage::{DirEntry, Storage, StorageFile};
 use crate::types::{Offset, TopicPartition};
 
 /// The maximum size of one of the two files: half of the largest configurable journal.
@@ -19,15 +19,23 @@ const MAX_FILE_BYTES: u64 = 1 << 30;
 pub(crate) struct JournalContents {
     /// The entries by marker id, sorted by segment and position.
     entries: BTreeMap<u64, Vec<Entry>>,
+    is_file_missing: bool,
 }
 
 impl JournalContents {
     /// Reads the entries of `markers` from the journal in a log directory. A missing file counts as empty.
     pub(crate) fn read(storage: &dyn Storage, directory: &Path, markers: &[Marker]) -> Result<Self> {
         let mut entries: BTreeMap<_, _> = markers.iter().map(|marker| (marker.id, Vec::new())).collect();
-        for name in FILE_NAMES.iter().filter(|_| !markers.is_empty()) {
+        let mut is_file_missing = false;
+        if markers.is_empty() {
+            return Ok(Self { entries, is_file_missing });
+        }
+        for name in FILE_NAMES {
             let path = directory.join(name);
-            let file = read_all(storage, &path, MAX_FILE_BYTES)?.unwrap_or_default();
+            let Some(file) = read_all(storage, &path, MAX_FILE_BYTES)? else {
+                is_file_missing = true;
+                continue;
+            };
             let header = framed::unframe(&file.slice(..framed::HEADER_BYTES.min(file.len())), VERSION);
             // The entries have their own checksums, so a torn or corrupt header does not matter.
             if let Err(error @ Error::UnsupportedVersion { .. }) = header.map_err(|error| error.with_path(&path)) {
@@ -40,11 +48,14 @@ impl JournalContents {
         for entries in entries.values_mut() {
             entries.sort_by_key(|entry| (entry.base_offset, entry.position));
         }
-        Ok(Self { entries })
+        Ok(Self { entries, is_file_missing })
     }
 
     /// Writes a marker's entries into the segments, syncs them, and removes the marker. An interrupted call can be
     /// repeated.
+    ///
+    /// If a file of the journal was lost, the marker is the only evidence of that. It is then kept, and the partition's
+    /// recovery removes it after recording the loss.
     ///
     /// `open_file` returns a segment's `.log` file if this process already has it open.
     pub(crate) fn replay(
@@ -68,6 +79,9 @@ impl JournalContents {
             };
             let result = entries.iter().try_for_each(write).and_then(|()| file.sync());
             result.map_err(|error| Error::io("replay the journal into", &path, error))?;
+        }
+        if self.is_file_missing && !marker.is_legacy {
+            return Ok(());
         }
         marker.remove(storage)
     }
@@ -102,6 +116,8 @@ impl JournalContents {
 /// The markers of all partitions in a log directory.
 pub(crate) struct LogMarkers {
     pub(crate) markers: Vec<Marker>,
+    /// The directories of the partitions that have no marker.
+    pub(crate) unmarked: Vec<PathBuf>,
     /// The error from a partition directory that could not be listed, and so may have another marker.
     pub(crate) error: Option<Error>,
 }
@@ -113,7 +129,7 @@ impl LogMarkers {
         if !entries.iter().any(|entry| FILE_NAMES.contains(&entry.name.as_str())) {
             return Ok(None);
         }
-        let mut found = Self { markers: Vec::new(), error: None };
+        let mut found = Self { markers: Vec::new(), unmarked: Vec::new(), error: None };
         for entry in entries {
             let path = directory.join(&entry.name);
             // A link to an unmounted disk is listed as a file, but may lead to a partition later.
@@ -122,7 +138,7 @@ impl LogMarkers {
                 continue;
             }
             match storage.list(&path) {
-                Ok(files) => found.markers.extend(Marker::find(&path, &files)),
+                Ok(files) => found.add_directory(path, &files),
                 // For example, `.Trash-1000` is readable only by its owner.
                 Err(error) if error.kind() == io::ErrorKind::PermissionDenied && entry.name.starts_with('.') => {}
                 Err(error) => found.error = Some(Error::io("list", path, error)),
@@ -130,31 +146,35 @@ impl LogMarkers {
         }
         Ok(Some(found))
     }
+
+    fn add_directory(&mut self, path: PathBuf, files: &[DirEntry]) {
+        let markers = Marker::find(&path, files);
+        // The directory of another program can be named like a partition.
+        let is_partition = files.iter().any(|file| file.name.ends_with(".taffrail"));
+        if markers.is_empty() && is_partition {
+            self.unmarked.push(path);
+        }
+        self.markers.extend(markers);
+    }
 }
 
-/// Returns whether `markers` refer to a journal that is no longer in `log_directory`. That matters only after a reboot,
-/// because until then the segments have all data of the journal.
-pub(crate) fn is_lost(storage: &dyn Storage, log_directory: &Path, markers: &[Marker]) -> Result<bool> {
-    let Some(marker) = markers.first() else { return Ok(false) };
-    let has_journal = list(storage, log_directory)?.iter().any(|entry| FILE_NAMES.contains(&entry.name.as_str()));
-    // A log that another process has opened in the meantime removes the markers before the journal.
-    Ok(!has_journal && !marker.is_removed(storage))
-}
-
-/// Fails if the journal [is lost](is_lost). For code that reads a log without recovering it.
+/// Fails if `markers` refer to a journal that has lost a file. For code that reads a log without recovering it. The loss
+/// matters only after a reboot, because until then the segments have all data of the journal.
 pub(crate) fn check_exists(storage: &dyn Storage, log_directory: &Path, markers: &[Marker]) -> Result<()> {
-    if !is_lost(storage, log_directory, markers)? {
+    let Some(marker) = markers.iter().find(|marker| !marker.is_legacy) else { return Ok(()) };
+    let entries = list(storage, log_directory)?;
+    let exists = |name: &str| entries.iter().any(|entry| entry.name == name);
+    let Some(missing) = FILE_NAMES.into_iter().find(|name| !exists(name)) else { return Ok(()) };
+    // A log that another process has opened in the meantime removes the markers before the journal.
+    if marker.is_removed(storage) {
         return Ok(());
     }
     let reason = "the journal is missing, and may have held acknowledged records; restore it, or open the log for \
                   writing and acknowledge the loss";
-    Err(Error::CorruptFile {
-        path: log_directory.join(FILE_NAMES[0]),
-        reason: Corruption::Malformed(reason.to_owned()),
-    })
+    Err(Error::CorruptFile { path: log_directory.join(missing), reason: Corruption::Malformed(reason.to_owned()) })
 }
 
-/// Durably removes the journal's files. No marker that has entries in them may exist.
+/// Durably removes the journal's files. The entries of all markers must have been replayed.
 pub(crate) fn remove_files(storage: &dyn Storage, directory: &Path) -> Result<()> {
     for path in FILE_NAMES.map(|name| directory.join(name)) {
         match storage.remove(&path) {

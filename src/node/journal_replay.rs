@@ -3,36 +3,74 @@
 //! A *marker* here is a file in a partition's directory, which shows that the journal may hold data of that partition.
 //! It is unrelated to transaction markers.
 
+use std::path::Path;
+
 use super::disk_reserve::DiskReserve;
 use super::log_dir::LogDir;
+use super::scheduler::Scheduler;
 use crate::error::Result;
-use crate::journal::{JournalContents, LogMarkers, Marker, remove_files};
+use crate::journal::{JournalContents, LogMarkers, remove_files};
 use crate::partition::SYNC_FAILED_FILE;
 use crate::storage::Storage;
+use crate::storage::directory::sync_directory;
 use crate::trace;
 
-/// Calls a function for each marker, possibly in parallel, and returns the results.
-type ForEachMarker<'a> = &'a dyn Fn(&[Marker], &(dyn Fn(&Marker) -> Result<()> + Sync)) -> Vec<Result<()>>;
-
 /// Restores the segments of all partitions from the journal, and removes it. No partition with a marker may be open.
+/// With a `scheduler`, the partitions are restored in parallel.
 ///
 /// After an error the journal is kept, and each partition that still has a marker repeats the replay when it is opened.
 pub(super) fn replay_journal(
     log_dir: &LogDir,
     reserve: Option<&DiskReserve>,
-    for_each: ForEachMarker<'_>,
+    scheduler: Option<&Scheduler>,
 ) -> Result<()> {
-    let (storage, directory) = (&*log_dir.storage, &log_dir.directory);
-    let Some(LogMarkers { markers, error }) = LogMarkers::find(storage, directory)? else { return Ok(()) };
+    let storage = &*log_dir.storage;
+    let directory = &log_dir.directory;
+    let Some(LogMarkers { markers, unmarked, error }) = LogMarkers::find(storage, directory)? else { return Ok(()) };
     let contents = JournalContents::read(storage, directory, &markers)?;
-    let results = for_each(&markers, &|marker| {
+    for_each(scheduler, &markers, |marker| {
         let replay = |storage: &dyn Storage| contents.replay(storage, marker, &|_| None);
-        let result = reserve.map_or_else(|| replay(storage), |reserve| reserve.run_recovery(replay));
-        // Record the failure as a failed sync. If it was an fsync that failed, bytes that are not in the journal may be
-        // lost too, and repeating the replay cannot restore those.
-        result.inspect_err(|_| drop(storage.create(&marker.directory.join(SYNC_FAILED_FILE), 0)))
-    });
-    results.into_iter().chain(error.map(Err)).collect::<Result<()>>()?;
+        let result = match reserve {
+            Some(reserve) => reserve.run_recovery(replay),
+            None => replay(storage),
+        };
+        if result.is_err() {
+            mark_failed_sync(storage, &marker.directory);
+        }
+        result
+    })?;
+    if let Some(error) = error {
+        return Err(error);
+    }
+    // The previous process may have removed a marker without syncing its directory. If a power loss brought that marker
+    // back, the journal would look lost.
+    for_each(scheduler, &unmarked, |partition| {
+        let result = sync_directory(storage, partition);
+        if result.is_err() {
+            mark_failed_sync(storage, partition);
+        }
+        result
+    })?;
     trace::info(directory, || format!("replayed the journal into {} partitions", markers.len()));
     remove_files(storage, directory)
+}
+
+/// Runs `operation` on every item, even after a failure, and returns the first error.
+fn for_each<T: Sync>(
+    scheduler: Option<&Scheduler>,
+    items: &[T],
+    operation: impl Fn(&T) -> Result<()> + Sync,
+) -> Result<()> {
+    let results = match scheduler {
+        Some(scheduler) => scheduler.parallel_map(items, operation),
+        None => items.iter().map(operation).collect(),
+    };
+    results.into_iter().collect()
+}
+
+/// Records a failure as a failed sync. If it was an fsync that failed, bytes that are not in the journal may be lost
+/// too, and repeating the replay cannot restore those.
+fn mark_failed_sync(storage: &dyn Storage, partition: &Path) {
+    // The file may exist already, and the caller reports the failure in any case.
+    let _ = storage.create(&partition.join(SYNC_FAILED_FILE), 0);
 }

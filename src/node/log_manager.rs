@@ -158,7 +158,7 @@ impl LogManager {
     /// opening any partition other than the metadata log.
     pub(super) fn start_journal(&self) {
         let reserve = Some(&*self.reserve);
-        match replay_journal(&self.log_dir, reserve, &|markers, replay| self.scheduler.parallel_map(markers, replay)) {
+        match replay_journal(&self.log_dir, reserve, Some(&self.scheduler)) {
             Ok(()) => self.journal.enable(),
             Err(error) => trace::warn(&self.log_dir.directory, || {
                 format!("failed to replay the journal, which stays disabled until the log is opened again: {error}")

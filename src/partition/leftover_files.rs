@@ -45,8 +45,6 @@ pub(super) struct DirectoryContents {
     /// Whether `sync-failed.taffrail` exists.
     pub(super) has_failed_sync: bool,
     pub(super) journal_markers: Vec<Marker>,
-    /// Set by recovery if markers referred to a journal that was lost.
-    pub(super) has_lost_journal: bool,
 }
 
 /// Removes leftover files, completes any interrupted swap, and returns the remaining files.
@@ -92,7 +90,6 @@ pub(super) fn clean_up_directory(
         has_flags,
         has_failed_sync,
         journal_markers: Marker::find(&dir.path, &entries),
-        has_lost_journal: false,
         snapshots: SnapshotFiles::from_entries(&entries),
     })
 }

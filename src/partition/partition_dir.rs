@@ -19,7 +19,7 @@
 //!     segments.taffrail           segment sizes and the synced offset
 //!     corruption.taffrail         present until corruption is repaired or acknowledged
 //!     user-metadata.taffrail      the application's own value
-//!     journaled-<id>.taffrail     present while entries in the log's journal apply
+//!     journaled-v2-<id>.taffrail  present while entries in the log's journal apply
 //!     sync-failed.taffrail        present after a failed fsync
 //!     export-unfinished.taffrail  present until an export completes; prevents opening
 //! ```

@@ -42,7 +42,7 @@ use crate::clock::Clock;
 use crate::config::{CorruptionPolicy, Durability, HighWatermarkMode, PartitionConfig};
 use crate::epochs::LeaderEpochCache;
 use crate::error::{Corruption, Error, Result};
-use crate::journal::{self, JournalContents, Marker};
+use crate::journal::{JournalContents, Marker};
 use crate::mutants;
 use crate::segment::{InvalidTail, Segment, SegmentConfig, SegmentReader};
 use crate::storage::checkpoint::{lacked_space, skip_if_disk_full};
@@ -96,8 +96,9 @@ impl LogLoader<'_> {
     }
 
     fn recover(mut self) -> Result<LoadedLog> {
-        let DirectoryContents { mut segment_files, snapshots, has_flags, has_failed_sync, has_lost_journal, .. } =
+        let DirectoryContents { mut segment_files, snapshots, has_flags, has_failed_sync, journal_markers } =
             self.prepare_directory()?;
+        let has_lost_journal = self.has_lost_journal(&journal_markers)?;
         let mut checkpoints = self.dir.read_checkpoints()?;
         if segment_files.is_empty() && !has_flags {
             self.expect_lost_directory(&mut checkpoints);
@@ -156,6 +157,10 @@ impl LogLoader<'_> {
         }
         state.snapshots.remove_above(self.dir, end)?;
         let synced = self.sync_recovered(&mut state, verified_from, end)?;
+        // These markers were the only evidence of a lost journal until the findings were saved.
+        for marker in &journal_markers {
+            marker.remove(&*self.dir.storage)?;
+        }
         if has_failed_sync && state.report.clean_shutdown {
             // An earlier open or close failed, but left no unsynced records to rewrite.
             self.dir.clear_failed_sync()?;
@@ -186,16 +191,18 @@ impl LogLoader<'_> {
     /// Removes leftover files and the sources of merged segments, and replays the journal. If the directory came from a
     /// Kafka broker and is opened for the first time, also splits the segments whose offsets do not fit in an index
     /// entry.
+    ///
+    /// Journal markers remain only if a file of the journal is missing.
     fn prepare_directory(&mut self) -> Result<DirectoryContents> {
-        let mut has_lost_journal = false;
+        let mut is_replayed = false;
         loop {
             let mut replaced = BTreeSet::new();
             let result = clean_up_directory(self.dir, &mut replaced, &|base, len| self.open_segment(base, len));
             self.replaced.append(&mut replaced);
             let mut contents = result?;
-            if !contents.journal_markers.is_empty() {
-                has_lost_journal |= self.has_lost_journal(&contents.journal_markers)?;
+            if !is_replayed && !contents.journal_markers.is_empty() {
                 self.replay_journal(&contents.journal_markers)?;
+                is_replayed = true;
                 continue;
             }
             if self.open_segments.is_empty() && self.replace_merged_sources(&mut contents)? {
@@ -203,7 +210,7 @@ impl LogLoader<'_> {
             }
             let is_import = self.open_segments.is_empty() && !contents.has_flags;
             if !is_import || !segment_split::split_next(self.dir, &mut contents, self.segment_config)? {
-                return Ok(DirectoryContents { has_lost_journal, ..contents });
+                return Ok(contents);
             }
         }
     }
@@ -223,14 +230,16 @@ impl LogLoader<'_> {
         Ok(!merges.is_empty())
     }
 
-    /// Returns whether records may have been lost with the journal. After a reboot, a replica's node assumes that
-    /// anyway.
-    fn has_lost_journal(&self, markers: &[Marker]) -> Result<bool> {
-        let storage = &*self.dir.storage;
-        if self.replicated || Manifest::read(storage, &self.dir.path)?.is_from_current_boot(storage) {
+    /// Returns whether records may have been lost with the journal, given the markers that remain after the replay.
+    /// After a reboot, a replica's node assumes that anyway.
+    fn has_lost_journal(&self, remaining: &[Marker]) -> Result<bool> {
+        if remaining.is_empty() || self.replicated {
             return Ok(false);
         }
-        journal::is_lost(storage, self.log_directory(), markers)
+        // Until a reboot, the segments have all data of the journal.
+        let storage = &*self.dir.storage;
+        let manifest = Manifest::read(storage, &self.dir.path)?;
+        Ok(!manifest.is_from_current_boot(storage))
     }
 
     fn log_directory(&self) -> &Path {

@@ -73,7 +73,7 @@ fn journal_restores_segment_tails_after_sigkill() {
         }
     }
     child.wait().unwrap();
-    assert!(acknowledged >= ROUNDS && directory.join("journal-1.taffrail").exists());
+    assert!(acknowledged >= ROUNDS && directory.join("journal-1.taffrail").metadata().unwrap().len() > 0);
 
     for path in (0..PARTITIONS).map(|partition| segment(&directory, partition)) {
         File::options().write(true).open(&path).unwrap().set_len(synced[&path]).unwrap();

@@ -157,7 +157,7 @@ impl World {
         let cleaner = self.random_cleaner_config();
         for (file, event) in [("journal-0.taffrail", "journal replays"), ("journal-1.taffrail", "journal checkpoints")]
         {
-            if self.storage.contents(format!("{DIRECTORY}/{file}")).is_some() {
+            if self.storage.contents(format!("{DIRECTORY}/{file}")).is_some_and(|bytes| !bytes.is_empty()) {
                 self.trace.count(event);
             }
         }

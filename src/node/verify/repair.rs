@@ -57,7 +57,7 @@ pub(crate) fn repair(
         RepairMode::Write => (Some(LogDir::open(Arc::clone(storage), path, None)?), None),
     };
     if let Some(log_dir) = &log_dir {
-        replay_journal(log_dir, None, &|markers, replay| markers.iter().map(replay).collect())?;
+        replay_journal(log_dir, None, None)?;
     }
     let verified = scanner.scan(on_progress)?;
     let mut plan = Plan::new(verified, scanner.layout)?;

@@ -23,7 +23,7 @@ pub fn journal(bytes: &[u8]) {
     assert_eq!(Entry::decode_all(&Bytes::copy_from_slice(&valid), |_| true), entries);
 
     let (storage, root) = (MemoryStorage::new(0), Path::new("/"));
-    let marker = Marker { directory: root.join("journaled-0"), id: 1 };
+    let marker = Marker::new(&root.join("journaled-0"), 1);
     let [segment, other] = ["journaled-0", "other-0"].map(|name| root.join(name).join("00000000000000000000.log"));
     for directory in [&segment, &other].into_iter().filter_map(|path| path.parent()) {
         storage.create_directory(directory).expect("failed to create the directory");

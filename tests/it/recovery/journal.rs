@@ -24,13 +24,14 @@ use taffrail::{
     BatchBuilder, Error, Log, LogBuilder, Offset, Partition, ReadOptions, Record, Result, Timestamp, TopicConfig,
 };
 
-use crate::support::damage::{Damage, assert_verifies, files_in};
+use crate::support::damage::{Damage, assert_verifies, files_in, reboot};
 use crate::support::env_count;
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
 
 const PARTITIONS: u32 = 4;
 /// The first of the journal's two files.
 const FIRST_FILE: &str = "data/journal-0.taffrail";
+const SECOND_FILE: &str = "data/journal-1.taffrail";
 /// The journal's size limit. Each of its two files then holds about three rounds.
 const JOURNAL_BYTES: u64 = 3_000;
 
@@ -526,6 +527,119 @@ fn deleted_journal_is_reported_after_a_power_loss() {
     }
     log.close().unwrap();
     assert_verifies(&storage, "data", "after the loss was acknowledged");
+}
+
+/// Durably removes the files whose names end in one of `suffixes`.
+fn remove_durably(storage: &MemoryStorage, suffixes: &[&str]) {
+    for path in files_in(storage, "data") {
+        if suffixes.iter().any(|suffix| path.ends_with(suffix)) {
+            storage.shared().remove(&path).unwrap();
+            storage.shared().sync_directory(path.parent().unwrap()).unwrap();
+        }
+    }
+}
+
+#[track_caller]
+fn assert_all_partitions_offline(storage: &MemoryStorage, context: &str) {
+    let log = builder(storage).open().unwrap();
+    for index in 0..PARTITIONS {
+        assert!(log.partition("t", index).unwrap().is_offline(), "{context}: partition {index}");
+    }
+}
+
+#[test]
+fn deleted_journal_is_reported_after_an_interrupted_recovery() {
+    let (storage, _) = only_in_journal();
+    remove_durably(&storage, &["segments.taffrail", FIRST_FILE]);
+    for number in 0.. {
+        let attempt = storage.snapshot();
+        attempt.kill_at(number);
+        let result = builder(&attempt).open();
+        let killed = attempt.kill();
+        assert_all_partitions_offline(&killed.snapshot().crash(number), &format!("power loss at operation {number}"));
+        assert_all_partitions_offline(&killed, &format!("kill at operation {number}"));
+        if result.is_ok() {
+            break;
+        }
+    }
+}
+
+#[test]
+fn loss_of_either_journal_file_is_reported() {
+    let storage = MemoryStorage::new(1);
+    let (log, mut model) = start(builder(&storage), 0);
+    // Without a tick there is no checkpoint, so both files are needed.
+    while storage.contents(SECOND_FILE).is_none_or(|bytes| bytes.is_empty()) {
+        model.round(&log).unwrap();
+    }
+    let intact = lose_unsynced_records(&storage);
+    for file in [SECOND_FILE, FIRST_FILE] {
+        let storage = intact.snapshot();
+        remove_durably(&storage, &["segments.taffrail", file]);
+        assert_all_partitions_offline(&storage.snapshot(), file);
+        builder(&storage).open_read_only().unwrap().backup("backup").unwrap_err();
+
+        // The entries of the other file are still replayed.
+        let log = builder(&storage).open().unwrap();
+        let partition = log.partition("t", 3).unwrap();
+        partition.acknowledge_corruption().unwrap();
+        assert!(file == FIRST_FILE || !records(&partition).unwrap().is_empty());
+        assert_eq!(journal_files(&storage), 0);
+    }
+}
+
+/// Gives the markers the names that earlier versions used.
+fn use_legacy_markers(storage: &MemoryStorage) {
+    for path in files_in(storage, "data") {
+        let legacy = path.to_str().unwrap().replace("journaled-v2-", "journaled-");
+        if path != Path::new(&legacy) {
+            storage.shared().remove(&path).unwrap();
+            storage.set_contents(legacy, &[]).unwrap();
+        }
+    }
+}
+
+#[test]
+fn journal_of_an_earlier_version_is_replayed() {
+    let (storage, model) = only_in_journal();
+    use_legacy_markers(&storage);
+    remove_durably(&storage, &[SECOND_FILE]);
+    model.check(&storage, "earlier version");
+}
+
+/// Earlier versions created a marker before the journal, and could remove the journal before the marker.
+#[test]
+fn marker_of_an_earlier_version_needs_no_journal() {
+    let storage = MemoryStorage::new(1);
+    let (_log, model) = start(builder(&storage), 2);
+    let storage = reboot(&storage);
+    use_legacy_markers(&storage);
+    remove_durably(&storage, &[FIRST_FILE, SECOND_FILE]);
+    assert_verifies(&storage, "data", "earlier version");
+    assert!(builder(&storage.snapshot()).open().unwrap().recovery_problems().is_empty());
+    model.check(&storage, "earlier version");
+}
+
+#[test]
+fn marker_that_a_killed_process_removed_does_not_outlive_the_journal() {
+    let storage = MemoryStorage::new(1);
+    let (log, _) = start(builder(&storage), 2);
+    // Stop the close between the removal of a marker and the sync of its directory.
+    storage.fail_when(|operation| (operation.path == Path::new("data/t-0")).then_some(Fault::Io));
+    log.close().unwrap_err();
+    let killed = storage.kill();
+    for number in 0.. {
+        let attempt = killed.snapshot();
+        attempt.crash_at(number);
+        let result = builder(&attempt).open();
+        for seed in 0..4 {
+            let problems = builder(&attempt.crash(seed)).open().unwrap().recovery_problems();
+            assert!(problems.is_empty(), "operation {number}, seed {seed}: {problems:?}");
+        }
+        if result.is_ok() {
+            break;
+        }
+    }
 }
 
 #[test]

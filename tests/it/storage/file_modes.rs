@@ -70,6 +70,7 @@ fn journal_is_as_private_as_each_of_its_partitions() {
     assert_eq!(mode(&path.join("journal-0.taffrail")), mode(&path.join("t-0").join(FIRST_SEGMENT)));
     write_to_first(4);
     assert_eq!(mode(&path.join("journal-0.taffrail")), 0o600);
+    assert_eq!(mode(&path.join("journal-1.taffrail")), 0o600);
 }
 
 #[test]

@@ -8,7 +8,7 @@ use taffrail::config::{Durability, JournalConfig};
 use taffrail::storage::{FileStorage, Storage};
 use taffrail::{Error, Log, Offset, Partition, PartitionConfig, Record, Result, TopicConfig};
 
-use crate::support::on_disk::{FIRST_SEGMENT, assert_locked, names, open_partition, open_with_topic, send, values};
+use crate::support::on_disk::{FIRST_SEGMENT, assert_locked, open_partition, open_with_topic, send, values};
 use crate::support::trees::{copy_tree, snapshot_directory};
 use crate::support::{wait_until, wal};
 
@@ -142,6 +142,6 @@ fn removed_journal_is_not_used_again() {
     write_rounds();
     fs::remove_file(path.join("journal-0.taffrail")).unwrap();
     write_rounds();
-    assert!(names(&path).contains(&"journal-1.taffrail".to_owned()));
+    assert_eq!(fs::metadata(path.join("journal-1.taffrail")).unwrap().len(), 0);
     assert_eq!(log.partition("t", 0).unwrap().high_watermark(), Offset(10));
 }
