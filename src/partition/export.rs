@@ -151,9 +151,6 @@ impl ExportSource {
         if let Some(bytes) = &self.producer_snapshot {
             target.write_file(&snapshot_files::file_name(self.end), bytes)?;
         }
-        if let Some(bytes) = dir.corruption.findings().encode() {
-            target.write_file(FINDINGS_FILE, &bytes)?;
-        }
         // These two files reveal it if a segment or a transaction index of the copy is lost.
         let (name, manifest) = manifest_for_copy(self.view.segments.sizes(), self.view.log_start, self.end);
         target.write_file(name, &manifest)?;
@@ -161,6 +158,10 @@ impl ExportSource {
             TxnIndexChecksums::default().record_missing(target, &self.view.segments, self.end);
         }
         target.write_flags(self.flags)?;
+        if let Some(bytes) = dir.corruption.findings().encode() {
+            target.write_file(FINDINGS_FILE, &bytes)?;
+            target.require_findings_file()?;
+        }
         target.write_epochs(&self.epochs)?;
         target.write_checkpoint(CheckpointKind::LogStart, self.view.log_start)?;
         target.write_checkpoint(CheckpointKind::HighWatermark, self.high_watermark)?;

@@ -12,6 +12,8 @@
 //!  4  pending replay  base offset of the first segment to replay
 //!  5  discarding      no content
 //! ```
+//!
+//! A partition flag records that the file exists, so that a lost file cannot pass for a partition without findings.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -46,14 +48,31 @@ pub(crate) struct Findings {
 }
 
 impl Findings {
-    /// Reads the file in a partition directory. A missing file counts as empty.
-    pub(crate) fn read(storage: &dyn Storage, directory: &Path) -> Result<Self> {
+    /// Reads the file in a partition directory, or returns `None` if it is missing.
+    pub(super) fn read_file(storage: &dyn Storage, directory: &Path) -> Result<Option<Self>> {
         let path = directory.join(FINDINGS_FILE);
-        let bytes = framed::read_correcting(storage, &path, VERSION, MAX_FILE_BYTES)?;
-        let decoded = bytes.map(|bytes| Self::decode(&bytes, directory)).transpose();
-        Ok(decoded
-            .map_err(|text| Error::CorruptFile { path, reason: Corruption::Malformed(text) })?
-            .unwrap_or_default())
+        let Some(bytes) = framed::read_correcting(storage, &path, VERSION, MAX_FILE_BYTES)? else { return Ok(None) };
+        match Self::decode(&bytes, directory) {
+            Ok(findings) => Ok(Some(findings)),
+            Err(text) => Err(Error::CorruptFile { path, reason: Corruption::Malformed(text) }),
+        }
+    }
+
+    /// Returns the finding that stands in for the content of a corrupt or missing file. It has no offsets, because it is
+    /// unknown which records were affected.
+    pub(super) fn stand_in(path: PathBuf, cause: &Corruption) -> CorruptRange {
+        let text =
+            format!("the record of earlier data loss is unreadable, so records may be missing anywhere: {cause}");
+        let reason = Corruption::Malformed(text);
+        CorruptRange { path, position: 0, offsets: Offset::ZERO..Offset::ZERO, reason, was_durable: true }
+    }
+
+    /// Fails if there is a [stand-in](Self::stand_in), so that the other findings may be incomplete.
+    pub(super) fn check_complete(&self) -> Result<()> {
+        match self.ranges.iter().find(|range| range.is_stand_in()) {
+            Some(range) => Err(Error::CorruptFile { path: range.path.clone(), reason: range.reason.clone() }),
+            None => Ok(()),
+        }
     }
 
     /// Adds `range`. Returns `false` if it was already known.
@@ -126,6 +145,13 @@ impl Findings {
             }
         }
         Ok(findings)
+    }
+}
+
+impl CorruptRange {
+    /// Returns whether this is the result of [`Findings::stand_in`].
+    pub(super) fn is_stand_in(&self) -> bool {
+        self.path.ends_with(FINDINGS_FILE)
     }
 }
 

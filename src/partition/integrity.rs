@@ -98,9 +98,15 @@ impl Partition {
             drop(cleaner);
             self.replay_after_repair()?;
         }
-        let _writer = inner.lock_writer()?;
+        let mut writer = inner.lock_writer()?;
+        let has_unknown_loss = inner.dir.corruption.findings().ranges.iter().any(CorruptRange::is_stand_in);
+        if has_unknown_loss && !inner.published.view().contiguous {
+            // Recovery has taken any missing offsets for gaps, even if the log has never been compacted.
+            writer.record_gaps()?;
+        }
         inner.dir.corruption.with_state(|state| {
             let findings = &mut state.findings;
+            findings.ranges.retain(|range| !range.is_stand_in());
             (findings.truncated_tail, findings.lost_offsets, findings.restarted_at) = (None, None, None);
         });
         inner.dir.save_findings()?;

@@ -4,10 +4,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::corruption_tracker::CorruptionHandling;
-use super::findings::{FINDINGS_FILE, Findings};
+use super::findings::FINDINGS_FILE;
 use super::manifest::ManifestWriter;
 use super::open::{LogContext, PartitionBuilder};
-use super::partition_dir::{PartitionDir, file_base_offset, parse_base_offset};
+use super::partition_dir::{PartitionDir, file_base_offset, parse_base_offset, read_findings};
 use super::problem::{Problem, ProblemKind};
 use super::recovery_report::CorruptRange;
 use super::verifier::VerifiedPartition;
@@ -79,13 +79,11 @@ fn prepare_recovery(dir: &PartitionDir, verified: &VerifiedPartition) -> Result<
     let invalid = || verified.problems.iter().filter(|problem| problem.kind == ProblemKind::DerivedFile);
     let is_txn_index = |problem: &&Problem| problem.path.extension().is_some_and(|name| name == "txnindex");
     let has_invalid_findings = invalid().any(|problem| problem.path.ends_with(FINDINGS_FILE));
-    if has_invalid_findings {
-        dir.remove(FINDINGS_FILE)?;
-    }
     // A missing transaction index would expose aborted records. Before deleting one, record that recovery must replay
-    // the log to rebuild it.
-    if let Some(base) = invalid().filter(is_txn_index).filter_map(|problem| base_offset(&problem.path)).min() {
-        let mut findings = Findings::read(&*dir.storage, &dir.path)?;
+    // the log to rebuild it. If the findings are invalid, recovery replays the whole log anyway.
+    let first_txn_index = invalid().filter(is_txn_index).filter_map(|problem| base_offset(&problem.path)).min();
+    if !has_invalid_findings && let Some(base) = first_txn_index {
+        let mut findings = read_findings(&*dir.storage, &dir.path)?;
         findings.require_replay(base);
         dir.write_file(FINDINGS_FILE, &findings.encode().unwrap_or_default())?;
     }

@@ -38,6 +38,7 @@
 //!                 bit 1: the log has had a transactional batch
 //!                 bit 2: the log has had a batch with a producer id
 //!                 bit 3: user-metadata.taffrail must exist
+//!                 bit 4: corruption.taffrail must exist
 //!        1     4  highest leader epoch ever started, big-endian (optional;
 //!                 defaults to the last entry of the epoch checkpoint, as does -1)
 //!        5     4  leader epoch in which a replica caught up, or -1 (this and the next two fields are optional)
@@ -47,8 +48,8 @@
 //!
 //! Bits 0 and 1 are synced before the first such batch is written. Bit 2 is synced before the recovery point passes the
 //! batch, which is early enough because recovery scans everything above the recovery point. If there are segments but
-//! no file, as in a directory copied from a broker, bits 0 to 2 count as set. Bit 3 is set once the file that it
-//! stands for is durable, so that a crash cannot make that file look lost.
+//! no file, as in a directory copied from a broker, bits 0 to 2 count as set. Bits 3 and 4 are set once their
+//! files are durable, and bit 4 is cleared before its file is removed, so that a crash cannot make a file look lost.
 //!
 //! As in Kafka, truncation drops epochs without records from the epoch checkpoint. The highest epoch is saved in this
 //! file first, so that it is never reused.
@@ -72,7 +73,7 @@ use super::manifest::ManifestWriter;
 use super::offset_checkpoints::{CheckpointKind, OffsetCheckpoints};
 use super::replica_history::ReplicaHistory;
 use crate::config::CorruptionPolicy;
-use crate::error::{Error, LogDirProblem, Result};
+use crate::error::{Corruption, Error, LogDirProblem, Result};
 use crate::storage::checkpoint::{
     self, OffsetCheckpoint, clean_shutdown_file, framed, line_checksum, partition_metadata,
 };
@@ -96,6 +97,8 @@ const EXPORT_VERSION: u16 = 1;
 pub(super) const FLAGS_VERSION: u16 = 1;
 /// Larger than the current format needs, so that a newer file is reported as unsupported rather than corrupt.
 pub(super) const MAX_FLAGS_BYTES: u64 = 4096;
+/// Bit 4 of the flags. It is not part of [`PartitionFlags`], because it describes one directory and not its copies.
+const REQUIRES_FINDINGS_BIT: u8 = 1 << 4;
 
 /// Persistent facts about everything the partition has ever contained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -159,6 +162,29 @@ impl PartitionFlags {
             self.replica.encode(&mut bytes);
         }
         bytes
+    }
+}
+
+/// Reads the findings in a partition directory. A missing file counts as empty, unless the flags require it.
+pub(super) fn read_findings(storage: &dyn Storage, directory: &Path) -> Result<Findings> {
+    let was_required = requires_findings_file(storage, directory)?;
+    if let Some(findings) = Findings::read_file(storage, directory)? {
+        return Ok(findings);
+    }
+    // Read the flag again, because a running writer may have cleared it and removed the file in the meantime.
+    if was_required && requires_findings_file(storage, directory)? {
+        let reason = Corruption::Malformed("the file is missing".to_owned());
+        return Err(Error::CorruptFile { path: directory.join(FINDINGS_FILE), reason });
+    }
+    Ok(Findings::default())
+}
+
+/// Returns whether the flags in a partition directory show that `corruption.taffrail` must exist.
+fn requires_findings_file(storage: &dyn Storage, directory: &Path) -> Result<bool> {
+    match framed::read_correcting(storage, &directory.join(FLAGS_FILE), FLAGS_VERSION, MAX_FLAGS_BYTES) {
+        Ok(Some(bytes)) => Ok(bytes.first().is_some_and(|bits| bits & REQUIRES_FINDINGS_BIT != 0)),
+        Ok(None) | Err(Error::CorruptFile { .. }) => Ok(false),
+        Err(error) => Err(error),
     }
 }
 
@@ -321,36 +347,74 @@ impl PartitionDir {
     }
 
     /// Loads the *findings* (the unresolved corruption and data loss) from `corruption.taffrail`. If that file is
-    /// itself corrupt, makes recovery verify the whole log.
+    /// itself corrupt or missing, reports that and makes recovery verify the whole log.
     pub(super) fn load_findings(&self) -> Result<()> {
-        let stored = if self.fails_on_corruption() {
+        let result = if self.fails_on_corruption() {
             Ok(Findings::default())
         } else {
-            Findings::read(&*self.storage, &self.path)
+            read_findings(&*self.storage, &self.path)
         };
-        let findings = match stored {
-            Err(error @ Error::CorruptFile { .. }) => {
-                trace::warn(&self.path, || format!("verifying the whole log: {error}"));
-                Findings { replay_from: Some(Offset::ZERO), ..Findings::default() }
+        let (stored, mut findings) = match result {
+            Ok(findings) => (findings.encode(), findings),
+            Err(Error::CorruptFile { path, reason }) => {
+                trace::warn(&path, || format!("verifying the whole log: {reason}"));
+                let ranges = vec![Findings::stand_in(path, &reason)];
+                (Some(Vec::new()), Findings { ranges, replay_from: Some(Offset::ZERO), ..Findings::default() })
             }
-            result => result?,
+            Err(error) => return Err(error),
         };
-        self.corruption.with_state(|state| (state.stored, state.findings) = (findings.encode(), findings));
+        if self.corruption.handling() == CorruptionHandling::Repair {
+            // A replica would wait forever for the repair of a range that belongs to no segment.
+            findings.ranges.retain(|range| !range.is_stand_in());
+        }
+        self.corruption.with_state(|state| {
+            state.stored = stored;
+            state.findings = findings;
+        });
         Ok(())
     }
 
     /// Durably stores the findings if they have changed. Only recovery and the holder of the writer lock may call this.
     pub(super) fn save_findings(&self) -> Result<()> {
-        let bytes = self.corruption.findings().encode();
-        if self.fails_on_corruption() || self.corruption.with_state(|state| state.stored == bytes) {
+        if self.fails_on_corruption() {
             return Ok(());
         }
-        let result = match &bytes {
-            Some(bytes) => self.write_file(FINDINGS_FILE, bytes),
-            None => self.remove(FINDINGS_FILE).and_then(|()| self.sync_directory()),
-        };
-        self.corruption.with_state(|state| state.stored = if result.is_ok() { bytes } else { Some(Vec::new()) });
-        result
+        let bytes = self.corruption.findings().encode();
+        let has_findings = bytes.is_some();
+        if self.corruption.with_state(|state| state.stored != bytes) {
+            let result = match &bytes {
+                Some(bytes) => self.write_file(FINDINGS_FILE, bytes),
+                None => self.remove_findings_file(),
+            };
+            self.corruption.with_state(|state| state.stored = if result.is_ok() { bytes } else { Some(Vec::new()) });
+            result?;
+        }
+        if has_findings {
+            // Even if the findings are unchanged, an interrupted call or an earlier version may not have set the flag.
+            checkpoint::skip_if_disk_full(self.require_findings_file())?;
+        }
+        Ok(())
+    }
+
+    /// Durably records that `corruption.taffrail` must exist.
+    pub(super) fn require_findings_file(&self) -> Result<()> {
+        if requires_findings_file(&*self.storage, &self.path)? {
+            return Ok(());
+        }
+        // The file must be durable before the flag, and may come from a process that did not sync the directory.
+        self.sync_directory()?;
+        self.write_flags_file(self.stored_flags()?, /* requires_findings */ true)
+    }
+
+    fn remove_findings_file(&self) -> Result<()> {
+        if requires_findings_file(&*self.storage, &self.path)? {
+            self.write_flags_file(self.stored_flags()?, /* requires_findings */ false)?;
+        } else {
+            // An earlier attempt may have cleared the flag without syncing the directory.
+            self.sync_directory()?;
+        }
+        self.remove(FINDINGS_FILE)?;
+        self.sync_directory()
     }
 
     /// Durably removes the manifest (`segments.taffrail`), so that recovery does not report deliberately removed
@@ -633,8 +697,27 @@ impl PartitionDir {
         PartitionFlags::read(&*self.storage, &self.path)
     }
 
+    /// Reads the flags file. A corrupt or missing one counts as [`PartitionFlags::UNKNOWN`].
+    fn stored_flags(&self) -> Result<PartitionFlags> {
+        match self.read_flags() {
+            Ok(Some(flags)) => Ok(flags),
+            Ok(None) | Err(Error::CorruptFile { .. }) => Ok(PartitionFlags::UNKNOWN),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Replaces the flags, without changing whether `corruption.taffrail` must exist.
     pub(super) fn write_flags(&self, flags: PartitionFlags) -> Result<()> {
-        self.write_file(FLAGS_FILE, &flags.to_file())
+        let requires_findings = requires_findings_file(&*self.storage, &self.path)?;
+        self.write_flags_file(flags, requires_findings)
+    }
+
+    fn write_flags_file(&self, flags: PartitionFlags, requires_findings: bool) -> Result<()> {
+        let mut bytes = flags.to_bytes();
+        if requires_findings {
+            bytes[0] |= REQUIRES_FINDINGS_BIT;
+        }
+        self.write_file(FLAGS_FILE, &framed::frame(FLAGS_VERSION, &bytes))
     }
 
     pub(super) fn read_topic_id(&self) -> Result<Option<[u8; 16]>> {

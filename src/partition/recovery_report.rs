@@ -77,6 +77,8 @@ pub struct TruncatedTail {
 }
 
 /// A range of a segment that cannot be read.
+///
+/// If the file that records these ranges is itself corrupt or missing, it is reported as a range without offsets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CorruptRange {

@@ -11,7 +11,7 @@ use super::merged_segments::{Merge, find_merges};
 use super::offset_checkpoints::CheckpointKind;
 use super::partition_dir::{
     EPOCH_CHECKPOINT_FILE, EXPORT_MARKER_FILE, FLAGS_FILE, FLAGS_VERSION, MAX_FLAGS_BYTES, PartitionFlags, local_entry,
-    parse_base_offset,
+    parse_base_offset, read_findings,
 };
 use super::problem::{Problem, ProblemKind};
 use super::snapshot_codec;
@@ -121,7 +121,7 @@ impl StoredState {
         let is_imported = !exists(FLAGS_FILE);
         let topic_id = partition_metadata::read(storage, &path.join(partition_metadata::NAME));
         let epochs = read_epoch_cache(storage, path.join(EPOCH_CHECKPOINT_FILE));
-        let findings = Findings::read(storage, path);
+        let findings = read_findings(storage, path);
         let checksums = match TxnIndexChecksums::read_file(storage, path) {
             // The file is neither synced nor replaced atomically, and recovery writes it again.
             Err(Error::CorruptFile { .. }) if !is_clean || boot_start.is_none() => Ok(TxnIndexChecksums::default()),

@@ -286,7 +286,14 @@ impl<'a> Scan<'a> {
     fn add_findings(&mut self, findings: &Findings) {
         let (path, problems) = (self.verifier.path.join(FINDINGS_FILE), &mut self.result.problems);
         let problem = Problem::new(ProblemKind::Records, &path, "an earlier loss has not been acknowledged");
-        let mut losses: Vec<_> = findings.ranges.iter().map(|range| &range.offsets).collect();
+        let mut losses = Vec::new();
+        for range in &findings.ranges {
+            if range.is_stand_in() {
+                problems.push(Problem::new(ProblemKind::Records, &path, range.reason.to_string()));
+            } else {
+                losses.push(&range.offsets);
+            }
+        }
         losses.extend(
             findings.lost_offsets.iter().filter(|lost| findings.ranges.iter().all(|range| range.offsets != **lost)),
         );

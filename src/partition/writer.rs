@@ -1040,6 +1040,11 @@ impl Writer {
         self.metadata.update_flags(PartitionFlags { has_user_metadata: true, ..self.metadata.flags() })
     }
 
+    /// Durably records that the log may have offset gaps.
+    pub(super) fn record_gaps(&mut self) -> Result<()> {
+        self.metadata.update_flags(PartitionFlags { has_gaps: true, ..self.metadata.flags() })
+    }
+
     pub(super) fn set_cleaned_offset(&mut self, cleaned: Offset) -> Result<()> {
         self.metadata.set_cleaned_offset(cleaned)
     }

@@ -10,14 +10,15 @@ use bytes::Bytes;
 use super::files::{PartitionFiles, SegmentFile};
 use crate::error::{Error, Result};
 use crate::journal::{self, Marker, PendingReplays};
-use crate::partition::findings::Findings;
 use crate::partition::integrity_check::end_of_lost_directory;
 use crate::partition::manifest::Manifest;
 use crate::partition::merged_segments::{Merge, find_merges, swap_end_offset};
 use crate::partition::offset_checkpoints::CheckpointKind;
 use crate::partition::partition_dir::{
     EPOCH_CHECKPOINT_FILE, FLAGS_FILE, PartitionFlags, SYNC_FAILED_FILE, file_base_offset, parse_base_offset,
+    read_findings,
 };
+use crate::partition::recovery_report::CorruptRange;
 use crate::storage::checkpoint::{clean_shutdown_file, partition_metadata, read_all, read_epochs};
 use crate::storage::{DirEntry, Storage};
 use crate::sync::Mutex;
@@ -187,8 +188,9 @@ impl PartitionSource {
             }
         }
         let mut missing = manifest.incomplete_segments(&sizes, checkpointed_start..durable_end);
-        let findings = default_if_corrupt(Findings::read(storage, &directory))?.ranges.into_iter();
-        missing.extend(findings.filter_map(|range| range.is_missing().then_some(range.offsets)));
+        let findings = read_findings(storage, &directory)?;
+        findings.check_complete()?;
+        missing.extend(findings.ranges.into_iter().filter(CorruptRange::is_missing).map(|range| range.offsets));
         let first = missing.iter().map(|range| range.start).chain(sizes.first().map(|(base, _)| *base)).min();
         let log_start = checkpointed_start.max(first.unwrap_or_default());
         segments.drain(..segments.partition_point(|segment| segment.base_offset <= log_start).saturating_sub(1));

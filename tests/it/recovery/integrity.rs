@@ -12,13 +12,15 @@ use std::ops::Range;
 use taffrail::config::{CleanupPolicy, CorruptionPolicy, Durability, Retention};
 use taffrail::partition::TruncateMode;
 use taffrail::storage::{MemoryStorage, OperationKind};
+use taffrail::verify::{RepairMode, Verifier};
 use taffrail::{Error, Log, Offset, Partition, PartitionConfig, ReadOptions, Record, TopicConfig};
 
-use crate::support::damage::{Damage, files_in};
+use crate::support::damage::{Damage, assert_verifies, files_in};
 use crate::support::wal;
 
 /// The size of a one-record batch in these tests.
 const BATCH_BYTES: usize = 70;
+const FINDINGS_FILE: &str = "data/t-0/corruption.taffrail";
 
 fn open(storage: &MemoryStorage, policy: CorruptionPolicy) -> Log {
     Log::builder("data").storage(storage.shared()).background_threads(false).corruption_policy(policy).open().unwrap()
@@ -129,6 +131,87 @@ fn tolerated_missing_segment_is_not_mistaken_for_a_compacted_range() {
         assert_eq!(partition.read(Offset(8), ReadOptions::new()).unwrap().records().count(), 4);
         wal::append(&partition, 1, "v");
     }
+}
+
+/// Returns a closed log with a compacted topic, in which only `corruption.taffrail` shows that offsets 4..8 were lost.
+fn log_with_recorded_loss() -> MemoryStorage {
+    let [_, storage] = stopped_logs(CleanupPolicy::Compact);
+    Damage::Delete.apply(&storage, segment_path(4));
+    open(&storage, CorruptionPolicy::Offline).close().unwrap();
+    storage
+}
+
+#[test]
+fn lost_record_of_a_loss_is_reported_until_it_is_acknowledged() {
+    let original = log_with_recorded_loss();
+    for damage in [Damage::Delete, Damage::Empty] {
+        let storage = original.snapshot();
+        damage.apply(&storage, FINDINGS_FILE);
+        for _ in 0..2 {
+            let log = open(&storage.snapshot(), CorruptionPolicy::Offline);
+            let error = wal::offsets(&log.partition("t", 0).unwrap()).unwrap_err().to_string();
+            assert!(error.contains("t-0 is offline") && error.contains(FINDINGS_FILE), "{error}");
+
+            let read_only = Log::builder("data").storage(storage.snapshot().shared()).open_read_only().unwrap();
+            let error = read_only.backup("backup").unwrap_err().to_string();
+            assert!(error.contains(FINDINGS_FILE), "{error}");
+
+            let repaired = storage.snapshot();
+            let report = Verifier::new("data").storage(repaired.shared()).repair(RepairMode::Write).unwrap();
+            assert!(!report.repaired.is_empty() && report.remaining.is_empty(), "{report:?}");
+            assert!(open(&repaired, CorruptionPolicy::Offline).recovery_problems().is_empty());
+
+            open(&storage, CorruptionPolicy::Offline).close().unwrap();
+        }
+        let log = open(&storage, CorruptionPolicy::Offline);
+        log.partition("t", 0).unwrap().acknowledge_corruption().unwrap();
+        assert_eq!(wal::offsets(&log.partition("t", 0).unwrap()).unwrap(), [0, 1, 2, 3, 8, 9, 10, 11]);
+        log.close().unwrap();
+        assert_verifies(&storage, "data", "after the loss was acknowledged");
+        assert!(open(&storage, CorruptionPolicy::Offline).recovery_problems().is_empty());
+    }
+}
+
+#[test]
+fn crash_while_a_loss_is_recorded_or_acknowledged_does_not_make_its_record_look_lost() {
+    let [_, original] = stopped_logs(CleanupPolicy::Compact);
+    Damage::Delete.apply(&original, segment_path(4));
+    let run = |storage: &MemoryStorage| {
+        let log = Log::builder("data").storage(storage.shared()).background_threads(false).open()?;
+        log.partition("t", 0)?.acknowledge_corruption()
+    };
+    for operation in 0.. {
+        let storage = original.snapshot();
+        storage.kill_at(operation);
+        let result = run(&storage);
+        let killed = storage.kill();
+        for survivor in [killed.snapshot().crash(operation), killed] {
+            let report = open(&survivor, CorruptionPolicy::Offline).partition("t", 0).unwrap().recovery();
+            assert!(report.corrupt_ranges.iter().all(|range| !range.path.ends_with(FINDINGS_FILE)), "{operation}");
+        }
+        if result.is_ok() {
+            break;
+        }
+    }
+}
+
+/// Without a reboot, a hole in unsynced records cannot be told from corruption of records that survived a kill.
+#[test]
+fn volume_that_drops_unsynced_writes_is_reported_and_keeps_synced_records() {
+    let storage = MemoryStorage::new(1);
+    let partition = wal::open(&storage, PartitionConfig::new());
+    wal::append(&partition, 3, "synced");
+    for _ in 0..20 {
+        wal::append_unsynced(&partition, 1, &"x".repeat(1000));
+    }
+    let mut offline_count = 0;
+    for seed in 0..50 {
+        let recovered = wal::open(&storage.lose_unsynced_writes(seed), PartitionConfig::new());
+        offline_count += usize::from(recovered.is_offline());
+        recovered.acknowledge_corruption().unwrap();
+        assert!(wal::offsets(&recovered).unwrap().starts_with(&[0, 1, 2]), "seed {seed}");
+    }
+    assert!(offline_count > 0);
 }
 
 #[test]
