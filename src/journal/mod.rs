@@ -37,12 +37,12 @@ use std::sync::{Arc, Weak};
 
 use crate::config::JournalConfig;
 use crate::error::{Error, Result};
+use crate::mutants;
 use crate::random::Random;
 use crate::storage::directory::sync_directory;
 use crate::storage::{Storage, StorageFile};
 use crate::sync::{Condvar, Mutex};
 use crate::types::Offset;
-use crate::{mutants, trace};
 
 use format::ENTRY_HEADER_BYTES;
 pub(crate) use format::{Entry, FILE_NAMES, Marker};
@@ -115,6 +115,8 @@ struct State {
     /// has been reopened or deleted.
     failed: Dependents,
     is_checkpointing: bool,
+    /// The error of the latest failed commit, until [`Journal::take_error`] returns it.
+    error: Option<Error>,
 }
 
 #[derive(Default)]
@@ -127,8 +129,6 @@ struct FileWriter {
     dependents: Dependents,
     /// Whether a write has been attempted, so that there may be journal files to remove on close.
     is_used: bool,
-    /// Whether the last commit failed.
-    has_failed: bool,
 }
 
 impl Journal {
@@ -260,10 +260,7 @@ impl Journal {
         }
         let result = self.write(writer, &buffer, &new_sources);
         match &result {
-            Ok(()) => {
-                writer.has_failed = false;
-                writer.position += buffer.len() as u64;
-            }
+            Ok(()) => writer.position += buffer.len() as u64,
             Err(error) => self.record_failure(writer, error),
         }
         for (client, end, generation) in included {
@@ -272,12 +269,15 @@ impl Journal {
     }
 
     fn record_failure(&self, writer: &mut FileWriter, error: &Error) {
-        if !writer.has_failed {
-            trace::warn(&self.directory, || format!("syncing segments instead of the journal: {error}"));
-        }
-        writer.has_failed = true;
+        self.state.lock().error = Some(error.clone());
         // Continue at the start of the other file, which may have space that is already allocated.
         writer.position = self.file_bytes();
+    }
+
+    /// Returns an error if a commit has failed since the last call. A failed checkpoint is not included, because the
+    /// partition whose sync has failed reports that itself.
+    pub(crate) fn take_error(&self) -> Option<Error> {
+        self.state.lock().error.take()
     }
 
     /// Returns the file that receives commits, after durably creating both files if necessary.

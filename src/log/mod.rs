@@ -1062,9 +1062,12 @@ impl Log {
 
     /// Returns the errors of background work, which has no caller to return them to. A healthy log has none.
     ///
-    /// This covers retention, compaction, checkpoints, syncs that no caller waits for, the deletion of topics, the
-    /// coordinators, and replicas that this node cannot open. An error stays listed while its cause lasts, and for
-    /// about 15 seconds afterwards.
+    /// This covers retention, compaction, checkpoints, snapshots, the journal, syncs that no caller waits for, the
+    /// deletion of topics, the coordinators, and replicas that this node cannot open. An error stays listed while its
+    /// cause lasts, and for about 15 seconds afterwards.
+    ///
+    /// Two errors can outlast their cause. A standalone log retries a snapshot of its metadata only with the next
+    /// change to the metadata, and a failed replay of the journal disables the journal until the log is opened again.
     ///
     /// If a background thread panics, the log fails. The list then starts with [`Error::Internal`], which other calls
     /// return too. Close the log and open it again.

@@ -89,8 +89,8 @@ impl ControllerClient {
         race(by_followers, async { self.sync_metadata(deadline).await.is_ok() || pending().await }).await
     }
 
-    /// Updates a standalone log's partitions to match the metadata, if an earlier update failed. Does nothing in a
-    /// cluster, where [`ClusterMember`] retries by itself.
+    /// Updates a standalone log's partitions to match the metadata, if an earlier update failed, and reports the
+    /// controller's background errors. Does nothing in a cluster, where [`ClusterMember`] does both by itself.
     pub(super) fn reconcile(&self) {
         if let ControllerMode::Standalone(controller) = &self.mode
             && let Ok(mut admin) = controller.lock()
@@ -98,6 +98,7 @@ impl ControllerClient {
             for (topic, error) in admin.reconcile() {
                 self.env.background_errors().report(&format!("update the partitions of topic {topic}"), &error);
             }
+            controller.report_snapshot_error();
         }
     }
 

@@ -47,6 +47,8 @@ pub(crate) struct LogManager {
     topics: Arc<LocalTopics>,
     flush_queue: Arc<FlushQueue>,
     journal: Arc<Journal>,
+    /// The failure of the replay at startup, which keeps the journal disabled.
+    replay_error: OnceLock<Error>,
     cleaner: Arc<LogCleaner>,
     corruption_policy: CorruptionPolicy,
     quota: Option<Arc<QuotaUsage>>,
@@ -94,6 +96,7 @@ impl LogManager {
             topics,
             flush_queue,
             journal,
+            replay_error: OnceLock::new(),
             cleaner,
             corruption_policy,
             quota,
@@ -160,9 +163,21 @@ impl LogManager {
         let reserve = Some(&*self.reserve);
         match replay_journal(&self.log_dir, reserve, Some(&self.scheduler)) {
             Ok(()) => self.journal.enable(),
-            Err(error) => trace::warn(&self.log_dir.directory, || {
-                format!("failed to replay the journal, which stays disabled until the log is opened again: {error}")
-            }),
+            Err(error) => {
+                self.replay_error.get_or_init(|| error);
+                self.report_journal_errors();
+            }
+        }
+    }
+
+    /// Adds the reasons why the partitions cannot use the journal to the background errors.
+    pub(super) fn report_journal_errors(&self) {
+        let errors = self.env.background_errors();
+        if let Some(error) = self.replay_error.get() {
+            errors.report("replay the journal, which stays disabled until the log is opened again", error);
+        }
+        if let Some(error) = self.journal.take_error() {
+            errors.report("write the journal", &error);
         }
     }
 

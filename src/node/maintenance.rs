@@ -98,6 +98,7 @@ impl Worker for Maintenance {
             if let Some(Err(error)) = self.log_manager.metadata_partition().map(|partition| partition.maintain(now)) {
                 errors.report("maintain the metadata log", &error);
             }
+            self.log_manager.report_journal_errors();
         }
         if should_report {
             self.log_manager.metrics().report_topics();

@@ -80,6 +80,10 @@ impl RetentionManager {
         let group_offsets = self.take_offsets(&held_groups, now.monotonic);
         for topic in topics.values() {
             for partition in topic.local_partitions() {
+                // Report this first, because maintenance replaces the failed snapshot.
+                if let Some(error) = partition.snapshot_error() {
+                    self.env.background_errors().report("store a producer snapshot", &error);
+                }
                 match partition.maintain_with_group_progress(now, group_offsets.min_committed(topic, partition.name()))
                 {
                     Ok(report) => {

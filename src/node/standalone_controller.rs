@@ -82,6 +82,11 @@ impl StandaloneController {
         self.absent_partitions.lock().clone()
     }
 
+    /// Adds the failure of the latest metadata snapshot, if any, to the background errors.
+    pub(super) fn report_snapshot_error(&self) {
+        self.controller.lock().report_snapshot_error(self.env.background_errors());
+    }
+
     /// Acquires the admin lock. Fails if the node is closed.
     pub(super) fn lock(&self) -> Result<AdminGuard<'_>> {
         let guard = self.lock_even_if_closed();

@@ -28,7 +28,6 @@ use super::writer::Writer;
 use crate::error::{Error, Result};
 use crate::journal::{JournalClient, Tail};
 use crate::sync::Mutex;
-use crate::trace;
 use crate::types::Offset;
 
 /// Runs syncs on the calling thread, which must not hold the writer lock.
@@ -253,7 +252,7 @@ impl Flusher {
         pending.snapshots.retain(|offset| {
             let result = snapshot_files::sync(&self.dir, *offset);
             if let Err(error) = &result {
-                trace::warn(&self.dir.path, || format!("failed to sync producer snapshot: {error}"));
+                snapshot_files::record_failure(&self.dir, error);
             }
             result.is_ok()
         });

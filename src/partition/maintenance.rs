@@ -103,6 +103,9 @@ impl Partition {
             skip_if_disk_full(inner.flusher.sync_sealed().map(|count| report.segments_synced = count))?;
             report.checkpointed = skip_if_disk_full(self.write_checkpoints(now.monotonic))?;
             writer = inner.lock_writer()?;
+            if report.checkpointed {
+                writer.retry_failed_snapshot();
+            }
         }
         report.producers_expired = writer.expire_producers(ClockReading { wall: wall.earliest, ..now });
         report.index_unloaded = writer.unload_index_if_idle(now.monotonic);
@@ -146,6 +149,12 @@ impl Partition {
             errors.extend(self.compaction_error());
         }
         errors
+    }
+
+    /// Returns the error of the last producer snapshot, if it has failed. [`Self::maintain`] retries it with the next
+    /// checkpoint.
+    pub(crate) fn snapshot_error(&self) -> Option<Error> {
+        self.inner.dir.snapshot_error.lock().as_deref().cloned()
     }
 
     /// Returns the partition's current statistics.

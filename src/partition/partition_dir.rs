@@ -220,6 +220,8 @@ pub(super) struct PartitionDir {
     /// for leftover files if this differs from its own number of segments. The initial value is one, so that the first
     /// swap always looks.
     pub(super) cleaned_segments: AtomicUsize,
+    /// The latest failure to write or sync a producer snapshot, until maintenance retries it.
+    pub(super) snapshot_error: Mutex<Option<Box<Error>>>,
     pub(super) corruption: CorruptionTracker,
     /// Maintains `segments.taffrail`. `None` under `CorruptionHandling::Fail`, which does not use that file.
     pub(super) manifest: Option<ManifestWriter>,
@@ -279,6 +281,7 @@ impl PartitionDir {
             has_deferred_epochs: AtomicBool::new(false),
             is_creating: AtomicBool::new(false),
             cleaned_segments: AtomicUsize::new(1),
+            snapshot_error: Mutex::new(None),
         })
     }
 
@@ -317,6 +320,7 @@ impl PartitionDir {
             has_deferred_epochs: AtomicBool::new(false),
             is_creating: AtomicBool::new(is_creating),
             cleaned_segments: AtomicUsize::new(1),
+            snapshot_error: Mutex::new(None),
             initial_entries: Mutex::new(Some(entries)),
         })
     }

@@ -2,7 +2,8 @@
 //!
 //! - A snapshot is **written** when a segment rolls and when the partition closes. If the log already has records when
 //!   the first batch with a producer id arrives, an empty snapshot is written so that those records are never replayed.
-//!   Recovery and retention write missing snapshots at segment boundaries.
+//!   Recovery and retention write missing snapshots at segment boundaries. After a failure, maintenance writes a
+//!   snapshot at the log end offset instead.
 //! - To rebuild the producer state at an offset, the newest valid snapshot at or below that offset is **read**, and the
 //!   log is replayed from there.
 //! - A snapshot that lists a transaction as open is **rewritten** before compaction removes that transaction's marker.
@@ -149,7 +150,7 @@ impl SnapshotFiles {
         if changed { dir.sync_directory() } else { Ok(()) }
     }
 
-    /// Writes a snapshot at `offset` unless one exists. Errors are only logged.
+    /// Writes a snapshot at `offset` unless one exists. A failure is only [recorded](record_failure).
     pub(super) fn write(&mut self, dir: &PartitionDir, offset: Offset, producers: &ProducerState) {
         drop(self.try_write(dir, offset, producers));
     }
@@ -159,9 +160,10 @@ impl SnapshotFiles {
         if self.offsets.contains(&offset) {
             return Ok(());
         }
-        dir.write_unsynced(&file_name(offset), &snapshot_codec::encode(producers)).inspect_err(|error| {
-            trace::warn(&file_path(dir, offset), || format!("failed to write producer snapshot: {error}"));
-        })?;
+        if let Err(error) = dir.write_unsynced(&file_name(offset), &snapshot_codec::encode(producers)) {
+            record_failure(dir, &error);
+            return Err(error);
+        }
         self.offsets.insert(offset);
         self.unsynced.insert(offset);
         self.unchecked.insert(offset);
@@ -223,6 +225,12 @@ impl SnapshotFiles {
         self.unchecked.remove(&offset);
         self.unsynced.remove(&offset);
     }
+}
+
+/// Logs a failure to write or sync a snapshot, and keeps it for maintenance, which reports it and writes another one.
+pub(super) fn record_failure(dir: &PartitionDir, error: &Error) {
+    trace::warn(&dir.path, || format!("failed to store a producer snapshot: {error}"));
+    *dir.snapshot_error.lock() = Some(Box::new(error.clone()));
 }
 
 /// Syncs a snapshot, or returns `false` if it does not exist. On failure the file is deleted, because no later fsync

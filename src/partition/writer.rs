@@ -1055,6 +1055,14 @@ impl Writer {
         self.log.retry_failed_deletes();
     }
 
+    /// Writes a producer snapshot if the last one has failed.
+    pub(super) fn retry_failed_snapshot(&mut self) {
+        let error = self.dir.snapshot_error.lock().take();
+        if error.is_some() {
+            self.producers.write_snapshot(self.metadata.flags());
+        }
+    }
+
     /// Returns the error of the last call to [`Self::retry_failed_deletes`], if any.
     pub(super) fn delete_error(&self) -> Option<Error> {
         self.log.delete_error()

@@ -7,10 +7,11 @@ use std::time::Duration;
 use taffrail::clock::{Clock, ManualClock, MonotonicTime, SystemClock};
 use taffrail::config::{CleanerConfig, CleanupPolicy, Durability, Retention};
 use taffrail::storage::{Fault, MemoryStorage, Operation, OperationKind};
-use taffrail::{Acks, Error, Log, Offset, ReadOptions, Record, Timestamp, TopicConfig};
+use taffrail::{Acks, Error, Log, Offset, Partition, ReadOptions, Record, Timestamp, TopicConfig};
 
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
-use crate::support::{WATCHDOG, wait_until};
+use crate::support::on_disk::send;
+use crate::support::{WATCHDOG, wait_until, wal};
 
 const HOUR: Duration = Duration::from_secs(3600);
 const MILLISECOND: Duration = Duration::from_millis(1);
@@ -150,6 +151,17 @@ impl Fixture {
         });
     }
 
+    /// Appends a record to each of four partitions, and syncs them through the journal.
+    fn write_to_all_partitions(&self) -> taffrail::Result<()> {
+        let mut partitions = Vec::new();
+        for index in 0..4 {
+            let partition = self.log.partition("t", index)?;
+            let _unsynced = partition.append(&mut wal::batch(1, &"x".repeat(30_000)))?;
+            partitions.push(partition);
+        }
+        Partition::sync_many(&partitions)
+    }
+
     fn run_for_a_minute(&self) {
         for _ in 0..60 {
             self.clock.advance(Duration::from_secs(1));
@@ -221,6 +233,70 @@ fn failed_background_sync_is_reported() {
     fixture.assert_reported("02.log");
     fixture.storage.clear_faults();
     fixture.log.reopen_partition("t", 0).unwrap();
+    fixture.assert_recovers();
+}
+
+#[test]
+fn failing_journal_is_reported() {
+    let fixture = Fixture::new(TopicConfig::new().partitions(4));
+    fixture.fail(OperationKind::Write, "journal-");
+    for _ in 0..30 {
+        fixture.write_to_all_partitions().unwrap();
+        fixture.clock.advance(Duration::from_secs(1));
+        fixture.log.tick();
+    }
+    let errors = fixture.log.background_errors();
+    assert!(errors.iter().any(|error| error.to_string().contains("journal-")), "{errors:?}");
+    fixture.assert_recovers();
+}
+
+#[test]
+fn failing_checkpoint_of_the_journal_is_reported() {
+    let fixture = Fixture::new(TopicConfig::new().partitions(4));
+    fixture.write_to_all_partitions().unwrap();
+    fixture.fail(OperationKind::Sync, "t-3/00000000000000000000.log");
+    while fixture.write_to_all_partitions().is_ok() {
+        fixture.log.tick();
+    }
+    fixture.assert_reported("t-3/00000000000000000000.log");
+}
+
+#[test]
+fn journal_that_stays_disabled_is_reported() {
+    let Fixture { log, storage, clock } = Fixture::new(TopicConfig::new());
+    log.close().unwrap();
+    storage.set_contents("/log/journal-0.taffrail", &[]).unwrap();
+    storage.fail_when(|operation| operation.path.ends_with("journal-0.taffrail").then_some(Fault::Io));
+    let builder = Log::builder("/log").storage(storage.shared()).clock(Arc::clone(&clock) as _);
+    let log = builder.background_threads(false).open().unwrap();
+    Fixture { log, storage, clock }.assert_reported("journal-0.taffrail");
+}
+
+#[test]
+fn failing_producer_snapshots_are_reported() {
+    let fixture = Fixture::new(TopicConfig::new());
+    fixture.fail(OperationKind::Create, ".snapshot");
+    send(&fixture.log, "v").unwrap();
+    fixture.log.partition("t", 0).unwrap().roll().unwrap();
+    fixture.assert_reported(".snapshot");
+    fixture.assert_recovers();
+}
+
+#[test]
+fn failing_metadata_snapshots_are_reported() {
+    let fixture = Fixture::new(TopicConfig::new());
+    fixture.fail(OperationKind::Create, "catalogue.taffrail");
+    let change_config = |seconds| {
+        let retention = Retention::forever().age(HOUR + Duration::from_secs(seconds));
+        fixture.log.set_topic_config("t", TopicConfig::new().retention(retention)).unwrap();
+    };
+    for seconds in 0..1000 {
+        change_config(seconds);
+    }
+    fixture.assert_reported("catalogue.taffrail");
+    // The next change retries the snapshot.
+    fixture.storage.clear_faults();
+    change_config(0);
     fixture.assert_recovers();
 }
 

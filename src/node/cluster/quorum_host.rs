@@ -279,6 +279,7 @@ impl QuorumHost {
         let mut inputs = std::mem::take(&mut *self.inputs.lock());
         self.resign_if_disk_failed(&mut inputs);
         let outbound = controller.process(self.env.now(), inputs);
+        controller.report_snapshot_error(self.env.background_errors());
         // Publish a new epoch before sending a vote in it. Otherwise, this node could still report the old epoch to the
         // old leader's `confirm_leadership` after helping to elect a new leader.
         self.publish_state(controller);

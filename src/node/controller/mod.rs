@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::background_errors::BackgroundErrors;
 use super::completion::Completion;
 use super::metadata_feed::{MetadataFeed, encode_entry};
 use super::metadata_log::MetadataLog;
@@ -90,6 +91,8 @@ pub(super) struct QuorumController {
     outbound: Vec<Outbound>,
     /// The error that stopped the quorum, if any.
     failure: Option<Error>,
+    /// The error of the latest attempt to take a snapshot, if it failed.
+    snapshot_error: Option<Error>,
 }
 
 /// The state that exists only while this node leads the quorum.
@@ -140,6 +143,7 @@ impl QuorumController {
             unsynced: None,
             outbound: Vec::new(),
             failure: None,
+            snapshot_error: None,
         })
     }
 
@@ -427,14 +431,20 @@ impl QuorumController {
         Ok(())
     }
 
-    /// Takes a snapshot if enough entries have accumulated. Snapshots are optional, so a failure is only logged.
+    /// Takes a snapshot if enough entries have accumulated. Snapshots are optional, so the next round retries a failure.
     fn maybe_snapshot(&mut self) {
-        if self.failure.is_none()
-            && self.feed.end() == self.committed_end
-            && self.committed_end >= self.raft_log.start_index().plus(self.feed.snapshot_interval())
-            && let Err(error) = self.take_snapshot()
-        {
-            trace::warn(self.metadata_log.path(), || format!("failed to write metadata snapshot, will retry: {error}"));
+        if self.committed_end < self.raft_log.start_index().plus(self.feed.snapshot_interval()) {
+            // A snapshot from the leader may have replaced the one that failed.
+            self.snapshot_error = None;
+        } else if self.failure.is_none() && self.feed.end() == self.committed_end {
+            self.snapshot_error = self.take_snapshot().err();
+        }
+    }
+
+    /// Adds the failure of the latest snapshot, if any, to `errors`.
+    pub(super) fn report_snapshot_error(&self, errors: &BackgroundErrors) {
+        if let Some(error) = &self.snapshot_error {
+            errors.report("write a metadata snapshot", error);
         }
     }
 
