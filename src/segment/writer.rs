@@ -89,6 +89,8 @@ pub struct Segment {
     active_indexes: Option<ActiveIndexes>,
     /// Set by a truncation, which may remove the final time index entry. `seal` must then add that entry again.
     was_truncated: bool,
+    /// Whether a failed write has been rolled back. Its bytes can reappear after a power loss until the next sync.
+    has_rolled_back: bool,
     txn_writer: TxnIndexWriter,
 }
 
@@ -211,6 +213,11 @@ impl Segment {
         Ok(())
     }
 
+    /// Returns whether a failed write has ever been rolled back, which changes the file without adding a batch.
+    pub(crate) const fn has_rolled_back(&self) -> bool {
+        self.has_rolled_back
+    }
+
     /// Syncs the `.log` file and the transaction index to disk.
     ///
     /// A newly created segment survives a power loss only after [`Storage::sync_directory`] has also been called.
@@ -295,6 +302,7 @@ impl Segment {
             file_len,
             active_indexes: None,
             was_truncated: false,
+            has_rolled_back: false,
             txn_writer: TxnIndexWriter::default(),
         }
     }
@@ -320,6 +328,7 @@ impl Segment {
 
     /// Restores the file after a failed write of `size` bytes, and returns the error to report.
     fn roll_back_write(&mut self, position: u64, size: u64, error: io::Error) -> Error {
+        self.has_rolled_back = true;
         let rollback = if self.file_len > position {
             self.reader
                 .log

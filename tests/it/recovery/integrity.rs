@@ -11,7 +11,7 @@ use std::ops::Range;
 
 use taffrail::config::{CleanupPolicy, CorruptionPolicy, Durability, Retention};
 use taffrail::partition::TruncateMode;
-use taffrail::storage::{MemoryStorage, OperationKind};
+use taffrail::storage::{Fault, MemoryStorage, OperationKind};
 use taffrail::verify::{RepairMode, Verifier};
 use taffrail::{Error, Log, Offset, Partition, PartitionConfig, ReadOptions, Record, TopicConfig};
 
@@ -212,6 +212,23 @@ fn volume_that_drops_unsynced_writes_is_reported_and_keeps_synced_records() {
         assert!(wal::offsets(&recovered).unwrap().starts_with(&[0, 1, 2]), "seed {seed}");
     }
     assert!(offline_count > 0);
+}
+
+#[test]
+fn failed_append_does_not_reappear_after_a_clean_shutdown() {
+    let storage = MemoryStorage::new(1);
+    let log = open(&storage, CorruptionPolicy::Offline);
+    log.create_topic("t", TopicConfig::new()).unwrap();
+    storage.fail_when(|operation| {
+        let is_append = operation.kind == OperationKind::Write && operation.path.ends_with(segment_path(0));
+        is_append.then_some(Fault::ShortWrite(27))
+    });
+    log.partition("t", 0).unwrap().append(&mut wal::batch(1, "v")).unwrap_err();
+    storage.clear_faults();
+    log.close().unwrap();
+    for seed in 0..20 {
+        assert!(storage.crash(seed).contents(segment_path(0)).unwrap().is_empty(), "seed {seed}");
+    }
 }
 
 #[test]
