@@ -27,7 +27,7 @@ use std::sync::Arc;
 use super::backup_dir;
 use crate::config::MAX_PARTITIONS;
 use crate::error::{Error, LogDirProblem, Result};
-use crate::partition::is_own_file;
+use crate::partition::{CheckpointKind, is_own_file};
 use crate::storage::checkpoint::properties::{self, MetaProperties};
 use crate::storage::checkpoint::{clean_shutdown_file, partition_metadata, read_all, write_atomically};
 use crate::storage::directory::{
@@ -164,13 +164,28 @@ impl LogDir {
     }
 
     pub(super) fn write_clean_shutdown_file(&self) -> Result<()> {
+        let path = self.path(clean_shutdown_file::NAME);
         let node_epoch = *self.node_epoch.lock();
-        clean_shutdown_file::write_with_epoch(&*self.storage, &self.path(clean_shutdown_file::NAME), node_epoch)
+        match node_epoch {
+            Some(epoch) => clean_shutdown_file::write_with_epoch(&*self.storage, &path, epoch, self.checkpoint_crc()?),
+            None => clean_shutdown_file::write(&*self.storage, &path),
+        }
     }
 
-    /// Returns the node epoch in the clean-shutdown file, if there is one.
+    /// Returns the node epoch in the clean-shutdown file, if there is one and the logs end where they did then.
     pub(super) fn read_clean_node_epoch(&self) -> Result<Option<u64>> {
-        clean_shutdown_file::read_epoch(&*self.storage, &self.path(clean_shutdown_file::NAME))
+        clean_shutdown_file::read_epoch(&*self.storage, &self.path(clean_shutdown_file::NAME), self.checkpoint_crc()?)
+    }
+
+    /// Returns the CRC-32 of the recovery point checkpoint. After a clean shutdown, that file has the end of every log.
+    fn checkpoint_crc(&self) -> Result<u32> {
+        const MAX_FILE_BYTES: u64 = 64 << 20;
+        let path = self.path(CheckpointKind::RecoveryPoint.file_name());
+        match read_all(&*self.storage, &path, MAX_FILE_BYTES) {
+            Ok(Some(bytes)) => Ok(crc32fast::hash(&bytes)),
+            Ok(None) | Err(Error::CorruptFile { .. }) => Ok(0),
+            Err(error) => Err(error),
+        }
     }
 
     /// Sets the node epoch that the clean-shutdown file will hold. The controller trusts the node's replicas only if

@@ -7,10 +7,11 @@
 //!
 //! The existence of `.kafka_cleanshutdown` means that everything in the directory was synced and closed. As in Kafka,
 //! the file holds the epoch of the node's latest registration (KIP-966), or -1 if there is none. Older Kafka releases
-//! leave the file empty.
+//! leave the file empty. An epoch is followed by the CRC-32 of the recovery point checkpoint, and counts only while
+//! that matches. Otherwise the file would vouch for older files that were copied over the directory.
 //!
 //! ```text
-//! {"version":0,"brokerEpoch":17}
+//! {"version":0,"brokerEpoch":17,"checkpointCrc":2768625435}
 //! ```
 
 use std::io;
@@ -77,30 +78,32 @@ pub(crate) mod clean_shutdown_file {
 
     /// Durably creates the file, without a node epoch.
     pub(crate) fn write(storage: &dyn Storage, path: &Path) -> Result<()> {
-        write_with_epoch(storage, path, None)
+        write_atomically(storage, path, format!("{PREFIX}-1}}").as_bytes())
     }
 
     /// Durably creates the file.
-    pub(crate) fn write_with_epoch(storage: &dyn Storage, path: &Path, node_epoch: Option<u64>) -> Result<()> {
-        let content = match node_epoch {
-            Some(epoch) => format!("{PREFIX}{epoch}}}"),
-            None => format!("{PREFIX}-1}}"),
-        };
+    pub(crate) fn write_with_epoch(storage: &dyn Storage, path: &Path, epoch: u64, checkpoint_crc: u32) -> Result<()> {
+        let content = format!("{PREFIX}{epoch}{}", suffix(checkpoint_crc));
         write_atomically(storage, path, content.as_bytes())
     }
 
-    /// Returns the node epoch, or `None` if the file is missing or holds no valid epoch.
-    pub(crate) fn read_epoch(storage: &dyn Storage, path: &Path) -> Result<Option<u64>> {
+    /// Returns the node epoch, or `None` if the file is missing, holds no valid epoch, or has another checksum.
+    pub(crate) fn read_epoch(storage: &dyn Storage, path: &Path, checkpoint_crc: u32) -> Result<Option<u64>> {
         match read_all(storage, path, MAX_FILE_BYTES) {
-            Ok(Some(bytes)) => Ok(parse_epoch(&bytes)),
+            Ok(Some(bytes)) => Ok(parse_epoch(&bytes, checkpoint_crc)),
             Ok(None) | Err(Error::CorruptFile { .. }) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    fn parse_epoch(bytes: &[u8]) -> Option<u64> {
+    fn parse_epoch(bytes: &[u8], checkpoint_crc: u32) -> Option<u64> {
         let text = std::str::from_utf8(bytes).ok()?;
-        text.strip_prefix(PREFIX)?.strip_suffix('}')?.parse().ok()
+        let digits = text.strip_prefix(PREFIX)?.strip_suffix(&suffix(checkpoint_crc))?;
+        digits.parse().ok()
+    }
+
+    fn suffix(checkpoint_crc: u32) -> String {
+        format!(r#","checkpointCrc":{checkpoint_crc}}}"#)
     }
 
     pub(crate) fn is_present(storage: &dyn Storage, path: &Path) -> Result<bool> {

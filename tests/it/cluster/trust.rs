@@ -136,6 +136,29 @@ fn snapshot_of_a_running_node_erases_nothing_in_any_start_order() {
 }
 
 #[test]
+fn snapshot_that_is_copied_over_a_cleanly_stopped_node_erases_nothing() {
+    let cluster = start(TopicConfig::new());
+    send(&cluster, 0..100);
+    cluster.run_for(OUTAGE);
+    let snapshot = cluster.storage(3).snapshot();
+    send(&cluster, 100..200);
+    cluster.kill(1);
+    cluster.kill(2);
+    cluster.run_for(OUTAGE);
+    cluster.stop(3);
+    // The snapshot has no clean-shutdown file, so the newer one stays.
+    let storage = cluster.storage(3);
+    for path in snapshot.paths() {
+        if let Some(bytes) = snapshot.contents(&path) {
+            storage.set_contents(&path, &bytes).unwrap();
+        }
+    }
+    cluster.run_for(OUTAGE);
+    start_nodes(&cluster, &[3, 1, 2]);
+    assert_nothing_lost(&cluster, &values(0..200));
+}
+
+#[test]
 fn killing_all_nodes_needs_no_operator() {
     for replication_factor in 1..=3 {
         let cluster = start(TopicConfig::new().replication_factor(replication_factor).durability(Durability::Os));
