@@ -57,6 +57,15 @@ impl Server {
         Connection::new(&self.shared, session)
     }
 
+    /// Returns `true` while the node of a cluster is fenced because its disk does not respond.
+    ///
+    /// Connections then end with [`Disconnect::DiskStalled`], except for those whose threads are blocked on the disk.
+    /// Shut down their sockets from another thread, so that the clients move to the new leaders without a timeout.
+    #[must_use]
+    pub fn is_stalled(&self) -> bool {
+        self.node.controller().cluster().is_some_and(|member| member.is_stalled())
+    }
+
     fn session(&self, host: String) -> Session {
         let (node, config, appender) = (Arc::clone(&self.node), Arc::clone(&self.config), self.appender.clone());
         Session { node, config, appender, principal: "ANONYMOUS".to_owned(), host, rejected_batches: Arc::default() }

@@ -130,6 +130,16 @@ def test_replica_restored_from_an_old_copy_does_not_erase_the_others(tmp_path, d
         assert_has_200_records(cluster)
 
 
+def test_frozen_leader_disconnects_the_client_that_it_is_blocked_on(tmp_path):
+    with cluster_on_volumes(tmp_path) as (cluster, volumes):
+        create_topic(cluster, [[1, 2, 3]])
+        # With these timeouts, only a closed connection makes the client try the new leader.
+        client = producer(cluster, socket_timeout_ms=300_000, request_timeout_ms=300_000)
+        send(client, TOPIC, ["before"])
+        with volumes[1].frozen():
+            send(client, TOPIC, [PADDING * 10])
+
+
 class Workload:
     """An idempotent producer that writes consecutive numbers to all partitions in turn, and a group member."""
 

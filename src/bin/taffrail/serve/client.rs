@@ -1,11 +1,13 @@
 //! Moves bytes between one client's socket and its connection.
 
-use std::io::{self, Read, Write};
+use std::io::{self, IoSlice, Read, Write};
+use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use mio::net::TcpStream;
+use mio::unix::SourceFd;
 use mio::{Events, Interest, Token};
 use taffrail::wire::{Connection, Output};
 
@@ -15,16 +17,39 @@ use crate::Result;
 const SOCKET: Token = Token(0);
 const WAKER: Token = Token(1);
 
+/// A client's socket, which another thread can shut down.
+pub(super) struct Socket(Arc<TcpStream>);
+
+impl Read for Socket {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.0.as_ref().read(buffer)
+    }
+}
+
+impl Write for Socket {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.as_ref().write(bytes)
+    }
+
+    fn write_vectored(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+        self.0.as_ref().write_vectored(slices)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.as_ref().flush()
+    }
+}
+
 /// Serves a client on the calling thread until either side ends the connection.
-pub(super) fn serve(mut socket: TcpStream, mut connection: Connection, tls: Option<&Tls>) -> Result<()> {
+pub(super) fn serve(socket: Arc<TcpStream>, mut connection: Connection, tls: Option<&Tls>) -> Result<()> {
     socket.set_nodelay(true)?;
     let (mut poll, mut events) = (mio::Poll::new()?, Events::with_capacity(2));
-    poll.registry().register(&mut socket, SOCKET, Interest::READABLE | Interest::WRITABLE)?;
+    poll.registry().register(&mut SourceFd(&socket.as_raw_fd()), SOCKET, Interest::READABLE | Interest::WRITABLE)?;
     let waker = Waker::from(Arc::new(PollWaker(mio::Waker::new(poll.registry(), WAKER)?)));
     let context = &mut Context::from_waker(&waker);
     let mut stream: Box<dyn Stream> = match tls {
-        Some(tls) => tls.wrap(socket)?,
-        None => Box::new(socket),
+        Some(tls) => tls.wrap(Socket(socket))?,
+        None => Box::new(Socket(socket)),
     };
     let (mut unsent, mut is_readable, mut is_half_closed) = (None::<Output>, true, false);
     loop {

@@ -6,13 +6,15 @@ mod reporter;
 mod security;
 
 use std::io;
-use std::net::{IpAddr, SocketAddr, TcpListener, ToSocketAddrs as _};
+use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, ToSocketAddrs as _};
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use mio::net::TcpStream;
 use mio::{Events, Interest, Poll, Token};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::json;
@@ -136,7 +138,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     }
     let reporter = &Reporter::start()?;
     thread::scope(|scope| {
-        let result = accept_clients(listener, &log, &interrupt, reporter, |socket, peer| {
+        let result = accept_clients(listener, &log, &server, &interrupt, reporter, |socket, peer| {
             let (connection, tls) = (server.accept(peer.ip().to_string())?, tls.as_ref());
             let serve = move || reporter.connection_ended(peer, client::serve(socket, connection, tls));
             thread::Builder::new().name("taffrail-client".to_owned()).spawn_scoped(scope, serve)?;
@@ -166,23 +168,33 @@ fn client_capacity(open_file_limit: u64) -> usize {
 fn accept_clients(
     listener: TcpListener,
     log: &Log,
+    server: &Server,
     interrupt: &Interrupt,
     reporter: &Reporter,
-    mut start: impl FnMut(mio::net::TcpStream, SocketAddr) -> Result<()>,
+    mut start: impl FnMut(Arc<TcpStream>, SocketAddr) -> Result<()>,
 ) -> Result<()> {
     listener.set_nonblocking(true)?;
     let (mut listener, mut poll) = (mio::net::TcpListener::from_std(listener), Poll::new()?);
     poll.registry().register(&mut listener, Token(0), Interest::READABLE)?;
     let (mut events, mut checked_at) = (Events::with_capacity(1), Instant::now());
+    let mut sockets: Vec<Weak<TcpStream>> = Vec::new();
     while !interrupt.is_requested() {
+        if checked_at.elapsed() >= FAILURE_CHECK_INTERVAL {
+            // This call fails if the log has stopped. Unlike `next_tick`, it never waits for a compaction.
+            log.describe_cluster()?;
+            sockets.retain(|socket| socket.strong_count() > 0);
+            if server.is_stalled() {
+                disconnect(&sockets);
+            }
+            checked_at = Instant::now();
+        }
         match listener.accept() {
-            Ok((socket, peer)) => reporter.connection_ended(peer, start(socket, peer)),
+            Ok((socket, peer)) => {
+                let socket = Arc::new(socket);
+                sockets.push(Arc::downgrade(&socket));
+                reporter.connection_ended(peer, start(socket, peer));
+            }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                // This call fails if the log has stopped. Unlike `next_tick`, it never waits for a compaction.
-                if checked_at.elapsed() >= FAILURE_CHECK_INTERVAL {
-                    log.describe_cluster()?;
-                    checked_at = Instant::now();
-                }
                 client::wait(&mut poll, &mut events, CHECK_INTERVAL)?;
             }
             // The process may have run out of file descriptors.
@@ -193,6 +205,14 @@ fn accept_clients(
         }
     }
     Ok(())
+}
+
+/// Disconnects the clients whose threads may be blocked on the disk.
+fn disconnect(sockets: &[Weak<TcpStream>]) {
+    for socket in sockets.iter().filter_map(Weak::upgrade) {
+        // This fails only if the client has already left.
+        let _ = socket.shutdown(Shutdown::Both);
+    }
 }
 
 fn split_address(text: &str) -> Result<(&str, &str)> {

@@ -7,9 +7,9 @@ use std::io::{Read, Write};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use mio::net::TcpStream;
 use taffrail::wire::Authenticator;
 
+use super::client::Socket;
 use crate::Result;
 
 #[derive(Debug, clap::Args)]
@@ -113,7 +113,7 @@ impl Tls {
         Ok(Self(config.map_err(|error| format!("cannot use --tls-cert with --tls-key: {error}"))?.into()))
     }
 
-    pub(super) fn wrap(&self, socket: TcpStream) -> Result<Box<dyn Stream>> {
+    pub(super) fn wrap(&self, socket: Socket) -> Result<Box<dyn Stream>> {
         Ok(Box::new(rustls::StreamOwned::new(rustls::ServerConnection::new(self.0.clone())?, socket)))
     }
 }
@@ -128,7 +128,7 @@ impl Tls {
         Err("--tls-cert needs a build with the tls feature".into())
     }
 
-    pub(super) fn wrap(&self, _socket: TcpStream) -> Result<Box<dyn Stream>> {
+    pub(super) fn wrap(&self, _socket: Socket) -> Result<Box<dyn Stream>> {
         match *self {}
     }
 }
