@@ -274,8 +274,8 @@ pub enum CloseReason {
     /// The partition's topic was deleted.
     #[error("the partition was closed because its topic was deleted")]
     TopicDeleted,
-    /// The replica was reassigned to another node.
-    #[error("the partition was closed because its replica was moved off this node")]
+    /// The replica was reassigned to another node, or its files were removed and the node has replaced it.
+    #[error("the partition was closed because its replica was moved off this node, or its files were removed")]
     ReplicaRemoved,
     /// The producer was closed or dropped.
     #[error("the producer is closed")]
@@ -1355,6 +1355,15 @@ impl Error {
         match self {
             Self::Io { source, .. } => is_out_of_space(source),
             Self::DeliveryTimedOut { cause, .. } | Self::TransactionAbortable { cause } => cause.is_disk_full(),
+            _ => false,
+        }
+    }
+
+    /// Returns `true` if the cause is a file or directory that does not exist.
+    pub(crate) fn is_not_found(&self) -> bool {
+        match self {
+            Self::Io { source, .. } => source.kind() == io::ErrorKind::NotFound,
+            Self::Poisoned { cause, .. } => cause.is_not_found(),
             _ => false,
         }
     }

@@ -10,6 +10,7 @@
 //! replica.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::events::report_changes;
@@ -20,7 +21,7 @@ use crate::node::environment::Environment;
 use crate::node::local_topics::{Route, Topic, Topics};
 use crate::node::log_manager::{LogManager, PartitionToOpen};
 use crate::node::metadata_cache::MetadataCache;
-use crate::node::replica::PartitionId;
+use crate::node::replica::{PartitionId, Replica};
 use crate::node::replica_manager::ReplicaManager;
 use crate::partition::{Partition, TruncateMode};
 use crate::types::{NodeId, Offset};
@@ -133,6 +134,7 @@ impl ReplicaLoader {
     ) {
         self.acknowledge(node_epoch, recorded);
         self.remove_deleted(image);
+        self.close_replicas_without_files();
         let (previous, current) = (cache.image(), self.log_manager.topics().snapshot());
         let reconfigure_all = std::mem::take(&mut self.has_stale_config);
         let needs_update = |topic: &&TopicImage| {
@@ -217,27 +219,46 @@ impl ReplicaLoader {
 
     /// Closes the replicas that were moved off this node, and removes them from the routes.
     fn close_unassigned(&mut self, image: &MetadataImage) {
-        let (mut topics, mut removed) = (Topics::clone(&self.log_manager.topics().snapshot()), Vec::new());
+        for (_, path) in self.close_replicas(&|id, _| self.is_unassigned(image, id)) {
+            trace::info(&path, || "deleting the replica, because it was moved off this node");
+            self.has_strays = true;
+        }
+    }
+
+    /// Closes the replicas whose files were removed. They are then opened as they would be after a restart.
+    fn close_replicas_without_files(&mut self) {
+        let has_lost_files = |replica: &Replica| replica.cluster().is_some_and(|replica| replica.has_lost_files());
+        for (id, path) in self.close_replicas(&|_, replica| has_lost_files(replica)) {
+            trace::warn(&path, || "opening the replica again, because its files were removed");
+            self.set_offline(id);
+        }
+    }
+
+    /// Closes the selected replicas, and removes them from the routes. Returns their ids and directories.
+    fn close_replicas(&self, is_selected: &dyn Fn(PartitionId, &Replica) -> bool) -> Vec<(PartitionId, PathBuf)> {
+        let mut topics = Topics::clone(&self.log_manager.topics().snapshot());
+        let mut partitions = Vec::new();
+        let mut closed = Vec::new();
         for topic in topics.values_mut() {
             for index in 0..topic.partition_count() {
-                if topic.routes[index as usize].replica.is_some()
-                    && self.is_unassigned(image, (topic.id, index))
-                    && let Some(replica) = Arc::make_mut(topic).routes[index as usize].replica.take()
-                {
-                    self.replicas.remove_replica(&replica);
-                    removed.push(replica.partition().clone());
+                let id = (topic.id, index);
+                let Some(replica) = &topic.routes[index as usize].replica else { continue };
+                if is_selected(id, replica) {
+                    self.replicas.remove_replica(replica);
+                    partitions.push(replica.partition().clone());
+                    closed.push((id, replica.partition().path().to_owned()));
+                    Arc::make_mut(topic).routes[index as usize].replica = None;
                 }
             }
         }
-        if !removed.is_empty() {
-            self.has_strays = true;
-            self.log_manager.metrics().publish_replica_removal(&removed, topics);
+        if !partitions.is_empty() {
+            self.log_manager.metrics().publish_replica_removal(&partitions, topics);
         }
-        for partition in removed {
-            trace::info(partition.path(), || "deleting the replica, because it was moved off this node");
-            // Errors do not matter, because the files are about to be deleted.
-            drop(partition.close_with_reason(CloseReason::ReplicaRemoved));
+        for partition in partitions {
+            // Errors do not matter, because the files are about to be deleted or recovered.
+            let _ = partition.close_with_reason(CloseReason::ReplicaRemoved);
         }
+        closed
     }
 
     /// Deletes the directories of deleted topics, and of unassigned replicas that are not in the routes.

@@ -289,15 +289,30 @@ impl ClusterReplica {
         matches!(state.role, Role::Failed) || state.assignment.as_ref().is_some_and(|assignment| assignment.is_offline)
     }
 
+    /// Returns `true` if the replica's files were removed while in use. It cannot recover, so the node must replace it.
+    pub(crate) fn has_lost_files(&self) -> bool {
+        self.state.lock().log.writes.lost_files().is_some()
+    }
+
     /// Reopens a failed replica, which takes a role again with the next metadata. This node must already have applied
     /// metadata that reflects the failure.
     pub(crate) fn recover(&self) -> Result<()> {
         let state = self.state.lock();
         let Role::Failed = state.role else { return Ok(()) };
+        if let Some(cause) = state.log.writes.lost_files() {
+            return Err(cause.clone());
+        }
         let has_leader = state.assignment.as_ref().is_some_and(|assignment| assignment.state.leader.is_some());
         let should_discard = state.should_discard;
         drop(state);
-        self.partition.recover()?;
+        if let Err(error) = self.partition.recover() {
+            if error.is_not_found() {
+                self.state.lock().log.writes.on_failure(self.partition.path(), 0, &error, self.executor.now());
+                // Another report causes new metadata, with which the node replaces this replica.
+                self.controller.failures.push(self.id);
+            }
+            return Err(error);
+        }
         let should_discard = should_discard || self.partition.has_lost_compacted_tail();
         let corrupt_offset = self.partition.recovery().first_corrupt_offset();
         // Start a discard or truncation only if there is a leader to fetch from. Without one, this replica may have the
@@ -321,6 +336,9 @@ impl ClusterReplica {
     fn handle_failed_writes(&self, state: &mut State, now: MonotonicTime) {
         if let Some(failed) = self.partition.take_failed_write() {
             state.log.writes.on_failure(self.partition.path(), failed.bytes, &failed.cause, now);
+        }
+        if let Some(cause) = state.log.writes.lost_files().cloned() {
+            self.fail(state, &cause);
         }
         if state.log.writes.start_probe(now) {
             self.controller.write_probes.push(self.id);

@@ -20,6 +20,8 @@ pub(super) struct WriteHealth {
     /// Whether the other members of the ISR are enough to commit records.
     is_dispensable: bool,
     backoff: RejoinBackoff,
+    /// The error that showed that the replica's files were removed. No probe can end such a failure.
+    lost_files: Option<Error>,
 }
 
 #[derive(Debug)]
@@ -41,12 +43,19 @@ impl WriteHealth {
 
     /// Records that the replica in the directory `path` failed to write `bytes` of records.
     pub(super) fn on_failure(&mut self, path: &Path, bytes: u64, cause: &Error, now: MonotonicTime) {
+        if cause.is_not_found() {
+            self.lost_files = Some(cause.clone());
+        }
         if let Some(failure) = &mut self.failure {
             failure.missing_bytes = bytes;
             return;
         }
         trace::warn(path, || format!("the replica leaves the ISR if it can, until its writes succeed again: {cause}"));
         self.failure = Some(Failure { missing_bytes: bytes, next_probe: Some(self.backoff.on_failure(now)) });
+    }
+
+    pub(super) const fn lost_files(&self) -> Option<&Error> {
+        self.lost_files.as_ref()
     }
 
     /// Records an append as a follower. Without this, one oversized batch could keep a working replica out for good.

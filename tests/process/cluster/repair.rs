@@ -31,6 +31,36 @@ fn node_whose_directory_is_removed_is_fenced() {
 }
 
 #[test]
+fn replicas_whose_files_are_removed_while_in_use_are_copied_again() {
+    let root = tempfile::tempdir().unwrap();
+    let network = InProcessNetwork::new();
+    let directory = |id: NodeId| root.path().join(format!("node-{id}"));
+    let open = |id| Log::builder(directory(id)).cluster(id, cluster_config(), network.join(id)).open().unwrap();
+    Log::format(directory(VOTER), VOTER, &cluster_config()).unwrap();
+    let [first, second, third] = [VOTER, NodeId(2), NodeId(3)].map(open);
+    first.wait_for_nodes(3, WATCHDOG).unwrap();
+    first.create_topic("input", topic_config()).unwrap();
+    let writers = Writers::start(&[&first, &second], "input");
+    writers.wait_for_progress();
+
+    // The node leads one of the partitions, and follows the others.
+    let partition = |index: u32| directory(NodeId(3)).join(format!("input-{index}"));
+    let first_segment = |index| partition(index).join(format!("{:020}.log", 0));
+    wait_until("the directory is removed", || fs::remove_dir_all(partition(0)).is_ok());
+    fs::remove_file(first_segment(1)).unwrap();
+    fs::remove_file(first_segment(2)).unwrap();
+    for index in 0..3 {
+        wait_until("the segment is back", || first_segment(index).exists());
+    }
+    writers.wait_for_progress();
+    let counts = writers.finish();
+    wait_until("all replicas are in sync", || first.describe_cluster().unwrap().under_replicated.is_empty());
+    first.elect_preferred_leaders().unwrap();
+    assert_exactly_once(&third, "input", &counts);
+    assert_eq!(first.describe_cluster().unwrap().possible_loss, []);
+}
+
+#[test]
 fn replicas_restore_real_files_under_load() {
     let (root, network) = (tempfile::tempdir().unwrap(), InProcessNetwork::new());
     let directory = |id: NodeId| root.path().join(format!("node-{id}"));
