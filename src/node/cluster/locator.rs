@@ -93,11 +93,17 @@ impl ControllerLocator {
     /// Waits until the active controller has been found, so that this node does not register with an unrelated quorum.
     /// Returns at once if this node follows no metadata log yet, because no quorum is unrelated then. Also returns at
     /// once if this node knows only one voter: there is no other voter to find, and a rejected registration reports the
-    /// reason.
+    /// reason. A quorum that lacks a voter that this node knows must be [confirmed](Self::confirm) first.
     pub(super) async fn until_safe_to_register(&self) {
-        if self.log_id().is_some() {
-            self.until(|quorum| quorum.is_active || quorum.voters.len() == 1).await;
+        if self.log_id().is_none() {
+            return;
         }
+        let is_safe = || {
+            let state = self.state.lock();
+            let has_controller = state.quorum.is_active || state.quorum.voters.len() == 1;
+            has_controller && includes_voters(&state.quorum, &state.confirmed_voters)
+        };
+        self.changed.until(|| is_safe().then_some(())).await;
     }
 
     /// Returns `true` if `quorum` has a different metadata log and lacks some of the voters that this node knows. This
@@ -134,7 +140,13 @@ impl ControllerLocator {
 
     /// Records that the controller of `quorum` has all the metadata that this node has seen.
     pub(super) fn confirm(&self, quorum: &QuorumState) {
-        self.state.lock().confirmed_voters = quorum.voters.iter().map(|voter| voter.node_id).collect();
+        let voters: Vec<_> = quorum.voters.iter().map(|voter| voter.node_id).collect();
+        let mut state = self.state.lock();
+        if state.confirmed_voters != voters {
+            state.confirmed_voters = voters;
+            drop(state);
+            self.changed.notify();
+        }
     }
 
     /// Handles a controller that lacks metadata that this node has seen. Returns `true` if some confirmed voters are
