@@ -489,15 +489,18 @@ fn voter_from_when_it_was_the_only_one_stops_and_the_others_continue() {
         write(&cluster.log(0).producer().open().unwrap(), "a");
         cluster.run_for(SECOND);
 
+        // The copy returns after a failover, while the other nodes are starting, or before they have missed the node.
+        let restarted: &[u32] = if seed % 3 == 1 { &[0, 2, 3] } else { &[] };
+        for &id in restarted {
+            cluster.stop(id);
+        }
         cluster.restore(1, copy);
         if seed % 3 == 0 {
             cluster.run_for(15 * SECOND);
         }
         cluster.restart(1);
-        if seed % 3 == 1 {
-            for id in [0, 2, 3] {
-                cluster.restart(id);
-            }
+        for &id in restarted {
+            cluster.restart(id);
         }
         cluster.run_for(30 * SECOND);
         let result = cluster.log(1).wait_for_nodes(1, SECOND);
