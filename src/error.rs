@@ -375,6 +375,18 @@ pub enum Error {
         /// The error for the first range of offsets that cannot be read.
         cause: Arc<Error>,
     },
+    /// A backup, an export or a read-only listing would hide that a partition has lost data.
+    /// [`Partition::recovery`](crate::Partition::recovery) has the details.
+    #[error(
+        "{partition} has an unacknowledged loss: {reason}; restore the log from a backup, or accept the loss with \
+         `Partition::acknowledge_corruption`"
+    )]
+    UnacknowledgedLoss {
+        /// The affected partition.
+        partition: TopicPartition,
+        /// A description of the loss.
+        reason: String,
+    },
     /// A batch supplied by the caller is corrupt.
     #[error("invalid batch at byte {position} of the input: {reason}")]
     InvalidBatch {
@@ -1383,6 +1395,7 @@ impl Error {
             Self::Corrupt { .. }
             | Self::CorruptFile { .. }
             | Self::PartitionOffline { .. }
+            | Self::UnacknowledgedLoss { .. }
             | Self::CorruptMetadataLog { .. }
             | Self::CorruptCoordinatorState { .. } => ErrorKind::Corruption,
             Self::LogEndOffsetMismatch { .. }

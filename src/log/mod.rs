@@ -1479,6 +1479,8 @@ impl Log {
     ///   it is a backup of another log.
     /// - [`Error::PolicyViolation`] if it is inside a log, or [`Error::Locked`] if another backup is writing it.
     /// - [`Error::Corrupt`] if a batch that has to be copied is corrupt or missing.
+    /// - [`Error::UnacknowledgedLoss`] if a partition has lost data, until that is restored or
+    ///   [acknowledged](Partition::acknowledge_corruption).
     /// - [`Error::LogChanged`] if compaction, truncation or changes of topics interfered with each of many attempts.
     /// - [`Error::Io`] if a file cannot be read or written, or [`Error::Closed`] if the log is closed.
     pub fn backup(&self, directory: impl AsRef<Path>) -> Result<BackupReport> {

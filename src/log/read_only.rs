@@ -107,7 +107,8 @@ impl ReadOnlyLog {
     ///
     /// # Errors
     ///
-    /// Returns any error from [`topics`](Self::topics), or from [`ReadOnlyPartition::read`] on `__consumer_offsets`.
+    /// - [`Error::UnacknowledgedLoss`] if `__consumer_offsets` has lost records.
+    /// - Any error from [`topics`](Self::topics), or from [`ReadOnlyPartition::read`] on `__consumer_offsets`.
     pub fn list_groups(&self) -> Result<Vec<GroupListing>> {
         let mut groups = Vec::new();
         for topic in self.log.topics(Some(OFFSETS_TOPIC))?.values() {

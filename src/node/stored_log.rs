@@ -172,6 +172,7 @@ impl StoredLog {
             Some(shard) => shard,
             None => (self.partition(topic, index)?, LoadedShard::new(Offset::ZERO)),
         };
+        partition.check_no_loss()?;
         let path = self.source.directory.join(partition.name().to_string());
         // Stop at the high watermark of the first read, so that a busy writer cannot prolong the replay.
         let mut end = None;

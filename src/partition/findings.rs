@@ -75,6 +75,19 @@ impl Findings {
         }
     }
 
+    /// Describes one of the losses, or returns `None` if there is none. A truncated tail and a range that was never
+    /// synced do not count, because any power loss can leave them.
+    pub(super) fn describe_loss(&self) -> Option<String> {
+        if let Some(lost) = &self.lost_offsets {
+            return Some(format!("offsets {}..{} were lost from its end", lost.start, lost.end));
+        }
+        if let Some(range) = self.ranges.iter().find(|range| range.was_durable) {
+            return Some(range.to_error().to_string());
+        }
+        let log_start = self.restarted_at?;
+        Some(format!("it ended below its log start offset {log_start}, and was restarted there"))
+    }
+
     /// Adds `range`. Returns `false` if it was already known.
     pub(super) fn add(&mut self, range: CorruptRange) -> bool {
         // A range for missing data is added even if an entry with another reason covers the same offsets, because reads

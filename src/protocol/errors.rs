@@ -209,6 +209,7 @@ error_codes! {
         Io { operation, path, source },
         CorruptFile { path, reason },
         PartitionOffline { partition, cause },
+        UnacknowledgedLoss { partition, reason },
         UnsupportedVersion { path, found, supported },
         InvalidLogDir { path, reason },
         CorruptMetadataLog { path, offset, reason },

@@ -57,6 +57,7 @@ impl PartitionCopy {
     /// Makes the copy equal to the source up to its high watermark, even after compaction, truncation or retention.
     pub(super) fn synchronize(&mut self, staging: &mut Staging<'_>) -> Result<()> {
         self.tail = self.source.clone().with_files(|files| {
+            files.check_no_loss()?;
             files.check_first_segment(files.log_start)?;
             let tail = self.tail.advanced(files)?;
             let count = files.segments.partition_point(|segment| segment.base_offset <= tail.high_watermark);

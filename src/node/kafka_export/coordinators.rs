@@ -112,6 +112,7 @@ fn replay<M: CoordinatorShard + Default>(
 ) -> Result<(LoadedShard<M>, OpenTransactions)> {
     let directory = source.directory();
     source.with_files(|files| {
+        files.check_no_loss()?;
         let (mut loaded, mut open) = (LoadedShard::<M>::new(Offset::ZERO), OpenTransactions::default());
         files.scan(files.log_start, &mut None, &mut |_, bytes| {
             let batches = Batches::parse(Bytes::copy_from_slice(bytes), topic.config.partition.max_decompressed_bytes)?;

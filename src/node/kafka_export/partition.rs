@@ -97,6 +97,7 @@ pub(super) struct ScannedPartition {
 impl ScannedPartition {
     pub(super) fn scan(source: &PartitionSource, config: &TopicConfig, maxima: &mut Maxima) -> Result<Self> {
         source.with_files(|files| {
+            files.check_no_loss()?;
             let mut open_transactions = OpenTransactions::default();
             // The number of batches and bytes in each segment.
             let mut segments = BTreeMap::<Offset, (u64, u64)>::new();

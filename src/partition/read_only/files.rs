@@ -64,6 +64,8 @@ pub(crate) struct PartitionFiles {
     pub(crate) high_watermark: Option<Offset>,
     /// The offset ranges of the segments that are known to be missing or too short.
     pub(super) missing: Vec<Range<Offset>>,
+    /// The error for a loss that the writer has recorded, and that has been neither repaired nor acknowledged.
+    pub(super) loss: Option<Error>,
     /// The offsets of the producer snapshots, in ascending order.
     pub(super) snapshots: Vec<Offset>,
     /// Each leader epoch with its start offset, in ascending order.
@@ -105,6 +107,15 @@ impl PartitionFiles {
         let Some(segment) = self.segments.get(self.segment_index(batch.segment)) else { return Ok(false) };
         let bytes = self.open(&segment.path)?.read(batch.position..batch.position + HEADER_BYTES as u64);
         Ok(BatchHeader::parse(&bytes.map_err(|error| Error::io("read", &segment.path, error))?) == Ok(batch.header))
+    }
+
+    /// Fails if the partition has an unacknowledged loss. A scan cannot find every loss, because the log may have
+    /// continued at the lost offsets. Call this before presenting the partition's contents as complete.
+    pub(crate) fn check_no_loss(&self) -> Result<()> {
+        match &self.loss {
+            Some(error) => Err(error.clone()),
+            None => Ok(()),
+        }
     }
 
     /// Reports missing data if the first segment starts after `from`. If there are no segments, reports the offsets

@@ -210,6 +210,11 @@ impl ReadOnlyPartition {
         })
     }
 
+    /// See [`PartitionFiles::check_no_loss`].
+    pub(crate) fn check_no_loss(&self) -> Result<()> {
+        self.source.with_files(PartitionFiles::check_no_loss)
+    }
+
     pub(crate) const fn appended_bytes(&self) -> u64 {
         self.appended_bytes
     }

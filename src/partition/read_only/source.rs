@@ -190,6 +190,8 @@ impl PartitionSource {
         let mut missing = manifest.incomplete_segments(&sizes, checkpointed_start..durable_end);
         let findings = read_findings(storage, &directory)?;
         findings.check_complete()?;
+        let loss =
+            findings.describe_loss().map(|reason| Error::UnacknowledgedLoss { partition: self.name.clone(), reason });
         missing.extend(findings.ranges.into_iter().filter(CorruptRange::is_missing).map(|range| range.offsets));
         let first = missing.iter().map(|range| range.start).chain(sizes.first().map(|(base, _)| *base)).min();
         let log_start = checkpointed_start.max(first.unwrap_or_default());
@@ -215,6 +217,7 @@ impl PartitionSource {
             durable_end,
             high_watermark,
             missing,
+            loss,
             flags,
             is_imported: !has_flags,
             unsynced_writes_survived: is_from_current_boot && !exists(SYNC_FAILED_FILE),

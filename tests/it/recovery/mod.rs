@@ -18,5 +18,6 @@ mod power_loss;
 mod recovery_point;
 mod sparse_files;
 mod truncate_corruption;
+mod unacknowledged_loss;
 mod unrelated_files;
 mod verify;

@@ -51,6 +51,10 @@ pub(crate) fn describe_error(error: &(dyn std::error::Error + 'static)) -> Strin
         Error::PartitionOffline { partition, cause } => {
             format!("{partition} is offline because {cause}; restore the file from a backup, or run `taffrail repair`")
         }
+        Error::UnacknowledgedLoss { partition, reason } => format!(
+            "{partition} has an unacknowledged loss: {reason}; restore the log from a backup, or accept the loss with \
+             `taffrail repair --write`"
+        ),
         Error::Corrupt { .. } | Error::CorruptFile { .. } => format!("{error}; run `taffrail verify` for details"),
         _ => error.to_string(),
     }
