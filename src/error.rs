@@ -256,6 +256,9 @@ pub enum LogDirProblem {
         "some of its records are only in the log's journal; to restore them, open the log for writing or repair it"
     )]
     UnreplayedJournal,
+    /// A partition's directory is a symbolic link whose target is missing, for example because a disk is not mounted.
+    #[error("it is a link whose target is missing; mount or restore the target, and then open the log again")]
+    DanglingLink,
 }
 
 /// The reason for an [`Error::Closed`].

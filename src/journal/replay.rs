@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 use super::format::{Entry, FILE_NAMES, Marker, VERSION};
 use crate::error::{Corruption, Error, LogDirProblem, Result};
 use crate::storage::checkpoint::{framed, read_all};
-use crate::storage::directory::{list, sync_directory};
+use crate::storage::directory::{list, list_partition, sync_directory};
 use crate::storage::{DirEntry, Storage, StorageFile};
 use crate::types::{Offset, TopicPartition};
 
@@ -137,11 +137,12 @@ impl LogMarkers {
             if TopicPartition::from_directory_name(&entry.name).is_err() || is_file() {
                 continue;
             }
-            match storage.list(&path) {
+            match list_partition(storage, &path) {
                 Ok(files) => found.add_directory(path, &files),
                 // For example, `.Trash-1000` is readable only by its owner.
-                Err(error) if error.kind() == io::ErrorKind::PermissionDenied && entry.name.starts_with('.') => {}
-                Err(error) => found.error = Some(Error::io("list", path, error)),
+                Err(Error::Io { source, .. })
+                    if source.kind() == io::ErrorKind::PermissionDenied && entry.name.starts_with('.') => {}
+                Err(error) => found.error = Some(error),
             }
         }
         Ok(Some(found))

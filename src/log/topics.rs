@@ -79,6 +79,12 @@ pub(super) fn describe_topic(node: &Node, name: &str) -> Result<TopicDescription
             }
         }
     }
+    if let Err(error) = node.local_topics().check_available(name) {
+        for index in 0..metadata.config.partitions {
+            partitions.push(PartitionStats::default());
+            unavailable.insert(index, error.clone());
+        }
+    }
     let mut assignments: Vec<_> = metadata.partitions.iter().map(|partition| partition.state.clone()).collect();
     // The metadata of a standalone log has no assignments, so report this node as the only replica of each partition.
     assignments.resize(metadata.config.partitions as usize, PartitionState::new(vec![node.env().node_id()]));

@@ -88,6 +88,10 @@ fn enable_cluster(node: &Node, node_id: NodeId, cluster: &ClusterConfig, log_id:
     let ControllerMode::Standalone(controller) = node.controller().mode() else {
         return Err(Error::Internal("only a standalone log can be converted"));
     };
+    // The conversion needs the leader epochs of all partitions.
+    for topic in node.metadata().image().topics() {
+        node.local_topics().check_available(&topic.name)?;
+    }
     let topics = node.local_topics().snapshot();
     let partitions = topics.values().flat_map(|topic| topic.local_partitions());
     // Include the coordinator epochs of the existing transaction markers. A coordinator uses its leader epoch as its

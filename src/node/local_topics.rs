@@ -11,7 +11,7 @@ use crate::config::TopicConfig;
 use crate::controller::MetadataImage;
 use crate::error::{Error, Result};
 use crate::partition::Partition;
-use crate::sync::{self, ArcCell, Notify};
+use crate::sync::{self, ArcCell, Mutex, Notify};
 use crate::types::{NodeId, PartitionState, TopicId, TopicPartition};
 
 /// Maps topic names to the [`Route`]s of their partitions. The log manager updates it, and clients and other components
@@ -21,8 +21,15 @@ pub(crate) struct LocalTopics {
     scheduler: Arc<Scheduler>,
     topics: ArcCell<Topics>,
     by_id: ArcCell<BTreeMap<TopicId, Arc<Topic>>>,
+    /// The topics of a standalone log that exist, but that this run does not open.
+    unavailable: Mutex<BTreeMap<String, UnavailableTopic>>,
     version: AtomicU64,
     changed: Notify,
+}
+
+struct UnavailableTopic {
+    id: TopicId,
+    cause: Error,
 }
 
 impl LocalTopics {
@@ -32,6 +39,7 @@ impl LocalTopics {
             scheduler,
             topics: ArcCell::new(sync::Arc::default()),
             by_id: ArcCell::new(sync::Arc::default()),
+            unavailable: Mutex::default(),
             version: AtomicU64::new(0),
             changed: Notify::default(),
         }
@@ -40,8 +48,30 @@ impl LocalTopics {
     /// Returns a snapshot of a topic. Callers that cache it must refresh it when [`Self::version`] changes.
     pub(crate) fn get(&self, name: &str) -> Result<Arc<Topic>> {
         self.env.check_open()?;
-        let unknown = || Error::UnknownTopic { name: name.to_owned() };
-        self.topics.load().get(name).cloned().ok_or_else(unknown)
+        if let Some(topic) = self.topics.load().get(name) {
+            return Ok(Arc::clone(topic));
+        }
+        self.check_available(name)?;
+        Err(Error::UnknownTopic { name: name.to_owned() })
+    }
+
+    /// Fails if the topic is [unavailable](Self::mark_unavailable). Such a topic is not in a [`Self::snapshot`], but
+    /// must not be treated as deleted.
+    pub(crate) fn check_available(&self, name: &str) -> Result<()> {
+        match self.unavailable.lock().get(name) {
+            Some(topic) => Err(topic.cause.clone()),
+            None => Ok(()),
+        }
+    }
+
+    /// Makes requests for a topic that is not published fail with `cause`, until the topic is deleted.
+    pub(super) fn mark_unavailable(&self, name: &str, id: TopicId, cause: Error) {
+        self.unavailable.lock().insert(name.to_owned(), UnavailableTopic { id, cause });
+    }
+
+    /// Undoes [`Self::mark_unavailable`] for a deleted topic.
+    pub(super) fn forget_unavailable(&self, id: TopicId) {
+        self.unavailable.lock().retain(|_, topic| topic.id != id);
     }
 
     pub(crate) fn get_by_id(&self, id: TopicId) -> Result<Arc<Topic>> {

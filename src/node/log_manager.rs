@@ -20,7 +20,7 @@ use super::scheduler::Scheduler;
 use super::space_reclaimer::SpaceReclaimer;
 use crate::config::{CleanerConfig, CorruptionPolicy, DiskQuota, JournalConfig, PartitionConfig};
 use crate::controller::{MetadataImage, TopicImage, is_internal};
-use crate::error::{CloseReason, Error, Result};
+use crate::error::{CloseReason, Error, LogDirProblem, Result};
 use crate::journal::Journal;
 use crate::partition::{LogContext, OffsetCheckpoints, Partition, QuotaShare, QuotaUsage, SYNC_FAILED_FILE};
 use crate::storage::checkpoint::skip_if_disk_full;
@@ -198,8 +198,37 @@ impl LogManager {
         self.checkpoints.save()
     }
 
-    /// Opens and reconfigures partitions to match `image`. Skips the topics in `failures`, and adds those that fail.
+    /// Marks a topic of a standalone log as unavailable if one of its partitions is a link to a missing target. Call
+    /// this before opening the partitions.
+    ///
+    /// The topic stays unavailable even if the target returns, because only startup finds its hanging transactions and
+    /// its producer ids. Fails for an internal topic, whose coordinator would otherwise appear to have no state.
+    pub(super) fn exclude_unreachable_topics(&self, image: &MetadataImage) -> Result<()> {
+        for name in self.log_dir.list_dangling_links()? {
+            let Some(topic) = image.topic(&name.topic) else { continue };
+            if name.partition >= topic.config.partitions {
+                continue;
+            }
+            let path = self.log_dir.path(&name.to_string());
+            let error = Error::InvalidLogDir { path, reason: LogDirProblem::DanglingLink };
+            if is_internal(&topic.name) {
+                return Err(error);
+            }
+            self.env.background_errors().report(&format!("open topic {}", topic.name), &error);
+            self.topics.mark_unavailable(&topic.name, topic.id, error);
+            self.set_needs_recovery(true);
+        }
+        Ok(())
+    }
+
+    /// Opens and reconfigures partitions to match `image`. Skips the topics in `failures`, and adds those that fail or
+    /// are unavailable.
     pub(super) fn apply_image(&self, image: &MetadataImage, failures: &mut TopicErrors) {
+        for topic in image.topics() {
+            if let Err(error) = self.topics.check_available(&topic.name) {
+                failures.insert(topic.name.clone(), error);
+            }
+        }
         let current = self.topics.snapshot();
         let opened = self.open_missing_partitions(image, &current, failures);
         let topics = build_topics(image, &current, opened, failures, &|topic| self.partition_config(topic));
@@ -212,6 +241,7 @@ impl LogManager {
 
     /// Stops publishing a deleted topic and closes its partitions.
     pub(super) fn close_topic(&self, name: &str, id: TopicId) {
+        self.topics.forget_unavailable(id);
         let mut topics = Topics::clone(&self.topics.snapshot());
         if topics.get(name).is_some_and(|topic| topic.id == id)
             && let Some(topic) = topics.remove(name)

@@ -66,6 +66,7 @@ impl StandaloneController {
     ) -> Result<()> {
         self.controller.lock().process(self.env.now(), []);
         self.init_cluster_id(node_id, meta, cluster_id)?;
+        self.log_manager.exclude_unreachable_topics(&self.metadata.image())?;
         // Finish pending deletions first, so that their directories are not imported.
         self.reconcile_at_startup()?;
         let imports = find_imports(self.log_manager.log_dir(), &self.metadata.image())?;
@@ -100,11 +101,14 @@ impl StandaloneController {
 
     /// Reconciles, and returns the first error for a topic that still exists. Two kinds of failure do not prevent
     /// startup and are retried later: a failed deletion, and a full disk while creating a topic that has no records
-    /// yet.
+    /// yet. An unavailable topic does not prevent startup either.
     fn reconcile_at_startup(&self) -> Result<()> {
         let image = self.metadata.image();
         let failures = self.lock()?.reconcile();
         for (topic, error) in failures.into_iter().filter(|(topic, _)| image.topic(topic).is_some()) {
+            if self.log_manager.topics().check_available(&topic).is_err() {
+                continue;
+            }
             if !error.is_disk_full() || !self.log_manager.log_dir().is_unwritten(&topic)? {
                 return Err(error);
             }

@@ -1,7 +1,6 @@
 //! Reads everything in a partition directory except its segments, without locking or changing it.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::path::{Path, PathBuf};
 
 use super::findings::Findings;
@@ -24,7 +23,7 @@ use crate::journal::{self, Marker};
 use crate::storage::checkpoint::{
     OffsetCheckpoint, clean_shutdown_file, partition_metadata, read_all, read_epochs, read_framed,
 };
-use crate::storage::directory::{LOCK_FILE_NAME, parent_of};
+use crate::storage::directory::{LOCK_FILE_NAME, list_partition, parent_of};
 use crate::storage::{DirEntry, Storage};
 use crate::types::{Offset, TopicId, TopicPartition};
 
@@ -91,10 +90,7 @@ impl StoredState {
     ) -> Result<Self> {
         // Read the synced offsets before the listing, so that a running writer cannot make the log appear too short.
         let (local, manifest) = (StoredCheckpoints::read(storage, path)?, Manifest::read(storage, path)?);
-        let entries = match storage.list(path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-            result => result.map_err(|error| Error::io("list", path, error))?,
-        };
+        let entries = list_partition(storage, path)?;
         let exists = |name: &str| entries.iter().any(|entry| entry.name == name);
         let checkpoint = |kind: CheckpointKind| match &local.by_kind[kind as usize] {
             Some(entries) => local_entry(entries, name),

@@ -142,6 +142,7 @@ variants! {
         UnfinishedRepair,
         NoPartitions,
         IsLog,
+        DanglingLink,
     }
 }
 

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use super::checkpoint::{partition_metadata, read_all};
 use super::{DirEntry, LockMode, Storage, StorageFile, StorageLock};
-use crate::error::{Error, Result};
+use crate::error::{Error, LogDirProblem, Result};
 use crate::trace;
 
 /// The name of a directory's lock file, which holds the owner's process id.
@@ -24,6 +24,24 @@ pub(crate) fn parent_of(directory: &Path) -> Option<&Path> {
 
 pub(crate) fn list(storage: &dyn Storage, directory: &Path) -> Result<Vec<DirEntry>> {
     storage.list(directory).map_err(|error| Error::io("list", directory, error))
+}
+
+/// Lists a partition's directory. A missing one counts as empty, unless it is a link, whose target may come back.
+pub(crate) fn list_partition(storage: &dyn Storage, directory: &Path) -> Result<Vec<DirEntry>> {
+    match storage.list(directory) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        result => return result.map_err(|error| Error::io("list", directory, error)),
+    }
+    let Some(parent) = parent_of(directory) else { return Ok(Vec::new()) };
+    let siblings = match storage.list(parent) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        result => result.map_err(|error| Error::io("list", parent, error))?,
+    };
+    // A link without a target is listed as a file.
+    if siblings.iter().any(|entry| !entry.is_directory && directory.ends_with(&entry.name)) {
+        return Err(Error::InvalidLogDir { path: directory.to_owned(), reason: LogDirProblem::DanglingLink });
+    }
+    Ok(Vec::new())
 }
 
 pub(crate) fn sync_directory(storage: &dyn Storage, directory: &Path) -> Result<()> {

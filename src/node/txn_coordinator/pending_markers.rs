@@ -78,7 +78,11 @@ impl PendingTxnMarkers {
         for name in unsent {
             let topic = topics.get(name.topic.as_str());
             let Some(partition) = topic.and_then(|topic| topic.partition(name.partition).ok()) else {
-                continue; // The topic was deleted.
+                // The topic is either unavailable or deleted. Only a deleted topic needs no marker.
+                if let Err(error) = targets.topics.check_available(&name.topic) {
+                    self.on_write_result(&topics, targets.errors, name, now, Err(error));
+                }
+                continue;
             };
             if let Some(responder) = targets.groups.submit_marker(&name, marker, now) {
                 self.delegated.push((name, responder));

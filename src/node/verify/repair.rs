@@ -8,7 +8,7 @@ use super::originals::Originals;
 use super::report::{Progress, RepairMode, RepairReport};
 use super::scan::{Layout, Scanner, VerifiedDirectory};
 use crate::clock::{Clock, SystemClock};
-use crate::error::{CloseReason, Error, Result};
+use crate::error::{CloseReason, Error, LogDirProblem, Result};
 use crate::node::backup_dir;
 use crate::node::journal_replay::replay_journal;
 use crate::node::log_dir::{
@@ -57,7 +57,11 @@ pub(crate) fn repair(
         RepairMode::Write => (Some(LogDir::open(Arc::clone(storage), path, None)?), None),
     };
     if let Some(log_dir) = &log_dir {
-        replay_journal(log_dir, None, None)?;
+        match replay_journal(log_dir, None, None) {
+            // The other partitions were replayed. The journal is kept for this one, which the scan reports.
+            Err(Error::InvalidLogDir { reason: LogDirProblem::DanglingLink, .. }) => {}
+            result => result?,
+        }
     }
     let verified = scanner.scan(on_progress)?;
     let mut plan = Plan::new(verified, scanner.layout)?;

@@ -20,6 +20,7 @@ use crate::partition::partition_dir::{
 };
 use crate::partition::recovery_report::CorruptRange;
 use crate::storage::checkpoint::{clean_shutdown_file, partition_metadata, read_all, read_epochs};
+use crate::storage::directory::list_partition;
 use crate::storage::{DirEntry, Storage};
 use crate::sync::Mutex;
 use crate::types::{Offset, TopicId, TopicPartition};
@@ -159,10 +160,7 @@ impl PartitionSource {
                 Some(known.max(checkpoint(CheckpointKind::HighWatermark)?).max(checkpoint(CheckpointKind::Cleaner)?))
             }
         };
-        let entries = match storage.list(&directory) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-            entries => entries.map_err(|error| Error::io("list", &directory, error))?,
-        };
+        let entries = list_partition(storage, &directory)?;
         let exists = |name: &str| entries.iter().any(|entry| entry.name == name);
         let is_replica = matches!(self.visibility, Visibility::Replicated(_));
         if !is_from_current_boot && !is_replica {

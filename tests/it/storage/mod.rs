@@ -1,5 +1,6 @@
 //! The crash and fault model of `MemoryStorage`, and what other programs can do to a log on the real file system.
 
+mod dangling_links;
 mod file_modes;
 mod foreign_files;
 mod locks;
