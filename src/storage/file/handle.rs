@@ -19,6 +19,7 @@
 //!
 //! Writes to a file that was removed or replaced would succeed, and be lost. A write therefore first checks that the
 //! path still refers to the file, if there has been a sync or [`PATH_CHECK_INTERVAL`] has passed since the last check.
+//! The same check finds a file that another process has truncated, unless a write since then has restored its length.
 //!
 //! The operating system may report a writeback error only once, to one descriptor. A file with unsynced writes is
 //! therefore never closed: the pool must sync it first. If that sync fails, the handle saves the error and returns it
@@ -110,6 +111,10 @@ fn file_replaced_error() -> io::Error {
     io::Error::other("the file was replaced or modified externally")
 }
 
+fn file_truncated_error() -> io::Error {
+    io::Error::other("the file was truncated externally")
+}
+
 impl fmt::Debug for FileHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("FileStorageFile").field("path", &self.location.lock().path).finish_non_exhaustive()
@@ -191,7 +196,7 @@ impl FileHandle {
             return Err(file_replaced_error());
         }
         if metadata.len() < self.mmap_slot.length() {
-            return Err(io::Error::other("the file was truncated externally"));
+            return Err(file_truncated_error());
         }
         let file = Arc::new(file);
         self.is_writable.store(is_writable, Ordering::Release);
@@ -210,15 +215,27 @@ impl FileHandle {
         if same_identity && same_length { Ok(()) } else { Err(file_replaced_error()) }
     }
 
-    /// Checks that the path still refers to this file, which must be open. A failed check stays due.
+    fn check_path_if_due(&self, writer: &Writer) -> io::Result<()> {
+        let now = SystemClock.monotonic();
+        if now.0 < self.next_path_check.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        self.check_path(writer, now)
+    }
+
+    /// Checks that the path still refers to this file, which must be open, and that the file has not shrunk. A failed
+    /// check stays due.
     #[cold]
-    fn check_path(&self, now: MonotonicTime) -> io::Result<()> {
+    fn check_path(&self, writer: &Writer, now: MonotonicTime) -> io::Result<()> {
         let location = self.location.lock();
         let (device, inode, _) = location.identity;
-        match self.resolver.resolve(&location.path).and_then(|resolved| resolved.id()) {
-            Ok(id) if id == (FileId { device, inode }) => {}
+        let len = match self.resolver.resolve(&location.path).and_then(|resolved| resolved.id_and_len()) {
+            Ok((id, len)) if id == (FileId { device, inode }) => len,
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => return Err(removed_error()),
+        };
+        if len < writer.extent.length() {
+            return Err(file_truncated_error());
         }
         self.next_path_check.store(now.after(PATH_CHECK_INTERVAL).0, Ordering::Relaxed);
         Ok(())
@@ -391,10 +408,7 @@ impl StorageFile for FileHandle {
         if position > writer.extent.length() {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "write position is past the end of the file"));
         }
-        let now = SystemClock.monotonic();
-        if now.0 >= self.next_path_check.load(Ordering::Relaxed) {
-            self.check_path(now)?;
-        }
+        self.check_path_if_due(&writer)?;
         let mut stable_end = 0;
         if position < writer.extent.stable_end() {
             stable_end = self.prepare_overwrite(&mut writer, position, slices)?;
@@ -426,6 +440,8 @@ impl StorageFile for FileHandle {
         let mut cursor = writer.extent.length();
         if cursor < len {
             self.check_writable()?;
+            // Extending a truncated file would hide the truncation from the next write.
+            self.check_path_if_due(&writer)?;
         }
         while cursor < len {
             let block = usize::try_from(len - cursor).map_or(ZEROS.len(), |remaining| remaining.min(ZEROS.len()));

@@ -174,12 +174,24 @@ impl Location {
 
     /// Returns the id without reading the timestamps, which would force Linux to update them on the next write.
     pub(super) fn id(&self) -> io::Result<FileId> {
+        let (id, _) = self.id_and_len()?;
+        Ok(id)
+    }
+
+    /// Like [`Self::id`], but also returns the length in bytes.
+    pub(super) fn id_and_len(&self) -> io::Result<(FileId, u64)> {
         #[cfg(target_os = "linux")]
-        if let Ok(found) = rustix::fs::statx(self.start(), &self.path, AtFlags::empty(), rustix::fs::StatxFlags::INO) {
-            let device = rustix::fs::makedev(found.stx_dev_major, found.stx_dev_minor);
-            return Ok(FileId { device, inode: found.stx_ino });
+        {
+            use rustix::fs::StatxFlags;
+
+            let fields = StatxFlags::INO | StatxFlags::SIZE;
+            if let Ok(found) = rustix::fs::statx(self.start(), &self.path, AtFlags::empty(), fields) {
+                let device = rustix::fs::makedev(found.stx_dev_major, found.stx_dev_minor);
+                return Ok((FileId { device, inode: found.stx_ino }, found.stx_size));
+            }
         }
-        Ok(self.status()?.id)
+        let status = self.status()?;
+        Ok((status.id, status.len))
     }
 
     /// Returns the names of a directory's entries, in no particular order.

@@ -48,6 +48,20 @@ fn durable_writes_fail_once_their_segment_is_gone() {
 }
 
 #[test]
+fn durable_writes_fail_once_their_segment_is_truncated() {
+    // The larger value does not fit in the preallocated space, so the file is extended before the write.
+    for value in ["after".to_owned(), "v".repeat(500_000)] {
+        let root = tempfile::tempdir().unwrap();
+        let log = Log::builder(root.path()).background_threads(false).open().unwrap();
+        log.create_topic("t", TopicConfig::new()).unwrap();
+        send(&log, "before").unwrap();
+        fs::write(root.path().join("t-0").join(FIRST_SEGMENT), []).unwrap();
+        assert_names_segment(send(&log, &value));
+        send(&log, "later").unwrap_err();
+    }
+}
+
+#[test]
 fn standalone_partition_fails_once_its_directory_is_removed() {
     for durability in [Durability::Sync, Durability::Os] {
         let root = tempfile::tempdir().unwrap();
