@@ -105,53 +105,54 @@ impl CleanerConfig {
     }
 }
 
-/// A fraction between 0 and 1, with a precision of six decimal places.
+/// A fraction between 0 and 1, with the precision of an `f64`.
 ///
 /// ```
 /// use taffrail::config::Ratio;
 /// assert_eq!(Ratio::new(0.25).to_string(), "0.25");
 /// ```
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ratio {
-    millionths: u32,
+    /// The bits of an `f64` that is neither negative nor NaN. Such bits are ordered like the numbers.
+    bits: u64,
 }
-
-/// The number of millionths in a ratio of 1.
-const SCALE: u32 = 1_000_000;
 
 impl Ratio {
     /// Creates a ratio. A value that is NaN or outside `0.0..=1.0` is rejected when the configuration is validated.
     #[must_use]
-    #[expect(
-        clippy::cast_possible_truncation,
-        clippy::cast_sign_loss,
-        reason = "the value is between 0 and one million"
-    )]
     pub const fn new(value: f64) -> Self {
         let is_valid = value >= 0.0 && value <= 1.0;
-        Self { millionths: if is_valid { (value * 1_000_000.0 + 0.5) as u32 } else { u32::MAX } }
+        // `abs` turns -0.0 into 0.0.
+        let value = if is_valid { value.abs() } else { f64::INFINITY };
+        Self { bits: value.to_bits() }
     }
 
     /// Returns the ratio as a floating-point number.
     #[must_use]
-    pub fn value(self) -> f64 {
-        f64::from(self.millionths) / f64::from(SCALE)
+    pub const fn value(self) -> f64 {
+        f64::from_bits(self.bits)
     }
 
     pub(crate) const fn is_valid(self) -> bool {
-        self.millionths <= SCALE
+        self.value() <= 1.0
     }
 
     /// Returns `true` if `part / total` is greater than this ratio.
+    #[expect(clippy::cast_precision_loss, reason = "the ratio is no more precise than the quotient")]
     pub(crate) fn is_exceeded_by(self, part: u64, total: u64) -> bool {
-        u128::from(part) * u128::from(SCALE) > u128::from(total) * u128::from(self.millionths)
+        part > 0 && part as f64 / total as f64 > self.value()
+    }
+}
+
+impl fmt::Debug for Ratio {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Ratio").field(&self.value()).finish()
     }
 }
 
 impl fmt::Display for Ratio {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let text = format!("{}.{:06}", self.millionths / SCALE, self.millionths % SCALE);
-        f.write_str(text.trim_end_matches('0').trim_end_matches('.'))
+        write!(f, "{}", self.value())
     }
 }
 

@@ -10,8 +10,10 @@ use crate::types::Compression;
 pub(crate) const MAX_PARTITIONS: u32 = 100_000;
 const WEEK: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 const DEFAULT_MAX_TIMESTAMP_AFTER: Option<Duration> = Some(Duration::from_secs(3600));
-/// Exclusive upper bound for durations, because Kafka uses `i64::MAX` milliseconds to mean unlimited.
-const UNLIMITED_MILLIS: u128 = i64::MAX as u128;
+/// The longest duration that Kafka's settings can hold.
+const MAX_MILLIS: u128 = i64::MAX as u128;
+/// The settings in which [`MAX_MILLIS`] is an ordinary duration. The others reserve it to mean unlimited.
+const SETTINGS_WITH_FULL_RANGE: &[&str] = &["retention", "min_compaction_lag", "delete_retention"];
 
 /// Configuration for a topic. The defaults match Kafka's: one partition, 7 days of retention, and a maximum segment age
 /// of 7 days.
@@ -217,13 +219,10 @@ impl TopicConfig {
     fn validate_representable(&self) -> std::result::Result<(), (&'static str, String)> {
         for (setting, duration) in self.durations() {
             let millis = duration.as_millis();
-            if Duration::from_millis(u64::try_from(millis).unwrap_or(u64::MAX)) != duration
-                || millis >= UNLIMITED_MILLIS
-            {
-                return Err((
-                    setting,
-                    format!("must be a whole number of milliseconds below 2^63 - 1, got {duration:?}"),
-                ));
+            let max_millis = if SETTINGS_WITH_FULL_RANGE.contains(&setting) { MAX_MILLIS } else { MAX_MILLIS - 1 };
+            if Duration::from_millis(u64::try_from(millis).unwrap_or(u64::MAX)) != duration || millis > max_millis {
+                let reason = format!("must be a whole number of milliseconds up to {max_millis}, got {duration:?}");
+                return Err((setting, reason));
             }
         }
         match self.partition.retention.bytes {

@@ -299,3 +299,39 @@ fn settings_without_an_effect_are_still_validated() {
     let result = topic("cleanup.policy=compact taffrail.hold.groups=g").validate();
     assert!(matches!(result, Err(Error::InvalidConfig { setting: "retention", .. })), "{result:?}");
 }
+
+#[test]
+fn extreme_values_of_topic_settings_read_back_unchanged() {
+    const EXTREMES: &str = "
+        delete.retention.ms=0 delete.retention.ms=9223372036854775807 file.delete.delay.ms=0
+        file.delete.delay.ms=9223372036854775807 flush.messages=1 flush.messages=9223372036854775806 flush.ms=0
+        flush.ms=9223372036854775806 index.interval.bytes=0 index.interval.bytes=2147483647 max.compaction.lag.ms=1
+        max.compaction.lag.ms=9223372036854775806 max.message.bytes=2147483647 message.timestamp.after.max.ms=0
+        message.timestamp.after.max.ms=9223372036854775807 message.timestamp.before.max.ms=9223372036854775806
+        min.cleanable.dirty.ratio=0 min.cleanable.dirty.ratio=0.123456789 min.cleanable.dirty.ratio=0.00000001
+        min.cleanable.dirty.ratio=0.9999999999999999 min.cleanable.dirty.ratio=1
+        min.compaction.lag.ms=9223372036854775807 retention.bytes=0 retention.bytes=9223372036854775807 retention.ms=0
+        retention.ms=9223372036854775807 segment.bytes=2147483647 segment.index.bytes=2147483647 segment.ms=1
+        segment.ms=9223372036854775807";
+    let mut failures = Vec::new();
+    for (key, value) in pairs(EXTREMES) {
+        let result = store_and_reopen(key, value);
+        if !result.as_ref().is_ok_and(|config| config.settings().contains(&(key, value.to_owned()))) {
+            failures.push((key, value, result.map(|config| config.settings())));
+        }
+    }
+    assert!(failures.is_empty(), "{failures:?}");
+}
+
+/// Creates and uses a topic with one setting. Returns its configuration after a restart.
+fn store_and_reopen(key: &str, value: &str) -> Result<TopicConfig> {
+    let storage = MemoryStorage::new(1);
+    let open = || Log::builder("/log").storage(storage.shared()).background_threads(false).open();
+    let log = open()?;
+    log.create_topic("t", TopicConfig::new().cleanup_policy(CleanupPolicy::CompactAndDelete).set(key, value)?)?;
+    log.producer().open()?.send("t", taffrail::Record::tombstone("k"))?.wait()?;
+    log.partition("t", 0)?.roll()?;
+    log.compact("t", 0)?;
+    log.close()?;
+    Ok(open()?.describe_topic("t")?.config)
+}

@@ -101,7 +101,7 @@ pub(super) const SETTINGS: &[Setting] = &[
     Setting {
         name: "min.compaction.lag.ms",
         format: |config| Some(format_millis(config.partition.min_compaction_lag)),
-        apply: |config, text| set(&mut config.partition.min_compaction_lag, parse_duration(text)),
+        apply: |config, text| set(&mut config.partition.min_compaction_lag, parse_millis(text)),
     },
     Setting {
         name: "max.compaction.lag.ms",
@@ -111,7 +111,7 @@ pub(super) const SETTINGS: &[Setting] = &[
     Setting {
         name: "delete.retention.ms",
         format: |config| Some(format_millis(config.partition.delete_retention)),
-        apply: |config, text| set(&mut config.partition.delete_retention, parse_duration(text)),
+        apply: |config, text| set(&mut config.partition.delete_retention, parse_millis(text)),
     },
     Setting {
         name: "compression.type",
@@ -363,6 +363,11 @@ fn parse_cleanup_policy(text: &str) -> ParseResult<CleanupPolicy> {
     policies.sort_unstable();
     policies.dedup();
     parse_enum(CleanupPolicy::NAMES, &policies.join(","))
+}
+
+/// Parses a duration for which Kafka's largest value has no special meaning.
+fn parse_millis(text: &str) -> ParseResult<Duration> {
+    parse_number(text, "milliseconds").map(Duration::from_millis)
 }
 
 fn format_enum<T: Copy + PartialEq>(variants: &[(&'static str, T)], value: T) -> Option<String> {

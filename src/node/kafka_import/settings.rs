@@ -84,17 +84,14 @@ fn effective_settings(metadata: &BrokerMetadata, broker: NodeId, topic: &str) ->
 /// Applies one of Kafka's settings, or returns the reason why that is not possible.
 fn apply(config: TopicConfig, name: &str, value: &str) -> Result<TopicConfig, String> {
     let is_unlimited = value.parse() == Ok(i64::MAX);
-    let value = match (name, value) {
+    match (name, value) {
         ("min.insync.replicas", "1") | ("cleanup.policy", "") => return Ok(config),
         ("retention.ms" | "retention.bytes", _) if is_unlimited || value.starts_with('-') => return Ok(config),
         ("min.insync.replicas", _) => return Err("a standalone log has only one replica".to_owned()),
         ("remote.storage.enable", "true") => return Err("records in tiered storage are not imported".to_owned()),
-        // This crate has no unlimited value for these settings, so use the largest finite one. Skipping them would
-        // apply the default, which removes records that the broker keeps.
-        ("min.compaction.lag.ms" | "delete.retention.ms", _) if is_unlimited => (i64::MAX - 1).to_string(),
-        _ => value.to_owned(),
-    };
-    config.set(name, &value).and_then(|config| config.validate().map(|()| config)).map_err(|error| match error {
+        _ => {}
+    }
+    config.set(name, value).and_then(|config| config.validate().map(|()| config)).map_err(|error| match error {
         Error::UnknownSetting { .. } => "there is no equivalent setting".to_owned(),
         other => other.to_string(),
     })
