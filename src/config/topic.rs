@@ -355,7 +355,8 @@ partition_setters! {
     /// Sets how long tombstones and transaction markers are kept after compaction has removed the records they apply to
     /// (Kafka: `delete.retention.ms`). Default: 24 hours.
     ///
-    /// A consumer that reads the whole log within this time observes every deletion.
+    /// A consumer that reads the whole log within this time observes every deletion. A log that is short of
+    /// space removes the markers earlier, but not the tombstones of the application's topics.
     #[doc(alias = "delete.retention.ms")]
     delete_retention: Duration;
 }

@@ -30,6 +30,18 @@ pub(super) struct LoadedShard<M> {
 }
 
 pub(super) fn load_shard<M: CoordinatorShard + Default>(partition: &Partition) -> Result<LoadedShard<M>> {
+    // When space is short, compaction can remove the marker or tombstone of a record that was just replayed, and the
+    // replay must start over. That ends, because the partition gets no new records until its shard is loaded.
+    loop {
+        let removal_count = partition.early_removal_count();
+        let loaded = replay_partition(partition)?;
+        if partition.early_removal_count() == removal_count {
+            return Ok(loaded);
+        }
+    }
+}
+
+fn replay_partition<M: CoordinatorShard + Default>(partition: &Partition) -> Result<LoadedShard<M>> {
     let mut loaded = LoadedShard::<M>::new(partition.log_end_offset());
     let options = ReadOptions::new().up_to(ReadLimit::LogEnd);
     let mut offset = partition.log_start_offset();

@@ -5,6 +5,10 @@
 //! ratio and the cleaner's I/O limit. One such *pass* runs during maintenance, before any records are deleted for the
 //! quota. In a standalone log, an append that does not fit also runs one, and is then retried.
 //!
+//! A pass does not wait for `delete.retention.ms` to remove the markers of transactions that have no records left, or
+//! the tombstones of internal topics. This module counts them as dirty bytes, along with anything else in the clean
+//! segments that has expired.
+//!
 //! Compaction rewrites a whole partition, so a pass must be worth its cost:
 //!
 //! | Situation | Dirty bytes that start a pass |
@@ -26,8 +30,9 @@ use super::environment::Environment;
 use super::local_topics::LocalTopics;
 use super::metrics::report_compaction_metrics;
 use crate::clock::ClockReading;
+use crate::controller::is_internal;
 use crate::error::{Error, Result};
-use crate::partition::{CompactionStatus, DiskFullHandler, Partition, QuotaUsage};
+use crate::partition::{CompactionStatus, DiskFullHandler, EarlyRemoval, Partition, QuotaUsage};
 use crate::sync::Mutex;
 
 /// The fewest dirty bytes for which a pass runs on a full disk.
@@ -66,6 +71,12 @@ enum Scope {
     Worthwhile,
     /// All that have dirty bytes.
     All,
+}
+
+impl Scope {
+    fn includes(self, dirty_bytes: u64, clean_bytes: u64) -> bool {
+        dirty_bytes > 0 && (self == Self::All || dirty_bytes >= clean_bytes / 16)
+    }
 }
 
 impl SpaceReclaimer {
@@ -135,15 +146,17 @@ impl SpaceReclaimer {
 
     /// Returns the dirty bytes that the next pass is expected to compact. `rolled` are the partitions that the last one
     /// rolled. Their new sealed segments get until then to become cleanable, for example by the end of a transaction.
-    fn pending_bytes(&self, now: ClockReading, rolled: &[Partition]) -> u64 {
+    fn pending_bytes(&self, now: ClockReading, rolled: &[Candidate]) -> u64 {
         let candidates = self.candidates(now, Scope::Worthwhile);
         let mut bytes = candidates.iter().map(|candidate| candidate.dirty_bytes).sum();
         if bytes < self.min_dirty_bytes(/* has_failed_append */ false).unwrap_or(u64::MAX) {
             bytes = 0;
         }
-        for partition in rolled {
-            if let Some(backlog) = partition.compaction_backlog(now) {
+        for Candidate { partition, dirty_bytes, .. } in rolled {
+            if let Some(backlog) = partition.compaction_backlog(now, early_removal(partition)) {
                 bytes += backlog.blocked_bytes;
+                // Wait for the replicas to sync what the last pass has compacted, but not for one that stays behind.
+                bytes += backlog.unreplicated_bytes.min(*dirty_bytes);
             }
         }
         bytes
@@ -154,9 +167,9 @@ impl SpaceReclaimer {
         let mut candidates = Vec::new();
         for topic in self.topics.snapshot().values() {
             for partition in topic.local_partitions() {
-                let Some(backlog) = partition.compaction_backlog(now) else { continue };
-                let dirty_bytes = backlog.sealed_bytes + backlog.active_bytes;
-                if dirty_bytes > 0 && (scope == Scope::All || dirty_bytes >= backlog.clean_bytes / 16) {
+                let Some(backlog) = partition.compaction_backlog(now, early_removal(partition)) else { continue };
+                let dirty_bytes = backlog.expired_bytes + backlog.sealed_bytes + backlog.active_bytes;
+                if scope.includes(dirty_bytes, backlog.clean_bytes) {
                     let needs_roll = backlog.active_bytes > 0;
                     candidates.push(Candidate { partition: partition.clone(), dirty_bytes, needs_roll });
                 }
@@ -168,33 +181,40 @@ impl SpaceReclaimer {
 
     /// Compacts partitions until fewer than `min_dirty_bytes` are left. Returns those that it rolled. The caller must
     /// hold the pass lock.
-    fn run_pass(&self, now: ClockReading, scope: Scope, min_dirty_bytes: u64) -> Vec<Partition> {
+    fn run_pass(&self, now: ClockReading, scope: Scope, min_dirty_bytes: u64) -> Vec<Candidate> {
         let candidates = self.candidates(now, scope);
         let mut remaining_bytes: u64 = candidates.iter().map(|candidate| candidate.dirty_bytes).sum();
         let mut budget = PASS_BYTES;
         let mut rolled = Vec::new();
-        for Candidate { partition, dirty_bytes, needs_roll } in candidates {
+        for candidate in candidates {
             if remaining_bytes < min_dirty_bytes || budget == 0 {
                 break;
             }
-            remaining_bytes -= dirty_bytes;
-            if needs_roll {
+            remaining_bytes -= candidate.dirty_bytes;
+            let partition = candidate.partition.clone();
+            if candidate.needs_roll {
                 match partition.roll() {
-                    Ok(()) => rolled.push(partition.clone()),
+                    Ok(()) => rolled.push(candidate),
                     Err(error) => self.report(&error),
                 }
             }
-            if let Err(error) = self.compact(&partition, now, &mut budget) {
+            if let Err(error) = self.compact(&partition, now, scope, &mut budget) {
                 self.report(&error);
             }
         }
         rolled
     }
 
-    /// Compacts the cleanable segments of `partition`, and subtracts the I/O from `budget`.
-    fn compact(&self, partition: &Partition, now: ClockReading, budget: &mut u64) -> Result<()> {
-        while *budget > 0 && partition.compaction_backlog(now).is_some_and(|backlog| backlog.sealed_bytes > 0) {
-            let bytes = match partition.force_compaction_step(now)? {
+    /// Compacts the cleanable segments of `partition`, and subtracts the I/O from `budget`. Markers and tombstones
+    /// take one more round than the records that they apply to.
+    fn compact(&self, partition: &Partition, now: ClockReading, scope: Scope, budget: &mut u64) -> Result<()> {
+        let early_removal = early_removal(partition);
+        while *budget > 0 {
+            let Some(backlog) = partition.compaction_backlog(now, early_removal) else { break };
+            if backlog.sealed_bytes == 0 && !scope.includes(backlog.expired_bytes, backlog.clean_bytes) {
+                break;
+            }
+            let bytes = match partition.force_compaction_step(now, early_removal)? {
                 CompactionStatus::Idle => break,
                 CompactionStatus::InProgress { bytes } => bytes,
                 CompactionStatus::Finished(report) => {
@@ -214,6 +234,12 @@ impl SpaceReclaimer {
             self.env.background_errors().report("free space by compaction", error);
         }
     }
+}
+
+/// Returns what a pass removes early from `partition`. Consumers rely on the tombstones of other topics, whereas a
+/// coordinator always replays its partition from the start.
+fn early_removal(partition: &Partition) -> EarlyRemoval {
+    if is_internal(&partition.name().topic) { EarlyRemoval::MarkersAndTombstones } else { EarlyRemoval::Markers }
 }
 
 impl DiskFullHandler for SpaceReclaimer {

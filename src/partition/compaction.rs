@@ -1,7 +1,7 @@
 //! The compaction API. The cleaner itself is in `compact`.
 
 use super::Partition;
-use super::compact::{CompactionBacklog, CompactionReport, CompactionStatus, DirtyRatio};
+use super::compact::{CompactionBacklog, CompactionReport, CompactionStatus, DirtyRatio, EarlyRemoval};
 use crate::clock::ClockReading;
 #[cfg(doc)]
 use crate::error::ErrorKind;
@@ -76,13 +76,27 @@ impl Partition {
 
     /// Returns how much is left to compact, or `None` if the partition cannot be compacted at `now`. Waits for a
     /// running compaction step.
-    pub(crate) fn compaction_backlog(&self, now: ClockReading) -> Option<CompactionBacklog> {
-        self.inner.cleaner.backlog(now)
+    pub(crate) fn compaction_backlog(
+        &self,
+        now: ClockReading,
+        early_removal: EarlyRemoval,
+    ) -> Option<CompactionBacklog> {
+        self.inner.cleaner.backlog(now, early_removal)
     }
 
     /// Runs one step like [`Self::compact`], but starts a round regardless of the dirty ratio.
-    pub(crate) fn force_compaction_step(&self, now: ClockReading) -> Result<CompactionStatus> {
-        self.inner.cleaner.force_step(now)
+    pub(crate) fn force_compaction_step(
+        &self,
+        now: ClockReading,
+        early_removal: EarlyRemoval,
+    ) -> Result<CompactionStatus> {
+        self.inner.cleaner.force_step(now, early_removal)
+    }
+
+    /// Returns a number that changes whenever compaction may have removed markers or tombstones before their delete
+    /// horizon. A reader that was underway at that time may have missed them.
+    pub(crate) fn early_removal_count(&self) -> u64 {
+        self.inner.cleaner.early_removal_count()
     }
 
     /// Returns the dirty ratio, or `None` if the partition should not be compacted at `now`.

@@ -31,7 +31,7 @@ use crate::sync::Mutex;
 use crate::types::Offset;
 
 /// Kafka's `producer.id.expiration.check.interval.ms`.
-const PRODUCER_EXPIRATION_CHECK_INTERVAL: Duration = Duration::from_secs(600);
+pub(super) const PRODUCER_EXPIRATION_CHECK_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Validates and applies producer batches, like Kafka's class of the same name. Guarded by the writer lock.
 ///

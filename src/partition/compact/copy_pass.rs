@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use super::super::partition_dir::PartitionDir;
 use super::super::snapshot_files::RemovedMarker;
+use super::deferred::DeferredBytes;
 use super::grouping::{GroupCandidate, first_group_len};
 use super::live_counts::LiveRecordCounts;
 use super::offset_map::OffsetMap;
@@ -39,6 +40,7 @@ pub(super) struct CopyPass {
     /// Exclusive end of the offsets that the map covers.
     pub(super) map_end: Offset,
     transactions: TransactionTracker,
+    pub(super) deferred: DeferredBytes,
     rewriter: BatchRewriter,
     /// Index of the first source segment that has not been grouped yet.
     next_source: usize,
@@ -98,8 +100,17 @@ impl CopyPass {
         plan: &CompactionPlan,
     ) -> Self {
         let source_count = plan.sources.partition_point(|source| source.base_offset() < map_end);
-        let (transactions, rewriter) = (TransactionTracker::default(), BatchRewriter::default());
-        Self { map, live_counts, map_end, transactions, rewriter, next_source: 0, source_count, group: None }
+        Self {
+            map,
+            live_counts,
+            map_end,
+            transactions: TransactionTracker::default(),
+            deferred: DeferredBytes::default(),
+            rewriter: BatchRewriter::default(),
+            next_source: 0,
+            source_count,
+            group: None,
+        }
     }
 
     /// Copies one chunk, or returns the current group if it is complete.
@@ -224,6 +235,7 @@ impl CopyPass {
             let decision = filter.filter_batch(
                 &batch,
                 &mut self.transactions,
+                &mut self.deferred,
                 ends_group && (group.is_final || !reaches_last_source),
             );
             group.next_offset = batch.header().next_offset();
@@ -273,6 +285,8 @@ fn record_filter<'a>(
         map_end,
         now: *now,
         delete_horizon: *delete_horizon,
+        early_removal: plan.early_removal,
+        producer_expiry: plan.producer_expiry,
         fully_replicated_offset: plan.fully_replicated_offset,
         preserved_leader_epochs: plan.preserved_leader_epochs(),
         aborted,

@@ -21,6 +21,7 @@
 //!   partition uncleanable until it is reopened. [`crate::Partition::compaction_error`] reports both.
 
 mod copy_pass;
+mod deferred;
 mod grouping;
 mod live_counts;
 mod map_pass;
@@ -52,16 +53,18 @@ use crate::clock::{ClockReading, MonotonicTime, WallBounds};
 use crate::config::CleanerConfig;
 use crate::error::{Error, ErrorKind, Result};
 use crate::random::Random;
-use crate::sync::atomic::{AtomicBool, Ordering};
+use crate::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::sync::{Mutex, MutexGuard};
 use crate::trace;
 use crate::types::Offset;
 
 use copy_pass::{CleanedGroup, CopyPass, CopyStatus};
+use deferred::{DeferredBytes, ExpiredBytes};
 use map_pass::{MapPass, MapStatus, RecordCounter};
 use plan::{CompactionPlan, Planner, TimestampCache};
 use select::CleanableRange;
 
+pub(crate) use deferred::EarlyRemoval;
 pub use report::{CompactionReport, CompactionStatus, CompactionStopReason};
 pub(super) use segment_writer::CleanedSegmentWriter;
 
@@ -80,6 +83,8 @@ pub(super) struct Cleaner {
     failure: Mutex<Option<CleanerFailure>>,
     /// Whether the last round ran out of disk space.
     is_disk_full: AtomicBool,
+    /// The number of swaps by rounds with early removal. Accessed under the removal lock.
+    early_removal_count: AtomicU64,
     stall_tracker: StallTracker,
     clock_monitor: Arc<ClockMonitor>,
     removal_lock: Arc<Mutex<()>>,
@@ -106,6 +111,8 @@ pub(super) struct CleanerState {
     last_started_round: u64,
     /// Id of the last round that compacted its whole cleanable range.
     last_completed_round: u64,
+    /// What the last finished round left in the clean segments. `None` until a round has covered all of them.
+    deferred: Option<DeferredBytes>,
     timestamp_cache: RefCell<TimestampCache>,
 }
 
@@ -126,8 +133,8 @@ enum RoundTrigger {
     IfNeeded,
     /// Start regardless of the dirty ratio. The value is a round id: once a later round has completed, start no more.
     ForceAfter(u64),
-    /// Start regardless of the dirty ratio.
-    Force,
+    /// Start regardless of the dirty ratio, to free space.
+    Force(EarlyRemoval),
 }
 
 /// One execution of a [`CompactionPlan`].
@@ -137,6 +144,16 @@ struct Round {
     plan: CompactionPlan,
     phase: Phase,
     report: CompactionReport,
+}
+
+impl Round {
+    /// Returns what the finished round has left in the clean segments, or `None` if it has not seen all of them.
+    fn deferred_bytes(&self) -> Option<DeferredBytes> {
+        match &self.phase {
+            Phase::Copy(copy_pass) if self.plan.selection.includes_clean_segments() => Some(copy_pass.deferred),
+            _ => None,
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -162,6 +179,7 @@ impl CleanerState {
             retry_at: None,
             last_started_round: 0,
             last_completed_round: 0,
+            deferred: None,
             timestamp_cache,
         }
     }
@@ -194,8 +212,13 @@ impl DirtyRatio {
 #[derive(Clone, Copy, Debug)]
 #[expect(clippy::struct_field_names, reason = "the suffix is the unit")]
 pub(crate) struct CompactionBacklog {
-    /// Bytes that are already compacted.
+    /// Bytes that are already compacted, except for `expired_bytes`.
     pub(crate) clean_bytes: u64,
+    /// Compacted bytes that another round would remove now, such as markers and tombstones. Until the first round since
+    /// the partition was opened, that may be any of them.
+    pub(crate) expired_bytes: u64,
+    /// The part of `clean_bytes` that another round can remove as soon as every replica has synced it.
+    pub(crate) unreplicated_bytes: u64,
     /// Dirty bytes that can be compacted now.
     pub(crate) sealed_bytes: u64,
     /// The size of the active segment, or zero if rolling it is useless because an earlier segment is blocked.
@@ -215,6 +238,7 @@ impl Cleaner {
             state: Mutex::new(CleanerState::new(config)),
             failure: Mutex::new(None),
             is_disk_full: AtomicBool::new(false),
+            early_removal_count: AtomicU64::new(0),
             stall_tracker: StallTracker::new("compaction"),
             clock_monitor: Arc::clone(&handles.clock_monitor),
             removal_lock: Arc::clone(&handles.removal_lock),
@@ -285,8 +309,14 @@ impl Cleaner {
     }
 
     /// Implements [`crate::Partition::force_compaction_step`].
-    pub(super) fn force_step(&self, now: ClockReading) -> Result<CompactionStatus> {
-        self.compact_with(now, STEP_BYTES, RoundTrigger::Force)
+    pub(super) fn force_step(&self, now: ClockReading, early_removal: EarlyRemoval) -> Result<CompactionStatus> {
+        self.compact_with(now, STEP_BYTES, RoundTrigger::Force(early_removal))
+    }
+
+    /// Implements [`crate::Partition::early_removal_count`].
+    pub(super) fn early_removal_count(&self) -> u64 {
+        let _removal = self.removal_lock.lock();
+        self.early_removal_count.load(Ordering::Relaxed)
     }
 
     /// Implements [`crate::Partition::dirty_ratio`].
@@ -305,7 +335,7 @@ impl Cleaner {
     }
 
     /// Implements [`crate::Partition::compaction_backlog`].
-    pub(super) fn backlog(&self, now: ClockReading) -> Option<CompactionBacklog> {
+    pub(super) fn backlog(&self, now: ClockReading, early_removal: EarlyRemoval) -> Option<CompactionBacklog> {
         if !self.can_compact() {
             return None;
         }
@@ -317,8 +347,21 @@ impl Cleaner {
         let active = view.segments.get(view.segments.len().checked_sub(1)?)?;
         let active_bytes = if selection.first_uncleanable == active.base_offset() { active.size() } else { 0 };
         let counted_bytes = selection.clean_bytes + selection.dirty_bytes + active_bytes;
+        let expired = match &state.deferred {
+            _ if !selection.includes_clean_segments() => ExpiredBytes::default(),
+            Some(deferred) => {
+                let wall = self.clock_monitor.observe(now);
+                deferred.expired(wall.earliest, early_removal, self.settings.fully_replicated_offset())
+            }
+            None => ExpiredBytes { removable: selection.clean_bytes, unreplicated: 0 },
+        };
+        // Retention may have deleted segments since the last round.
+        let expired_bytes = expired.removable.min(selection.clean_bytes);
+        let clean_bytes = selection.clean_bytes - expired_bytes;
         Some(CompactionBacklog {
-            clean_bytes: selection.clean_bytes,
+            clean_bytes,
+            expired_bytes,
+            unreplicated_bytes: expired.unreplicated.min(clean_bytes),
             sealed_bytes: selection.dirty_bytes,
             active_bytes,
             blocked_bytes: view.size_bytes().saturating_sub(counted_bytes),
@@ -449,7 +492,7 @@ impl Cleaner {
             RoundTrigger::IfNeeded if state.retry_at.is_some_and(|retry_at| now.monotonic < retry_at) => {
                 return Ok(None);
             }
-            RoundTrigger::ForceAfter(_) | RoundTrigger::Force => true,
+            RoundTrigger::ForceAfter(_) | RoundTrigger::Force(_) => true,
             RoundTrigger::IfNeeded => false,
         };
         let planner = self.planner();
@@ -458,7 +501,11 @@ impl Cleaner {
         let Some(selection) = selected.filter(|selection| selection.needs_compaction || is_forced) else {
             return Ok(None);
         };
-        let Some(plan) = planner.plan(&self.producers, selection, wall)? else { return Ok(None) };
+        let early_removal = match trigger {
+            RoundTrigger::Force(early_removal) => early_removal,
+            RoundTrigger::IfNeeded | RoundTrigger::ForceAfter(_) => EarlyRemoval::Nothing,
+        };
+        let Some(plan) = planner.plan(&self.producers, selection, wall, early_removal)? else { return Ok(None) };
         if plan.is_replicated {
             // A replica that later returns from an old copy must learn that it may have missed tombstones.
             let horizon = plan.fully_replicated_offset.min(plan.selection.first_uncleanable);
@@ -481,6 +528,7 @@ impl Cleaner {
         }
         if matches!(stop_reason, CompactionStopReason::Complete | CompactionStopReason::MapFull) {
             *self.failure.lock() = None;
+            state.deferred = round.deferred_bytes();
         }
         CompactionStatus::Finished(Box::new(self.log_report(CompactionReport { stop_reason, ..round.report })))
     }
@@ -541,6 +589,9 @@ impl Cleaner {
             |index: usize| (index..).zip(old).all(|(index, segment)| view.segments.index_of(segment) == Some(index));
         match index {
             Some(index) if is_unchanged(index) => {
+                if plan.early_removal != EarlyRemoval::Nothing {
+                    self.early_removal_count.fetch_add(1, Ordering::Relaxed);
+                }
                 writer.swap_segments(old, &group.new, &group.removed_markers)?;
                 drop(writer);
                 group.add_to(report);

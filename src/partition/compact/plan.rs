@@ -10,6 +10,7 @@ use super::super::pins::PinRegistry;
 use super::super::producer_state::{LastRecord, ProducerState};
 use super::super::published::{LogOffsets, LogSegments, PublishedState};
 use super::super::writer::Writer;
+use super::deferred::{EarlyRemoval, producer_expiry};
 use super::record_filter::AbortedTransactions;
 use super::select::{self, CleanableRange, CleanerOffsets, CompactionPolicy, SegmentSize, SegmentTimestamps};
 use crate::clock::WallBounds;
@@ -38,6 +39,9 @@ pub(super) struct CompactionPlan {
     pub(super) now: Timestamp,
     /// The delete horizon for batches that get one in this round: the time at which their tombstones or marker expire.
     pub(super) delete_horizon: Timestamp,
+    pub(super) early_removal: EarlyRemoval,
+    /// The time by which the active producers have expired, unless they write again.
+    pub(super) producer_expiry: Timestamp,
     /// The offset below which every replica has synced the log. Tombstones and markers expire only below it.
     pub(super) fully_replicated_offset: Offset,
     pub(super) is_replicated: bool,
@@ -188,6 +192,7 @@ impl Planner {
         producers: &Mutex<ProducerState>,
         selection: CleanableRange,
         now: WallBounds,
+        early_removal: EarlyRemoval,
     ) -> Result<Option<CompactionPlan>> {
         let count = self.view.segments.partition_point(|base| base < selection.first_uncleanable);
         let count = count.min(self.view.segments.len().saturating_sub(1));
@@ -219,6 +224,8 @@ impl Planner {
             segment_config: SegmentConfig::from(&self.config),
             now: now.earliest,
             delete_horizon: Timestamp(now.latest.0.saturating_add(delete_retention_ms)),
+            early_removal,
+            producer_expiry: producer_expiry(now.latest, self.config.producer_id_expiration),
             fully_replicated_offset: self.fully_replicated_offset,
             is_replicated: self.is_replicated,
             aborted: AbortedTransactions::new(entries),

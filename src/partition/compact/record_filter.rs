@@ -6,6 +6,8 @@
 //! - Empty control batches are removed. Other control records are retained.
 //! - Aborted records, records without a key, and records whose key occurs again at a later offset are removed.
 //! - A tombstone is retained until its batch's delete horizon, which is set by the first pass that retains it.
+//! - A round with [`EarlyRemoval`] does not wait for the delete horizon. It still never removes a marker in the same
+//!   pass as its transaction's data, or a tombstone in the same pass as the records that it deletes.
 //! - In a cluster, markers and tombstones are also retained until every replica has synced them.
 //! - All other records are retained.
 //!
@@ -20,13 +22,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::super::producer_state::LastRecord;
 use super::super::snapshot_files::RemovedMarker;
+use super::deferred::{DeferredBytes, EarlyRemoval};
 use super::live_counts::{BatchLiveness, LiveRecordCounts};
 use super::offset_map::{KeyHash, OffsetMap};
 use crate::mutants;
 use crate::record::batches::Batch;
 use crate::record::control::ControlRecord;
 use crate::record::decode::RecordView;
-use crate::record::header::BatchHeader;
+use crate::record::header::{BatchHeader, HEADER_BYTES};
 use crate::segment::AbortedTransaction;
 use crate::types::{LeaderEpoch, Offset, ProducerId, Timestamp};
 
@@ -71,6 +74,8 @@ impl AbortedTransactions {
 pub(super) struct TransactionTracker {
     /// Producers whose current transaction has had a data batch in this pass.
     producers_with_data: BTreeSet<ProducerId>,
+    /// Producers whose current transaction has a data batch that this pass retains, even if only its header.
+    producers_with_retained_data: BTreeSet<ProducerId>,
     /// Offset of each producer's last retained marker.
     retained_markers: BTreeMap<ProducerId, Offset>,
 }
@@ -89,6 +94,24 @@ impl TransactionTracker {
                 false
             }
         }
+    }
+
+    /// Tracks which transactions keep a data batch. Returns `true` for a marker whose transaction keeps none.
+    fn ends_removed_transaction(
+        &mut self,
+        header: &BatchHeader,
+        control: Option<ControlRecord>,
+        retention: &BatchRetention,
+    ) -> bool {
+        let Some(producer) = header.producer_id() else { return false };
+        if matches!(control, Some(ControlRecord::Abort { .. } | ControlRecord::Commit { .. })) {
+            let has_data = self.producers_with_retained_data.remove(&producer);
+            return !has_data;
+        }
+        if header.is_transactional() && !header.is_control() && *retention != BatchRetention::Delete {
+            self.producers_with_retained_data.insert(producer);
+        }
+        false
     }
 
     /// Tracks the decision for a batch. Returns the transaction marker that the decision removes, if any.
@@ -145,6 +168,9 @@ pub(super) struct RecordFilter<'a> {
     pub(super) now: Timestamp,
     /// The delete horizon for batches that get one in this pass.
     pub(super) delete_horizon: Timestamp,
+    pub(super) early_removal: EarlyRemoval,
+    /// The time by which `producers` have expired, unless they write again.
+    pub(super) producer_expiry: Timestamp,
     /// The offset below which every replica has synced the log.
     pub(super) fully_replicated_offset: Offset,
     /// The leader epochs whose first batch must keep its header, with their start offsets.
@@ -154,11 +180,13 @@ pub(super) struct RecordFilter<'a> {
 }
 
 impl RecordFilter<'_> {
-    /// Decides what to retain of a batch. If `must_keep_header` is set, at least the header is retained.
+    /// Decides what to retain of a batch. If `must_keep_header` is set, at least the header is retained. Adds
+    /// to `deferred` what a later round can remove.
     pub(super) fn filter_batch(
         &self,
         batch: &Batch<'_>,
         transactions: &mut TransactionTracker,
+        deferred: &mut DeferredBytes,
         must_keep_header: bool,
     ) -> FilterDecision {
         let header = batch.header();
@@ -180,13 +208,38 @@ impl RecordFilter<'_> {
         } else if self.aborted.contains_batch(header) {
             BatchRetention::Delete
         } else {
-            self.filter_data_batch(batch)
+            self.filter_data_batch(batch, deferred)
         };
         let needs_header = must_keep_header || self.is_header_needed(header);
         let retention =
             if retention == BatchRetention::Delete && needs_header { BatchRetention::RetainEmpty } else { retention };
+        let ends_removed_transaction = transactions.ends_removed_transaction(header, control, &retention);
+        self.count_deferred(header, &retention, ends_removed_transaction, deferred);
         let removed_marker = transactions.on_batch_filtered(header, control, &retention);
         FilterDecision { retention, aborted: aborted_txn().filter(|_| is_abort_marker && had_data), removed_marker }
+    }
+
+    /// Adds a retained batch to `deferred` if it is an empty batch or a marker that a later round can remove.
+    fn count_deferred(
+        &self,
+        header: &BatchHeader,
+        retention: &BatchRetention,
+        ends_removed_transaction: bool,
+        deferred: &mut DeferredBytes,
+    ) {
+        match retention {
+            BatchRetention::RetainEmpty if self.is_last_of_producer(header) => {
+                deferred.add_producer_state(HEADER_BYTES as u64, self.producer_expiry);
+            }
+            BatchRetention::Retain | BatchRetention::Rewrite { .. } if ends_removed_transaction => {
+                if self.is_last_of_producer(header) {
+                    deferred.add_producer_state(header.size(), self.producer_expiry);
+                } else {
+                    deferred.add_marker(header, header.delete_horizon().unwrap_or(self.delete_horizon));
+                }
+            }
+            _ => {}
+        }
     }
 
     /// Decides what to retain of a control batch. `had_data` is whether this pass saw data from its transaction.
@@ -200,7 +253,7 @@ impl RecordFilter<'_> {
             None => BatchRetention::Delete,
             Some(ControlRecord::Abort { .. } | ControlRecord::Commit { .. }) if !had_data => {
                 match header.delete_horizon() {
-                    Some(_) if self.has_expired(header) => BatchRetention::Delete,
+                    _ if self.can_remove_marker(header) => BatchRetention::Delete,
                     Some(_) => BatchRetention::Retain,
                     None => BatchRetention::Rewrite {
                         retained: retain_all(header),
@@ -224,27 +277,32 @@ impl RecordFilter<'_> {
         skip
     }
 
-    fn filter_data_batch(&self, batch: &Batch<'_>) -> BatchRetention {
+    fn filter_data_batch(&self, batch: &Batch<'_>, deferred: &mut DeferredBytes) -> BatchRetention {
         let header = batch.header();
         match self.live_counts.liveness(header, batch.bytes()) {
             Some(BatchLiveness::AllSuperseded) => return BatchRetention::Delete,
             Some(BatchLiveness::AllLive) => return BatchRetention::Retain,
             None => {}
         }
-        let is_past_horizon = self.has_expired(header) || mutants::is_enabled(mutants::TOMBSTONE_REMOVED_EARLY);
+        let is_past_horizon =
+            self.can_remove_tombstones(header) || mutants::is_enabled(mutants::TOMBSTONE_REMOVED_EARLY);
         let mut count = 0_u32;
-        let mut keeps_tombstone = false;
+        let mut tombstone_count = 0_u32;
         let hashes: Vec<_> = batch.records().map(|record| record.key().map(|key| self.map.hash(key))).collect();
         self.map.prefetch(hashes.iter().filter_map(|hash| *hash));
         let filter_record = |(record, hash): (RecordView<'_>, &Option<KeyHash>)| {
             let retain = self.should_retain_record(&record, *hash, is_past_horizon);
             count += u32::from(retain);
-            keeps_tombstone |= retain && record.value().is_none();
+            tombstone_count += u32::from(retain && record.value().is_none());
             retain
         };
         let retained: Vec<bool> = batch.records().zip(&hashes).map(filter_record).collect();
         // A batch that extends past `map_end` is still partly dirty, so its tombstones must not start to expire yet.
-        let needs_horizon = keeps_tombstone && header.delete_horizon().is_none() && header.last_offset() < self.map_end;
+        let has_clean_tombstones = tombstone_count > 0 && header.last_offset() < self.map_end;
+        if has_clean_tombstones {
+            deferred.add_tombstones(header, tombstone_count, header.delete_horizon().unwrap_or(self.delete_horizon));
+        }
+        let needs_horizon = has_clean_tombstones && header.delete_horizon().is_none();
         match count {
             0 => BatchRetention::Delete,
             count if count == header.record_count() && !needs_horizon => BatchRetention::Retain,
@@ -261,10 +319,26 @@ impl RecordFilter<'_> {
         is_latest && (record.value().is_some() || !is_past_horizon)
     }
 
-    /// Returns whether the batch's tombstones or marker can be removed.
+    /// Returns whether a marker whose transaction had no data in this pass can be removed.
+    fn can_remove_marker(&self, header: &BatchHeader) -> bool {
+        // A replica that replays the log learns the epoch of a producer without data batches from its marker.
+        let is_removed_early = self.early_removal.includes_markers() && !self.is_last_of_producer(header);
+        (is_removed_early || self.has_expired(header)) && self.is_fully_replicated(header)
+    }
+
+    /// Returns whether the batch's tombstones can be removed.
+    fn can_remove_tombstones(&self, header: &BatchHeader) -> bool {
+        // The delete horizon shows that an earlier pass has removed the records that the tombstones delete.
+        let is_removed_early = self.early_removal.includes_tombstones() && header.delete_horizon().is_some();
+        (is_removed_early || self.has_expired(header)) && self.is_fully_replicated(header)
+    }
+
     fn has_expired(&self, header: &BatchHeader) -> bool {
         header.delete_horizon().is_some_and(|horizon| horizon <= self.now)
-            && header.next_offset() <= self.fully_replicated_offset
+    }
+
+    fn is_fully_replicated(&self, header: &BatchHeader) -> bool {
+        header.next_offset() <= self.fully_replicated_offset
     }
 
     /// Returns whether the batch must keep its header even if all its records are removed.

@@ -75,6 +75,11 @@ pub(super) struct CleanableRange {
 }
 
 impl CleanableRange {
+    /// Returns whether a round would rewrite all clean segments. A retention pin can prevent that.
+    pub(super) fn includes_clean_segments(&self) -> bool {
+        self.first_dirty <= self.first_uncleanable
+    }
+
     /// Returns the ratio as `(dirty bytes, total bytes)`.
     pub(super) fn dirty_ratio(&self) -> (u64, u64) {
         (self.dirty_bytes, self.dirty_bytes + self.clean_bytes)

@@ -5,6 +5,7 @@
 
 use super::*;
 use crate::clock::ClockReading;
+use crate::partition::{CompactionStatus, EarlyRemoval};
 use crate::storage::Fault;
 use crate::types::Compression;
 
@@ -240,6 +241,44 @@ fn compaction_keeps_tombstones_and_markers_for_lagging_follower() {
         commit_and_compact(&partition, 8);
         assert!(read_offsets(&partition, TO_LOG_END).is_empty());
     }
+}
+
+#[test]
+fn early_removal_waits_for_lagging_follower() {
+    let leader = leader(compacted());
+    // The first batch of a leader epoch keeps its header, so it must not be part of the transaction.
+    append(&leader, batch(1));
+    append(&leader, transactional(0));
+    end_transaction(&leader, TransactionResult::Aborted).unwrap();
+    append(&leader, idempotent_batch(1));
+    append(&leader, tombstones(1, Compression::None));
+    append(&leader, batch(1));
+    commit_and_compact(&leader, 0);
+    let now = after_days(0);
+    let early_removal = EarlyRemoval::MarkersAndTombstones;
+    let run_round = || {
+        let status = leader.force_compaction_step(now, early_removal).unwrap();
+        assert!(matches!(status, CompactionStatus::Finished(_)));
+        leader.compaction_backlog(now, early_removal).unwrap()
+    };
+    let has_marker = || {
+        let data = leader.try_read(Offset(0), TO_LOG_END).unwrap();
+        data.batches().iter().any(|batch| batch.control().is_some())
+    };
+
+    let backlog = run_round();
+    assert_eq!(backlog.expired_bytes, 0);
+    assert!(backlog.unreplicated_bytes > 0);
+    assert!(has_marker());
+    assert_eq!(read_offsets(&leader, TO_LOG_END), [4, 5]);
+
+    leader.set_fully_replicated_offset(Offset(6));
+    assert_eq!(leader.compaction_backlog(now, early_removal).unwrap().expired_bytes, backlog.unreplicated_bytes);
+    let removal_count = leader.early_removal_count();
+    assert_eq!(run_round().expired_bytes, 0);
+    assert!(!has_marker());
+    assert_eq!(read_offsets(&leader, TO_LOG_END), [5]);
+    assert_ne!(leader.early_removal_count(), removal_count);
 }
 
 #[test]

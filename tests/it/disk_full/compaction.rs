@@ -6,13 +6,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use taffrail::config::{CleanupPolicy, DiskQuota, QuotaPolicy};
-use taffrail::{Log, Offset, Record, TopicConfig};
+use taffrail::producer::TransactionalProducer;
+use taffrail::{Log, Offset, ReadOptions, Record, TopicConfig};
 
 use super::disk::{Disk, MIB, commit, send, send_until_full};
 use crate::support::cluster::TestCluster;
 use crate::support::wait_until;
 
 const POLICIES: [QuotaPolicy; 2] = [QuotaPolicy::RejectWrites, QuotaPolicy::DeleteOldest];
+/// A quota that about 100 transaction markers fill.
+const SMALL_QUOTA: u64 = 8_000;
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 fn compacted() -> TopicConfig {
     TopicConfig::new().cleanup_policy(CleanupPolicy::Compact)
@@ -36,6 +40,31 @@ fn assert_within_quota(disk: &Disk, log: &Log, max_bytes: u64) {
     disk.maintain(log);
     assert!(log.stats().unwrap().bytes <= max_bytes);
     assert_eq!(log.partition("user", 0).unwrap().log_start_offset(), Offset(0));
+}
+
+/// Writes `value` to the only key of the topic `state` in a transaction. The value `aborted` is not committed.
+#[track_caller]
+fn write_in_transaction(producer: &mut TransactionalProducer, value: &str) {
+    let transaction = producer.begin().unwrap();
+    transaction.send("state", Record::new(value).key("k")).unwrap().wait().unwrap();
+    if value == "aborted" {
+        transaction.abort().unwrap();
+    } else {
+        transaction.commit().unwrap();
+    }
+}
+
+/// Returns the committed records of the topic `state`, with `None` for a tombstone.
+fn state_values(log: &Log) -> Vec<Option<String>> {
+    let partition = log.partition("state", 0).unwrap();
+    let mut values = Vec::new();
+    let mut offset = partition.log_start_offset();
+    while offset < partition.log_end_offset() {
+        let data = partition.read(offset, ReadOptions::new()).unwrap();
+        values.extend(data.records().map(|record| record.value_str().map(str::to_owned)));
+        offset = data.next_offset();
+    }
+    values
 }
 
 #[test]
@@ -101,6 +130,155 @@ fn transaction_state_does_not_fill_the_quota() {
             transaction.commit().unwrap();
         }
         assert_within_quota(&disk, &log, 100_000);
+    }
+}
+
+#[test]
+fn markers_of_committed_and_aborted_transactions_do_not_fill_the_quota() {
+    for policy in POLICIES {
+        let disk = Disk::in_memory(32);
+        let log = open(&disk, SMALL_QUOTA, policy);
+        log.create_topic("state", compacted()).unwrap();
+        let mut producer = log.transactional_producer("id").open().unwrap();
+        for _ in 0..3 {
+            for _ in 0..30 {
+                write_in_transaction(&mut producer, "committed");
+                write_in_transaction(&mut producer, "aborted");
+            }
+            assert_within_quota(&disk, &log, SMALL_QUOTA);
+        }
+        write_in_transaction(&mut producer, "last");
+        write_in_transaction(&mut producer, "aborted");
+        log.close().unwrap();
+        let log = open(&disk, SMALL_QUOTA, policy);
+        let values = state_values(&log);
+        assert_eq!(values.last(), Some(&Some("last".to_owned())));
+        assert!(!values.contains(&Some("aborted".to_owned())));
+    }
+}
+
+#[test]
+fn transactional_offset_commits_do_not_fill_the_quota() {
+    for policy in POLICIES {
+        let disk = Disk::in_memory(32);
+        let log = open(&disk, SMALL_QUOTA, policy);
+        let writer = log.producer().linger(DAY).delivery_timeout(2 * DAY).open().unwrap();
+        for _ in 0..149 {
+            drop(writer.send("user", Record::new("v")).unwrap());
+        }
+        writer.flush().unwrap();
+        let mut consumer = log.consumer("g").subscribe(["user"]).max_poll_records(1).open().unwrap();
+        let mut producer = log.transactional_producer("id").open().unwrap();
+        for _ in 0..150 {
+            assert!(!consumer.poll(Duration::ZERO).unwrap().is_empty());
+            let transaction = producer.begin().unwrap();
+            transaction.send_offsets(consumer.transaction_offsets()).unwrap();
+            transaction.commit().unwrap();
+        }
+        consumer.close().unwrap();
+        assert_within_quota(&disk, &log, SMALL_QUOTA);
+        log.close().unwrap();
+        let log = open(&disk, SMALL_QUOTA, policy);
+        let mut consumer = log.consumer("g").subscribe(["user"]).open().unwrap();
+        let records = consumer.poll(Duration::ZERO).unwrap();
+        assert_eq!(records.iter().next().unwrap().offset(), Offset(150));
+    }
+}
+
+#[test]
+fn markers_that_were_compacted_before_a_restart_do_not_fill_the_quota() {
+    for policy in POLICIES {
+        let disk = Disk::in_memory(32);
+        let log = open(&disk, MIB, policy);
+        log.create_topic("state", compacted()).unwrap();
+        let mut producer = log.transactional_producer("id").open().unwrap();
+        for _ in 0..120 {
+            write_in_transaction(&mut producer, "committed");
+        }
+        log.partition("state", 0).unwrap().roll().unwrap();
+        for _ in 0..2 {
+            log.compact("state", 0).unwrap();
+        }
+        log.close().unwrap();
+        let log = open(&disk, SMALL_QUOTA, policy);
+        assert_within_quota(&disk, &log, SMALL_QUOTA);
+        assert_eq!(state_values(&log), [Some("committed".to_owned())]);
+    }
+}
+
+#[test]
+fn tombstones_of_deleted_groups_do_not_fill_the_quota() {
+    for policy in POLICIES {
+        let disk = Disk::in_memory(32);
+        let log = open(&disk, SMALL_QUOTA, policy);
+        let groups: Vec<_> = (0..30).map(|index| format!("{index:0200}")).collect();
+        for group in &groups {
+            log.reset_group_offsets(group, "user", taffrail::admin::OffsetResetTarget::Offset(Offset(0))).unwrap();
+            log.delete_group(group).unwrap();
+        }
+        assert_within_quota(&disk, &log, SMALL_QUOTA);
+        log.close().unwrap();
+        let log = open(&disk, SMALL_QUOTA, policy);
+        assert!(log.list_groups().unwrap().is_empty());
+    }
+}
+
+#[test]
+fn tombstones_of_a_topic_fill_the_quota_only_until_they_expire() {
+    let disk = Disk::in_memory(32);
+    let log = open(&disk, SMALL_QUOTA, QuotaPolicy::RejectWrites);
+    log.create_topic("state", compacted()).unwrap();
+    let producer = log.producer().open().unwrap();
+    for index in 0..6 {
+        producer.send("state", Record::tombstone(&format!("{index:01000}"))).unwrap().wait().unwrap();
+    }
+    let value = "x".repeat(3_000);
+    for _ in 0..2 {
+        let error = producer.send("user", Record::new(&value)).unwrap().wait().unwrap_err();
+        assert!(error.is_disk_full(), "{error}");
+        disk.maintain(&log);
+    }
+    assert_eq!(state_values(&log).len(), 6);
+    disk.clock.advance(2 * DAY);
+    disk.maintain(&log);
+    append(&log, "user", &value);
+}
+
+#[test]
+fn last_batches_of_producers_fill_the_quota_only_until_the_producers_expire() {
+    let disk = Disk::in_memory(32);
+    let log = open(&disk, SMALL_QUOTA, QuotaPolicy::RejectWrites);
+    log.create_topic("state", compacted()).unwrap();
+    for _ in 0..100 {
+        let producer = log.producer().idempotent(true).open().unwrap();
+        producer.send("state", Record::new("v").key("k")).unwrap().wait().unwrap();
+    }
+    let value = "x".repeat(3_000);
+    let error = log.producer().open().unwrap().send("user", Record::new(&value)).unwrap().wait().unwrap_err();
+    assert!(error.is_disk_full(), "{error}");
+    disk.maintain(&log);
+    disk.clock.advance(2 * DAY);
+    disk.maintain(&log);
+    append(&log, "user", &value);
+}
+
+#[test]
+fn markers_do_not_fill_the_quota_of_any_node_of_a_cluster() {
+    let quota = DiskQuota::new(SMALL_QUOTA, QuotaPolicy::DeleteOldest);
+    let cluster = TestCluster::builder(3).customize(move |_, builder| builder.disk_quota(quota)).start();
+    cluster.create_topic("user", TopicConfig::new().replication_factor(3));
+    cluster.create_topic("state", compacted().replication_factor(3));
+    append(&cluster.log(0), "user", "first");
+    let mut producer = cluster.log(0).transactional_producer("id").open().unwrap();
+    for _ in 0..3 {
+        for _ in 0..40 {
+            write_in_transaction(&mut producer, "committed");
+        }
+        cluster.run_for(Duration::from_secs(3));
+    }
+    for node in 1..=3 {
+        assert!(cluster.log(node).stats().unwrap().bytes <= SMALL_QUOTA);
+        assert_eq!(cluster.values(node, "user", 0), ["first"]);
     }
 }
 
