@@ -21,6 +21,7 @@
 //! maintenance after a failed append, because even a small record can make a large one obsolete.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -32,8 +33,9 @@ use super::metrics::report_compaction_metrics;
 use crate::clock::ClockReading;
 use crate::controller::is_internal;
 use crate::error::{Error, Result};
-use crate::partition::{CompactionStatus, DiskFullHandler, EarlyRemoval, Partition, QuotaUsage};
+use crate::partition::{CompactionBacklog, CompactionStatus, DiskFullHandler, EarlyRemoval, Partition, QuotaUsage};
 use crate::sync::Mutex;
+use crate::types::TopicPartition;
 
 /// The fewest dirty bytes for which a pass runs on a full disk.
 const MIN_DIRTY_BYTES: u64 = 256 << 10;
@@ -63,6 +65,9 @@ struct Candidate {
     dirty_bytes: u64,
     needs_roll: bool,
 }
+
+/// The partitions that a pass has rolled, each with its dirty bytes before the pass.
+type RolledPartitions = BTreeMap<TopicPartition, u64>;
 
 /// Selects the partitions of a pass.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -146,33 +151,45 @@ impl SpaceReclaimer {
 
     /// Returns the dirty bytes that the next pass is expected to compact. `rolled` are the partitions that the last one
     /// rolled. Their new sealed segments get until then to become cleanable, for example by the end of a transaction.
-    fn pending_bytes(&self, now: ClockReading, rolled: &[Candidate]) -> u64 {
-        let candidates = self.candidates(now, Scope::Worthwhile);
-        let mut bytes = candidates.iter().map(|candidate| candidate.dirty_bytes).sum();
-        if bytes < self.min_dirty_bytes(/* has_failed_append */ false).unwrap_or(u64::MAX) {
-            bytes = 0;
-        }
-        for Candidate { partition, dirty_bytes, .. } in rolled {
-            if let Some(backlog) = partition.compaction_backlog(now, early_removal(partition)) {
-                bytes += backlog.blocked_bytes;
+    fn pending_bytes(&self, now: ClockReading, rolled: &RolledPartitions) -> u64 {
+        let mut cleanable_bytes = 0;
+        let mut waiting_bytes = 0;
+        // Use one backlog per partition. Between two, a transaction could end, and neither would count its segment.
+        for (partition, backlog) in self.backlogs(now) {
+            if Scope::Worthwhile.includes(dirty_bytes(&backlog), backlog.clean_bytes) {
+                cleanable_bytes += dirty_bytes(&backlog);
+            }
+            if let Some(compacted_bytes) = rolled.get(partition.name()) {
+                waiting_bytes += backlog.blocked_bytes;
                 // Wait for the replicas to sync what the last pass has compacted, but not for one that stays behind.
-                bytes += backlog.unreplicated_bytes.min(*dirty_bytes);
+                waiting_bytes += backlog.unreplicated_bytes.min(*compacted_bytes);
             }
         }
-        bytes
+        let min_dirty_bytes = self.min_dirty_bytes(/* has_failed_append */ false).unwrap_or(u64::MAX);
+        let bytes = cleanable_bytes + waiting_bytes;
+        if bytes < min_dirty_bytes { waiting_bytes } else { bytes }
+    }
+
+    /// Returns the backlog of each partition that can be compacted.
+    fn backlogs(&self, now: ClockReading) -> Vec<(Partition, CompactionBacklog)> {
+        let mut backlogs = Vec::new();
+        for topic in self.topics.snapshot().values() {
+            for partition in topic.local_partitions() {
+                if let Some(backlog) = partition.compaction_backlog(now, early_removal(partition)) {
+                    backlogs.push((partition.clone(), backlog));
+                }
+            }
+        }
+        backlogs
     }
 
     /// Returns the partitions in `scope`, those with the most dirty bytes first.
     fn candidates(&self, now: ClockReading, scope: Scope) -> Vec<Candidate> {
         let mut candidates = Vec::new();
-        for topic in self.topics.snapshot().values() {
-            for partition in topic.local_partitions() {
-                let Some(backlog) = partition.compaction_backlog(now, early_removal(partition)) else { continue };
-                let dirty_bytes = backlog.expired_bytes + backlog.sealed_bytes + backlog.active_bytes;
-                if scope.includes(dirty_bytes, backlog.clean_bytes) {
-                    let needs_roll = backlog.active_bytes > 0;
-                    candidates.push(Candidate { partition: partition.clone(), dirty_bytes, needs_roll });
-                }
+        for (partition, backlog) in self.backlogs(now) {
+            let dirty_bytes = dirty_bytes(&backlog);
+            if scope.includes(dirty_bytes, backlog.clean_bytes) {
+                candidates.push(Candidate { partition, dirty_bytes, needs_roll: backlog.active_bytes > 0 });
             }
         }
         candidates.sort_by_key(|candidate| Reverse(candidate.dirty_bytes));
@@ -181,20 +198,21 @@ impl SpaceReclaimer {
 
     /// Compacts partitions until fewer than `min_dirty_bytes` are left. Returns those that it rolled. The caller must
     /// hold the pass lock.
-    fn run_pass(&self, now: ClockReading, scope: Scope, min_dirty_bytes: u64) -> Vec<Candidate> {
+    fn run_pass(&self, now: ClockReading, scope: Scope, min_dirty_bytes: u64) -> RolledPartitions {
         let candidates = self.candidates(now, scope);
         let mut remaining_bytes: u64 = candidates.iter().map(|candidate| candidate.dirty_bytes).sum();
         let mut budget = PASS_BYTES;
-        let mut rolled = Vec::new();
-        for candidate in candidates {
+        let mut rolled = RolledPartitions::new();
+        for Candidate { partition, dirty_bytes, needs_roll } in candidates {
             if remaining_bytes < min_dirty_bytes || budget == 0 {
                 break;
             }
-            remaining_bytes -= candidate.dirty_bytes;
-            let partition = candidate.partition.clone();
-            if candidate.needs_roll {
+            remaining_bytes -= dirty_bytes;
+            if needs_roll {
                 match partition.roll() {
-                    Ok(()) => rolled.push(candidate),
+                    Ok(()) => {
+                        rolled.insert(partition.name().clone(), dirty_bytes);
+                    }
                     Err(error) => self.report(&error),
                 }
             }
@@ -234,6 +252,11 @@ impl SpaceReclaimer {
             self.env.background_errors().report("free space by compaction", error);
         }
     }
+}
+
+/// Returns the bytes that a pass can compact now.
+fn dirty_bytes(backlog: &CompactionBacklog) -> u64 {
+    backlog.expired_bytes + backlog.sealed_bytes + backlog.active_bytes
 }
 
 /// Returns what a pass removes early from `partition`. Consumers rely on the tombstones of other topics, whereas a
