@@ -169,6 +169,9 @@ impl MetadataModel {
                 synced.epoch = LeaderEpoch::default();
                 synced.log.clear();
                 synced.was_rolled_back = true;
+                // No other node may have heard of a candidacy that failed. Only the candidate could have counted its
+                // own vote, so changing that one is harmless.
+                synced.votes.retain(|epoch, vote| *vote != key.node_id || self.leaders.get(epoch) == Some(vote));
             } else {
                 self.wiped.insert(key);
             }
