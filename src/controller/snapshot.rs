@@ -47,7 +47,7 @@ type DecodeResult<T> = Result<T, String>;
 const VERSION: u16 = 1;
 const VERSION_WITHOUT_PRODUCER_IDS: u16 = 0;
 const CLUSTER_VERSION: u16 = 2;
-/// The bit that is set in a node's encoded status if the node has not been active in its current epoch.
+/// The bit that is set in a node's encoded status if the node has not stored its current registration.
 const HAS_STORED_EPOCH: u8 = 0x80;
 
 pub(super) fn encode(image: &MetadataImage) -> Vec<u8> {

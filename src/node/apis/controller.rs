@@ -116,7 +116,7 @@ impl Handler {
         // A node epoch is a metadata version, so this checks that the node has applied its own registration.
         let is_caught_up = heartbeat.metadata_version >= heartbeat.node_epoch;
         let should_shut_down = heartbeat.shutting_down;
-        Ok(BrokerHeartbeatResponse { is_fenced, is_caught_up, should_shut_down, ..Default::default() })
+        Ok(BrokerHeartbeatResponse { is_caught_up, is_fenced, should_shut_down, ..Default::default() })
     }
 
     async fn alter_partition(self, request: AlterPartitionRequest) -> Result<AlterPartitionResponse> {

@@ -227,7 +227,7 @@ impl ReplicaLoader {
 
     /// Closes the replicas whose files were removed. They are then opened as they would be after a restart.
     fn close_replicas_without_files(&mut self) {
-        let has_lost_files = |replica: &Replica| replica.cluster().is_some_and(|replica| replica.has_lost_files());
+        let has_lost_files = |replica: &Replica| matches!(replica.cluster(), Some(replica) if replica.has_lost_files());
         for (id, path) in self.close_replicas(&|_, replica| has_lost_files(replica)) {
             trace::warn(&path, || "opening the replica again, because its files were removed");
             self.set_offline(id);
