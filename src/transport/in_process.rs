@@ -26,7 +26,8 @@ const MAX_QUEUED_BYTES: usize = 2 * MAX_FRAME_BYTES;
 /// use taffrail::types::NodeId;
 ///
 /// let network = InProcessNetwork::new();
-/// let (first, second) = (network.join(NodeId(1)), network.join(NodeId(2)));
+/// let first = network.join(NodeId(1));
+/// let second = network.join(NodeId(2));
 /// first.send(NodeId(2), Frame::from(vec![1, 2, 3]));
 /// let (from, frame) = second.recv(Duration::ZERO).expect("the frame is queued");
 /// assert_eq!((from, frame.len()), (NodeId(1), 3));
@@ -94,12 +95,14 @@ pub struct InProcessTransport {
 
 impl InProcessTransport {
     fn wait_for_frame(&self, timeout: Duration) -> Option<(NodeId, Frame)> {
-        self.spinner.spin(&SystemClock, || self.receiver.try_recv().ok()).or_else(|| {
-            // Use `Select`, because `recv_timeout` yields before it blocks, which takes milliseconds on a busy machine.
-            let mut select = Select::new();
-            select.recv(&self.receiver);
-            select.select_timeout(timeout).ok()?.recv(&self.receiver).ok()
-        })
+        if let Some(received) = self.spinner.spin(&SystemClock, || self.receiver.try_recv().ok()) {
+            return Some(received);
+        }
+        // Use `Select`, because `recv_timeout` yields before it blocks, which takes milliseconds on a busy machine.
+        let mut select = Select::new();
+        select.recv(&self.receiver);
+        let operation = select.select_timeout(timeout).ok()?;
+        operation.recv(&self.receiver).ok()
     }
 
     /// Returns `false` if this transport was closed, or was replaced because its node joined again.
@@ -121,8 +124,8 @@ impl Transport for InProcessTransport {
     }
 
     fn recv(&self, timeout: Duration) -> Option<(NodeId, Frame)> {
-        let (from, frame) =
-            if timeout.is_zero() { self.receiver.try_recv().ok()? } else { self.wait_for_frame(timeout)? };
+        let received = if timeout.is_zero() { self.receiver.try_recv().ok() } else { self.wait_for_frame(timeout) };
+        let (from, frame) = received?;
         self.queued_bytes.fetch_sub(frame.len(), Ordering::Relaxed);
         Some((from, frame))
     }
@@ -135,6 +138,7 @@ impl Transport for InProcessTransport {
         drop(members);
         // Dropping the last sender wakes the receiver.
         self.sender.lock().take();
+        // Discard the queued frames.
         while self.recv(Duration::ZERO).is_some() {}
     }
 }
@@ -165,8 +169,13 @@ impl Inbox {
         if len > MAX_FRAME_BYTES {
             return;
         }
-        let is_full = self.queued_bytes.fetch_add(len, Ordering::Relaxed) + len > MAX_QUEUED_BYTES;
-        if is_full || self.sender.try_send((from, frame)).is_err() {
+        let previous_bytes = self.queued_bytes.fetch_add(len, Ordering::Relaxed);
+        if previous_bytes + len > MAX_QUEUED_BYTES {
+            self.queued_bytes.fetch_sub(len, Ordering::Relaxed);
+            return;
+        }
+        let sent = self.sender.try_send((from, frame));
+        if sent.is_err() {
             self.queued_bytes.fetch_sub(len, Ordering::Relaxed);
         }
     }

@@ -28,7 +28,18 @@ impl Spinner {
     /// Calls `poll` at least once, and returns the first `Some` that it produces. Returns `None` if the caller should
     /// block instead.
     pub(crate) fn spin<T>(&self, clock: &dyn Clock, mut poll: impl FnMut() -> Option<T>) -> Option<T> {
-        poll().or_else(|| (0..MAX_YIELDS).take_while(|_| self.try_yield(clock)).find_map(|_| poll()))
+        if let Some(value) = poll() {
+            return Some(value);
+        }
+        for _ in 0..MAX_YIELDS {
+            if !self.try_yield(clock) {
+                return None;
+            }
+            if let Some(value) = poll() {
+                return Some(value);
+            }
+        }
+        None
     }
 
     /// Yields the thread and returns `true`, unless polling is paused.
@@ -39,8 +50,9 @@ impl Spinner {
         }
         std::thread::yield_now();
         let yield_end = clock.monotonic();
-        if yield_end.since(yield_start) >= SLOW_YIELD {
-            let pause = yield_end.since(yield_start).saturating_mul(PAUSE_FACTOR).min(MAX_PAUSE);
+        let yield_duration = yield_end.since(yield_start);
+        if yield_duration >= SLOW_YIELD {
+            let pause = yield_duration.saturating_mul(PAUSE_FACTOR).min(MAX_PAUSE);
             self.paused_until.store(yield_end.after(pause).0, Ordering::Relaxed);
         }
         true
@@ -70,7 +82,8 @@ mod tests {
 
     #[test]
     fn slow_yield_pauses_polling() {
-        let (spinner, busy) = (Spinner::default(), BusyClock(ManualClock::at(Timestamp(0))));
+        let spinner = Spinner::default();
+        let busy = BusyClock(ManualClock::at(Timestamp(0)));
         let count_polls = |clock: &dyn Clock| {
             let mut polls = 0;
             spinner.spin::<()>(clock, || {

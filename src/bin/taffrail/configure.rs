@@ -3,11 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use bytesize::ByteSize;
 use serde_json::json;
 use taffrail::admin::ReadOnlyLog;
 use taffrail::clock::{Clock as _, SystemClock};
+use taffrail::partition::{PartitionStatus, ReadOnlyPartition};
 use taffrail::{Offset, Timestamp, TopicConfig};
 
 use crate::Result;
@@ -40,7 +42,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         return Err("specify --retention, --retention-size or --set; `taffrail topics` shows the settings".into());
     }
     let new = arguments.settings.apply(old.clone())?;
-    if (new.partitions, new.replication_factor) != (old.partitions, old.replication_factor) {
+    if new.partitions != old.partitions || new.replication_factor != old.replication_factor {
         return Err("this command cannot change the partition count or the replication factor".into());
     }
     let (deletions, mut freed_bytes) = estimate_retention(&log, topic, &new)?;
@@ -50,7 +52,9 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         let paused = PausedLog::open(dir)?;
         paused.log.set_topic_config(topic, new.clone())?;
         for index in 0..new.partitions {
-            deleted.extend(paused.log.partition(topic, index)?.maintain(paused.clock.now())?.deleted_segments);
+            let partition = paused.log.partition(topic, index)?;
+            let report = partition.maintain(paused.clock.now())?;
+            deleted.extend(report.deleted_segments);
         }
         paused.close()?;
         freed_bytes = deleted.iter().map(|segment| segment.bytes).sum();
@@ -79,7 +83,8 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
 /// Returns the offsets and the bytes that the retention of `config` would delete now. The estimate ignores
 /// `Retention::hold_for_groups`, which can keep records that a group has not read.
 fn estimate_retention(log: &ReadOnlyLog, topic: &str, config: &TopicConfig) -> Result<(Deletions, u64)> {
-    let (mut deletions, mut freed_bytes) = (Deletions::new(), 0);
+    let mut deletions = Deletions::new();
+    let mut freed_bytes = 0;
     if !config.partition.cleanup_policy.deletes() {
         return Ok((deletions, freed_bytes));
     }
@@ -87,30 +92,50 @@ fn estimate_retention(log: &ReadOnlyLog, topic: &str, config: &TopicConfig) -> R
     for index in 0..config.partitions {
         let mut partition = log.partition(topic, index)?;
         let status = partition.status()?;
-        let first_unexpired = retention.age.map_or(Offset::ZERO, |age| {
-            let cutoff = SystemClock.wall().0.saturating_sub(age.as_millis().try_into().unwrap_or(i64::MAX));
-            // If the search finds nothing, all committed records have expired. Assume the same if corruption stops the
-            // search, so that the estimate errs toward more deletion.
-            partition.offset_for_timestamp(Timestamp(cutoff)).ok().flatten().unwrap_or(status.high_watermark)
-        });
-        let (mut remaining_bytes, mut end) = (status.size_bytes, status.log_start_offset);
+        let first_unexpired = match retention.age {
+            Some(age) => first_unexpired_offset(&mut partition, &status, age),
+            None => Offset::ZERO,
+        };
+        let mut remaining_bytes = status.size_bytes;
+        let mut end = status.log_start_offset;
         for segment in partition.segments()? {
             remaining_bytes = remaining_bytes.saturating_sub(segment.bytes);
-            if segment.end_offset > first_unexpired && retention.bytes.is_none_or(|limit| remaining_bytes < limit) {
+            let is_expired = segment.end_offset <= first_unexpired;
+            let is_beyond_size_limit = retention.bytes.is_some_and(|limit| remaining_bytes >= limit);
+            if !is_expired && !is_beyond_size_limit {
                 break;
             }
-            (end, freed_bytes) = (end.max(segment.end_offset), freed_bytes + segment.bytes);
+            end = end.max(segment.end_offset);
+            freed_bytes += segment.bytes;
         }
         deletions.insert(partition.name().clone(), status.log_start_offset..end);
     }
     Ok((deletions, freed_bytes))
 }
 
+/// Returns the offset of the first record that is not older than `age`.
+fn first_unexpired_offset(partition: &mut ReadOnlyPartition, status: &PartitionStatus, age: Duration) -> Offset {
+    let age_millis = i64::try_from(age.as_millis()).unwrap_or(i64::MAX);
+    let cutoff = Timestamp(SystemClock.wall().0.saturating_sub(age_millis));
+    match partition.offset_for_timestamp(cutoff) {
+        Ok(Some(offset)) => offset,
+        // If the search finds nothing, all committed records have expired. Assume the same if corruption stops the
+        // search, so that the estimate errs toward more deletion.
+        Ok(None) | Err(_) => status.high_watermark,
+    }
+}
+
 fn print_changes(old: &TopicConfig, new: &TopicConfig, out: Output) -> Result<()> {
-    let [old, new] = [old, new].map(|config| config.settings().into_iter().collect::<BTreeMap<_, _>>());
-    for name in old.keys().chain(new.keys()).filter(|name| old.get(*name) != new.get(*name)).collect::<BTreeSet<_>>() {
-        let [old, new] = [&old, &new].map(|settings| settings.get(name).map_or("default", String::as_str));
-        out.text(format_args!("{name}: {old} -> {new}"))?;
+    let old: BTreeMap<&str, String> = old.settings().into_iter().collect();
+    let new: BTreeMap<&str, String> = new.settings().into_iter().collect();
+    let names: BTreeSet<&str> = old.keys().chain(new.keys()).copied().collect();
+    for name in names {
+        if old.get(name) == new.get(name) {
+            continue;
+        }
+        let old_value = old.get(name).map_or("default", String::as_str);
+        let new_value = new.get(name).map_or("default", String::as_str);
+        out.text(format_args!("{name}: {old_value} -> {new_value}"))?;
     }
     if old == new {
         out.text("the topic already has these settings")?;

@@ -86,9 +86,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         follow(&log, readers, &mut printer)?;
     } else {
         for reader in readers.values_mut() {
-            // Stop at the current end, so that a fast writer cannot keep the command running.
-            let end = reader.status()?.high_watermark;
-            while printer.print_next(reader)? && reader.position() < Some(end) {}
+            print_to_end(reader, &mut printer)?;
         }
     }
     Ok(ExitCode::SUCCESS)
@@ -100,14 +98,15 @@ fn add_readers(log: &ReadOnlyLog, sources: &[Source], from: Position, readers: &
     for source in with_offset.into_iter().chain(others) {
         for mut reader in source.selector.open(log)? {
             let Entry::Vacant(entry) = readers.entry(reader.name().clone()) else { continue };
-            match source.offset.map_or(from, Position::Offset) {
-                // Do not seek. The first read then starts at the current log start offset, whereas an offset resolved
-                // now could be deleted by retention before that read.
-                Position::Earliest => {}
-                position => {
-                    let offset = position.resolve(&mut reader)?;
-                    reader.seek(offset);
-                }
+            let position = match source.offset {
+                Some(offset) => Position::Offset(offset),
+                None => from,
+            };
+            // Do not seek to the earliest offset. The first read then starts at the current log start offset, whereas
+            // an offset resolved now could be deleted by retention before that read.
+            if !matches!(position, Position::Earliest) {
+                let offset = position.resolve(&mut reader)?;
+                reader.seek(offset);
             }
             entry.insert(reader);
         }
@@ -115,12 +114,27 @@ fn add_readers(log: &ReadOnlyLog, sources: &[Source], from: Position, readers: &
     Ok(())
 }
 
+fn print_to_end(reader: &mut ReadOnlyPartition, printer: &mut Printer<'_>) -> Result<()> {
+    // Stop at the current end, so that a fast writer cannot keep the command running.
+    let end = reader.status()?.high_watermark;
+    loop {
+        let has_advanced = printer.print_next(reader)?;
+        let is_at_end = reader.position().is_some_and(|position| position >= end);
+        if !has_advanced || is_at_end {
+            return Ok(());
+        }
+    }
+}
+
 fn follow(log: &ReadOnlyLog, mut readers: Readers, printer: &mut Printer<'_>) -> Result<()> {
     let mut last_refresh = Instant::now();
     while printer.remaining > 0 {
         let mut is_idle = true;
         for reader in readers.values_mut() {
-            is_idle &= !printer.print_next(reader)?;
+            let has_advanced = printer.print_next(reader)?;
+            if has_advanced {
+                is_idle = false;
+            }
         }
         if is_idle {
             std::thread::sleep(POLL_INTERVAL);
@@ -151,7 +165,8 @@ impl Printer<'_> {
             if self.arguments.uncommitted { IsolationLevel::ReadUncommitted } else { IsolationLevel::ReadCommitted };
         let position = reader.position();
         let fetched = reader.read(ReadOptions::new().isolation_level(isolation))?;
-        for record in fetched.records().take(usize::try_from(self.remaining).unwrap_or(usize::MAX)) {
+        let max_records = usize::try_from(self.remaining).unwrap_or(usize::MAX);
+        for record in fetched.records().take(max_records) {
             self.print(reader.name(), &record)?;
             self.remaining -= 1;
         }
@@ -167,7 +182,10 @@ impl Printer<'_> {
             let Some(value) = record.value() else { return Ok(()) };
             out.write_all(value)?;
         } else {
-            let timestamp = record.timestamp().map_or("-".to_owned(), |timestamp| timestamp.to_string());
+            let timestamp = match record.timestamp() {
+                Some(timestamp) => timestamp.to_string(),
+                None => "-".to_owned(),
+            };
             write!(out, "{}\t{}\t{}\t{timestamp}", partition.topic, partition.partition, record.offset())?;
             write!(out, "\t{}\t{}", format_field(record.key()), format_field(record.value()))?;
             for header in record.headers() {

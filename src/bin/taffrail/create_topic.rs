@@ -34,22 +34,24 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let Arguments { dir, topic, partitions, .. } = arguments;
     let config = arguments.settings.apply(TopicConfig::new().partitions(*partitions))?;
     let partitions = config.partitions;
-    if !directory::is_unused(dir) {
+    if directory::is_unused(dir) {
+        if !arguments.create_log {
+            return Err(format!("{} contains no log; check the path, or add --create-log", dir.display()).into());
+        }
+    } else {
         if arguments.create_log && Log::open_read_only(dir).is_err() {
             note(format_args!("note: --create-log needs an empty directory, and {} is not empty", dir.display()));
         }
         if directory::preview(dir)?.topic(topic).is_ok() {
             return Err(Error::TopicExists { name: topic.clone() }.into());
         }
-    } else if !arguments.create_log {
-        return Err(format!("{} contains no log; check the path, or add --create-log", dir.display()).into());
     }
     let paused = PausedLog::open(dir)?;
-    let id = paused.log.create_topic(topic, config).inspect_err(|_| {
-        if paused.log.list_topics().contains(topic) {
-            note(format_args!("note: the topic now exists, and the log creates its remaining files when it can"));
-        }
-    })?;
+    let created = paused.log.create_topic(topic, config);
+    if created.is_err() && paused.log.list_topics().contains(topic) {
+        note("note: the topic now exists, and the log creates its remaining files when it can");
+    }
+    let id = created?;
     paused.close()?;
     out.text(format_args!("created topic {topic} with {}", plural(partitions, "partition")))?;
     out.json(&json!({"topic": topic, "id": id.to_string(), "partitions": partitions}))?;

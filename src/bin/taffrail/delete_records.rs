@@ -1,15 +1,17 @@
 //! `taffrail delete-records`: advances the log start offset of partitions.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use taffrail::config::CleanupPolicy;
+use taffrail::{Log, Offset, TopicPartition};
 
 use crate::Result;
 use crate::deletion::{self, Deletions};
 use crate::directory::{self, PausedLog};
-use crate::output::{Cell, Output, note_dry_run};
+use crate::output::{Cell, Output, Row, note_dry_run};
 use crate::selection::{POSITION_HELP, Position, Selector};
 
 /// Delete the oldest records of a topic or partition
@@ -32,47 +34,62 @@ pub(crate) struct Arguments {
 }
 
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
-    let (log, topic) = (directory::preview(&arguments.dir)?, &arguments.selector.topic);
+    let log = directory::preview(&arguments.dir)?;
+    let topic = &arguments.selector.topic;
     if log.topic(topic)?.config.partition.cleanup_policy == CleanupPolicy::Compact {
         return Err(format!("cannot delete records of {topic}, because its cleanup.policy is compact").into());
     }
-    let (mut deletions, mut freed) = (Deletions::new(), BTreeMap::new());
+    let mut deletions = Deletions::new();
+    let mut estimated_freed_bytes = BTreeMap::new();
     for mut partition in arguments.selector.open(&log)? {
-        let (status, offset) = (partition.status()?, arguments.before.resolve(&mut partition)?);
+        let status = partition.status()?;
+        let offset = arguments.before.resolve(&mut partition)?;
         let name = partition.name().clone();
         if offset > status.high_watermark {
             let end = status.high_watermark;
             return Err(format!("offset {offset} is beyond the end of {name}, which is at offset {end}").into());
         }
-        freed.insert(name.partition, deletion::freed_bytes(&mut partition, offset)?);
+        estimated_freed_bytes.insert(name.partition, deletion::freed_bytes(&mut partition, offset)?);
         deletions.insert(name, status.log_start_offset..offset.max(status.log_start_offset));
     }
     deletion::warn_about_unread_records(&log, &deletions);
-    let paused = arguments.write.then(|| PausedLog::open(&arguments.dir)).transpose()?;
-    let mut rows = Vec::new();
-    let result = deletions.into_iter().try_for_each(|(name, offsets)| {
-        let mut freed_bytes = freed[&name.partition];
-        if let Some(paused) = &paused {
-            let partition = paused.log.partition(topic, name.partition)?;
-            let bytes_before = partition.stats().bytes;
-            partition.delete_records(Some(offsets.end))?;
-            freed_bytes = bytes_before.saturating_sub(partition.stats().bytes);
+    if arguments.write {
+        let paused = PausedLog::open(&arguments.dir)?;
+        let mut rows = Vec::new();
+        let result = delete(&paused.log, &deletions, &mut rows);
+        // Print the rows before returning any error, so that the operator sees which partitions were already changed.
+        out.rows(&rows)?;
+        result?;
+        paused.close()?;
+    } else {
+        let mut rows = Vec::new();
+        for (name, offsets) in &deletions {
+            rows.push(row(name, offsets, estimated_freed_bytes[&name.partition]));
         }
-        rows.push(vec![
-            ("topic", Cell::text(topic)),
-            ("partition", Cell::Number(name.partition.into())),
-            ("old_start_offset", offsets.start.into()),
-            ("new_start_offset", offsets.end.into()),
-            ("freed_bytes", Cell::Bytes(freed_bytes)),
-        ]);
-        taffrail::Result::Ok(())
-    });
-    // Print the rows before returning any error, so that the operator sees which partitions were already changed.
-    out.rows(&rows)?;
-    result?;
-    match paused {
-        Some(paused) => paused.close()?,
-        None => note_dry_run(),
+        out.rows(&rows)?;
+        note_dry_run();
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Deletes the records, and adds a row for each partition that is done. Stops at the first error.
+fn delete(log: &Log, deletions: &Deletions, rows: &mut Vec<Row>) -> Result<()> {
+    for (name, offsets) in deletions {
+        let partition = log.partition(&name.topic, name.partition)?;
+        let bytes_before = partition.stats().bytes;
+        partition.delete_records(Some(offsets.end))?;
+        let freed_bytes = bytes_before.saturating_sub(partition.stats().bytes);
+        rows.push(row(name, offsets, freed_bytes));
+    }
+    Ok(())
+}
+
+fn row(name: &TopicPartition, deleted: &Range<Offset>, freed_bytes: u64) -> Row {
+    vec![
+        ("topic", Cell::text(&name.topic)),
+        ("partition", Cell::Number(name.partition.into())),
+        ("old_start_offset", deleted.start.into()),
+        ("new_start_offset", deleted.end.into()),
+        ("freed_bytes", Cell::Bytes(freed_bytes)),
+    ]
 }

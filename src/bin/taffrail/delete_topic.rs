@@ -29,15 +29,22 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     if stored.is_internal {
         return Err(format!("cannot delete {topic}, because it is an internal topic").into());
     }
-    // An unreadable partition must not prevent the deletion.
-    let statuses = stored.partitions.iter().filter_map(|index| log.partition(topic, *index).ok()?.status().ok());
-    let size_bytes = statuses.map(|status| status.size_bytes).sum();
+    let mut size_bytes = 0;
+    for &index in &stored.partitions {
+        // An unreadable partition must not prevent the deletion.
+        if let Ok(mut partition) = log.partition(topic, index)
+            && let Ok(status) = partition.status()
+        {
+            size_bytes += status.size_bytes;
+        }
+    }
     if *write {
         let paused = PausedLog::open(dir)?;
         paused.log.delete_topic(topic)?;
         paused.close()?;
     }
-    let (action, partitions) = (if *write { "deleted" } else { "would delete" }, stored.partitions.len());
+    let action = if *write { "deleted" } else { "would delete" };
+    let partitions = stored.partitions.len();
     out.text(format_args!("{action} topic {topic}: {}, {}", plural(partitions, "partition"), ByteSize(size_bytes)))?;
     out.json(&json!({"topic": topic, "partitions": partitions, "size_bytes": size_bytes}))?;
     if !write {

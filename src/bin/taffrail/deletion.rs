@@ -21,22 +21,24 @@ pub(crate) fn freed_bytes(partition: &mut ReadOnlyPartition, offset: Offset) -> 
 
 /// Prints a warning for each group that has not read some of the offsets in `deletions`.
 pub(crate) fn warn_about_unread_records(log: &ReadOnlyLog, deletions: &Deletions) {
-    let warn = || {
-        for group in log.list_groups()? {
-            for position in log.describe_group(&group.name)?.offsets {
-                let Some(deleted) = deletions.get(&position.partition) else { continue };
-                let unread = position.committed.offset.max(deleted.start)..deleted.end;
-                if !unread.is_empty() {
-                    let (name, partition) = (&group.name, &position.partition);
-                    let Range { start, end } = unread;
-                    note(format_args!("warning: group {name:?} has not read offsets {start}..{end} of {partition}"));
-                }
-            }
-        }
-        taffrail::Result::Ok(())
-    };
     // Only warn if the committed offsets cannot be read, so that the operator can still free space.
-    if let Err(error) = warn() {
+    if let Err(error) = check_groups(log, deletions) {
         note(format_args!("warning: cannot check for unread records: {}", describe_error(&error)));
     }
+}
+
+fn check_groups(log: &ReadOnlyLog, deletions: &Deletions) -> taffrail::Result<()> {
+    for group in log.list_groups()? {
+        let name = &group.name;
+        for position in log.describe_group(name)?.offsets {
+            let partition = &position.partition;
+            let Some(deleted) = deletions.get(partition) else { continue };
+            let start = position.committed.offset.max(deleted.start);
+            let end = deleted.end;
+            if start < end {
+                note(format_args!("warning: group {name:?} has not read offsets {start}..{end} of {partition}"));
+            }
+        }
+    }
+    Ok(())
 }

@@ -70,14 +70,17 @@ pub(crate) fn is_unused(directory: &Path) -> bool {
 
 /// Fails if root would write to another user's log, because that user could not open the new files.
 pub(crate) fn check_owner(directory: &Path) -> Result<()> {
-    match fs::metadata(directory.join(METADATA_DIR)).or_else(|_| fs::metadata(directory)).map(|entry| entry.uid()) {
-        Ok(owner) if owner != 0 && rustix::process::geteuid().is_root() => Err(format!(
+    let metadata = fs::metadata(directory.join(METADATA_DIR)).or_else(|_| fs::metadata(directory));
+    let Ok(metadata) = metadata else { return Ok(()) };
+    let owner = metadata.uid();
+    if owner != 0 && rustix::process::geteuid().is_root() {
+        let message = format!(
             "{} belongs to user {owner}, who could not use files that root creates; run this with `sudo -u '#{owner}'`",
             directory.display()
-        )
-        .into()),
-        _ => Ok(()),
+        );
+        return Err(message.into());
     }
+    Ok(())
 }
 
 /// Returns a builder for opening the log for writing.

@@ -43,7 +43,8 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         bar.set_position(progress.copied_bytes);
     })?;
 
-    let (topics, groups) = (plural(report.topics.len(), "topic"), plural(report.groups.len(), "group"));
+    let topics = plural(report.topics.len(), "topic");
+    let groups = plural(report.groups.len(), "group");
     let size = ByteSize(report.copied_bytes);
     out.text(format_args!("exported {topics} ({size}) and the offsets of {groups} to {}", target.display()))?;
     let aborted: Vec<_> = report.aborted_partitions.iter().map(ToString::to_string).collect();

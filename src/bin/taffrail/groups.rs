@@ -48,7 +48,10 @@ enum Target {
 }
 
 fn parse_target(text: &str) -> Result<Target> {
-    Ok(if text.starts_with(['+', '-']) { Target::Shift(text.parse()?) } else { Target::Position(text.parse()?) })
+    if text.starts_with(['+', '-']) {
+        return Ok(Target::Shift(text.parse()?));
+    }
+    Ok(Target::Position(text.parse()?))
 }
 
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
@@ -67,18 +70,23 @@ fn show(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     if let Some(duration) = arguments.measure {
         measure_rates(&log, &names, duration);
     }
-    let (mut rows, mut problems) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut problems = Vec::new();
     for name in &names {
-        match log.describe_group(name).and_then(|group| Ok((group, log.lag(name)?))) {
-            Ok((group, lag)) => {
-                if arguments.group.is_some() {
-                    rows.extend(lag.partitions.iter().map(|partition| partition_row(&group, partition)));
-                } else {
-                    rows.push(group_row(&group, &lag));
-                }
-                problems.extend(lag.partitions.iter().filter_map(describe_problem).map(|problem| (name, problem)));
+        let (group, lag) = match describe_with_lag(&log, name) {
+            Ok(described) => described,
+            Err(error) => {
+                problems.push((name, describe_error(&error)));
+                continue;
             }
-            Err(error) => problems.push((name, describe_error(&error))),
+        };
+        if arguments.group.is_some() {
+            rows.extend(lag.partitions.iter().map(|partition| partition_row(&group, partition)));
+        } else {
+            rows.push(group_row(&group, &lag));
+        }
+        for problem in lag.partitions.iter().filter_map(describe_problem) {
+            problems.push((name, problem));
         }
     }
     if arguments.measure.is_none() {
@@ -96,13 +104,19 @@ fn show(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     Ok(exit_code(problems.is_empty()))
 }
 
+fn describe_with_lag(log: &ReadOnlyLog, name: &str) -> taffrail::Result<(GroupDescription, GroupLag)> {
+    let group = log.describe_group(name)?;
+    let lag = log.lag(name)?;
+    Ok((group, lag))
+}
+
 /// Queries the lag once per second until the time `remaining` has passed. The results are discarded: the queries only
 /// give `ReadOnlyLog::lag` the history from which it derives rates.
 fn measure_rates(log: &ReadOnlyLog, groups: &[String], mut remaining: Duration) {
     while !remaining.is_zero() {
         for group in groups {
             // Ignore errors here, because the caller queries the lag again and reports them.
-            drop(log.lag(group));
+            let _ = log.lag(group);
         }
         let interval = remaining.min(Duration::from_secs(1));
         std::thread::sleep(interval);
@@ -126,6 +140,11 @@ fn group_row(group: &GroupDescription, lag: &GroupLag) -> Row {
 
 fn partition_row(group: &GroupDescription, lag: &PartitionLag) -> Row {
     let member = group.members.iter().find(|member| member.assigned.contains(&lag.partition));
+    let member_name = member.map(|member| member.instance_id.as_ref().unwrap_or(&member.id));
+    let lost_records = match &lag.lost {
+        Some(offsets) => offsets.end.0 - offsets.start.0,
+        None => 0,
+    };
     vec![
         ("topic", Cell::text(&lag.partition.topic)),
         ("partition", Cell::Number(lag.partition.partition.into())),
@@ -136,29 +155,34 @@ fn partition_row(group: &GroupDescription, lag: &PartitionLag) -> Row {
         ("time_lag_ms", lag.time.into()),
         ("time_to_catch_up_ms", lag.time_to_catch_up.into()),
         ("time_to_deletion_ms", lag.time_to_deletion.into()),
-        ("lost", Cell::Number(lag.lost.as_ref().map_or(0, |lost| lost.end.0 - lost.start.0))),
-        ("member", member.map(|member| Cell::text(member.instance_id.as_ref().unwrap_or(&member.id))).into()),
+        ("lost", Cell::Number(lost_records)),
+        ("member", member_name.map(Cell::text).into()),
     ]
 }
 
 fn describe_problem(lag: &PartitionLag) -> Option<String> {
-    let problem = match (&lag.lost, lag.invalid_offset) {
-        (Some(lost), _) => format!("offsets {}..{} were deleted before they were read", lost.start, lost.end),
-        (_, Some(InvalidOffset::Truncated { end, .. })) => format!("the log was truncated to offset {end}"),
-        (_, Some(_)) => "the committed offset is beyond the end of the log".to_owned(),
-        (None, None) => return None,
+    let problem = if let Some(lost) = &lag.lost {
+        format!("offsets {}..{} were deleted before they were read", lost.start, lost.end)
+    } else {
+        match lag.invalid_offset {
+            Some(InvalidOffset::Truncated { end, .. }) => format!("the log was truncated to offset {end}"),
+            Some(_) => "the committed offset is beyond the end of the log".to_owned(),
+            None => return None,
+        }
     };
     Some(format!("{}: {problem}; move the group with --reset", lag.partition))
 }
 
 fn reset(arguments: &Arguments, group: &str, target: Target, out: Output) -> Result<ExitCode> {
-    let (log, selector) = (directory::preview(&arguments.dir)?, arguments.topic.as_ref());
+    let log = directory::preview(&arguments.dir)?;
+    let selector = arguments.topic.as_ref();
     let committed: BTreeMap<_, _> = match log.describe_group(group) {
+        Ok(found) => found.offsets.into_iter().map(|offset| (offset.partition, offset.committed.offset)).collect(),
         Err(Error::UnknownGroup { .. }) if selector.is_some() => {
             note(format_args!("note: the group {group:?} does not exist, so the reset creates it"));
             BTreeMap::new()
         }
-        found => found?.offsets.into_iter().map(|offset| (offset.partition, offset.committed.offset)).collect(),
+        Err(error) => return Err(error.into()),
     };
     let partitions = match selector {
         Some(selector) => selector.open(&log)?,
@@ -166,26 +190,30 @@ fn reset(arguments: &Arguments, group: &str, target: Target, out: Output) -> Res
     };
     let mut offsets = Vec::new();
     for mut partition in partitions {
-        let (name, status) = (partition.name().clone(), partition.status()?);
-        let offset = match (target, committed.get(&name)) {
-            (Target::Position(position), _) => position.resolve(&mut partition)?,
-            (Target::Shift(delta), Some(current)) => Offset(current.0.saturating_add_signed(delta)),
-            (Target::Shift(_), None) => return Err(format!("{name} has no committed offset to shift").into()),
+        let name = partition.name().clone();
+        let status = partition.status()?;
+        let offset = match target {
+            Target::Position(position) => position.resolve(&mut partition)?,
+            Target::Shift(delta) => {
+                let current = committed.get(&name).ok_or_else(|| format!("{name} has no committed offset to shift"))?;
+                Offset(current.0.saturating_add_signed(delta))
+            }
         };
         offsets.push((name, offset.min(status.last_stable_offset).max(status.log_start_offset)));
     }
     if arguments.write {
         offsets = apply_reset(&arguments.dir, group, selector, target)?;
     }
-    let row = |(name, offset): &(TopicPartition, Offset)| {
-        vec![
+    let mut rows = Vec::new();
+    for (name, offset) in offsets {
+        rows.push(vec![
             ("topic", Cell::text(&name.topic)),
             ("partition", Cell::Number(name.partition.into())),
-            ("old_offset", committed.get(name).copied().into()),
-            ("new_offset", (*offset).into()),
-        ]
-    };
-    out.rows(&offsets.iter().map(row).collect::<Vec<_>>())?;
+            ("old_offset", committed.get(&name).copied().into()),
+            ("new_offset", offset.into()),
+        ]);
+    }
+    out.rows(&rows)?;
     if !arguments.write {
         note_dry_run();
     }

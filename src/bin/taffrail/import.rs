@@ -31,30 +31,21 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         bar.set_length(progress.total_bytes);
         bar.set_position(progress.copied_bytes);
     })?;
-    let names = |partitions: &[TopicPartition]| partitions.iter().map(ToString::to_string).collect::<Vec<_>>();
-    let (absent, out_of_sync) = (names(&report.absent_partitions), names(&report.out_of_sync_partitions));
+    let absent = partition_names(&report.absent_partitions);
+    let out_of_sync = partition_names(&report.out_of_sync_partitions);
     let corrupt: Vec<_> = report.recovery_problems.iter().map(|(name, _)| name.to_string()).collect();
 
-    let (topics, size) = (plural(report.topics.len(), "topic"), ByteSize(report.copied_bytes));
+    let topics = plural(report.topics.len(), "topic");
+    let size = ByteSize(report.copied_bytes);
     out.text(format_args!("imported {topics} ({size}), including internal topics, to {}", arguments.dir.display()))?;
     if !report.clean_shutdown {
         out.text("the broker was not shut down cleanly, so the copy was recovered as after a crash")?;
     }
     settings::print_skipped(&report.skipped_settings, out)?;
-    for (problem, names) in [
-        ("absent partitions", &absent),
-        ("out-of-sync partitions", &out_of_sync),
-        ("skipped directories", &report.skipped_directories),
-        ("corrupt partitions", &corrupt),
-    ] {
-        if !names.is_empty() {
-            out.text(format_args!("problem: {problem}: {}", names.join(", ")))?;
-        }
-    }
-    let topic_to_json = |ImportedTopic { name, config, .. }: &ImportedTopic| {
-        let settings = settings::to_json(config);
-        json!({"topic": name, "partitions": config.partitions, "settings": settings})
-    };
+    print_problem("absent partitions", &absent, out)?;
+    print_problem("out-of-sync partitions", &out_of_sync, out)?;
+    print_problem("skipped directories", &report.skipped_directories, out)?;
+    print_problem("corrupt partitions", &corrupt, out)?;
     out.json(&json!({
         "topics": report.topics.iter().map(topic_to_json).collect::<Value>(),
         "copied_bytes": report.copied_bytes,
@@ -66,4 +57,20 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         "corrupt_partitions": corrupt,
     }))?;
     Ok(exit_code(report.has_all_records()))
+}
+
+fn partition_names(partitions: &[TopicPartition]) -> Vec<String> {
+    partitions.iter().map(ToString::to_string).collect()
+}
+
+/// Prints the names that `problem` affects, if there are any.
+fn print_problem(problem: &str, names: &[String], out: Output) -> Result<()> {
+    if !names.is_empty() {
+        out.text(format_args!("problem: {problem}: {}", names.join(", ")))?;
+    }
+    Ok(())
+}
+
+fn topic_to_json(topic: &ImportedTopic) -> Value {
+    json!({"topic": topic.name, "partitions": topic.config.partitions, "settings": settings::to_json(&topic.config)})
 }

@@ -1,7 +1,7 @@
 //! `taffrail produce`: writes the lines of stdin as records.
 
 use std::collections::VecDeque;
-use std::io::{self, BufRead as _, Read as _};
+use std::io::{self, BufRead as _, Read as _, StdinLock};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
@@ -56,13 +56,15 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     arguments.selector.open(&directory::preview(&arguments.dir)?)?;
     let interrupt = Interrupt::register()?;
     let log = directory::builder(&arguments.dir)?.open()?;
-    let (producer, lines) = (log.producer().open()?, read_lines());
-    let (mut outcome, mut line_number) = (Outcome::default(), 0);
+    let producer = log.producer().open()?;
+    let lines = read_lines();
+    let mut outcome = Outcome::default();
+    let mut line_number = 0;
     while outcome.first_failure.is_none() && !interrupt.is_requested() {
         match lines.recv_timeout(interrupt::CHECK_INTERVAL) {
             Ok(line) => {
                 line_number += 1;
-                match line.and_then(|line| send(&producer, arguments, &parse(arguments, line)?)) {
+                match line.and_then(|line| send_line(&producer, arguments, line)) {
                     Ok(delivery) => outcome.pending.push_back((line_number, delivery)),
                     Err(error) => outcome.fail(line_number, &*error),
                 }
@@ -70,15 +72,15 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => break,
         }
-        outcome.collect(|delivery| delivery.try_wait().is_some());
+        outcome.count_finished();
     }
-    outcome.collect(|_| true);
+    outcome.wait_for_all();
     let closed = log.close();
 
     let topic = &arguments.selector.topic;
     out.text(format_args!("wrote {} to {topic}", plural(outcome.acknowledged, "record")))?;
     out.json(&json!({"topic": topic, "records": outcome.acknowledged}))?;
-    if let Some((line_number, error)) = outcome.first_failure {
+    if let Some(Failure { line_number, error }) = outcome.first_failure {
         // Lines are sent without waiting for earlier ones, so some lines after the failed one may have succeeded.
         let later = outcome.acknowledged - (line_number - 1);
         let later = if later > 0 { format!("; {} after it succeeded", plural(later, "line")) } else { String::new() };
@@ -93,17 +95,7 @@ fn read_lines() -> Receiver<Result<Vec<u8>>> {
     let (sender, receiver) = mpsc::sync_channel(MAX_QUEUED_LINES);
     std::thread::spawn(move || {
         let mut stdin = io::stdin().lock();
-        loop {
-            let mut line = Vec::new();
-            let line = match stdin.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut line) {
-                Ok(0) => return,
-                Ok(length) if length as u64 == MAX_LINE_BYTES => Err("the line is longer than 128 MiB".into()),
-                Ok(_) => {
-                    line.pop_if(|last| *last == b'\n');
-                    Ok(line)
-                }
-                Err(error) => Err(format!("cannot read stdin: {error}").into()),
-            };
+        while let Some(line) = read_line(&mut stdin).transpose() {
             if sender.send(line).is_err() {
                 return;
             }
@@ -112,25 +104,49 @@ fn read_lines() -> Receiver<Result<Vec<u8>>> {
     receiver
 }
 
+/// Returns the next line without its newline, or `None` at the end of the input.
+fn read_line(stdin: &mut StdinLock<'_>) -> Result<Option<Vec<u8>>> {
+    let mut line = Vec::new();
+    let mut limited = stdin.take(MAX_LINE_BYTES);
+    let length = limited.read_until(b'\n', &mut line).map_err(|error| format!("cannot read stdin: {error}"))?;
+    if length == 0 {
+        return Ok(None);
+    }
+    if length as u64 == MAX_LINE_BYTES {
+        return Err("the line is longer than 128 MiB".into());
+    }
+    if line.ends_with(b"\n") {
+        line.pop();
+    }
+    Ok(Some(line))
+}
+
 fn parse(arguments: &Arguments, mut line: Vec<u8>) -> Result<InputRecord> {
-    let (key, value) = if arguments.json_input {
+    if arguments.json_input {
         return record_json::parse(&line);
-    } else if arguments.tombstones {
-        (Some(line), None)
+    }
+    let mut record = InputRecord::default();
+    if arguments.tombstones {
+        record.key = Some(line);
     } else if let Some(separator) = &arguments.key_separator {
         let position = line.windows(separator.len()).position(|window| window == separator.as_bytes());
         let position = position.ok_or_else(|| format!("the key separator {separator:?} is missing"))?;
-        let value = line.split_off(position + separator.len());
+        record.value = Some(line.split_off(position + separator.len()));
         line.truncate(position);
-        (Some(line), Some(value))
+        record.key = Some(line);
     } else {
-        (arguments.key.clone().map(String::into_bytes), Some(line))
-    };
-    Ok(InputRecord { key, value, ..InputRecord::default() })
+        record.key = arguments.key.clone().map(String::into_bytes);
+        record.value = Some(line);
+    }
+    Ok(record)
 }
 
-fn send(producer: &Producer, arguments: &Arguments, input: &InputRecord) -> Result<Delivery> {
-    let mut record = input.value.as_ref().map_or(Record::null(), Record::new);
+fn send_line(producer: &Producer, arguments: &Arguments, line: Vec<u8>) -> Result<Delivery> {
+    let input = parse(arguments, line)?;
+    let mut record = match &input.value {
+        Some(value) => Record::new(value),
+        None => Record::null(),
+    };
     if let Some(key) = &input.key {
         record = record.key(key);
     }
@@ -146,7 +162,9 @@ fn send(producer: &Producer, arguments: &Arguments, input: &InputRecord) -> Resu
             None => record.null_header(name),
         };
     }
-    let record = arguments.header.iter().fold(record, |record, (name, value)| record.header(name, value));
+    for (name, value) in &arguments.header {
+        record = record.header(name, value);
+    }
     Ok(producer.send(&arguments.selector.topic, record)?)
 }
 
@@ -156,25 +174,46 @@ struct Outcome {
     /// The deliveries that have not been counted yet, with their line numbers.
     pending: VecDeque<(u64, Delivery)>,
     acknowledged: u64,
-    /// The lowest line number that failed, and its error.
-    first_failure: Option<(u64, String)>,
+    /// The failure with the lowest line number.
+    first_failure: Option<Failure>,
+}
+
+struct Failure {
+    line_number: u64,
+    error: String,
 }
 
 impl Outcome {
-    /// Waits for each pending delivery, oldest first, and records its result. Stops at the first delivery for which
-    /// `should_wait` returns `false`.
-    fn collect(&mut self, should_wait: impl Fn(&Delivery) -> bool) {
-        while let Some((line_number, delivery)) = self.pending.pop_front_if(|(_, delivery)| should_wait(delivery)) {
-            match delivery.wait() {
-                Ok(_) => self.acknowledged += 1,
-                Err(error) => self.fail(line_number, &error),
-            }
+    /// Counts the pending deliveries, oldest first, up to the first one that has not finished.
+    fn count_finished(&mut self) {
+        while let Some((_, delivery)) = self.pending.front()
+            && delivery.try_wait().is_some()
+        {
+            self.wait_for_oldest();
+        }
+    }
+
+    fn wait_for_all(&mut self) {
+        while !self.pending.is_empty() {
+            self.wait_for_oldest();
+        }
+    }
+
+    /// Waits for the oldest pending delivery, and records its result.
+    fn wait_for_oldest(&mut self) {
+        let Some((line_number, delivery)) = self.pending.pop_front() else { return };
+        match delivery.wait() {
+            Ok(_) => self.acknowledged += 1,
+            Err(error) => self.fail(line_number, &error),
         }
     }
 
     fn fail(&mut self, line_number: u64, error: &(dyn std::error::Error + 'static)) {
-        if self.first_failure.as_ref().is_none_or(|(first, _)| line_number < *first) {
-            self.first_failure = Some((line_number, describe_error(error)));
+        if let Some(first) = &self.first_failure
+            && first.line_number <= line_number
+        {
+            return;
         }
+        self.first_failure = Some(Failure { line_number, error: describe_error(error) });
     }
 }

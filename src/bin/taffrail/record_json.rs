@@ -35,7 +35,10 @@ pub(crate) fn format(partition: &TopicPartition, record: &RecordView<'_>) -> Val
 
 fn format_bytes(bytes: Option<&[u8]>) -> Value {
     let Some(bytes) = bytes else { return Value::Null };
-    str::from_utf8(bytes).map_or_else(|_| json!({"hex": hex::encode(bytes)}), Value::from)
+    match str::from_utf8(bytes) {
+        Ok(text) => Value::from(text),
+        Err(_) => json!({"hex": hex::encode(bytes)}),
+    }
 }
 
 /// Parses a record, and ignores its topic and offset. The `value` field is required even if it is null, so that
@@ -52,30 +55,41 @@ pub(crate) fn parse(line: &[u8]) -> Result<InputRecord> {
                 let index = value.as_u64().and_then(|index| index.try_into().ok());
                 record.partition = Some(index.ok_or("the partition must be a number")?);
             }
-            "timestamp" => record.timestamp = Some(Timestamp(value.as_i64().ok_or("the timestamp must be a number")?)),
+            "timestamp" => {
+                let millis = value.as_i64().ok_or("the timestamp must be a number")?;
+                record.timestamp = Some(Timestamp(millis));
+            }
             "topic" | "offset" => {}
             _ => return Err(format!("unknown field {name:?}").into()),
         }
     }
-    if fields.contains_key("value") { Ok(record) } else { Err("the value is missing; use null for a tombstone".into()) }
+    if !fields.contains_key("value") {
+        return Err("the value is missing; use null for a tombstone".into());
+    }
+    Ok(record)
 }
 
 fn parse_bytes(value: &Value) -> Result<Option<Vec<u8>>> {
-    match (value, value.get("hex")) {
-        (Value::Null, _) => Ok(None),
-        (Value::String(text), _) => Ok(Some(text.as_bytes().to_vec())),
-        (_, Some(Value::String(digits))) => {
-            Ok(Some(hex::decode(digits).map_err(|error| format!("invalid \"hex\" field: {error}"))?))
-        }
-        _ => Err("a key or value must be a string, null, or an object with the field \"hex\"".into()),
+    if value.is_null() {
+        return Ok(None);
     }
+    if let Some(text) = value.as_str() {
+        return Ok(Some(text.as_bytes().to_vec()));
+    }
+    let Some(Value::String(digits)) = value.get("hex") else {
+        return Err("a key or value must be a string, null, or an object with the field \"hex\"".into());
+    };
+    let bytes = hex::decode(digits).map_err(|error| format!("invalid \"hex\" field: {error}"))?;
+    Ok(Some(bytes))
 }
 
 fn parse_headers(headers: &Value) -> Result<Vec<(String, Option<Vec<u8>>)>> {
     const EXPECTED: &str = "the headers must be a list of [name, value] pairs";
-    let parse = |header: &Value| match header.as_array().map(Vec::as_slice) {
-        Some([Value::String(name), value]) => Ok((name.clone(), parse_bytes(value)?)),
-        _ => Err(EXPECTED.into()),
-    };
-    headers.as_array().ok_or(EXPECTED)?.iter().map(parse).collect()
+    let mut parsed = Vec::new();
+    for header in headers.as_array().ok_or(EXPECTED)? {
+        let pair = header.as_array().ok_or(EXPECTED)?;
+        let [Value::String(name), value] = pair.as_slice() else { return Err(EXPECTED.into()) };
+        parsed.push((name.clone(), parse_bytes(value)?));
+    }
+    Ok(parsed)
 }

@@ -1,6 +1,6 @@
 //! `taffrail repair`: makes a corrupt log usable again.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use serde_json::{Value, json};
@@ -28,15 +28,17 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let Arguments { dir, write } = arguments;
     if *write {
         directory::check_owner(dir)?;
-        if Log::open_read_only(dir).and_then(|log| log.backup_info()).is_ok_and(|backup| backup.is_some()) {
+        if is_backup(dir) {
             return Err(
                 "cannot repair a backup; copy it, run `taffrail restore COPY --in-place`, and repair that".into()
             );
         }
     }
-    let report = verifier(dir).repair(if *write { RepairMode::Write } else { RepairMode::DryRun })?;
+    let mode = if *write { RepairMode::Write } else { RepairMode::DryRun };
+    let report = verifier(dir).repair(mode)?;
+    let action = if *write { "repaired" } else { "would repair" };
     for problem in &report.repaired {
-        out.text(format_args!("{}: {problem}", if *write { "repaired" } else { "would repair" }))?;
+        out.text(format_args!("{action}: {problem}"))?;
     }
     for problem in &report.remaining {
         out.text(format_args!("cannot repair: {problem}"))?;
@@ -50,12 +52,11 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     if report.repaired.is_empty() && report.remaining.is_empty() {
         out.text("no problems found")?;
     }
-    let lost_to_json = |lost: &LostSettings| json!({"topic": lost.topic, "last_known": lost.last_known.as_ref().map(settings::to_json)});
     out.json(&json!({
         "dry_run": !write,
         "repaired": problems_to_json(&report.repaired),
         "remaining": problems_to_json(&report.remaining),
-        "lost_settings": report.lost_settings.iter().map(lost_to_json).collect::<Value>(),
+        "lost_settings": report.lost_settings.iter().map(lost_settings_to_json).collect::<Value>(),
         "originals": report.originals.as_ref().map(|path| path.to_string_lossy()),
     }))?;
     if !report.remaining.is_empty() && Log::open_read_only(dir).is_ok_and(|log| log.is_cluster_node()) {
@@ -66,4 +67,14 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         note_dry_run();
     }
     Ok(exit_code(report.remaining.is_empty() && !is_pending))
+}
+
+/// Returns `false` if `directory` is not a backup, or is too damaged to tell.
+fn is_backup(directory: &Path) -> bool {
+    let Ok(log) = Log::open_read_only(directory) else { return false };
+    matches!(log.backup_info(), Ok(Some(_)))
+}
+
+fn lost_settings_to_json(lost: &LostSettings) -> Value {
+    json!({"topic": lost.topic, "last_known": lost.last_known.as_ref().map(settings::to_json)})
 }

@@ -32,13 +32,16 @@ pub(crate) struct Arguments {
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let dir = &arguments.dir;
     directory::check_owner(dir)?;
-    match &arguments.from {
-        Some(source) => directory::check_owner(source).and_then(|()| copy(source, dir))?,
-        None => match Log::open_read_only(dir) {
+    if let Some(source) = &arguments.from {
+        directory::check_owner(source)?;
+        copy(source, dir)?;
+    } else {
+        match Log::open_read_only(dir) {
+            Ok(log) => check_is_backup(&log, dir)?,
             // The backup is complete, but some files are not in place yet. Opening it for writing moves them.
             Err(Error::InvalidLogDir { reason: LogDirProblem::PendingBackup, .. }) => {}
-            log => check_is_backup(&log?, dir)?,
-        },
+            Err(error) => return Err(error.into()),
+        }
     }
     // Opening a backup for writing turns it into a log.
     let paused = PausedLog::open(dir)?;
@@ -72,5 +75,6 @@ fn copy(source: &Path, target: &Path) -> Result<()> {
     if !directory::is_unused(target) && !is_unfinished {
         return Err(format!("{} is not empty; move it aside, or restore to another directory", target.display()).into());
     }
-    backup::copy(&log, target, BackupOptions::new()).map(drop)
+    backup::copy(&log, target, BackupOptions::new())?;
+    Ok(())
 }

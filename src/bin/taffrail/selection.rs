@@ -33,7 +33,11 @@ impl Selector {
             Some(index) => vec![index],
             None => log.topic(&self.topic)?.partitions,
         };
-        indexes.into_iter().map(|index| Ok(log.partition(&self.topic, index)?)).collect()
+        let mut readers = Vec::new();
+        for index in indexes {
+            readers.push(log.partition(&self.topic, index)?);
+        }
+        Ok(readers)
     }
 }
 
@@ -77,13 +81,15 @@ impl FromStr for Position {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        match text {
+        let position = match text {
             "earliest" => Some(Self::Earliest),
             "latest" => Some(Self::Latest),
-            _ if text.bytes().all(|byte| byte.is_ascii_digit()) => text.parse().ok().map(Offset).map(Self::Offset),
+            _ if text.bytes().all(|byte| byte.is_ascii_digit()) => {
+                text.parse().ok().map(|offset| Self::Offset(Offset(offset)))
+            }
             _ => parse_time(text).map(Self::Time),
-        }
-        .ok_or_else(|| "expected earliest, latest, an offset, a UTC time, or an age such as 2h".to_owned())
+        };
+        position.ok_or_else(|| "expected earliest, latest, an offset, a UTC time, or an age such as 2h".to_owned())
     }
 }
 
@@ -92,8 +98,15 @@ fn parse_time(text: &str) -> Option<Timestamp> {
         return millis.parse().ok().map(Timestamp);
     }
     if let Ok(age) = humantime::parse_duration(text) {
-        return Some(Timestamp(SystemClock.wall().0.checked_sub(age.as_millis().try_into().ok()?)?));
+        let age_millis = i64::try_from(age.as_millis()).ok()?;
+        return SystemClock.wall().0.checked_sub(age_millis).map(Timestamp);
     }
-    let time = humantime::parse_rfc3339_weak(text).or_else(|_| humantime::parse_rfc3339(&format!("{text}T00:00:00Z")));
-    Some(Timestamp(time.ok()?.duration_since(UNIX_EPOCH).ok()?.as_millis().try_into().ok()?))
+    let time = match humantime::parse_rfc3339_weak(text) {
+        Ok(time) => time,
+        // A date stands for its midnight.
+        Err(_) => humantime::parse_rfc3339(&format!("{text}T00:00:00Z")).ok()?,
+    };
+    let since_epoch = time.duration_since(UNIX_EPOCH).ok()?;
+    let millis = i64::try_from(since_epoch.as_millis()).ok()?;
+    Some(Timestamp(millis))
 }

@@ -28,21 +28,34 @@ pub(crate) struct Settings {
 
 impl Settings {
     pub(crate) fn is_empty(&self) -> bool {
-        self.pairs().next().is_none()
+        self.pairs().is_empty()
     }
 
     pub(crate) fn apply(&self, config: TopicConfig) -> Result<TopicConfig> {
+        let pairs = self.pairs();
         let mut names = BTreeSet::new();
-        if let Some((name, _)) = self.pairs().find(|(name, _)| !names.insert(*name)) {
-            return Err(format!("{name} is specified twice").into());
+        for &(name, _) in &pairs {
+            let is_new = names.insert(name);
+            if !is_new {
+                return Err(format!("{name} is specified twice").into());
+            }
         }
-        Ok(config.set_all(self.pairs())?)
+        Ok(config.set_all(pairs)?)
     }
 
-    fn pairs(&self) -> impl Iterator<Item = (&str, &String)> {
-        let age = self.retention.iter().map(|millis| ("retention.ms", millis));
-        let size = self.retention_size.iter().map(|bytes| ("retention.bytes", bytes));
-        age.chain(size).chain(self.set.iter().map(|(name, value)| (name.as_str(), value)))
+    /// Returns the Kafka name and the value of each setting that was specified.
+    fn pairs(&self) -> Vec<(&str, &String)> {
+        let mut pairs = Vec::new();
+        if let Some(millis) = &self.retention {
+            pairs.push(("retention.ms", millis));
+        }
+        if let Some(bytes) = &self.retention_size {
+            pairs.push(("retention.bytes", bytes));
+        }
+        for (name, value) in &self.set {
+            pairs.push((name.as_str(), value));
+        }
+        pairs
     }
 }
 
@@ -58,11 +71,11 @@ pub(crate) fn parse_pair(text: &str) -> Result<(String, String)> {
 
 /// Converts an age such as `7d` to a value for `retention.ms`.
 fn parse_age(text: &str) -> Result<String> {
-    Ok(if text == "unlimited" || text == UNLIMITED {
-        UNLIMITED.to_owned()
-    } else {
-        humantime::parse_duration(text)?.as_millis().to_string()
-    })
+    if text == "unlimited" || text == UNLIMITED {
+        return Ok(UNLIMITED.to_owned());
+    }
+    let age = humantime::parse_duration(text)?;
+    Ok(age.as_millis().to_string())
 }
 
 /// Converts a size such as `500MiB` to a value for `retention.bytes`.
@@ -71,23 +84,29 @@ fn parse_size(text: &str) -> Result<String> {
         return Ok(UNLIMITED.to_owned());
     }
     // Require a leading digit. `ByteSize` would parse a negative size as zero, which deletes every record.
-    let size = text.parse::<ByteSize>().ok().filter(|_| text.starts_with(|first: char| first.is_ascii_digit()));
-    Ok(size.ok_or("expected a size such as 500MiB, or unlimited")?.0.to_string())
+    let starts_with_digit = text.starts_with(|first: char| first.is_ascii_digit());
+    match text.parse::<ByteSize>() {
+        Ok(ByteSize(bytes)) if starts_with_digit => Ok(bytes.to_string()),
+        _ => Err("expected a size such as 500MiB, or unlimited".into()),
+    }
 }
 
 /// Prints the settings that an import or an export could not carry over.
 pub(crate) fn print_skipped(skipped: &[SkippedSetting], out: Output) -> Result<()> {
     for SkippedSetting { topic, name, value, reason, .. } in skipped {
-        let value = value.as_ref().map_or(String::new(), |value| format!("={value}"));
-        out.text(format_args!("skipped setting: {topic}: {name}{value}: {reason}"))?;
+        match value {
+            Some(value) => out.text(format_args!("skipped setting: {topic}: {name}={value}: {reason}"))?,
+            None => out.text(format_args!("skipped setting: {topic}: {name}: {reason}"))?,
+        }
     }
     Ok(())
 }
 
 pub(crate) fn skipped_to_json(skipped: &[SkippedSetting]) -> Value {
-    let to_json = |setting: &SkippedSetting| {
-        let SkippedSetting { topic, name, value, reason, .. } = setting;
-        json!({"topic": topic, "name": name, "value": value, "reason": reason})
-    };
-    skipped.iter().map(to_json).collect()
+    skipped.iter().map(skipped_setting_to_json).collect()
+}
+
+fn skipped_setting_to_json(setting: &SkippedSetting) -> Value {
+    let SkippedSetting { topic, name, value, reason, .. } = setting;
+    json!({"topic": topic, "name": name, "value": value, "reason": reason})
 }

@@ -30,7 +30,8 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     if let Some(name) = &arguments.topic {
         return describe(&log, &log.topic(name)?, out);
     }
-    let (mut rows, mut is_complete) = (Vec::new(), true);
+    let mut rows = Vec::new();
+    let mut is_complete = true;
     for topic in log.topics()?.iter().filter(|topic| arguments.internal || !topic.is_internal) {
         match statuses(&log, topic, &mut is_complete) {
             Ok(statuses) => rows.push(topic_row(topic, &statuses)),
@@ -49,46 +50,56 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
 
 /// Returns the status of each partition. If segments are missing, reports them and clears `is_complete`.
 fn statuses(log: &ReadOnlyLog, topic: &StoredTopic, is_complete: &mut bool) -> Result<Vec<PartitionStatus>> {
-    let status = |index: &u32| {
-        let mut partition = log.partition(&topic.name, *index)?;
+    let mut statuses = Vec::new();
+    for &index in &topic.partitions {
+        let mut partition = log.partition(&topic.name, index)?;
         if !partition.missing_offsets()?.is_empty() {
             note(format_args!("problem: {} has missing segments; run `taffrail verify` for details", partition.name()));
             *is_complete = false;
         }
-        Ok(partition.status()?)
-    };
-    topic.partitions.iter().map(status).collect()
+        statuses.push(partition.status()?);
+    }
+    Ok(statuses)
 }
 
 fn topic_row(topic: &StoredTopic, statuses: &[PartitionStatus]) -> Row {
-    let records = |status: &PartitionStatus| status.log_end_offset.0.saturating_sub(status.log_start_offset.0);
+    let mut records: u64 = 0;
+    for status in statuses {
+        let offsets = status.log_end_offset.0.saturating_sub(status.log_start_offset.0);
+        records = records.saturating_add(offsets);
+    }
     let retention = topic.config.partition_config().retention;
-    let policy = topic.config.settings().into_iter().find(|(name, _)| *name == "cleanup.policy");
+    let policy = match topic.config.settings().into_iter().find(|(name, _)| *name == "cleanup.policy") {
+        Some((_, policy)) => policy,
+        None => "delete".to_owned(),
+    };
     vec![
         ("topic", Cell::text(&topic.name)),
         ("partitions", Cell::count(statuses.len())),
-        ("records", Cell::Number(statuses.iter().map(records).fold(0, u64::saturating_add))),
+        ("records", Cell::Number(records)),
         ("size_bytes", Cell::Bytes(statuses.iter().map(|status| status.size_bytes).sum())),
         ("retention_ms", retention.age.into()),
         ("retention_size_bytes", retention.bytes.map(Cell::Bytes).into()),
-        ("cleanup_policy", Cell::Text(policy.map_or("delete".to_owned(), |(_, policy)| policy))),
+        ("cleanup_policy", Cell::Text(policy)),
+    ]
+}
+
+fn partition_row(index: u32, status: &PartitionStatus) -> Row {
+    vec![
+        ("partition", Cell::Number(index.into())),
+        ("log_start_offset", status.log_start_offset.into()),
+        ("last_stable_offset", status.last_stable_offset.into()),
+        ("log_end_offset", status.log_end_offset.into()),
+        ("segments", Cell::count(status.segments)),
+        ("size_bytes", Cell::Bytes(status.size_bytes)),
     ]
 }
 
 fn describe(log: &ReadOnlyLog, topic: &StoredTopic, out: Output) -> Result<ExitCode> {
-    let partition_row = |(index, status): (&u32, PartitionStatus)| {
-        vec![
-            ("partition", Cell::Number((*index).into())),
-            ("log_start_offset", status.log_start_offset.into()),
-            ("last_stable_offset", status.last_stable_offset.into()),
-            ("log_end_offset", status.log_end_offset.into()),
-            ("segments", Cell::count(status.segments)),
-            ("size_bytes", Cell::Bytes(status.size_bytes)),
-        ]
-    };
     let mut is_complete = true;
+    let statuses = statuses(log, topic, &mut is_complete)?;
     let rows: Vec<Row> =
-        topic.partitions.iter().zip(statuses(log, topic, &mut is_complete)?).map(partition_row).collect();
+        topic.partitions.iter().zip(&statuses).map(|(index, status)| partition_row(*index, status)).collect();
     if out.json {
         out.json(&json!({
             "topic": topic.name,

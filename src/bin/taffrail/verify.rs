@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use bytesize::ByteSize;
 use serde_json::{Value, json};
 use taffrail::Log;
-use taffrail::verify::{PartitionSummary, Problem, ProblemKind, Verifier};
+use taffrail::verify::{Problem, ProblemKind, Verifier};
 
 use crate::output::{Output, exit_code, plural, progress_bar};
 use crate::{Result, directory};
@@ -28,8 +28,9 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     if let Ok(log) = Log::open_read_only(&arguments.dir) {
         directory::note_backup(&log)?;
     }
-    let total = |count: fn(&PartitionSummary) -> u64| report.partitions.iter().map(count).sum::<u64>();
-    let (partitions, records, bytes) = (report.partitions.len(), total(|one| one.records), total(|one| one.bytes));
+    let partitions = report.partitions.len();
+    let records: u64 = report.partitions.iter().map(|partition| partition.records).sum();
+    let bytes: u64 = report.partitions.iter().map(|partition| partition.bytes).sum();
     out.text(format_args!(
         "checked {} with {} ({}), including internal topics",
         plural(partitions, "partition"),
@@ -58,22 +59,23 @@ pub(crate) fn verifier(directory: &Path) -> Verifier<'static> {
 }
 
 pub(crate) fn problems_to_json(problems: &[Problem]) -> Value {
-    let to_json = |problem: &Problem| {
-        let kind = match problem.kind {
-            ProblemKind::Records => "records",
-            ProblemKind::Metadata => "metadata",
-            ProblemKind::DerivedFile => "derived_file",
-            ProblemKind::Directory => "directory",
-            ProblemKind::Unsupported => "unsupported",
-            _ => "other",
-        };
-        json!({
-            "kind": kind,
-            "path": problem.path.to_string_lossy(),
-            "position": problem.position,
-            "offsets": problem.offsets.as_ref().map(|offsets| json!({"start": offsets.start.0, "end": offsets.end.0})),
-            "description": problem.description,
-        })
+    problems.iter().map(problem_to_json).collect()
+}
+
+fn problem_to_json(problem: &Problem) -> Value {
+    let kind = match problem.kind {
+        ProblemKind::Records => "records",
+        ProblemKind::Metadata => "metadata",
+        ProblemKind::DerivedFile => "derived_file",
+        ProblemKind::Directory => "directory",
+        ProblemKind::Unsupported => "unsupported",
+        _ => "other",
     };
-    problems.iter().map(to_json).collect()
+    json!({
+        "kind": kind,
+        "path": problem.path.to_string_lossy(),
+        "position": problem.position,
+        "offsets": problem.offsets.as_ref().map(|offsets| json!({"start": offsets.start.0, "end": offsets.end.0})),
+        "description": problem.description,
+    })
 }

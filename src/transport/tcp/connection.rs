@@ -53,10 +53,16 @@ impl Connection {
     #[cfg_attr(not(feature = "tls"), expect(unused_variables, reason = "only TLS verifies the destination"))]
     pub(super) fn new(socket: Arc<TcpStream>, settings: &Settings, destination: Option<NodeId>) -> io::Result<Self> {
         socket.set_nodelay(true)?;
-        let (now, timeout) = (SystemClock.monotonic(), settings.connection_timeout);
+        let now = SystemClock.monotonic();
+        let timeout = settings.connection_timeout;
+        #[cfg(feature = "tls")]
+        let tls = match &settings.tls {
+            Some(config) => Some(config.wrap(Arc::clone(&socket), destination)?),
+            None => None,
+        };
         let mut connection = Self {
             #[cfg(feature = "tls")]
-            tls: settings.tls.as_ref().map(|tls| tls.wrap(Arc::clone(&socket), destination)).transpose()?,
+            tls,
             socket,
             phase: Phase::Handshake,
             timeout,
@@ -71,7 +77,10 @@ impl Connection {
     /// Checks that the peer's certificate names `node`, if the connection uses TLS.
     #[cfg(feature = "tls")]
     pub(super) fn authenticate(&self, node: NodeId) -> io::Result<()> {
-        self.tls.as_ref().map_or(Ok(()), |tls| tls.check_peer_certificate(node))
+        match &self.tls {
+            Some(tls) => tls.check_peer_certificate(node),
+            None => Ok(()),
+        }
     }
 
     pub(super) fn into_writer(mut self, peer_timeout: Duration) -> io::Result<FrameWriter> {
@@ -86,16 +95,19 @@ impl Connection {
 
     pub(super) fn read_bytes<const N: usize>(&mut self) -> io::Result<[u8; N]> {
         let mut bytes = [0; N];
-        self.read_exact(&mut bytes).map(|()| bytes)
+        self.read_exact(&mut bytes)?;
+        Ok(bytes)
     }
 
     /// Writes and flushes all of `slices`. The first slice must not be empty.
     pub(super) fn write_slices(&mut self, mut slices: &mut [IoSlice<'_>]) -> io::Result<()> {
         while !slices.is_empty() {
-            match self.retry(|stream| stream.write_vectored(&slices[..slices.len().min(MAX_SLICES_PER_WRITE)]))? {
-                0 => return Err(ErrorKind::WriteZero.into()),
-                written => IoSlice::advance_slices(&mut slices, written),
+            let count = slices.len().min(MAX_SLICES_PER_WRITE);
+            let written = self.retry(|stream| stream.write_vectored(&slices[..count]))?;
+            if written == 0 {
+                return Err(ErrorKind::WriteZero.into());
             }
+            IoSlice::advance_slices(&mut slices, written);
         }
         self.retry(|stream| stream.flush())
     }
@@ -103,7 +115,8 @@ impl Connection {
     fn enter_phase(&mut self, phase: Phase, peer_timeout: Duration) -> io::Result<()> {
         self.phase = phase;
         self.extend_deadline();
-        self.keep_alive_interval = self.timeout.min(peer_timeout).max(MIN_CONNECTION_TIMEOUT) / KEEP_ALIVES_PER_TIMEOUT;
+        let shorter_timeout = self.timeout.min(peer_timeout).max(MIN_CONNECTION_TIMEOUT);
+        self.keep_alive_interval = shorter_timeout / KEEP_ALIVES_PER_TIMEOUT;
         self.socket.set_read_timeout(Some(self.keep_alive_interval))?;
         self.socket.set_write_timeout(Some(self.keep_alive_interval))
     }
@@ -140,7 +153,10 @@ impl Connection {
         if self.phase == Phase::Receiving {
             // Ignore write errors. A later read reports the broken connection, after returning the frames that have
             // already arrived.
-            let _ = self.with_stream(|stream| stream.write_all(&[0]).and_then(|()| stream.flush()));
+            let _ = self.with_stream(|stream| {
+                stream.write_all(&[0])?;
+                stream.flush()
+            });
         } else {
             match self.with_stream(|stream| stream.read(&mut [0; 256])) {
                 Ok(0) => return Err(closed_by_peer()),
@@ -186,8 +202,11 @@ impl FrameWriter {
         if frames.is_empty() {
             return self.0.write_slices(&mut [IoSlice::new(&[0; 4])]);
         }
-        let headers = frames.iter().map(|frame| u32::try_from(frame.len()).map(u32::to_be_bytes));
-        let headers = headers.collect::<Result<Vec<_>, _>>().map_err(io::Error::other)?;
+        let mut headers = Vec::with_capacity(frames.len());
+        for frame in frames {
+            let len = u32::try_from(frame.len()).map_err(io::Error::other)?;
+            headers.push(len.to_be_bytes());
+        }
         let mut slices = Vec::new();
         for (header, frame) in headers.iter().zip(frames) {
             slices.push(IoSlice::new(header));
@@ -215,7 +234,9 @@ impl FrameReader {
         // The buffer grows with the bytes that arrive, not with the length that the peer claims.
         let mut bytes = Vec::new();
         while bytes.len() < len {
-            let step = (len - bytes.len()).min(bytes.len().max(MAX_INITIAL_FRAME_CAPACITY));
+            let missing = len - bytes.len();
+            let max_step = bytes.len().max(MAX_INITIAL_FRAME_CAPACITY);
+            let step = missing.min(max_step);
             bytes.try_reserve_exact(step)?;
             self.0.by_ref().take(step as u64).read_to_end(&mut bytes)?;
         }

@@ -39,16 +39,24 @@ pub(super) fn initiate(
     to: NodeId,
     priority: Priority,
 ) -> io::Result<FrameWriter> {
-    let (from, to, timeout) = (settings.node.0.to_be_bytes(), to.0.to_be_bytes(), encode_timeout(settings));
-    connection.write_slices(&mut [&MAGIC[..], &[VERSION, priority as u8], &from, &to, &timeout].map(IoSlice::new))?;
+    let from = settings.node.0.to_be_bytes();
+    let to = to.0.to_be_bytes();
+    let timeout = encode_timeout(settings);
+    connection.write_slices(&mut [
+        IoSlice::new(&MAGIC),
+        IoSlice::new(&[VERSION, priority as u8]),
+        IoSlice::new(&from),
+        IoSlice::new(&to),
+        IoSlice::new(&timeout),
+    ])?;
 
     read_magic(&mut connection)?;
     let peer_timeout = read_timeout(&mut connection)?;
-    let [len] = connection.read_bytes()?;
-    if len == 0 {
+    let [reason_len] = connection.read_bytes()?;
+    if reason_len == 0 {
         return connection.into_writer(peer_timeout);
     }
-    let mut reason = vec![0; len.into()];
+    let mut reason = vec![0; reason_len.into()];
     connection.read_exact(&mut reason)?;
     let reason = String::from_utf8_lossy(&reason).replace(char::is_control, " ");
     Err(io::Error::other(format!("the peer rejected the connection: {reason}")))
@@ -80,7 +88,13 @@ pub(super) fn respond(connection: &mut Connection, settings: &Settings, error: O
     let reason = error.map(ToString::to_string).unwrap_or_default();
     let len = u8::try_from(reason.len()).unwrap_or(u8::MAX);
     let reason = &reason.as_bytes()[..len.into()];
-    connection.write_slices(&mut [&MAGIC[..], &encode_timeout(settings), &[len], reason].map(IoSlice::new))
+    let timeout = encode_timeout(settings);
+    connection.write_slices(&mut [
+        IoSlice::new(&MAGIC),
+        IoSlice::new(&timeout),
+        IoSlice::new(&[len]),
+        IoSlice::new(reason),
+    ])
 }
 
 fn read_magic(connection: &mut Connection) -> io::Result<()> {
@@ -93,9 +107,11 @@ fn read_magic(connection: &mut Connection) -> io::Result<()> {
 }
 
 fn encode_timeout(settings: &Settings) -> [u8; 4] {
-    u32::try_from(settings.connection_timeout.as_millis()).unwrap_or(u32::MAX).to_be_bytes()
+    let millis = u32::try_from(settings.connection_timeout.as_millis()).unwrap_or(u32::MAX);
+    millis.to_be_bytes()
 }
 
 fn read_timeout(connection: &mut Connection) -> io::Result<Duration> {
-    Ok(Duration::from_millis(u32::from_be_bytes(connection.read_bytes()?).into()))
+    let millis = u32::from_be_bytes(connection.read_bytes()?);
+    Ok(Duration::from_millis(millis.into()))
 }

@@ -23,10 +23,19 @@ pub(super) struct Inbox {
 
 #[derive(Default)]
 struct State {
-    /// For each priority, the peers that have queued frames, in the order in which they are served.
-    queues: [VecDeque<(NodeId, FrameQueue)>; 2],
+    /// The peers that have queued control frames, in the order in which they are served.
+    control: VecDeque<PeerQueue>,
+    /// The same for bulk frames.
+    bulk: VecDeque<PeerQueue>,
+    /// The number of control frames in a row that were returned while a bulk frame was waiting.
     consecutive_control_frames: usize,
     is_closed: bool,
+}
+
+/// The queued frames of one priority from one peer.
+struct PeerQueue {
+    from: NodeId,
+    frames: FrameQueue,
 }
 
 impl Inbox {
@@ -40,12 +49,7 @@ impl Inbox {
         if state.is_closed {
             return false;
         }
-        let queues = &mut state.queues[priority as usize];
-        let index = queues.iter().position(|(node, _)| *node == from).unwrap_or_else(|| {
-            queues.push_back((from, FrameQueue::default()));
-            queues.len() - 1
-        });
-        let is_queued = queues[index].1.push(frame, self.max_queued_bytes);
+        let is_queued = state.queue_for(from, priority).push(frame, self.max_queued_bytes);
         drop(state);
         self.changed.notify_all();
         is_queued
@@ -73,19 +77,36 @@ impl Inbox {
 }
 
 impl State {
-    fn pop(&mut self) -> Option<(NodeId, Frame)> {
-        let [control, bulk] = &mut self.queues;
-        let is_bulk_next = control.is_empty() || self.consecutive_control_frames >= MAX_CONSECUTIVE_CONTROL_FRAMES;
-        let (queues, consecutive) = match (bulk.is_empty(), is_bulk_next) {
-            (true, _) => (control, 0),
-            (false, true) => (bulk, 0),
-            (false, false) => (control, self.consecutive_control_frames + 1),
+    /// Returns a peer's queue. A peer without one gets an empty queue, which is served last.
+    fn queue_for(&mut self, from: NodeId, priority: Priority) -> &mut FrameQueue {
+        let queues = match priority {
+            Priority::Control => &mut self.control,
+            Priority::Bulk => &mut self.bulk,
         };
-        self.consecutive_control_frames = consecutive;
-        let (from, mut queue) = queues.pop_front()?;
-        let frame = queue.pop()?;
-        if !queue.is_empty() {
-            queues.push_back((from, queue));
+        if let Some(index) = queues.iter().position(|queue| queue.from == from) {
+            return &mut queues[index].frames;
+        }
+        let index = queues.len();
+        queues.push_back(PeerQueue { from, frames: FrameQueue::default() });
+        &mut queues[index].frames
+    }
+
+    fn pop(&mut self) -> Option<(NodeId, Frame)> {
+        let queues = if self.bulk.is_empty() {
+            self.consecutive_control_frames = 0;
+            &mut self.control
+        } else if self.control.is_empty() || self.consecutive_control_frames >= MAX_CONSECUTIVE_CONTROL_FRAMES {
+            self.consecutive_control_frames = 0;
+            &mut self.bulk
+        } else {
+            self.consecutive_control_frames += 1;
+            &mut self.control
+        };
+        let mut queue = queues.pop_front()?;
+        let from = queue.from;
+        let frame = queue.frames.pop()?;
+        if !queue.frames.is_empty() {
+            queues.push_back(queue);
         }
         Some((from, frame))
     }

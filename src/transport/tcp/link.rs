@@ -43,14 +43,27 @@ struct State {
     is_closed: bool,
 }
 
+impl State {
+    fn is_connected(&self) -> bool {
+        self.error.is_none()
+    }
+
+    fn has_unwritten_frames(&self) -> bool {
+        !self.queue.is_empty() || self.is_writing
+    }
+}
+
 impl Link {
     pub(super) fn start(settings: Arc<Settings>, to: NodeId, address: String, priority: Priority) -> io::Result<Self> {
         let state = Mutex::new(State { error: Some("still connecting".to_owned()), ..State::default() });
         let shared = Arc::new(Shared { settings, to, address, priority, state, changed: Condvar::new() });
         let link = Self(Arc::clone(&shared));
         // The thread is never joined, because resolving a name and connecting cannot be interrupted.
-        let thread = thread::Builder::new().name("taffrail-send".to_owned()).spawn(move || shared.run());
-        thread.map(|_| link).map_err(with_context(format!("cannot start a thread for node {to}")))
+        thread::Builder::new()
+            .name("taffrail-send".to_owned())
+            .spawn(move || shared.run())
+            .map_err(with_context(format!("cannot start a thread for node {to}")))?;
+        Ok(link)
     }
 
     /// Returns `false` if the queue is full.
@@ -66,7 +79,7 @@ impl Link {
     /// Waits until the queued frames are written, if the connection is established.
     pub(super) fn flush(&self, deadline: MonotonicTime) {
         let timeout = deadline.since(SystemClock.monotonic());
-        drop(self.0.wait(timeout, |state| state.error.is_some() || (state.queue.is_empty() && !state.is_writing)));
+        self.0.wait(timeout, |state| !state.is_connected() || !state.has_unwritten_frames());
     }
 
     pub(super) fn error(&self) -> Option<String> {
@@ -90,28 +103,51 @@ impl Drop for Link {
 impl Shared {
     fn run(&self) {
         let Settings { initial_backoff, max_backoff, .. } = *self.settings;
-        let (mut backoff, mut random) = (initial_backoff, Random::from_system());
+        let mut backoff = initial_backoff;
+        let mut random = Random::from_system();
         while !self.state.lock().is_closed {
-            let result = self.connect().and_then(|writer| {
-                backoff = initial_backoff;
-                self.report(None);
-                self.write_until_closed(writer)
-            });
-            let Err(error) = result else { return };
-            // Discard the queued frames, because they could keep deleted segments memory-mapped while the peer is down.
-            // Nodes retransmit lost requests.
-            drop(self.update(|state| (state.socket.take(), std::mem::take(&mut state.queue))));
+            let error = match self.connect() {
+                Ok(writer) => {
+                    backoff = initial_backoff;
+                    self.report(None);
+                    match self.write_until_closed(writer) {
+                        Ok(()) => return,
+                        Err(error) => error,
+                    }
+                }
+                Err(error) => error,
+            };
+            self.discard_socket_and_queue();
             self.report(Some(&error.to_string()));
-
-            // Lengthen the backoff by 0 to 20% at random.
-            let jitter = backoff / 100 * u32::try_from(random.below(21)).unwrap_or(0);
-            // Always wait for `initial_backoff`. `skip_backoff` cancels only the rest of the wait, so that a peer
-            // cannot cause a busy loop.
-            drop(self.wait(initial_backoff, |_| false));
-            let remaining = backoff.saturating_add(jitter).saturating_sub(initial_backoff);
-            self.wait(remaining, |state| state.should_skip_backoff).should_skip_backoff = false;
+            self.wait_before_reconnecting(backoff, &mut random);
             backoff = backoff.saturating_mul(2).min(max_backoff);
         }
+    }
+
+    /// Cleans up after a failed connection. The queued frames are discarded, because they could keep deleted segments
+    /// memory-mapped while the peer is down. Nodes retransmit lost requests.
+    fn discard_socket_and_queue(&self) {
+        let mut state = self.state.lock();
+        let socket = state.socket.take();
+        let queue = std::mem::take(&mut state.queue);
+        drop(state);
+        self.changed.notify_all();
+        // Closing the socket and freeing the frames can be slow, so do it without the lock.
+        drop(socket);
+        drop(queue);
+    }
+
+    fn wait_before_reconnecting(&self, backoff: Duration, random: &mut Random) {
+        // Lengthen the backoff by 0 to 20% at random.
+        let jitter_percent = u32::try_from(random.below(21)).unwrap_or(0);
+        let jitter = backoff / 100 * jitter_percent;
+        // Always wait for `initial_backoff`. `skip_backoff` cancels only the rest of the wait, so that a peer cannot
+        // cause a busy loop.
+        let initial_backoff = self.settings.initial_backoff;
+        self.wait(initial_backoff, |_| false);
+        let remaining = backoff.saturating_add(jitter).saturating_sub(initial_backoff);
+        let mut state = self.wait_and_lock(remaining, |state| state.should_skip_backoff);
+        state.should_skip_backoff = false;
     }
 
     /// Tries each address that the peer's host name resolves to. If all fail, the error lists the reason for each.
@@ -147,7 +183,7 @@ impl Shared {
     fn write_until_closed(&self, mut writer: FrameWriter) -> io::Result<()> {
         loop {
             self.update(|state| state.is_writing = false);
-            let mut state = self.wait(writer.keep_alive_interval(), |state| !state.queue.is_empty());
+            let mut state = self.wait_and_lock(writer.keep_alive_interval(), |state| !state.queue.is_empty());
             if state.is_closed {
                 return Ok(());
             }
@@ -161,7 +197,8 @@ impl Shared {
     /// Records the state of the connection, and logs it if it has changed.
     fn report(&self, error: Option<&str>) {
         let has_changed = self.update(|state| {
-            std::mem::replace(&mut state.error, error.map(str::to_owned)).as_deref() != error && !state.is_closed
+            let previous = std::mem::replace(&mut state.error, error.map(str::to_owned));
+            previous.as_deref() != error && !state.is_closed
         });
         if has_changed {
             let Self { to, address, priority, .. } = self;
@@ -171,6 +208,7 @@ impl Shared {
         }
     }
 
+    /// Changes the state under the lock, and then wakes the waiting threads.
     fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let result = change(&mut self.state.lock());
         self.changed.notify_all();
@@ -178,7 +216,13 @@ impl Shared {
     }
 
     /// Waits until `condition` holds, the link is closed, or `timeout` has passed.
-    fn wait(&self, timeout: Duration, condition: fn(&State) -> bool) -> MutexGuard<'_, State> {
+    fn wait(&self, timeout: Duration, condition: fn(&State) -> bool) {
+        let state = self.wait_and_lock(timeout, condition);
+        drop(state);
+    }
+
+    /// Like [`Self::wait`], but returns the locked state.
+    fn wait_and_lock(&self, timeout: Duration, condition: fn(&State) -> bool) -> MutexGuard<'_, State> {
         let deadline = SystemClock.monotonic().after(timeout);
         let mut state = self.state.lock();
         loop {

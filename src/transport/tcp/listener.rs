@@ -70,11 +70,17 @@ impl Listener {
         let shared = Arc::new(Shared { settings, peers, inbox, rejections: Mutex::default(), is_closed: false.into() });
         let (running, stopped) = crossbeam_channel::bounded(0);
         let this = Self { address: listener.local_addr()?, shared: Arc::clone(&shared), stopped };
-        let thread = thread::Builder::new().name("taffrail-accept".to_owned()).spawn(move || {
+        let accept = move || {
             thread::scope(|scope| shared.accept_until_closed(&listener, scope));
-            drop((listener, running));
-        });
-        thread.map(|_| this).map_err(with_context("cannot start the thread that accepts connections"))
+            // Free the port before `close` learns that this thread has stopped.
+            drop(listener);
+            drop(running);
+        };
+        thread::Builder::new()
+            .name("taffrail-accept".to_owned())
+            .spawn(accept)
+            .map_err(with_context("cannot start the thread that accepts connections"))?;
+        Ok(this)
     }
 
     pub(super) const fn address(&self) -> SocketAddr {
@@ -89,15 +95,23 @@ impl Listener {
 
     /// Stops the threads. Call [`Peers::close`] first, which closes the established connections.
     pub(super) fn close(&self) {
-        // Connect to the listener, because that is the only portable way to interrupt `accept`.
-        let _connection = (!self.shared.is_closed.swap(true, Ordering::AcqRel)).then(|| {
-            let mut address = self.address;
-            if address.ip().is_unspecified() {
-                address.set_ip(if address.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
-            }
-            TcpStream::connect_timeout(&address, CLOSE_TIMEOUT)
-        });
+        let was_closed = self.shared.is_closed.swap(true, Ordering::AcqRel);
+        // Connect to the listener, because that is the only portable way to interrupt `accept`. The connection stays
+        // open during the wait.
+        let _connection = if was_closed { None } else { self.connect_to_self().ok() };
         let _ = self.stopped.recv_timeout(CLOSE_TIMEOUT);
+    }
+
+    fn connect_to_self(&self) -> io::Result<TcpStream> {
+        let mut address = self.address;
+        if address.ip().is_unspecified() {
+            let loopback = match address {
+                SocketAddr::V4(_) => IpAddr::V4(Ipv4Addr::LOCALHOST),
+                SocketAddr::V6(_) => IpAddr::V6(Ipv6Addr::LOCALHOST),
+            };
+            address.set_ip(loopback);
+        }
+        TcpStream::connect_timeout(&address, CLOSE_TIMEOUT)
     }
 }
 
@@ -109,14 +123,13 @@ impl Shared {
             if self.is_closed.load(Ordering::Acquire) {
                 break;
             }
-            let started = accepted.and_then(|(socket, source)| {
-                limit_handshakes(&mut handshakes);
-                let (socket, has_ended) = (Arc::new(socket), Arc::new(AtomicBool::new(false)));
-                let (weak_socket, flag) = (Arc::downgrade(&socket), Arc::clone(&has_ended));
-                let builder = thread::Builder::new().name("taffrail-recv".to_owned());
-                let thread = builder.spawn_scoped(scope, move || self.serve(connection_id, socket, source, &flag))?;
-                Ok(Handshake { source: source.ip(), socket: weak_socket, has_ended, thread })
-            });
+            let started = match accepted {
+                Ok((socket, source)) => {
+                    limit_handshakes(&mut handshakes);
+                    self.start_handshake(scope, connection_id, socket, source)
+                }
+                Err(error) => Err(error),
+            };
             match started {
                 Ok(handshake) => handshakes.push(handshake),
                 Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
@@ -126,7 +139,28 @@ impl Shared {
                 }
             }
         }
-        handshakes.into_iter().for_each(Handshake::abort);
+        for handshake in handshakes {
+            handshake.abort();
+        }
+    }
+
+    /// Starts the thread that serves a new connection.
+    fn start_handshake<'scope>(
+        &'scope self,
+        scope: &'scope Scope<'scope, '_>,
+        connection_id: u64,
+        socket: TcpStream,
+        source: SocketAddr,
+    ) -> io::Result<Handshake<'scope>> {
+        let socket = Arc::new(socket);
+        let weak_socket = Arc::downgrade(&socket);
+        let has_ended = Arc::new(AtomicBool::new(false));
+        let serve = {
+            let has_ended = Arc::clone(&has_ended);
+            move || self.serve(connection_id, socket, source, &has_ended)
+        };
+        let thread = thread::Builder::new().name("taffrail-recv".to_owned()).spawn_scoped(scope, serve)?;
+        Ok(Handshake { source: source.ip(), socket: weak_socket, has_ended, thread })
     }
 
     fn serve(&self, connection_id: u64, socket: Arc<TcpStream>, source: SocketAddr, has_handshake_ended: &AtomicBool) {
@@ -135,8 +169,10 @@ impl Shared {
         match result {
             Ok((connection, request)) => {
                 let Err(error) = self.read_frames(connection, &request);
-                let (Request { from, priority, .. }, reason) = (request, error.to_string());
-                if self.peers.detach(from, priority, connection_id, &reason) {
+                let Request { from, priority, .. } = request;
+                let reason = error.to_string();
+                let was_current = self.peers.detach(from, priority, connection_id, &reason);
+                if was_current {
                     let subject = || format!("{priority:?} connection from node {from} at {source}");
                     trace::connection(self.settings.node, Some(&reason), subject);
                 }
@@ -150,26 +186,38 @@ impl Shared {
     /// Reads the handshake request, and either registers the connection or sends the reason for rejecting it.
     fn admit(&self, connection_id: u64, socket: Arc<TcpStream>) -> io::Result<(Connection, Request)> {
         let mut connection = Connection::new(Arc::clone(&socket), &self.settings, None)?;
-        let request = handshake::read_request(&mut connection, &self.settings)
-            .and_then(|request| {
-                self.peers.attach(request.from, request.priority, connection_id, socket).map(|()| request)
-            })
-            .inspect_err(|error| drop(handshake::respond(&mut connection, &self.settings, Some(error))))?;
-        Ok((connection, request))
+        match self.register(&mut connection, connection_id, socket) {
+            Ok(request) => Ok((connection, request)),
+            Err(error) => {
+                // The reason for the rejection matters more than a failure to send it.
+                let _ = handshake::respond(&mut connection, &self.settings, Some(&error));
+                Err(error)
+            }
+        }
+    }
+
+    /// Reads the handshake request, and registers `socket` as a connection from the peer that the request names.
+    fn register(&self, connection: &mut Connection, connection_id: u64, socket: Arc<TcpStream>) -> io::Result<Request> {
+        let request = handshake::read_request(connection, &self.settings)?;
+        self.peers.attach(request.from, request.priority, connection_id, socket)?;
+        Ok(request)
     }
 
     fn read_frames(&self, mut connection: Connection, request: &Request) -> io::Result<Infallible> {
         handshake::respond(&mut connection, &self.settings, None)?;
         let mut reader = connection.into_reader(request.timeout)?;
         loop {
-            if !self.inbox.push(request.from, request.priority, reader.read()?) {
+            let frame = reader.read()?;
+            let is_queued = self.inbox.push(request.from, request.priority, frame);
+            if !is_queued {
                 self.peers.count_dropped_frame(request.from);
             }
         }
     }
 
     fn record_rejection(&self, reason: &str) {
-        let (now, mut rejections) = (SystemClock.monotonic(), self.rejections.lock());
+        let now = SystemClock.monotonic();
+        let mut rejections = self.rejections.lock();
         rejections.count += 1;
         rejections.last = Some(reason.to_owned());
         if now >= rejections.next_log_at {
@@ -183,12 +231,14 @@ impl Shared {
 impl Handshake<'_> {
     /// Closes the connection and waits for its thread, unless the handshake has ended.
     fn abort(self) {
-        if !self.has_ended.swap(true, Ordering::AcqRel) {
-            if let Some(socket) = self.socket.upgrade() {
-                let _ = socket.shutdown(Shutdown::Both);
-            }
-            let _ = self.thread.join();
+        let had_ended = self.has_ended.swap(true, Ordering::AcqRel);
+        if had_ended {
+            return;
         }
+        if let Some(socket) = self.socket.upgrade() {
+            let _ = socket.shutdown(Shutdown::Both);
+        }
+        let _ = self.thread.join();
     }
 }
 
@@ -197,10 +247,13 @@ impl Handshake<'_> {
 /// all peers.
 fn limit_handshakes(handshakes: &mut Vec<Handshake<'_>>) {
     handshakes.retain(|handshake| !handshake.has_ended.load(Ordering::Acquire));
-    let count = |source| handshakes.iter().filter(|handshake| handshake.source == source).count();
-    if handshakes.len() >= MAX_HANDSHAKES
-        && let Some(index) = (0..handshakes.len()).rev().max_by_key(|index| count(handshakes[*index].source))
-    {
+    if handshakes.len() < MAX_HANDSHAKES {
+        return;
+    }
+    let count_from = |source| handshakes.iter().filter(|handshake| handshake.source == source).count();
+    // `max_by_key` returns the last of several maximums, so search from the newest handshake to the oldest.
+    let newest_first = (0..handshakes.len()).rev();
+    if let Some(index) = newest_first.max_by_key(|index| count_from(handshakes[*index].source)) {
         handshakes.remove(index).abort();
     }
 }

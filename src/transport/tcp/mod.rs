@@ -156,8 +156,11 @@ impl TcpTransportBuilder {
     }
 
     /// Calls [`Self::peer`] for each node and address.
-    pub fn peers(self, peers: impl IntoIterator<Item = (NodeId, impl fmt::Display)>) -> Self {
-        peers.into_iter().fold(self, |builder, (node, address)| builder.peer(node, address))
+    pub fn peers(mut self, peers: impl IntoIterator<Item = (NodeId, impl fmt::Display)>) -> Self {
+        for (node, address) in peers {
+            self = self.peer(node, address);
+        }
+        self
     }
 
     /// Encrypts all connections and authenticates both ends (Kafka: `ssl.client.auth=required`). Default: plaintext.
@@ -211,8 +214,12 @@ impl TcpTransportBuilder {
     pub fn bind(self, address: impl ToSocketAddrs) -> io::Result<TcpTransport> {
         let addresses = address.to_socket_addrs().map_err(with_context("cannot resolve the address to listen on"))?;
         let addresses: Vec<_> = addresses.collect();
-        addresses.iter().try_for_each(|address| self.settings.check_security(*address))?;
-        self.listen(TcpListener::bind(&*addresses).map_err(with_context(format!("cannot listen on {addresses:?}")))?)
+        for address in &addresses {
+            self.settings.check_security(*address)?;
+        }
+        let listener =
+            TcpListener::bind(&*addresses).map_err(with_context(format!("cannot listen on {addresses:?}")))?;
+        self.listen(listener)
     }
 
     /// Like [`Self::bind`], but uses an existing listener.

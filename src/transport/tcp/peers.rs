@@ -67,11 +67,15 @@ impl Peers {
         self.settings.check_peer_address(node, address)?;
         let start = |priority| Link::start(Arc::clone(&self.settings), node, address.to_owned(), priority);
         let outgoing = [start(Priority::Control)?, start(Priority::Bulk)?];
-        let (incoming, dropped_frames) = match state.peers.remove(&node) {
-            Some(previous) => (previous.incoming, previous.dropped_frames),
-            None => (Priority::ALL.map(|_| Err("the peer has not connected".to_owned())), AtomicU64::new(0)),
+        let address = address.to_owned();
+        let peer = if let Some(previous) = state.peers.remove(&node) {
+            // Only the outgoing connections depend on the address.
+            Peer { address, outgoing, incoming: previous.incoming, dropped_frames: previous.dropped_frames }
+        } else {
+            let incoming = Priority::ALL.map(|_| Err("the peer has not connected".to_owned()));
+            Peer { address, outgoing, incoming, dropped_frames: AtomicU64::new(0) }
         };
-        state.peers.insert(node, Peer { address: address.to_owned(), outgoing, incoming, dropped_frames });
+        state.peers.insert(node, peer);
         Ok(())
     }
 
@@ -80,10 +84,13 @@ impl Peers {
     }
 
     pub(super) fn send(&self, to: NodeId, priority: Priority, frame: Frame) {
-        if (1..=MAX_FRAME_BYTES).contains(&frame.len())
-            && let Some(peer) = self.state.read().peers.get(&to)
-            && !peer.outgoing[priority as usize].send(frame)
-        {
+        if !(1..=MAX_FRAME_BYTES).contains(&frame.len()) {
+            return;
+        }
+        let state = self.state.read();
+        let Some(peer) = state.peers.get(&to) else { return };
+        let is_queued = peer.outgoing[priority as usize].send(frame);
+        if !is_queued {
             peer.dropped_frames.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -102,7 +109,8 @@ impl Peers {
         connection_id: u64,
         socket: Arc<TcpStream>,
     ) -> io::Result<()> {
-        let (mut state, node) = (self.state.write(), self.settings.node);
+        let mut state = self.state.write();
+        let node = self.settings.node;
         if state.is_closed {
             return Err(io::Error::other(format!("node {node} is shutting down")));
         }
@@ -134,19 +142,28 @@ impl Peers {
     }
 
     pub(super) fn status(&self) -> BTreeMap<NodeId, PeerStatus> {
-        let status = |peer: &Peer| PeerStatus {
-            address: peer.address.clone(),
-            outgoing_error: peer.outgoing.iter().find_map(Link::error),
-            incoming_error: peer.incoming.iter().find_map(|incoming| incoming.as_ref().err().cloned()),
-            queued_bytes: peer.outgoing.iter().map(Link::queued_bytes).sum(),
-            dropped_frames: peer.dropped_frames.load(Ordering::Relaxed),
-        };
-        self.state.read().peers.iter().map(|(node, peer)| (*node, status(peer))).collect()
+        self.state.read().peers.iter().map(|(node, peer)| (*node, peer.status())).collect()
     }
 
     pub(super) fn close(&self) {
         let previous = std::mem::replace(&mut *self.state.write(), State { is_closed: true, ..State::default() });
         let deadline = SystemClock.monotonic().after(FLUSH_TIMEOUT);
-        previous.peers.values().flat_map(|peer| &peer.outgoing).for_each(|link| link.flush(deadline));
+        for peer in previous.peers.values() {
+            for link in &peer.outgoing {
+                link.flush(deadline);
+            }
+        }
+    }
+}
+
+impl Peer {
+    fn status(&self) -> PeerStatus {
+        PeerStatus {
+            address: self.address.clone(),
+            outgoing_error: self.outgoing.iter().find_map(Link::error),
+            incoming_error: self.incoming.iter().find_map(|incoming| incoming.as_ref().err().cloned()),
+            queued_bytes: self.outgoing.iter().map(Link::queued_bytes).sum(),
+            dropped_frames: self.dropped_frames.load(Ordering::Relaxed),
+        }
     }
 }

@@ -32,22 +32,29 @@ impl FrameQueue {
     /// Queues `frame`, or returns `false` if the queue is full. A queue below `max_bytes` accepts a frame of any size,
     /// so that small frames cannot starve large ones.
     pub(super) fn push(&mut self, frame: Frame, max_bytes: usize) -> bool {
-        let has_space = self.bytes < max_bytes && self.frames.len() < MAX_QUEUED_FRAMES;
-        if has_space {
-            self.bytes += frame.len();
-            self.frames.push_back(frame);
+        if self.bytes >= max_bytes || self.frames.len() >= MAX_QUEUED_FRAMES {
+            return false;
         }
-        has_space
+        self.bytes += frame.len();
+        self.frames.push_back(frame);
+        true
     }
 
     pub(super) fn pop(&mut self) -> Option<Frame> {
-        self.frames.pop_front().inspect(|frame| self.bytes -= frame.len())
+        let frame = self.frames.pop_front()?;
+        self.bytes -= frame.len();
+        Some(frame)
     }
 
     /// Removes frames until their total size reaches `bytes` or the queue is empty.
     pub(super) fn pop_many(&mut self, bytes: usize) -> Vec<Frame> {
         let remaining = self.bytes.saturating_sub(bytes);
-        std::iter::from_fn(|| if self.bytes > remaining { self.pop() } else { None }).collect()
+        let mut frames = Vec::new();
+        while self.bytes > remaining {
+            let Some(frame) = self.pop() else { break };
+            frames.push(frame);
+        }
+        frames
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -52,6 +52,9 @@ impl fmt::Display for TcpStatus {
             }
         }
         write!(f, "rejected connections: {}", self.rejected_connections)?;
-        self.last_rejection.iter().try_for_each(|rejection| write!(f, " (last: {rejection})"))
+        if let Some(rejection) = &self.last_rejection {
+            write!(f, " (last: {rejection})")?;
+        }
+        Ok(())
     }
 }

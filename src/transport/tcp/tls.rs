@@ -64,23 +64,26 @@ impl TlsConfig {
         let chain = parse_certificates(chain).map_err(invalid("invalid PEM for the node's certificate"))?;
         // Replace the parser's error, because it can quote the private key.
         let key = PrivateKeyDer::from_pem_slice(key)
-            .or(Err("expected an unencrypted PKCS #8, PKCS #1 or SEC 1 key"))
+            .map_err(|_| "expected an unencrypted PKCS #8, PKCS #1 or SEC 1 key")
             .map_err(invalid("invalid PEM for the private key"))?;
 
+        let roots = Arc::new(roots);
         #[allow(deprecated, reason = "ring has no post-quantum key exchange, but builds much faster than AWS-LC")]
-        let (roots, provider) = (Arc::new(roots), Arc::new(rustls::crypto::ring::default_provider()));
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider));
         let verifier = verifier.build().map_err(invalid("invalid CA certificate"))?;
         let unusable = "cannot use the node's certificate with this private key";
         let mut server = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&[&TLS13])
-            .and_then(|config| {
-                config.with_client_cert_verifier(verifier).with_single_cert(chain.clone(), key.clone_key())
-            })
+            .map_err(invalid(unusable))?
+            .with_client_cert_verifier(verifier)
+            .with_single_cert(chain.clone(), key.clone_key())
             .map_err(invalid(unusable))?;
         let mut client = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])
-            .and_then(|config| config.with_root_certificates(roots).with_client_auth_cert(chain.clone(), key))
+            .map_err(invalid(unusable))?
+            .with_root_certificates(roots)
+            .with_client_auth_cert(chain.clone(), key)
             .map_err(invalid(unusable))?;
         // Disable session resumption, because a resumed session would not notice that a certificate has expired.
         server.send_tls13_tickets = 0;
@@ -94,11 +97,14 @@ impl TlsConfig {
 
     /// Starts a session as the client of `destination`, or as the server if that is `None`.
     pub(super) fn wrap(&self, socket: Arc<TcpStream>, destination: Option<NodeId>) -> io::Result<TlsStream> {
-        let session = match destination {
-            Some(node) => ClientConnection::new(Arc::clone(&self.client), name_of(node)?).map(Into::into),
-            None => ServerConnection::new(Arc::clone(&self.server)).map(Into::into),
+        let session = if let Some(node) = destination {
+            let client = ClientConnection::new(Arc::clone(&self.client), name_of(node)?);
+            rustls::Connection::Client(client.map_err(io::Error::other)?)
+        } else {
+            let server = ServerConnection::new(Arc::clone(&self.server));
+            rustls::Connection::Server(server.map_err(io::Error::other)?)
         };
-        Ok(TlsStream { session: session.map_err(io::Error::other)?, socket })
+        Ok(TlsStream { session, socket })
     }
 }
 
@@ -128,7 +134,8 @@ impl TlsStream {
 impl Read for TlsStream {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.session.wants_read() {
-            if self.session.read_tls(&mut &*self.socket)? == 0 {
+            let received = self.session.read_tls(&mut &*self.socket)?;
+            if received == 0 {
                 return Ok(0);
             }
             let result = self.session.process_new_packets();
@@ -155,7 +162,8 @@ impl Write for TlsStream {
 
     fn flush(&mut self) -> io::Result<()> {
         while self.session.wants_write() {
-            if self.session.write_tls(&mut &*self.socket)? == 0 {
+            let written = self.session.write_tls(&mut &*self.socket)?;
+            if written == 0 {
                 return Err(ErrorKind::WriteZero.into());
             }
         }
@@ -170,11 +178,17 @@ fn name_of(node: NodeId) -> io::Result<ServerName<'static>> {
 
 fn check_name(chain: &[CertificateDer<'_>], node: NodeId) -> io::Result<()> {
     let name = name_of(node)?;
-    let certificate = chain.first().ok_or(rustls::Error::NoCertificatesPresented).and_then(ParsedCertificate::try_from);
-    certificate
-        .and_then(|certificate| verify_server_name(&certificate, &name))
-        .map_err(|_| format!("it lacks the subject alternative name DNS:{}", name.to_str()))
-        .map_err(invalid(&format!("the certificate does not belong to node {node}")))
+    if let Some(certificate) = chain.first()
+        && let Ok(certificate) = ParsedCertificate::try_from(certificate)
+        && verify_server_name(&certificate, &name).is_ok()
+    {
+        return Ok(());
+    }
+    let message = format!(
+        "the certificate does not belong to node {node}: it lacks the subject alternative name DNS:{}",
+        name.to_str()
+    );
+    Err(io::Error::new(ErrorKind::InvalidInput, message))
 }
 
 fn parse_certificates(bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, pem::Error> {

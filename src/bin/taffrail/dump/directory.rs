@@ -89,11 +89,12 @@ impl PartitionFiles {
         let directory_name = path.file_name().unwrap_or_default().to_string_lossy();
         let file_names = list_files(&path)?;
         let name = match TopicPartition::from_directory_name(&directory_name) {
+            Ok(name) => name,
             // A standalone partition's directory can have any name.
-            Err(_) if file_names.iter().any(|name| name.strip_suffix(".log").and_then(parse_offset).is_some()) => {
-                (&*directory_name, 0).into()
+            Err(_) if file_names.iter().any(|name| is_segment_file(name)) => {
+                TopicPartition::from((&*directory_name, 0))
             }
-            name => name?,
+            Err(error) => return Err(error.into()),
         };
         let mut files = Self {
             path,
@@ -107,7 +108,8 @@ impl PartitionFiles {
             unknown_files: Vec::new(),
         };
         for name in file_names {
-            unless_deleted(files.add_file(&name), &files.path.join(&name))?;
+            let added = files.add_file(&name);
+            unless_deleted(added, &files.path.join(&name))?;
         }
         files.read_checkpoints()?;
         files.is_clean = files.is_clean();
@@ -116,33 +118,34 @@ impl PartitionFiles {
 
     fn add_file(&mut self, name: &str) -> Result<()> {
         let path = self.path.join(name);
-        match name.split_once('.').and_then(|(stem, extension)| Some((parse_offset(stem)?, extension))) {
+        match split_file_name(name) {
             Some((base, "log")) => {
                 let len = fs::metadata(&path).map_err(|error| io_error("stat", &path, error))?.len();
                 self.segments.push(SegmentFile { name: name.to_owned(), path, base, len });
             }
             Some((_, "snapshot")) => {
-                let producers = parse_snapshot(&read_file(&path)?);
-                self.snapshots.extend(producers.map(|producers| Snapshot { name: name.to_owned(), producers }));
+                if let Ok(producers) = parse_snapshot(&read_file(&path)?) {
+                    self.snapshots.push(Snapshot { name: name.to_owned(), producers });
+                }
             }
             Some((_, "index" | "timeindex" | "txnindex")) => {}
-            _ if name == LEADER_EPOCH_FILE => self.read_leader_epochs(&path)?,
-            _ if name == METADATA_FILE => self.topic_id = parse_topic_id(&read_file(&path)?).ok(),
-            _ if name.ends_with(".taffrail") => {}
-            _ if IGNORED_FILES.contains(&name) || CHECKPOINTS.iter().any(|(file, _)| *file == name) => {}
-            _ => self.unknown_files.push(name.to_owned()),
+            _ => match name {
+                LEADER_EPOCH_FILE => self.read_leader_epochs(&path)?,
+                METADATA_FILE => self.topic_id = parse_topic_id(&read_file(&path)?).ok(),
+                _ if is_other_known_file(name) => {}
+                _ => self.unknown_files.push(name.to_owned()),
+            },
         }
         Ok(())
     }
 
     fn read_leader_epochs(&mut self, path: &Path) -> Result<()> {
-        let parse = |fields: &[&str]| match fields {
-            [epoch, start] => Some((LeaderEpoch(epoch.parse().ok()?), Offset(start.parse().ok()?))),
-            _ => None,
-        };
-        let entries = parse_checkpoint(&read_file(path)?, parse)
-            .and_then(|e| LeaderEpochCache::from_entries(e).map_err(|e| e.to_string()));
-        self.epochs = entries.unwrap_or_default();
+        let bytes = read_file(path)?;
+        if let Ok(entries) = parse_checkpoint(&bytes, parse_epoch_entry)
+            && let Ok(epochs) = LeaderEpochCache::from_entries(entries)
+        {
+            self.epochs = epochs;
+        }
         Ok(())
     }
 
@@ -150,18 +153,16 @@ impl PartitionFiles {
     fn read_checkpoints(&mut self) -> Result<()> {
         for (file, label) in CHECKPOINTS {
             let local_path = self.path.join(file);
-            let (path, in_partition_dir) =
-                if local_path.exists() { (local_path, true) } else { (self.path_in_parent(file), false) };
+            let in_partition_dir = local_path.exists();
+            let path = if in_partition_dir { local_path } else { self.path_in_parent(file) };
             if !path.exists() {
                 continue;
             }
-            let parse = |fields: &[&str]| match fields {
-                [topic, partition, offset] => Some((format!("{topic}-{partition}"), Offset(offset.parse().ok()?))),
-                _ => None,
-            };
-            let entries = parse_checkpoint(&read_file(&path)?, parse).unwrap_or_default();
-            let entry = entries.into_iter().find(|(name, _)| *name == self.name.to_string());
-            self.checkpoints.extend(entry.map(|(_, offset)| Checkpoint { label, offset, in_partition_dir }));
+            let entries = parse_checkpoint(&read_file(&path)?, parse_offset_entry).unwrap_or_default();
+            let own_name = self.name.to_string();
+            if let Some((_, offset)) = entries.into_iter().find(|(name, _)| *name == own_name) {
+                self.checkpoints.push(Checkpoint { label, offset, in_partition_dir });
+            }
         }
         Ok(())
     }
@@ -184,7 +185,8 @@ fn list_files(directory: &Path) -> Result<Vec<String>> {
     let wrap = |error| io_error("list", directory, error);
     let mut names = Vec::new();
     for entry in fs::read_dir(directory).map_err(wrap)? {
-        names.push(entry.map_err(wrap)?.file_name().to_string_lossy().into_owned());
+        let entry = entry.map_err(wrap)?;
+        names.push(entry.file_name().to_string_lossy().into_owned());
     }
     names.sort();
     Ok(names)
@@ -194,10 +196,23 @@ fn read_file(path: &Path) -> Result<Vec<u8>> {
     fs::read(path).map_err(|error| io_error("read", path, error))
 }
 
-/// Parses the 20-digit offset in a segment or snapshot file name.
-fn parse_offset(digits: &str) -> Option<Offset> {
-    let well_formed = digits.len() == 20 && digits.bytes().all(|byte| byte.is_ascii_digit());
-    digits.parse().ok().filter(|_| well_formed).and_then(Offset::from_i64)
+/// Splits the name of a segment, index or snapshot file into its offset, which has 20 digits, and its extension.
+fn split_file_name(name: &str) -> Option<(Offset, &str)> {
+    let (digits, extension) = name.split_once('.')?;
+    if digits.len() != 20 || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    let offset = Offset::from_i64(digits.parse().ok()?)?;
+    Some((offset, extension))
+}
+
+fn is_segment_file(name: &str) -> bool {
+    matches!(split_file_name(name), Some((_, "log")))
+}
+
+/// Returns `true` for the expected files that are either read separately or not shown.
+fn is_other_known_file(name: &str) -> bool {
+    name.ends_with(".taffrail") || IGNORED_FILES.contains(&name) || CHECKPOINTS.iter().any(|(file, _)| *file == name)
 }
 
 /// Parses `partition.metadata` by the same rules as opening a partition: a line with a non-negative version, then a
@@ -205,50 +220,80 @@ fn parse_offset(digits: &str) -> Option<Offset> {
 fn parse_topic_id(bytes: &[u8]) -> std::result::Result<TopicId, String> {
     let text = std::str::from_utf8(bytes).map_err(|error| error.to_string())?;
     let mut lines = text.lines();
-    let mut field = |name: &str| {
-        let value = lines.next().and_then(|line| line.strip_prefix(name)?.strip_prefix(':'));
-        let value = value.filter(|value| value.starts_with(|first: char| first.is_ascii_whitespace()));
-        value.map(str::trim).ok_or_else(|| format!("expected a line `{name}: ...`"))
-    };
-    let version = field("version")?;
+    let version = parse_field(lines.next(), "version")?;
     if !version.parse::<i32>().is_ok_and(|version| version >= 0) {
         return Err(format!("invalid version {version:?}"));
     }
-    let id = field("topic_id")?;
-    let parsed = id.parse().ok().filter(|id| *id != TopicId([0; 16]));
-    parsed.ok_or_else(|| format!("invalid topic id {id:?}: expected 16 bytes in base64url, not all zero"))
+    let id = parse_field(lines.next(), "topic_id")?;
+    match id.parse::<TopicId>() {
+        Ok(parsed) if parsed != TopicId([0; 16]) => Ok(parsed),
+        _ => Err(format!("invalid topic id {id:?}: expected 16 bytes in base64url, not all zero")),
+    }
+}
+
+/// Returns the value in a line of the form `name: value`.
+fn parse_field<'a>(line: Option<&'a str>, name: &str) -> std::result::Result<&'a str, String> {
+    if let Some(line) = line
+        && let Some((found_name, value)) = line.split_once(':')
+        && found_name == name
+        && value.starts_with(|first: char| first.is_ascii_whitespace())
+    {
+        return Ok(value.trim());
+    }
+    Err(format!("expected a line `{name}: ...`"))
 }
 
 /// Parses a checkpoint file: the version (0), the entry count, then one line per entry.
 fn parse_checkpoint<T>(bytes: &[u8], parse: impl Fn(&[&str]) -> Option<T>) -> std::result::Result<Vec<T>, String> {
     let text = std::str::from_utf8(bytes).map_err(|error| error.to_string())?;
     let mut lines = text.lines();
-    let (Some(version), Some(count)) = (lines.next(), lines.next()) else { return Ok(Vec::new()) };
+    let Some(version) = lines.next() else { return Ok(Vec::new()) };
+    let Some(count) = lines.next() else { return Ok(Vec::new()) };
     if version != "0" {
         return Err(format!("unsupported version {version:?}, expected 0"));
     }
-    let entry = |line: &str| {
-        parse(&line.split_whitespace().collect::<Vec<_>>()).ok_or_else(|| format!("invalid entry {line:?}"))
-    };
-    let entries = lines.map(entry).collect::<std::result::Result<Vec<T>, _>>()?;
-    let count_matches = count.parse() == Ok(entries.len());
-    if count_matches { Ok(entries) } else { Err(format!("expected {count} entries, found {}", entries.len())) }
+    let mut entries = Vec::new();
+    for line in lines {
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        let entry = parse(&fields).ok_or_else(|| format!("invalid entry {line:?}"))?;
+        entries.push(entry);
+    }
+    if count.parse() != Ok(entries.len()) {
+        return Err(format!("expected {count} entries, found {}", entries.len()));
+    }
+    Ok(entries)
+}
+
+/// Parses a line of the leader epoch checkpoint into an epoch and its start offset.
+fn parse_epoch_entry(fields: &[&str]) -> Option<(LeaderEpoch, Offset)> {
+    let [epoch, start] = fields else { return None };
+    let epoch = LeaderEpoch(epoch.parse().ok()?);
+    let start = Offset(start.parse().ok()?);
+    Some((epoch, start))
+}
+
+/// Parses a line of an offset checkpoint into a partition's name and its offset.
+fn parse_offset_entry(fields: &[&str]) -> Option<(String, Offset)> {
+    let [topic, partition, offset] = fields else { return None };
+    let offset = Offset(offset.parse().ok()?);
+    Some((format!("{topic}-{partition}"), offset))
 }
 
 /// Parses a producer snapshot: version, CRC-32C, entry count, then 46 bytes per producer.
 fn parse_snapshot(bytes: &[u8]) -> std::result::Result<Vec<ProducerEntry>, String> {
     let header = bytes.first_chunk::<10>().ok_or("the header is truncated")?;
-    let [v0, v1, c0, c1, c2, c3, n0, n1, n2, n3] = *header;
-    let version = i16::from_be_bytes([v0, v1]);
+    let version = i16::from_be_bytes(field(header, 0));
     if version != 1 {
         return Err(format!("unsupported version {version}, expected 1"));
     }
-    let (stored, computed) = (u32::from_be_bytes([c0, c1, c2, c3]), crc_fast::crc32_iscsi(&bytes[6..]));
+    let stored = u32::from_be_bytes(field(header, 2));
+    let computed = crc_fast::crc32_iscsi(&bytes[6..]);
     if stored != computed {
         return Err(format!("CRC-32C mismatch: computed {computed:08x}, stored {stored:08x}"));
     }
+    let count = i32::from_be_bytes(field(header, 6));
     let (entries, rest) = bytes[10..].as_chunks::<46>();
-    if !rest.is_empty() || usize::try_from(i32::from_be_bytes([n0, n1, n2, n3])) != Ok(entries.len()) {
+    if !rest.is_empty() || usize::try_from(count) != Ok(entries.len()) {
         return Err("the producer count does not match the file size".to_owned());
     }
     Ok(entries.iter().map(parse_producer_entry).collect())
@@ -257,9 +302,6 @@ fn parse_snapshot(bytes: &[u8]) -> std::result::Result<Vec<ProducerEntry>, Strin
 /// Parses a producer's entry in a snapshot. Skips bytes 22 to 37, which hold the offset delta, the timestamp and the
 /// coordinator epoch.
 fn parse_producer_entry(entry: &[u8; 46]) -> ProducerEntry {
-    fn field<const N: usize>(entry: &[u8; 46], position: usize) -> [u8; N] {
-        std::array::from_fn(|byte| entry[position + byte])
-    }
     ProducerEntry {
         id: i64::from_be_bytes(field(entry, 0)),
         epoch: i16::from_be_bytes(field(entry, 8)),
@@ -267,4 +309,9 @@ fn parse_producer_entry(entry: &[u8; 46]) -> ProducerEntry {
         last_offset: i64::from_be_bytes(field(entry, 14)),
         txn_first_offset: Offset::from_i64(i64::from_be_bytes(field(entry, 38))),
     }
+}
+
+/// Returns the `N` bytes at `position`, which must be within `bytes`.
+fn field<const N: usize>(bytes: &[u8], position: usize) -> [u8; N] {
+    std::array::from_fn(|index| bytes[position + index])
 }

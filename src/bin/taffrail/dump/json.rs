@@ -6,18 +6,33 @@
 //! - An absent leader epoch, timestamp, producer or sequence is -1.
 //! - `control_record` is present only for non-empty control batches.
 
+use std::io::{self, Write};
+
 use taffrail::Timestamp;
 use taffrail::config::TimestampType;
 use taffrail::record::{Batch, ControlRecord, Header, RecordView};
 
+use super::Event;
 use super::directory::SegmentFile;
 
+/// Writes a line for a batch, and nothing for other events.
+pub(super) fn write_event(out: &mut impl Write, event: &Event<'_>) -> io::Result<()> {
+    if let Event::Batch { segment, position, batch } = event {
+        writeln!(out, "{}", batch_as_json(segment, *position, batch))?;
+    }
+    Ok(())
+}
+
 /// Formats `batch` without a trailing newline.
-pub(super) fn batch_as_json(segment: &SegmentFile, position: u64, batch: &Batch<'_>) -> String {
+fn batch_as_json(segment: &SegmentFile, position: u64, batch: &Batch<'_>) -> String {
     let header = batch.header();
     let timestamp_type = match header.timestamp_type() {
         TimestampType::LogAppendTime => "LogAppendTime",
         _ => "CreateTime",
+    };
+    let delete_horizon = match header.delete_horizon() {
+        Some(horizon) => horizon.to_string(),
+        None => "null".to_owned(),
     };
     let mut fields = vec![
         ("segment", string(&segment.name)),
@@ -30,7 +45,7 @@ pub(super) fn batch_as_json(segment: &SegmentFile, position: u64, batch: &Batch<
         ("codec", string(header.compression().name())),
         ("timestamp_type", string(timestamp_type)),
         ("max_timestamp", Timestamp::to_i64(header.max_timestamp()).to_string()),
-        ("delete_horizon_ms", header.delete_horizon().map_or("null".to_owned(), |horizon| horizon.to_string())),
+        ("delete_horizon_ms", delete_horizon),
         ("producer_id", header.producer_id().map_or(-1, |id| id.0).to_string()),
         ("producer_epoch", header.producer_epoch().map_or(-1, |epoch| epoch.0).to_string()),
         ("base_sequence", header.base_sequence().map_or(-1, |sequence| sequence.0).to_string()),
@@ -39,7 +54,9 @@ pub(super) fn batch_as_json(segment: &SegmentFile, position: u64, batch: &Batch<
         ("control", header.is_control().to_string()),
         ("record_count", header.record_count().to_string()),
     ];
-    fields.extend(batch.control().map(|control| ("control_record", control_record(control))));
+    if let Some(control) = batch.control() {
+        fields.push(("control_record", control_record(control)));
+    }
     fields.push(("records", array(batch.records().map(|record| record_as_json(&record)))));
     object(&fields)
 }
@@ -60,18 +77,20 @@ fn header_as_json(header: &Header<'_>) -> String {
 }
 
 fn control_record(control: ControlRecord) -> String {
-    let (name, coordinator_epoch) = match control {
-        ControlRecord::Abort { coordinator_epoch } => ("ABORT", Some(coordinator_epoch)),
-        ControlRecord::Commit { coordinator_epoch } => ("COMMIT", Some(coordinator_epoch)),
-        ControlRecord::LeaderChange => ("LEADER_CHANGE", None),
-        ControlRecord::SnapshotHeader => ("SNAPSHOT_HEADER", None),
-        ControlRecord::SnapshotFooter => ("SNAPSHOT_FOOTER", None),
-        ControlRecord::KraftVersion => ("KRAFT_VERSION", None),
-        ControlRecord::KraftVoters => ("KRAFT_VOTERS", None),
-        _ => ("UNKNOWN", None),
+    let name = match control {
+        ControlRecord::Abort { .. } => "ABORT",
+        ControlRecord::Commit { .. } => "COMMIT",
+        ControlRecord::LeaderChange => "LEADER_CHANGE",
+        ControlRecord::SnapshotHeader => "SNAPSHOT_HEADER",
+        ControlRecord::SnapshotFooter => "SNAPSHOT_FOOTER",
+        ControlRecord::KraftVersion => "KRAFT_VERSION",
+        ControlRecord::KraftVoters => "KRAFT_VOTERS",
+        _ => "UNKNOWN",
     };
     let mut fields = vec![("type", string(name))];
-    fields.extend(coordinator_epoch.map(|epoch| ("coordinator_epoch", epoch.to_string())));
+    if let ControlRecord::Abort { coordinator_epoch } | ControlRecord::Commit { coordinator_epoch } = control {
+        fields.push(("coordinator_epoch", coordinator_epoch.to_string()));
+    }
     object(&fields)
 }
 

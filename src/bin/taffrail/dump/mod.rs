@@ -43,32 +43,41 @@ pub(crate) struct Arguments {
 /// Returns the name of the partition's directory.
 fn parse_partition(text: &str) -> Result<String> {
     let Selector { topic, partition } = text.parse()?;
-    Ok(format!("{topic}-{}", partition.ok_or("expected TOPIC:PARTITION")?))
+    let partition = partition.ok_or("expected TOPIC:PARTITION")?;
+    Ok(format!("{topic}-{partition}"))
+}
+
+/// Returns the directory of the partition that the arguments select.
+fn partition_directory(arguments: &Arguments) -> Result<PathBuf> {
+    let mut directory = arguments.dir.clone();
+    if let Some(name) = &arguments.partition {
+        directory.push(name);
+        if arguments.dir.is_dir() && !directory.exists() {
+            return Err(format!("{} has no partition {name}; see `taffrail topics`", arguments.dir.display()).into());
+        }
+    }
+    if directory.join("meta.properties").exists() || directory.join("backup.taffrail").exists() {
+        return Err(format!("{} is not a partition; add TOPIC:PARTITION to select one", directory.display()).into());
+    }
+    Ok(directory)
 }
 
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
-    let directory = arguments.partition.as_ref().map_or(arguments.dir.clone(), |name| arguments.dir.join(name));
-    if let Some(name) = arguments.partition.as_ref().filter(|_| arguments.dir.is_dir() && !directory.exists()) {
-        return Err(format!("{} has no partition {name}; see `taffrail topics`", arguments.dir.display()).into());
-    }
-    if ["meta.properties", "backup.taffrail"].iter().any(|name| directory.join(name).exists()) {
-        return Err(format!("{} is not a partition; add TOPIC:PARTITION to select one", directory.display()).into());
-    }
+    let directory = partition_directory(arguments)?;
     let mut stdout = BufWriter::new(io::stdout().lock());
-    let mut summary = scan(&directory, &mut |event| match event {
-        _ if !out.json => text::write_event(&mut stdout, &event),
-        Event::Batch { segment, position, batch } => {
-            writeln!(stdout, "{}", json::batch_as_json(segment, position, &batch))
-        }
-        _ => Ok(()),
+    let mut summary = scan(&directory, &mut |event| {
+        if out.json { json::write_event(&mut stdout, &event) } else { text::write_event(&mut stdout, &event) }
     })?;
     stdout.flush()?;
-    for mut problem in verify::verifier(&directory.canonicalize()?).decode_records(true).verify()?.problems {
+    let report = verify::verifier(&directory.canonicalize()?).decode_records(true).verify()?;
+    for mut problem in report.problems {
         problem.path = problem.path.file_name().unwrap_or_default().into();
         summary.problems.push(problem.to_string());
     }
     if out.json {
-        summary.problems.iter().for_each(|problem| note(format_args!("problem: {problem}")));
+        for problem in &summary.problems {
+            note(format_args!("problem: {problem}"));
+        }
     }
     text::print_summary(&summary, out)?;
     Ok(exit_code(summary.problems.is_empty()))
@@ -127,26 +136,37 @@ fn scan(directory: &Path, on_event: &mut OnEvent<'_>) -> Result<Summary> {
 /// Returns `None` if reading `path` failed because a running log has deleted it since the directory was listed.
 fn unless_deleted<T>(result: taffrail::Result<T>, path: &Path) -> taffrail::Result<Option<T>> {
     match result {
-        Err(_) if path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound) => Ok(None),
-        result => result.map(Some),
+        Ok(value) => Ok(Some(value)),
+        Err(_) if is_deleted(path) => Ok(None),
+        Err(error) => Err(error),
     }
 }
 
+fn is_deleted(path: &Path) -> bool {
+    path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+}
+
 fn read_indexes(segment: &SegmentFile) -> Event<'static> {
-    let read = |extension, entry_bytes: usize| {
-        let mut bytes = std::fs::read(segment.path.with_extension(extension)).unwrap_or_default();
-        // Remove the trailing zeros with which a broker preallocates its indexes, but keep the last entry whole.
-        bytes.truncate(
-            bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| (last + 1).next_multiple_of(entry_bytes)),
-        );
-        bytes
-    };
-    let base = segment.base;
+    let offset_index = OffsetIndex::from_bytes(segment.base, &read_index_file(segment, "index", 8));
+    let time_index = TimeIndex::from_bytes(segment.base, &read_index_file(segment, "timeindex", 12));
+    let txn_index = TxnIndex::from_bytes(segment.base, &read_index_file(segment, "txnindex", 34));
     Event::Indexes {
-        offsets: OffsetIndex::from_bytes(base, &read("index", 8)).map(|index| index.entries()).unwrap_or_default(),
-        times: TimeIndex::from_bytes(base, &read("timeindex", 12)).map(|index| index.entries()).unwrap_or_default(),
-        aborted: TxnIndex::from_bytes(base, &read("txnindex", 34)).map(|index| index.entries()).unwrap_or_default(),
+        offsets: offset_index.map(|index| index.entries()).unwrap_or_default(),
+        times: time_index.map(|index| index.entries()).unwrap_or_default(),
+        aborted: txn_index.map(|index| index.entries()).unwrap_or_default(),
     }
+}
+
+/// Returns the contents of an index whose entries have `entry_bytes` each, or nothing if it cannot be read.
+fn read_index_file(segment: &SegmentFile, extension: &str, entry_bytes: usize) -> Vec<u8> {
+    let mut bytes = std::fs::read(segment.path.with_extension(extension)).unwrap_or_default();
+    // Remove the trailing zeros with which a broker preallocates its indexes, but keep the last entry whole.
+    let used_bytes = match bytes.iter().rposition(|byte| *byte != 0) {
+        Some(last_nonzero) => (last_nonzero + 1).next_multiple_of(entry_bytes),
+        None => 0,
+    };
+    bytes.truncate(used_bytes);
+    bytes
 }
 
 fn scan_segment(
@@ -190,7 +210,10 @@ impl Summary {
     fn add_batch(&mut self, header: &BatchHeader) {
         self.batches += 1;
         self.records += u64::from(header.record_count());
-        let start = self.offsets.as_ref().map_or(header.base_offset(), |offsets| offsets.start);
+        let start = match &self.offsets {
+            Some(offsets) => offsets.start,
+            None => header.base_offset(),
+        };
         self.offsets = Some(start..header.next_offset());
     }
 }

@@ -6,17 +6,17 @@ use taffrail::Timestamp;
 use taffrail::record::{Batch, BatchHeader, ControlRecord};
 use taffrail::types::LeaderEpoch;
 
-use super::directory::PartitionFiles;
+use super::directory::{PartitionFiles, ProducerEntry};
 use super::{Event, Summary};
 use crate::output::Output;
 
 /// Prints the totals and all problems.
 pub(super) fn print_summary(summary: &Summary, out: Output) -> io::Result<()> {
     let Summary { segments, batches, records, .. } = summary;
-    let offsets = summary
-        .offsets
-        .as_ref()
-        .map_or("no offsets".to_owned(), |range| format!("first offset {}, next offset {}", range.start, range.end));
+    let offsets = match &summary.offsets {
+        Some(range) => format!("first offset {}, next offset {}", range.start, range.end),
+        None => "no offsets".to_owned(),
+    };
     out.text(format_args!("\n{segments} segments, {batches} batches, {records} records, {offsets}"))?;
     for problem in &summary.problems {
         out.text(format_args!("problem: {problem}"))?;
@@ -32,15 +32,15 @@ pub(super) fn write_event(out: &mut impl Write, event: &Event<'_>) -> io::Result
         Event::Directory(files) => write_directory(out, files),
         Event::Segment(segment) => {
             writeln!(out, "\n{}  base offset {}, {} bytes", segment.name, segment.base, segment.len)?;
-            let (position, size, offsets) = ("position", "size", "offsets");
             writeln!(
                 out,
-                "  {position:>10} {size:>9}  {offsets:<21} {:>5} {:<7} {:>7}  {:<13}",
-                "epoch", "codec", "records", "max timestamp"
+                "  {:>10} {:>9}  {:<21} {:>5} {:<7} {:>7}  {:<13}",
+                "position", "size", "offsets", "epoch", "codec", "records", "max timestamp"
             )
         }
         Event::Batch { position, batch, .. } => {
-            write_batch_row(out, *position, batch.header(), &describe_attributes(batch.header(), Some(batch)))
+            let notes = describe_attributes(batch);
+            write_batch_row(out, *position, batch.header(), &notes)
         }
         Event::Undecodable { position, header, reason } => write_batch_row(out, *position, header, reason),
         Event::Corrupt { bytes, reason } => {
@@ -58,7 +58,9 @@ pub(super) fn write_event(out: &mut impl Write, event: &Event<'_>) -> io::Result
                 writeln!(out, "  timeindex  timestamp {} up to offset {}", entry.timestamp, entry.offset)?;
             }
             for entry in aborted {
-                let (id, first, last) = (entry.producer_id.0, entry.first_offset, entry.last_offset);
+                let id = entry.producer_id.0;
+                let first = entry.first_offset;
+                let last = entry.last_offset;
                 let stable = entry.last_stable_offset;
                 writeln!(out, "  txnindex   producer {id} aborted {first} to {last}, last stable offset {stable}")?;
             }
@@ -84,12 +86,12 @@ fn write_directory(out: &mut impl Write, files: &PartitionFiles) -> io::Result<(
     for snapshot in &files.snapshots {
         writeln!(out, "{}  {} producers", snapshot.name, snapshot.producers.len())?;
         for producer in &snapshot.producers {
-            let open = producer
-                .txn_first_offset
-                .map_or(String::new(), |first| format!(", open transaction from offset {first}"));
-            let (id, epoch) = (producer.id, producer.epoch);
-            let (sequence, offset) = (producer.last_sequence, producer.last_offset);
-            writeln!(out, "  producer {id} epoch {epoch}, last sequence {sequence} at offset {offset}{open}")?;
+            let ProducerEntry { id, epoch, last_sequence, last_offset, txn_first_offset } = producer;
+            write!(out, "  producer {id} epoch {epoch}, last sequence {last_sequence} at offset {last_offset}")?;
+            if let Some(first) = txn_first_offset {
+                write!(out, ", open transaction from offset {first}")?;
+            }
+            writeln!(out)?;
         }
     }
     for name in &files.unknown_files {
@@ -100,9 +102,17 @@ fn write_directory(out: &mut impl Write, files: &PartitionFiles) -> io::Result<(
 
 fn write_batch_row(out: &mut impl Write, position: u64, header: &BatchHeader, notes: &str) -> io::Result<()> {
     let offsets = format!("{} to {}", header.base_offset(), header.last_offset());
-    let (size, codec, records) = (header.size(), header.compression().name(), header.record_count());
-    let epoch = header.leader_epoch().map_or("-".to_owned(), |LeaderEpoch(epoch)| epoch.to_string());
-    let timestamp = header.max_timestamp().map_or("-".to_owned(), |Timestamp(millis)| millis.to_string());
+    let size = header.size();
+    let codec = header.compression().name();
+    let records = header.record_count();
+    let epoch = match header.leader_epoch() {
+        Some(LeaderEpoch(epoch)) => epoch.to_string(),
+        None => "-".to_owned(),
+    };
+    let timestamp = match header.max_timestamp() {
+        Some(Timestamp(millis)) => millis.to_string(),
+        None => "-".to_owned(),
+    };
     let text = format!(
         "  {position:>10} {size:>9}  {offsets:<21} {epoch:>5} {codec:<7} {records:>7}  {timestamp:<13}  {notes}"
     );
@@ -110,13 +120,16 @@ fn write_batch_row(out: &mut impl Write, position: u64, header: &BatchHeader, no
 }
 
 /// Describes a batch's producer, transaction and timestamp attributes.
-fn describe_attributes(header: &BatchHeader, batch: Option<&Batch<'_>>) -> String {
+fn describe_attributes(batch: &Batch<'_>) -> String {
+    let header = batch.header();
     let mut notes = Vec::new();
     if let Some(id) = header.producer_id() {
-        let sequence = header.base_sequence().map_or(String::new(), |sequence| format!(" sequence {}", sequence.0));
-        notes.push(format!("producer {}{sequence}", id.0));
+        match header.base_sequence() {
+            Some(sequence) => notes.push(format!("producer {} sequence {}", id.0, sequence.0)),
+            None => notes.push(format!("producer {}", id.0)),
+        }
     }
-    match batch.and_then(Batch::control) {
+    match batch.control() {
         Some(ControlRecord::Abort { coordinator_epoch }) => {
             notes.push(format!("ABORT, coordinator epoch {coordinator_epoch}"));
         }

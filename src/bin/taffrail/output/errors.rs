@@ -41,7 +41,10 @@ pub(crate) fn describe_error(error: &(dyn std::error::Error + 'static)) -> Strin
             format!("cannot use {}: {reason}", path.display())
         }
         Error::Locked { path, owner } => {
-            let owner = owner.map_or("another process".to_owned(), |id| format!("process {id}"));
+            let owner = match owner {
+                Some(id) => format!("process {id}"),
+                None => "another process".to_owned(),
+            };
             let directory = path.parent().unwrap_or(path).display();
             format!("{directory} is in use by {owner}; stop that process first, because this command locks the log")
         }

@@ -37,12 +37,13 @@ impl Output {
     /// Prints rows as a table, or as one JSON object each.
     pub(crate) fn rows(self, rows: &[Row]) -> io::Result<()> {
         if self.json {
-            rows.iter().try_for_each(|row| print_line(json_object(row)))
-        } else if rows.is_empty() {
-            Ok(())
-        } else {
-            print_line(table::format(rows))
+            for row in rows {
+                print_line(json_object(row))?;
+            }
+        } else if !rows.is_empty() {
+            print_line(table::format(rows))?;
         }
+        Ok(())
     }
 }
 
@@ -56,7 +57,8 @@ pub(crate) fn print_line(line: impl Display) -> io::Result<()> {
 
 /// Prints a line to stderr. Unlike `eprintln!`, this does not panic if stderr is closed.
 pub(crate) fn note(line: impl Display) {
-    drop(writeln!(io::stderr(), "{line}"));
+    // There is nowhere to report this error.
+    let _ = writeln!(io::stderr(), "{line}");
 }
 
 pub(crate) fn note_dry_run() {
@@ -77,18 +79,30 @@ pub(crate) fn progress_bar(action: &'static str) -> ProgressBar {
 /// Formats a count with a noun that has a regular plural.
 pub(crate) fn plural(count: impl Display, noun: &str) -> String {
     let count = count.to_string();
-    format!("{count} {noun}{}", if count == "1" { "" } else { "s" })
+    let suffix = if count == "1" { "" } else { "s" };
+    format!("{count} {noun}{suffix}")
 }
 
 /// Formats a duration with its two largest units, such as `6d 23h`.
 pub(crate) fn format_duration(duration: Duration) -> String {
-    let (major, major_unit, minor, minor_unit) = match duration.as_secs() {
-        0 if !duration.is_zero() => return format!("{}ms", duration.as_millis()),
-        seconds @ 0..60 => return format!("{seconds}s"),
-        seconds @ 60..3600 => (seconds / 60, 'm', seconds % 60, 's'),
-        seconds @ 3600..86_400 => (seconds / 3600, 'h', seconds / 60 % 60, 'm'),
-        seconds => (seconds / 86_400, 'd', seconds / 3600 % 24, 'h'),
-    };
+    let seconds = duration.as_secs();
+    let minutes = seconds / 60;
+    let hours = minutes / 60;
+    let days = hours / 24;
+    if days > 0 {
+        format_two_units(days, 'd', hours % 24, 'h')
+    } else if hours > 0 {
+        format_two_units(hours, 'h', minutes % 60, 'm')
+    } else if minutes > 0 {
+        format_two_units(minutes, 'm', seconds % 60, 's')
+    } else if seconds > 0 || duration.is_zero() {
+        format!("{seconds}s")
+    } else {
+        format!("{}ms", duration.as_millis())
+    }
+}
+
+fn format_two_units(major: u64, major_unit: char, minor: u64, minor_unit: char) -> String {
     if minor == 0 { format!("{major}{major_unit}") } else { format!("{major}{major_unit} {minor}{minor_unit}") }
 }
 
@@ -111,12 +125,19 @@ pub(crate) fn escape(bytes: &[u8]) -> String {
             // Bidirectional overrides and isolates can make a terminal show text in a misleading order.
             let is_bidirectional = matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
             if character == '\\' || character.is_control() || is_bidirectional {
-                let _ = write!(text, "{}", character.encode_utf8(&mut [0; 4]).as_bytes().escape_ascii());
+                let mut buffer = [0; 4];
+                let encoded = character.encode_utf8(&mut buffer);
+                push_escaped(&mut text, encoded.as_bytes());
             } else {
                 text.push(character);
             }
         }
-        let _ = write!(text, "{}", chunk.invalid().escape_ascii());
+        push_escaped(&mut text, chunk.invalid());
     }
     text
+}
+
+fn push_escaped(text: &mut String, bytes: &[u8]) {
+    // Writing to a `String` cannot fail.
+    let _ = write!(text, "{}", bytes.escape_ascii());
 }

@@ -72,7 +72,10 @@ impl From<Duration> for Cell {
 
 impl<T: Into<Self>> From<Option<T>> for Cell {
     fn from(value: Option<T>) -> Self {
-        value.map_or(Self::Null, Into::into)
+        match value {
+            Some(value) => value.into(),
+            None => Self::Null,
+        }
     }
 }
 
@@ -97,11 +100,16 @@ pub(crate) fn json_object(row: &Row) -> Value {
 pub(super) fn format(rows: &[Row]) -> String {
     let mut table = Table::new();
     table.load_style(presets::NOTHING);
-    table.set_header(rows.first().into_iter().flatten().map(|(name, _)| Cell::header(name)));
-    table.add_rows(rows.iter().map(|row| row.iter().map(|(_, cell)| cell.to_string())));
+    if let Some(first_row) = rows.first() {
+        table.set_header(first_row.iter().map(|(name, _)| Cell::header(name)));
+    }
+    for row in rows {
+        table.add_row(row.iter().map(|(_, cell)| cell.to_string()));
+    }
     for (index, column) in table.column_iter_mut().enumerate() {
         column.set_padding((0, 2));
-        if !rows.iter().any(|row| row[index].1.is_text()) {
+        let has_text = rows.iter().map(|row| &row[index]).any(|(_, cell)| cell.is_text());
+        if !has_text {
             column.set_cell_alignment(CellAlignment::Right);
         }
     }

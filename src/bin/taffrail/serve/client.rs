@@ -43,47 +43,62 @@ impl Write for Socket {
 /// Serves a client on the calling thread until either side ends the connection.
 pub(super) fn serve(socket: Arc<TcpStream>, mut connection: Connection, tls: Option<&Tls>) -> Result<()> {
     socket.set_nodelay(true)?;
-    let (mut poll, mut events) = (mio::Poll::new()?, Events::with_capacity(2));
+    let mut poll = mio::Poll::new()?;
+    let mut events = Events::with_capacity(2);
     poll.registry().register(&mut SourceFd(&socket.as_raw_fd()), SOCKET, Interest::READABLE | Interest::WRITABLE)?;
-    let waker = Waker::from(Arc::new(PollWaker(mio::Waker::new(poll.registry(), WAKER)?)));
+    let poll_waker = PollWaker(mio::Waker::new(poll.registry(), WAKER)?);
+    let waker = Waker::from(Arc::new(poll_waker));
     let context = &mut Context::from_waker(&waker);
     let mut stream: Box<dyn Stream> = match tls {
         Some(tls) => tls.wrap(Socket(socket))?,
         None => Box::new(Socket(socket)),
     };
-    let (mut unsent, mut is_readable, mut is_half_closed) = (None::<Output>, true, false);
+    let mut unsent: Option<Output> = None;
+    let mut is_readable = true;
+    let mut is_half_closed = false;
     loop {
         // Read everything that has arrived before asking for responses, so that produce requests share an fsync.
         while let Poll::Ready(buffer) = connection.poll_input(context)?
             && is_readable
         {
             match unless_blocked(stream.read(buffer))? {
-                Some(0) => (is_readable, is_half_closed) = (false, true),
+                Some(0) => {
+                    is_readable = false;
+                    is_half_closed = true;
+                }
                 Some(count) => connection.advance_input(count),
                 None => is_readable = false,
             }
         }
         let was_writing = unsent.is_some();
         if !was_writing {
-            match connection.poll_output(context)? {
-                Poll::Ready(Some(output)) => unsent = Some(output),
+            if let Poll::Ready(Some(output)) = connection.poll_output(context)? {
+                unsent = Some(output);
+            } else if is_half_closed {
                 // The client has left. Its requests have taken effect, so do not wait for a delayed response.
-                _ if is_half_closed => return Ok(()),
-                _ => {}
+                return Ok(());
             }
         }
         if let Some(output) = &mut unsent {
-            if unless_blocked(output.write_to(&mut stream).and_then(|()| stream.flush()))?.is_some() {
+            let is_sent = unless_blocked(write_and_flush(output, &mut stream))?.is_some();
+            if is_sent {
                 unsent = None;
             }
             // A new output lets the next request start. Starting it only after the wait would renew the idle timeout.
-            if unsent.is_none() || !was_writing {
+            if is_sent || !was_writing {
                 continue;
             }
         }
         wait(&mut poll, &mut events, connection.timeout())?;
-        is_readable |= events.iter().any(|event| event.token() == SOCKET);
+        if events.iter().any(|event| event.token() == SOCKET) {
+            is_readable = true;
+        }
     }
+}
+
+fn write_and_flush(output: &mut Output, stream: &mut impl Write) -> io::Result<()> {
+    output.write_to(&mut *stream)?;
+    stream.flush()
 }
 
 /// Waits for events. A signal can end the wait early.
@@ -94,10 +109,12 @@ pub(super) fn wait(poll: &mut mio::Poll, events: &mut Events, timeout: Duration)
     }
 }
 
+/// Returns `None` if the operation would have blocked.
 fn unless_blocked<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
+        Ok(value) => Ok(Some(value)),
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(None),
-        result => result.map(Some),
+        Err(error) => Err(error),
     }
 }
 
@@ -106,6 +123,6 @@ struct PollWaker(mio::Waker);
 impl Wake for PollWaker {
     fn wake(self: Arc<Self>) {
         // After a failure, the connection still continues at its next event or timeout.
-        drop(self.0.wake());
+        let _ = self.0.wake();
     }
 }

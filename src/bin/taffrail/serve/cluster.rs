@@ -72,10 +72,7 @@ impl ClusterArguments {
             }
             return Ok(builder.open()?);
         };
-        let voters: Vec<_> = match &self.voters[..] {
-            [] => self.peers.iter().map(|(id, _)| *id).collect(),
-            voters => voters.iter().copied().map(NodeId).collect(),
-        };
+        let voters = self.voter_ids();
         let is_founder = self.format && is_new && voters.contains(&id);
         let config = ClusterConfig::new(&self.cluster_id, voters)
             .session_timeout(self.session_timeout)
@@ -92,60 +89,93 @@ impl ClusterArguments {
         // In a new cluster, wait for all nodes, so that the first topics get all their replicas.
         let node_count = if is_founder { self.peers.len() } else { 1 };
         let log = builder.cluster(id, config, Arc::clone(&transport)).open()?;
-        let mut noted_at = Instant::now();
-        while !interrupt.is_requested() {
-            match log.wait_for_nodes(node_count, CHECK_INTERVAL) {
-                Ok(()) => break,
-                Err(Error::WaitTimedOut { condition }) if noted_at.elapsed() >= NOTE_INTERVAL => {
-                    note(format_args!("waiting for {condition}\n{}", transport.status()));
-                    noted_at = Instant::now();
-                }
-                Err(Error::WaitTimedOut { .. }) => {}
-                Err(error) => return Err(error.into()),
-            }
-        }
+        wait_for_nodes(&log, node_count, &transport, interrupt)?;
         Ok(log)
     }
 
-    fn check_peers(&self) -> Result<()> {
-        let (mut ids, mut addresses) = (BTreeSet::new(), BTreeSet::new());
-        if let Some((id, address)) =
-            self.peers.iter().find(|(id, address)| !ids.insert(id.0) || !addresses.insert(address))
-        {
-            return Err(format!("{id}={address} repeats an id or an address in --peers").into());
-        }
-        match self.voters.iter().find(|voter| !ids.contains(voter)) {
-            Some(voter) => Err(format!("--peers lacks node {voter}, which is a voter").into()),
-            None => Ok(()),
+    fn voter_ids(&self) -> Vec<NodeId> {
+        if self.voters.is_empty() {
+            self.peers.iter().map(|(id, _)| *id).collect()
+        } else {
+            self.voters.iter().copied().map(NodeId).collect()
         }
     }
 
+    fn check_peers(&self) -> Result<()> {
+        let mut ids = BTreeSet::new();
+        let mut addresses = BTreeSet::new();
+        for (id, address) in &self.peers {
+            let is_new_id = ids.insert(id.0);
+            let is_new_address = addresses.insert(address);
+            if !is_new_id || !is_new_address {
+                return Err(format!("{id}={address} repeats an id or an address in --peers").into());
+            }
+        }
+        for voter in &self.voters {
+            if !ids.contains(voter) {
+                return Err(format!("--peers lacks node {voter}, which is a voter").into());
+            }
+        }
+        Ok(())
+    }
+
     fn listen(&self, id: NodeId, is_insecure: bool) -> Result<TcpTransport> {
-        let (_, address) = self.peers.iter().find(|(peer, _)| *peer == id).ok_or(format!("--peers lacks node {id}"))?;
-        let builder = TcpTransport::builder(id).peers(self.peers.iter().map(|(id, address)| (*id, address.as_str())));
-        let builder = match &self.peer_tls {
-            Some(dir) => with_tls(builder, dir, id)?,
-            None if is_insecure => builder.allow_plaintext(true),
-            None => self.check_loopback().map(|()| builder)?,
+        let Some((_, address)) = self.peers.iter().find(|(peer, _)| *peer == id) else {
+            return Err(format!("--peers lacks node {id}").into());
         };
-        Ok(builder.bind(address.as_str()).map_err(|error| format!("cannot listen for peers on {address}: {error}"))?)
+        let peers = self.peers.iter().map(|(id, address)| (*id, address.as_str()));
+        let mut builder = TcpTransport::builder(id).peers(peers);
+        if let Some(dir) = &self.peer_tls {
+            builder = with_tls(builder, dir, id)?;
+        } else if is_insecure {
+            builder = builder.allow_plaintext(true);
+        } else {
+            self.check_loopback()?;
+        }
+        builder.bind(address.as_str()).map_err(|error| format!("cannot listen for peers on {address}: {error}").into())
     }
 
     /// Fails if a peer is on another machine. The transport repeats this check for names that do not resolve yet.
     fn check_loopback(&self) -> Result<()> {
-        let mut addresses = self.peers.iter().filter_map(|(_, address)| address.to_socket_addrs().ok()).flatten();
-        match addresses.find(|address| !address.ip().to_canonical().is_loopback()) {
-            Some(address) => Err(format!("{address} is not a loopback address; add --peer-tls, or --insecure").into()),
-            None => Ok(()),
+        for (_, host_and_port) in &self.peers {
+            let Ok(addresses) = host_and_port.to_socket_addrs() else { continue };
+            for address in addresses {
+                if !address.ip().to_canonical().is_loopback() {
+                    return Err(format!("{address} is not a loopback address; add --peer-tls, or --insecure").into());
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Waits until the cluster has `node_count` nodes or the process is interrupted, and prints notes in the meantime.
+fn wait_for_nodes(log: &Log, node_count: usize, transport: &TcpTransport, interrupt: &Interrupt) -> Result<()> {
+    let mut noted_at = Instant::now();
+    while !interrupt.is_requested() {
+        match log.wait_for_nodes(node_count, CHECK_INTERVAL) {
+            Ok(()) => break,
+            Err(Error::WaitTimedOut { condition }) => {
+                if noted_at.elapsed() >= NOTE_INTERVAL {
+                    note(format_args!("waiting for {condition}\n{}", transport.status()));
+                    noted_at = Instant::now();
+                }
+            }
+            Err(error) => return Err(error.into()),
         }
     }
+    Ok(())
 }
 
 #[cfg(feature = "tls")]
 fn with_tls(builder: TcpTransportBuilder, dir: &Path, id: NodeId) -> Result<TcpTransportBuilder> {
-    let names = ["ca.pem".to_owned(), format!("node-{id}.pem"), format!("node-{id}.key")];
-    let [authorities, chain, key] = names.map(|name| super::security::read(&dir.join(name)));
-    Ok(builder.tls(taffrail::transport::TlsConfig::from_pem(authorities?, chain?, key?)?))
+    use super::security::read;
+
+    let authorities = read(&dir.join("ca.pem"))?;
+    let chain = read(&dir.join(format!("node-{id}.pem")))?;
+    let key = read(&dir.join(format!("node-{id}.key")))?;
+    let config = taffrail::transport::TlsConfig::from_pem(authorities, chain, key)?;
+    Ok(builder.tls(config))
 }
 
 #[cfg(not(feature = "tls"))]

@@ -86,36 +86,60 @@ pub(crate) struct Arguments {
     cluster: cluster::ClusterArguments,
 }
 
+impl Arguments {
+    /// Returns the configuration of the topics that clients create.
+    fn topic_defaults(&self) -> Result<TopicConfig> {
+        let mut defaults = TopicConfig::new().partitions(self.partitions).durability(self.durability);
+        defaults.replication_factor = self.replication_factor;
+        let defaults = self.settings.apply(defaults)?;
+        defaults.validate()?;
+        let required_replicas = defaults.replication_factor.max(defaults.min_insync_replicas);
+        if let Some(count) = required_replicas
+            && count as usize > self.cluster.node_count()
+        {
+            return Err(format!("new topics need {count} replicas; list at least that many nodes in --peers").into());
+        }
+        Ok(defaults)
+    }
+
+    fn group_config(&self) -> Result<GroupConfig> {
+        let heartbeat_interval = GroupConfig::new().heartbeat_interval.min(self.group_session_timeout / 3);
+        let config = GroupConfig::new()
+            .initial_rebalance_delay(self.initial_rebalance_delay)
+            .session_timeout(self.group_session_timeout)
+            .heartbeat_interval(heartbeat_interval);
+        config.validate()?;
+        Ok(config)
+    }
+
+    /// Returns the host and port that clients are told to connect to, if the server listens on `address`.
+    fn advertised_address(&self, address: SocketAddr) -> Result<(String, u16)> {
+        if let Some(advertised) = &self.advertise {
+            return Ok(advertised.clone());
+        }
+        if address.ip().is_unspecified() {
+            return Err(format!("clients cannot connect to {address}; specify their address with --advertise").into());
+        }
+        let (host, _) = split_address(&self.listen)?;
+        Ok((host.to_owned(), address.port()))
+    }
+}
+
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let Arguments { dir, listen, security, cluster, .. } = arguments;
-    let mut defaults = TopicConfig::new().partitions(arguments.partitions).durability(arguments.durability);
-    defaults.replication_factor = arguments.replication_factor;
-    let defaults = arguments.settings.apply(defaults)?;
-    defaults.validate()?;
-    let replicas = defaults.replication_factor.max(defaults.min_insync_replicas);
-    if let Some(count) = replicas.filter(|count| *count as usize > cluster.node_count()) {
-        return Err(format!("new topics need {count} replicas; list at least that many nodes in --peers").into());
-    }
-    let groups = GroupConfig::new()
-        .initial_rebalance_delay(arguments.initial_rebalance_delay)
-        .session_timeout(arguments.group_session_timeout)
-        .heartbeat_interval(GroupConfig::new().heartbeat_interval.min(arguments.group_session_timeout / 3));
-    groups.validate()?;
-    let (tls, users) = (security.tls()?, security.users()?);
+    let defaults = arguments.topic_defaults()?;
+    let groups = arguments.group_config()?;
+    let tls = security.tls()?;
+    let users = security.users()?;
     let cannot_listen = |error| format!("cannot listen on {listen}: {error}");
     let addresses: Vec<_> = listen.to_socket_addrs().map_err(cannot_listen)?.collect();
     security.check_exposure(&addresses)?;
     let listener = TcpListener::bind(&addresses[..]).map_err(cannot_listen)?;
     let address = listener.local_addr()?;
-    let (host, port) = match &arguments.advertise {
-        Some(advertised) => advertised.clone(),
-        None if address.ip().is_unspecified() => {
-            return Err(format!("clients cannot connect to {address}; specify their address with --advertise").into());
-        }
-        None => (split_address(listen)?.0.to_owned(), address.port()),
-    };
+    let (host, port) = arguments.advertised_address(address)?;
 
-    let max_connections = arguments.max_connections.get().min(client_capacity(raise_open_file_limit()));
+    let open_file_limit = raise_open_file_limit();
+    let max_connections = arguments.max_connections.get().min(client_capacity(open_file_limit));
     if max_connections < arguments.max_connections.get() {
         let clients = plural(max_connections, "client");
         note(format_args!("note: the limit on open files allows only {clients}; see `ulimit -Hn`"));
@@ -137,18 +161,24 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         out.json(&json!({"listening": address.to_string()}))?;
     }
     let reporter = &Reporter::start()?;
+    let tls = tls.as_ref();
     thread::scope(|scope| {
-        let result = accept_clients(listener, &log, &server, &interrupt, reporter, |socket, peer| {
-            let (connection, tls) = (server.accept(peer.ip().to_string())?, tls.as_ref());
-            let serve = move || reporter.connection_ended(peer, client::serve(socket, connection, tls));
+        let start_client = |socket: Arc<TcpStream>, peer: SocketAddr| -> Result<()> {
+            let connection = server.accept(peer.ip().to_string())?;
+            let serve = move || {
+                let result = client::serve(socket, connection, tls);
+                reporter.connection_ended(peer, result);
+            };
             thread::Builder::new().name("taffrail-client".to_owned()).spawn_scoped(scope, serve)?;
             Ok(())
-        });
-        // Closing the log ends the clients' threads.
+        };
+        let accepted = accept_clients(listener, &log, &server, &interrupt, reporter, start_client);
+        // Closing the log ends the clients' threads, so do it even after an error.
         let closed = log.close();
-        result.and(closed.map_err(Into::into))
-    })?;
-    Ok(ExitCode::SUCCESS)
+        accepted?;
+        closed?;
+        Ok(ExitCode::SUCCESS)
+    })
 }
 
 /// Raises the soft limit on open files to the hard limit if possible, and returns the resulting limit.
@@ -174,9 +204,11 @@ fn accept_clients(
     mut start: impl FnMut(Arc<TcpStream>, SocketAddr) -> Result<()>,
 ) -> Result<()> {
     listener.set_nonblocking(true)?;
-    let (mut listener, mut poll) = (mio::net::TcpListener::from_std(listener), Poll::new()?);
+    let mut listener = mio::net::TcpListener::from_std(listener);
+    let mut poll = Poll::new()?;
     poll.registry().register(&mut listener, Token(0), Interest::READABLE)?;
-    let (mut events, mut checked_at) = (Events::with_capacity(1), Instant::now());
+    let mut events = Events::with_capacity(1);
+    let mut checked_at = Instant::now();
     let mut sockets: Vec<Weak<TcpStream>> = Vec::new();
     while !interrupt.is_requested() {
         if checked_at.elapsed() >= FAILURE_CHECK_INTERVAL {
@@ -192,7 +224,9 @@ fn accept_clients(
             Ok((socket, peer)) => {
                 let socket = Arc::new(socket);
                 sockets.push(Arc::downgrade(&socket));
-                reporter.connection_ended(peer, start(socket, peer));
+                if let Err(error) = start(socket, peer) {
+                    reporter.connection_ended(peer, Err(error));
+                }
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 client::wait(&mut poll, &mut events, CHECK_INTERVAL)?;
@@ -222,10 +256,10 @@ fn split_address(text: &str) -> Result<(&str, &str)> {
 
 fn parse_address(text: &str) -> Result<(String, u16)> {
     let (host, port) = split_address(text)?;
+    if host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified()) {
+        return Err("clients cannot connect to this host".into());
+    }
     match port.parse() {
-        _ if host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()) => {
-            Err("clients cannot connect to this host".into())
-        }
         Ok(port @ 1..) if (1..=255).contains(&host.len()) => Ok((host.to_owned(), port)),
         _ => Err("expected a host of 1 to 255 bytes, and a port from 1 to 65535".into()),
     }

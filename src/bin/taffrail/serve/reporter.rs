@@ -19,22 +19,32 @@ pub(super) struct Reporter(SyncSender<String>);
 impl Reporter {
     pub(super) fn start() -> io::Result<Self> {
         let (sender, receiver) = mpsc::sync_channel::<String>(MAX_QUEUED_NOTES);
-        thread::Builder::new().name("taffrail-notes".to_owned()).spawn(move || receiver.into_iter().for_each(note))?;
+        let print_notes = move || {
+            for line in receiver {
+                note(line);
+            }
+        };
+        thread::Builder::new().name("taffrail-notes".to_owned()).spawn(print_notes)?;
         Ok(Self(sender))
     }
 
     pub(super) fn note(&self, line: String) {
-        drop(self.0.try_send(line));
+        // If the queue is full, drop the note instead of blocking.
+        let _ = self.0.try_send(line);
     }
 
     /// Prints why a connection ended, unless that is routine.
     pub(super) fn connection_ended(&self, peer: SocketAddr, result: Result<()>) {
         let Err(error) = result else { return };
-        let kind = error.downcast_ref().map(io::Error::kind);
-        let is_routine = matches!(error.downcast_ref(), Some(Disconnect::TimedOut | Disconnect::LogStopped(_)))
-            || matches!(kind, Some(ErrorKind::BrokenPipe | ErrorKind::ConnectionReset | ErrorKind::UnexpectedEof));
-        if !is_routine {
+        if !is_routine(&*error) {
             self.note(format!("closed the connection from {peer}: {error}"));
         }
     }
+}
+
+fn is_routine(error: &(dyn std::error::Error + 'static)) -> bool {
+    if let Some(error) = error.downcast_ref::<io::Error>() {
+        return matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset | ErrorKind::UnexpectedEof);
+    }
+    matches!(error.downcast_ref::<Disconnect>(), Some(Disconnect::TimedOut | Disconnect::LogStopped(_)))
 }

@@ -31,8 +31,11 @@ pub(super) struct SecurityArguments {
 impl SecurityArguments {
     /// Fails if other machines could use the log without a password, or read the passwords.
     pub(super) fn check_exposure(&self, addresses: &[SocketAddr]) -> Result<()> {
-        let is_allowed = self.insecure || (self.users.is_some() && self.tls_cert.is_some());
-        match addresses.iter().find(|address| !is_allowed && !address.ip().is_loopback()) {
+        let is_protected = self.users.is_some() && self.tls_cert.is_some();
+        if self.insecure || is_protected {
+            return Ok(());
+        }
+        match addresses.iter().find(|address| !address.ip().is_loopback()) {
             Some(address) => Err(format!(
                 "{address} is not a loopback address; add --tls-cert, --tls-key and --users, or --insecure"
             )
@@ -44,11 +47,19 @@ impl SecurityArguments {
     pub(super) fn users(&self) -> Result<Option<Users>> {
         let Some(path) = &self.users else { return Ok(None) };
         let mut users = Users { keys: Default::default(), digests: BTreeMap::new() };
-        for (number, line) in (1..).zip(String::from_utf8(read(path)?)?.lines()).filter(|(_, line)| !line.is_empty()) {
+        let text = String::from_utf8(read(path)?)?;
+        for (index, line) in text.lines().enumerate() {
+            if line.is_empty() {
+                continue;
+            }
+            let number = index + 1;
             let entry = line.split_once(':').filter(|(name, password)| !name.is_empty() && !password.is_empty());
-            let (name, password) =
-                entry.ok_or_else(|| format!("line {number} of {} is not NAME:PASSWORD", path.display()))?;
-            if users.digests.insert(name.to_owned(), users.digest(password)).is_some() {
+            let Some((name, password)) = entry else {
+                return Err(format!("line {number} of {} is not NAME:PASSWORD", path.display()).into());
+            };
+            let digest = users.digest(password);
+            let previous = users.digests.insert(name.to_owned(), digest);
+            if previous.is_some() {
                 return Err(format!("line {number} of {} repeats the user {name}", path.display()).into());
             }
         }
@@ -59,8 +70,11 @@ impl SecurityArguments {
     }
 
     pub(super) fn tls(&self) -> Result<Option<Tls>> {
-        let paths = self.tls_cert.as_ref().zip(self.tls_key.as_ref());
-        paths.map(|(chain, key)| Tls::new(&read(chain)?, &read(key)?)).transpose()
+        let Some(chain_path) = &self.tls_cert else { return Ok(None) };
+        let Some(key_path) = &self.tls_key else { return Ok(None) };
+        let chain = read(chain_path)?;
+        let key = read(key_path)?;
+        Ok(Some(Tls::new(&chain, &key)?))
     }
 }
 
@@ -83,7 +97,9 @@ impl Users {
 
 impl Authenticator for Users {
     fn authenticate(&self, user: &str, password: &str) -> bool {
-        Some(&self.digest(password)) == self.digests.get(user)
+        // Hash the password first, so that an unknown user takes as long as a known one.
+        let digest = self.digest(password);
+        self.digests.get(user) == Some(&digest)
     }
 }
 
@@ -105,16 +121,19 @@ impl Tls {
         let chain = CertificateDer::pem_slice_iter(chain).collect::<Result<_, _>>();
         let chain = chain.map_err(|error| format!("invalid PEM in --tls-cert: {error}"))?;
         // Replace the parser's error, because it can quote the private key.
-        let key = PrivateKeyDer::from_pem_slice(key).or(Err("--tls-key must be an unencrypted key in PEM format"))?;
+        let key =
+            PrivateKeyDer::from_pem_slice(key).map_err(|_| "--tls-key must be an unencrypted key in PEM format")?;
         #[allow(deprecated, reason = "ring has no post-quantum key exchange, but builds much faster than AWS-LC")]
         let provider = rustls::crypto::ring::default_provider().into();
         let builder = rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
         let config = builder.with_no_client_auth().with_single_cert(chain, key);
-        Ok(Self(config.map_err(|error| format!("cannot use --tls-cert with --tls-key: {error}"))?.into()))
+        let config = config.map_err(|error| format!("cannot use --tls-cert with --tls-key: {error}"))?;
+        Ok(Self(config.into()))
     }
 
     pub(super) fn wrap(&self, socket: Socket) -> Result<Box<dyn Stream>> {
-        Ok(Box::new(rustls::StreamOwned::new(rustls::ServerConnection::new(self.0.clone())?, socket)))
+        let session = rustls::ServerConnection::new(self.0.clone())?;
+        Ok(Box::new(rustls::StreamOwned::new(session, socket)))
     }
 }
 

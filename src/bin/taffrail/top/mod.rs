@@ -31,8 +31,11 @@ pub(crate) struct Arguments {
 }
 
 fn parse_interval(text: &str) -> Result<Duration> {
-    let (interval, range) = (humantime::parse_duration(text)?, Duration::from_millis(10)..=Duration::from_secs(3600));
-    if range.contains(&interval) { Ok(interval) } else { Err("expected a duration from 10ms to 1h".into()) }
+    let interval = humantime::parse_duration(text)?;
+    if interval < Duration::from_millis(10) || interval > Duration::from_secs(3600) {
+        return Err("expected a duration from 10ms to 1h".into());
+    }
+    Ok(interval)
 }
 
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
@@ -53,22 +56,31 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         Err(error) => Err(error),
     };
     let restored = ratatui::try_restore();
-    result.and(restored).map_err(|error| format!("cannot use the terminal: {error}"))?;
+    let terminal_error = |error| format!("cannot use the terminal: {error}");
+    result.map_err(terminal_error)?;
+    restored.map_err(terminal_error)?;
     Ok(ExitCode::SUCCESS)
 }
 
 /// Prints samples until the process is killed or the pipe is closed.
 fn print_samples(sampler: &mut Sampler, interval: Duration) -> Result<ExitCode> {
-    let to_json = |entries: &[Entry]| entries.iter().map(|entry| json_object(&entry.row)).collect::<Value>();
     // Rates need an earlier sample.
     sampler.sample();
     loop {
         std::thread::sleep(interval);
         let sample = sampler.sample();
-        let (topics, groups) = (to_json(&sample.topics), to_json(&sample.groups));
-        let line = json!({"timestamp": sample.time.0, "topics": topics, "groups": groups, "errors": sample.errors});
+        let line = json!({
+            "timestamp": sample.time.0,
+            "topics": entries_to_json(&sample.topics),
+            "groups": entries_to_json(&sample.groups),
+            "errors": sample.errors,
+        });
         writeln!(io::stdout(), "{line}")?;
     }
+}
+
+fn entries_to_json(entries: &[Entry]) -> Value {
+    entries.iter().map(|entry| json_object(&entry.row)).collect()
 }
 
 /// Updates the screen until the user quits.
@@ -86,15 +98,26 @@ fn show(
             next_sample = Instant::now() + interval;
             terminal.draw(|frame| screen.draw(frame))?;
         }
-        if !event::poll(next_sample.saturating_duration_since(Instant::now()).min(interrupt::CHECK_INTERVAL))? {
+        let until_next_sample = next_sample.saturating_duration_since(Instant::now());
+        let has_event = event::poll(until_next_sample.min(interrupt::CHECK_INTERVAL))?;
+        if !has_event {
             continue;
         }
-        match event::read()? {
-            Event::Key(key) if matches!(key.code, KeyCode::Char('q') | KeyCode::Esc) => break,
-            // In raw mode, Ctrl-C is a key and not a signal.
-            Event::Key(key) if key.code == KeyCode::Char('c') && key.modifiers == KeyModifiers::CONTROL => break,
-            _ => _ = terminal.draw(|frame| screen.draw(frame))?,
+        let event = event::read()?;
+        if is_quit_key(&event) {
+            break;
         }
+        terminal.draw(|frame| screen.draw(frame))?;
     }
     Ok(())
+}
+
+fn is_quit_key(event: &Event) -> bool {
+    let Event::Key(key) = event else { return false };
+    match key.code {
+        KeyCode::Char('q') | KeyCode::Esc => true,
+        // In raw mode, Ctrl-C is a key and not a signal.
+        KeyCode::Char('c') => key.modifiers == KeyModifiers::CONTROL,
+        _ => false,
+    }
 }

@@ -30,13 +30,22 @@ pub(super) struct Entry {
     pub(super) row: Row,
 }
 
-/// The readers of a topic's partitions, each with its status in the previous sample.
-type Readers = BTreeMap<u32, (ReadOnlyPartition, PartitionStatus)>;
+/// The state of a topic in its latest sample.
+struct SampledTopic {
+    time: Instant,
+    partitions: BTreeMap<u32, SampledPartition>,
+}
+
+/// The reader of a partition, and its status in the latest sample.
+struct SampledPartition {
+    reader: ReadOnlyPartition,
+    status: PartitionStatus,
+}
 
 pub(super) struct Sampler {
     log: ReadOnlyLog,
-    /// The time of each topic's previous sample, and its readers. The id in the key distinguishes a recreated topic.
-    topics: BTreeMap<(String, TopicId), (Instant, Readers)>,
+    /// The id in the key distinguishes a recreated topic.
+    topics: BTreeMap<(String, TopicId), SampledTopic>,
 }
 
 #[expect(clippy::cast_precision_loss, reason = "rates and graphs need not be exact")]
@@ -49,43 +58,83 @@ impl Sampler {
     /// the whole sample, because the application can delete a topic or group at any time.
     pub(super) fn sample(&mut self) -> Sample {
         let mut errors = Vec::new();
-        let mut record = |error: taffrail::Error| errors.push(describe_error(&error));
-        let mut previous = std::mem::take(&mut self.topics);
-        let mut topics = Vec::new();
-        for topic in self.log.topics().map_err(&mut record).iter().flatten().filter(|topic| !topic.is_internal) {
-            let previous = previous.remove(&(topic.name.clone(), topic.id));
-            topics.extend(self.sample_topic(topic, previous).map_err(&mut record));
-        }
-        let mut groups = Vec::new();
-        for group in self.log.list_groups().map_err(&mut record).into_iter().flatten() {
-            groups.extend(self.sample_group(group.name).map_err(&mut record));
-        }
-        for entries in [&mut topics, &mut groups] {
-            entries.sort_by(|a, b| b.value.unwrap_or(0.0).total_cmp(&a.value.unwrap_or(0.0)));
-        }
+        let mut topics = self.sample_topics(&mut errors);
+        let mut groups = self.sample_groups(&mut errors);
+        sort_highest_first(&mut topics);
+        sort_highest_first(&mut groups);
         Sample { time: SystemClock.wall(), topics, groups, errors }
     }
 
-    fn sample_topic(&mut self, topic: &StoredTopic, previous: Option<(Instant, Readers)>) -> taffrail::Result<Entry> {
-        let (previous_time, previous_readers) = previous.unzip();
-        let (now, mut previous_readers) = (Instant::now(), previous_readers.unwrap_or_default());
-        let (mut readers, mut records, mut bytes, mut size_bytes) = (Readers::new(), 0, 0, 0);
+    fn sample_topics(&mut self, errors: &mut Vec<String>) -> Vec<Entry> {
+        let mut previous_topics = std::mem::take(&mut self.topics);
+        let topics = match self.log.topics() {
+            Ok(topics) => topics,
+            Err(error) => {
+                errors.push(describe_error(&error));
+                return Vec::new();
+            }
+        };
+        let mut entries = Vec::new();
+        for topic in topics.iter().filter(|topic| !topic.is_internal) {
+            let previous = previous_topics.remove(&(topic.name.clone(), topic.id));
+            match self.sample_topic(topic, previous) {
+                Ok(entry) => entries.push(entry),
+                Err(error) => errors.push(describe_error(&error)),
+            }
+        }
+        entries
+    }
+
+    fn sample_groups(&self, errors: &mut Vec<String>) -> Vec<Entry> {
+        let groups = match self.log.list_groups() {
+            Ok(groups) => groups,
+            Err(error) => {
+                errors.push(describe_error(&error));
+                return Vec::new();
+            }
+        };
+        let mut entries = Vec::new();
+        for group in groups {
+            match self.sample_group(group.name) {
+                Ok(entry) => entries.push(entry),
+                Err(error) => errors.push(describe_error(&error)),
+            }
+        }
+        entries
+    }
+
+    fn sample_topic(&mut self, topic: &StoredTopic, previous: Option<SampledTopic>) -> taffrail::Result<Entry> {
+        let now = Instant::now();
+        let previous_time = previous.as_ref().map(|previous| previous.time);
+        let mut previous_partitions = previous.map(|previous| previous.partitions).unwrap_or_default();
+        let mut partitions = BTreeMap::new();
+        let mut new_records = 0;
+        let mut new_bytes = 0;
+        let mut size_bytes = 0;
         for &index in &topic.partitions {
-            let (mut reader, before) = match previous_readers.remove(&index) {
-                Some((reader, status)) => (reader, Some(status)),
-                None => (self.log.partition(&topic.name, index)?, None),
+            let previous = previous_partitions.remove(&index);
+            let previous_status = previous.as_ref().map(|previous| previous.status);
+            let mut reader = match previous {
+                Some(previous) => previous.reader,
+                None => self.log.partition(&topic.name, index)?,
             };
             let status = reader.status()?;
-            let before = before.unwrap_or(status);
-            records += status.log_end_offset.0.saturating_sub(before.log_end_offset.0);
-            bytes += status.appended_bytes - before.appended_bytes;
+            if let Some(before) = previous_status {
+                new_records += status.log_end_offset.0.saturating_sub(before.log_end_offset.0);
+                new_bytes += status.appended_bytes - before.appended_bytes;
+            }
             size_bytes += status.size_bytes;
-            readers.insert(index, (reader, status));
+            partitions.insert(index, SampledPartition { reader, status });
         }
-        self.topics.insert((topic.name.clone(), topic.id), (now, readers));
-        let micros = previous_time.map(|time| now.duration_since(time).as_micros().max(1));
-        let rate = micros.map(|micros| records as f64 * 1e6 / micros as f64);
-        let byte_rate = micros.and_then(|micros| u64::try_from(u128::from(bytes) * 1_000_000 / micros).ok());
+        self.topics.insert((topic.name.clone(), topic.id), SampledTopic { time: now, partitions });
+
+        let mut rate = None;
+        let mut byte_rate = None;
+        if let Some(previous_time) = previous_time {
+            let micros = now.duration_since(previous_time).as_micros().max(1);
+            rate = Some(new_records as f64 * 1e6 / micros as f64);
+            byte_rate = u64::try_from(u128::from(new_bytes) * 1_000_000 / micros).ok();
+        }
         let row = vec![
             ("topic", Cell::text(&topic.name)),
             ("partitions", Cell::count(topic.partitions.len())),
@@ -109,4 +158,9 @@ impl Sampler {
         ];
         Ok(Entry { name, value: Some(lag.records as f64), row })
     }
+}
+
+fn sort_highest_first(entries: &mut [Entry]) {
+    let value = |entry: &Entry| entry.value.unwrap_or(0.0);
+    entries.sort_by(|a, b| value(b).total_cmp(&value(a)));
 }

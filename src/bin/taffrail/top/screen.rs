@@ -17,6 +17,7 @@ use crate::output::{Cell, format_duration, format_time};
 const INTERVALS: u32 = 60;
 /// The colors of the lines in a graph. Only the first rows of a table are plotted, one per color.
 const COLORS: [Color; 6] = [Color::Cyan, Color::Yellow, Color::Green, Color::Magenta, Color::Blue, Color::Red];
+const MIN_COLUMN_WIDTH: u16 = 10;
 
 pub(super) struct Screen {
     title: String,
@@ -29,8 +30,13 @@ pub(super) struct Screen {
 
 impl Screen {
     pub(super) fn new(title: String, interval: Duration) -> Self {
-        let (topics, groups) = (Panel::default(), Panel::default());
-        Self { title, span: interval * INTERVALS, status: Line::default(), topics, groups }
+        Self {
+            title,
+            span: interval * INTERVALS,
+            status: Line::default(),
+            topics: Panel::default(),
+            groups: Panel::default(),
+        }
     }
 
     pub(super) fn push(&mut self, sample: Sample) {
@@ -67,6 +73,13 @@ struct Series {
     color: Option<Color>,
 }
 
+impl Series {
+    /// Returns the points of the line. The newest value is at x = 0, and older ones are to its left.
+    fn points(&self) -> Vec<(f64, f64)> {
+        (0..).zip(&self.values).map(|(age, value)| (-f64::from(age), *value)).collect()
+    }
+}
+
 impl Panel {
     fn push(&mut self, entries: Vec<Entry>) {
         let mut previous = std::mem::take(&mut self.series);
@@ -76,29 +89,41 @@ impl Panel {
                 series.values.push_front(value);
             }
             series.values.truncate(INTERVALS as usize + 1);
-            series.color = series.color.filter(|_| rank < COLORS.len());
+            if rank >= COLORS.len() {
+                series.color = None;
+            }
             self.series.insert(entry.name.clone(), series);
         }
-        let is_free = |color: &Color| self.series.values().all(|series| series.color != Some(*color));
-        let mut free_colors = COLORS.into_iter().filter(is_free).collect::<Vec<_>>().into_iter();
-        for entry in entries.iter().take(COLORS.len()) {
-            if let Some(series) = self.series.get_mut(&entry.name) {
-                series.color = series.color.or_else(|| free_colors.next());
+        self.entries = entries;
+        self.assign_colors();
+    }
+
+    /// Gives an unused color to each entry that has just entered the graph.
+    fn assign_colors(&mut self) {
+        let used_colors: Vec<Color> = self.series.values().filter_map(|series| series.color).collect();
+        let mut free_colors = COLORS.into_iter().filter(|color| !used_colors.contains(color));
+        for entry in self.entries.iter().take(COLORS.len()) {
+            if let Some(series) = self.series.get_mut(&entry.name)
+                && series.color.is_none()
+            {
+                series.color = free_colors.next();
             }
         }
-        self.entries = entries;
     }
 
     fn draw(&self, frame: &mut Frame<'_>, area: Rect, title: &str, span: Duration) {
         let block = Block::bordered().title(title.bold());
         let inner = block.inner(area);
         // The table has a header, and leaves at least half of the panel to the graph.
-        let table_height = u16::try_from(self.entries.len() + 1).unwrap_or(u16::MAX).min(inner.height / 2);
-        let hidden = self.entries.len().saturating_sub(table_height.saturating_sub(1).into());
+        let full_table_height = u16::try_from(self.entries.len() + 1).unwrap_or(u16::MAX);
+        let table_height = full_table_height.min(inner.height / 2);
+        let visible_rows = usize::from(table_height.saturating_sub(1));
+        let hidden = self.entries.len().saturating_sub(visible_rows);
         let footer = if hidden > 0 { format!(" {hidden} more ") } else { String::new() };
         frame.render_widget(block.title_bottom(footer), area);
         if self.entries.is_empty() {
-            return frame.render_widget("none", inner);
+            frame.render_widget("none", inner);
+            return;
         }
         let [graph, table] = Layout::vertical([Constraint::Fill(1), Constraint::Length(table_height)]).areas(inner);
         self.draw_graph(frame, graph, span);
@@ -106,10 +131,16 @@ impl Panel {
     }
 
     fn draw_graph(&self, frame: &mut Frame<'_>, area: Rect, span: Duration) {
-        let points = |series: &Series| (0..).map(|age| -f64::from(age)).zip(series.values.iter().copied()).collect();
-        let lines: Vec<(Color, Vec<_>)> =
-            self.series.values().filter_map(|series| Some((series.color?, points(series)))).collect();
-        let max = lines.iter().flat_map(|(_, points)| points).fold(1.0, |max, (_, value)| value.max(max)).ceil();
+        let mut lines = Vec::new();
+        let mut max: f64 = 1.0;
+        for series in self.series.values() {
+            let Some(color) = series.color else { continue };
+            lines.push((color, series.points()));
+            for value in &series.values {
+                max = max.max(*value);
+            }
+        }
+        let max = max.ceil();
         let datasets = lines.iter().map(|(color, points)| {
             Dataset::default().marker(Marker::Braille).graph_type(GraphType::Line).fg(*color).data(points)
         });
@@ -122,26 +153,48 @@ impl Panel {
 
     /// Returns a table with as many columns as fit in `width`.
     fn table(&self, width: u16) -> Table<'_> {
-        // The first column has the name, and the others have numbers.
-        let align = |(column, text): (usize, String)| {
-            Line::from(text).alignment(if column == 0 { Alignment::Left } else { Alignment::Right })
-        };
-        let fields = self.entries.first().into_iter().flat_map(|entry| &entry.row);
-        let column_width = |header: &String| u16::try_from(header.len()).unwrap_or(0).max(10);
-        let mut used_width = 0;
-        let fits = |header: &String| {
-            used_width += column_width(header) + 1;
-            used_width <= width.saturating_add(1)
-        };
-        let headers: Vec<_> = fields.map(|(name, _)| Cell::header(name)).take_while(fits).collect();
-        let number_width = |header| Constraint::Length(column_width(header));
-        let widths: Vec<_> =
-            [Constraint::Min(10)].into_iter().chain(headers.iter().skip(1).map(number_width)).collect();
-        let rows = self.entries.iter().map(|entry| {
+        let headers = self.headers_that_fit(width);
+        // The column with the names takes the remaining space.
+        let mut widths = vec![Constraint::Min(MIN_COLUMN_WIDTH)];
+        for header in headers.iter().skip(1) {
+            widths.push(Constraint::Length(column_width(header)));
+        }
+        let mut rows = Vec::new();
+        for entry in &self.entries {
             let color = self.series.get(&entry.name).and_then(|series| series.color).unwrap_or_default();
-            Row::new(entry.row.iter().take(widths.len()).map(|(_, cell)| cell.to_string()).enumerate().map(align))
-                .fg(color)
-        });
-        Table::new(rows, &widths).header(Row::new(headers.into_iter().enumerate().map(align)).bold())
+            let cells = entry.row.iter().take(widths.len()).map(|(_, cell)| cell.to_string());
+            rows.push(aligned_row(cells).fg(color));
+        }
+        Table::new(rows, widths).header(aligned_row(headers).bold())
     }
+
+    fn headers_that_fit(&self, width: u16) -> Vec<String> {
+        let Some(entry) = self.entries.first() else { return Vec::new() };
+        let mut headers = Vec::new();
+        let mut used_width = 0;
+        for (name, _) in &entry.row {
+            let header = Cell::header(name);
+            // A space follows each column, but the space after the last one need not fit.
+            used_width += column_width(&header) + 1;
+            if used_width > width.saturating_add(1) {
+                break;
+            }
+            headers.push(header);
+        }
+        headers
+    }
+}
+
+fn column_width(header: &str) -> u16 {
+    u16::try_from(header.len()).unwrap_or(0).max(MIN_COLUMN_WIDTH)
+}
+
+/// Aligns the first cell, which has the name, to the left. The others have numbers, and are aligned to the right.
+fn aligned_row(cells: impl IntoIterator<Item = String>) -> Row<'static> {
+    let mut lines = Vec::new();
+    for (column, text) in cells.into_iter().enumerate() {
+        let alignment = if column == 0 { Alignment::Left } else { Alignment::Right };
+        lines.push(Line::from(text).alignment(alignment));
+    }
+    Row::new(lines)
 }
