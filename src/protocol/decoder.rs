@@ -37,7 +37,10 @@ impl DecodeError {
 impl fmt::Display for DecodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.reason)?;
-        self.field.map_or(Ok(()), |field| write!(f, " in field {field}"))
+        if let Some(field) = self.field {
+            write!(f, " in field {field}")?;
+        }
+        Ok(())
     }
 }
 
@@ -90,9 +93,8 @@ impl<'a> Decoder<'a> {
     pub(super) fn skip_prefix(&mut self, mut prefix: &[u8]) -> bool {
         let mut input = self.input;
         while !prefix.is_empty() {
-            let Some(rest) = input.take(prefix.len()).ok().and_then(|part| prefix.strip_prefix(part)) else {
-                return false;
-            };
+            let Ok(part) = input.take(prefix.len()) else { return false };
+            let Some(rest) = prefix.strip_prefix(part) else { return false };
             prefix = rest;
         }
         self.input = input;
@@ -116,10 +118,15 @@ impl<'a> Decoder<'a> {
 
     /// Reads the length of a string or an array. Rejects a length that exceeds the number of remaining bytes.
     pub(super) fn length(&mut self, length_type: LengthType) -> Result<usize, DecodeError> {
-        let length = match length_type {
-            _ if self.is_flexible => self.unsigned_varint()?.checked_sub(1),
-            LengthType::Int16 => usize::try_from(i16::from_be_bytes(self.fixed()?)).ok(),
-            LengthType::Int32 => usize::try_from(i32::from_be_bytes(self.fixed()?)).ok(),
+        let length = if self.is_flexible {
+            // A compact length is stored plus one, so that 0 can mean null.
+            self.unsigned_varint()?.checked_sub(1)
+        } else {
+            let signed = match length_type {
+                LengthType::Int16 => i32::from(i16::from_be_bytes(self.fixed()?)),
+                LengthType::Int32 => i32::from_be_bytes(self.fixed()?),
+            };
+            usize::try_from(signed).ok()
         };
         let length = length.ok_or(DecodeError::new("invalid length"))?;
         if length <= self.input.remaining { Ok(length) } else { Err(TRUNCATED) }
@@ -127,7 +134,8 @@ impl<'a> Decoder<'a> {
 
     pub(super) fn string(&mut self) -> Result<String, DecodeError> {
         let length = self.length(LengthType::Int16)?;
-        String::from_utf8(self.copy(length)?).map_err(|_| DecodeError::new("invalid UTF-8"))
+        let bytes = self.copy(length)?;
+        String::from_utf8(bytes).map_err(|_| DecodeError::new("invalid UTF-8"))
     }
 
     /// Reads a byte string. The input is a list of buffers, and the string is copied only if it spans several of them.
@@ -137,8 +145,10 @@ impl<'a> Decoder<'a> {
             return Ok(Bytes::new());
         }
         let chunk = self.input.chunk()?;
-        if length <= chunk.len() - self.input.position {
-            Ok(chunk.slice_ref(self.input.take(length)?))
+        let unread_in_chunk = chunk.len() - self.input.position;
+        if length <= unread_in_chunk {
+            let bytes = self.input.take(length)?;
+            Ok(chunk.slice_ref(bytes))
         } else {
             self.copy(length).map(Bytes::from)
         }
@@ -199,7 +209,8 @@ impl<'a> Cursor<'a> {
             if self.position < chunk.len() {
                 return Ok(chunk);
             }
-            (self.chunks, self.position) = (rest, 0);
+            self.chunks = rest;
+            self.position = 0;
         }
     }
 
@@ -208,7 +219,8 @@ impl<'a> Cursor<'a> {
         if length > self.remaining {
             return Err(TRUNCATED);
         }
-        let unread = self.chunk()?.get(self.position..).ok_or(TRUNCATED)?;
+        let chunk = self.chunk()?;
+        let unread = chunk.get(self.position..).ok_or(TRUNCATED)?;
         let part = unread.get(..length).unwrap_or(unread);
         self.position += part.len();
         self.remaining -= part.len();

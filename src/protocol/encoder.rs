@@ -27,9 +27,16 @@ pub(crate) struct Encoder {
     version: i16,
     is_flexible: bool,
     buffer: Vec<u8>,
-    /// Byte strings that are not copied, each with the position in `buffer` where it belongs.
-    shared: Vec<(usize, Bytes)>,
+    shared: Vec<SharedBytes>,
     error_details: Vec<u8>,
+}
+
+/// A byte string that is not copied into the encoder's buffer.
+#[derive(Debug)]
+struct SharedBytes {
+    /// The position in the buffer where the string belongs.
+    position: usize,
+    bytes: Bytes,
 }
 
 impl Encoder {
@@ -58,7 +65,7 @@ impl Encoder {
         if bytes.len() < MIN_SHARED_BYTES {
             self.put(bytes);
         } else {
-            self.shared.push((self.buffer.len(), bytes.clone()));
+            self.shared.push(SharedBytes { position: self.buffer.len(), bytes: bytes.clone() });
         }
     }
 
@@ -72,8 +79,11 @@ impl Encoder {
 
     /// Writes a length prefix. If `length` does not fit, writes an invalid value so that the receiver rejects it.
     pub(super) fn put_length(&mut self, length: usize, length_type: LengthType) {
+        if self.is_flexible {
+            self.put_unsigned_varint(length + 1);
+            return;
+        }
         match length_type {
-            _ if self.is_flexible => self.put_unsigned_varint(length + 1),
             LengthType::Int16 => self.put(&i16::try_from(length).unwrap_or(i16::MIN).to_be_bytes()),
             LengthType::Int32 => self.put(&i32::try_from(length).unwrap_or(i32::MIN).to_be_bytes()),
         }
@@ -81,16 +91,17 @@ impl Encoder {
 
     /// Prefixes the output of `write` with its size.
     pub(super) fn put_sized(&mut self, write: impl FnOnce(&mut Self)) {
-        let (start, first_shared) = (self.buffer.len(), self.shared.len());
+        let start = self.buffer.len();
+        let first_shared = self.shared.len();
         write(self);
         let end = self.buffer.len();
-        let shared_size: usize = self.shared[first_shared..].iter().map(|(_, bytes)| bytes.len()).sum();
+        let shared_size: usize = self.shared[first_shared..].iter().map(|shared| shared.bytes.len()).sum();
         // The size is known only now, so append it and then rotate it to the front.
         self.put_unsigned_varint(end - start + shared_size);
         let prefix_size = self.buffer.len() - end;
         self.buffer[start..].rotate_right(prefix_size);
-        for (position, _) in &mut self.shared[first_shared..] {
-            *position += prefix_size;
+        for shared in &mut self.shared[first_shared..] {
+            shared.position += prefix_size;
         }
     }
 
@@ -98,7 +109,7 @@ impl Encoder {
         let mut rest = Bytes::from(self.buffer);
         let mut body = Vec::with_capacity(2 * self.shared.len() + 1);
         let mut start = 0;
-        for (position, bytes) in self.shared {
+        for SharedBytes { position, bytes } in self.shared {
             body.push(rest.split_to(position - start));
             body.push(bytes);
             start = position;

@@ -194,10 +194,33 @@ conversions! {
     PathBuf as String, |v| v.display().to_string(), Some(v.into());
     TopicPartition as (String, u32), |v| (v.topic.clone(), v.partition), Some(v.into());
     Range<Offset> as (Offset, Offset), |v| (v.start, v.end), Some(v.0..v.1);
-    Duration as (u64, u32), |v| (v.as_secs(), v.subsec_nanos()), (v.1 < 1_000_000_000).then(|| Self::new(v.0, v.1));
-    Arc<io::Error> as (usize, String),
-        |v| (io_kind_index(v), v.to_string()),
-        IO_KINDS.get(v.0).map(|kind| Self::new(io::Error::new(*kind, v.1)));
+}
+
+impl Detail for Duration {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.as_secs().put(out);
+        self.subsec_nanos().put(out);
+    }
+
+    fn take(input: &mut DetailReader<'_>) -> Option<Self> {
+        let seconds = u64::take(input)?;
+        let nanos = u32::take(input)?;
+        if nanos < 1_000_000_000 { Some(Self::new(seconds, nanos)) } else { None }
+    }
+}
+
+impl Detail for Arc<io::Error> {
+    fn put(&self, out: &mut Vec<u8>) {
+        io_kind_index(self).put(out);
+        self.to_string().put(out);
+    }
+
+    fn take(input: &mut DetailReader<'_>) -> Option<Self> {
+        let kind_index = usize::take(input)?;
+        let message = String::take(input)?;
+        let kind = IO_KINDS.get(kind_index)?;
+        Some(Self::new(io::Error::new(*kind, message)))
+    }
 }
 
 /// The kind of an I/O error is sent as an index into this list. The raw OS error number is not sent, because error
@@ -220,10 +243,12 @@ const IO_KINDS: &[io::ErrorKind] = &[
 
 /// Returns the index in [`IO_KINDS`]. An unlisted kind becomes `Other` if it is retriable, and `InvalidInput` if not.
 fn io_kind_index(source: &io::Error) -> usize {
-    IO_KINDS
-        .iter()
-        .position(|kind| *kind == source.kind())
-        .unwrap_or_else(|| usize::from(classify_io_error(source) != ErrorKind::Retriable))
+    const OTHER: usize = 0;
+    const INVALID_INPUT: usize = 1;
+    if let Some(index) = IO_KINDS.iter().position(|kind| *kind == source.kind()) {
+        return index;
+    }
+    if classify_io_error(source) == ErrorKind::Retriable { OTHER } else { INVALID_INPUT }
 }
 
 impl Detail for i64 {
@@ -246,7 +271,9 @@ impl<A: Detail, B: Detail> Detail for (A, B) {
     }
 
     fn take(input: &mut DetailReader<'_>) -> Option<Self> {
-        Some((A::take(input)?, B::take(input)?))
+        let first = A::take(input)?;
+        let second = B::take(input)?;
+        Some((first, second))
     }
 }
 
@@ -259,7 +286,9 @@ impl<T: Detail> Detail for Option<T> {
     }
 
     fn take(input: &mut DetailReader<'_>) -> Option<Self> {
-        if bool::take(input)? { T::take(input).map(Some) } else { Some(None) }
+        let is_present = bool::take(input)?;
+        let value = if is_present { Some(T::take(input)?) } else { None };
+        Some(value)
     }
 }
 
@@ -281,7 +310,8 @@ impl Detail for &'static str {
 
     fn take(input: &mut DetailReader<'_>) -> Option<Self> {
         static TABLE: StaticMutex<InternTable> = StaticMutex::new(InternTable(BTreeSet::new()));
-        input.text().map(|text| TABLE.lock().intern(text))
+        let text = input.text()?;
+        Some(TABLE.lock().intern(text))
     }
 }
 

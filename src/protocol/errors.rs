@@ -41,7 +41,10 @@ pub(crate) fn encode_error(error: &Error) -> Vec<u8> {
 /// Decodes an error that the node `from` encoded with [`encode_error`].
 pub(crate) fn decode_error(from: NodeId, bytes: &[u8]) -> Result<Error, DecodeError> {
     let mut input = DetailReader { rest: bytes, from, depth: 0 };
-    take_entry(&mut input).filter(|_| input.rest.is_empty()).ok_or(DecodeError::new("malformed error"))
+    match take_entry(&mut input) {
+        Some(error) if input.rest.is_empty() => Ok(error),
+        _ => Err(DecodeError::new("malformed error")),
+    }
 }
 
 impl From<DecodeError> for Error {
@@ -60,7 +63,11 @@ impl Field for Option<Error> {
     }
 
     fn write(&self, encoder: &mut Encoder) {
-        self.as_ref().map_or(0, error_code).write(encoder);
+        let code = match self {
+            Some(error) => error_code(error),
+            None => 0,
+        };
+        code.write(encoder);
         if let Some(error) = self
             && encoder.error_details().len() < MAX_TABLE_BYTES
         {
@@ -72,8 +79,11 @@ impl Field for Option<Error> {
         let code = i16::from_be_bytes(decoder.fixed()?);
         if code != 0 {
             let table = decoder.error_details();
-            let detailed = take_entry(table).filter(|error| error_code(error) == code);
-            *self = Some(detailed.unwrap_or_else(|| from_code(table.from, code)));
+            let error = match take_entry(table) {
+                Some(detailed) if error_code(&detailed) == code => detailed,
+                _ => from_code(table.from, code),
+            };
+            *self = Some(error);
         }
         Ok(())
     }
@@ -82,7 +92,7 @@ impl Field for Option<Error> {
     fn randomize(&mut self, sampler: &mut Sampler) {
         let mut code = 0_i16;
         code.randomize(sampler);
-        *self = (code != 0).then(|| from_code(NodeId(0), code));
+        *self = if code == 0 { None } else { Some(from_code(NodeId(0), code)) };
     }
 }
 
@@ -105,10 +115,18 @@ fn put_entry(error: &Error, out: &mut Vec<u8>) {
 }
 
 fn take_entry(input: &mut DetailReader<'_>) -> Option<Error> {
-    let code = i16::take(input).filter(|code| *code != 0)?;
-    let mut details = DetailReader { rest: input.bytes()?, from: input.from, depth: input.depth + 1 };
-    let detailed = if details.depth <= MAX_DEPTH { Error::take(&mut details) } else { None };
-    Some(detailed.unwrap_or_else(|| from_code(input.from, code)))
+    let code = i16::take(input)?;
+    if code == 0 {
+        return None;
+    }
+    let bytes = input.bytes()?;
+    let mut details = DetailReader { rest: bytes, from: input.from, depth: input.depth + 1 };
+    if details.depth <= MAX_DEPTH
+        && let Some(error) = Error::take(&mut details)
+    {
+        return Some(error);
+    }
+    Some(from_code(input.from, code))
 }
 
 /// Returns the error for a code that the node `from` sent without usable details.

@@ -45,8 +45,8 @@ pub(crate) trait Field: Debug {
 
 /// A type `T` for which `Option<T>` also implements `Field`.
 pub(crate) trait Nullable: Field + Sized {
-    /// How `None` is encoded.
-    const NULL: Null = Null::Marker;
+    /// The encoding of `None` for this type.
+    const NULL: Null = Null::PrefixByte;
 }
 
 /// The encoding of `None`.
@@ -57,7 +57,7 @@ pub(crate) enum Null {
     /// A length of −1.
     Length(LengthType),
     /// A prefix byte: −1 for `None`, or 1 if a value follows. Tagged fields have no prefix, and are omitted if `None`.
-    Marker,
+    PrefixByte,
 }
 
 impl Null {
@@ -67,7 +67,7 @@ impl Null {
             Self::Length(_) if is_flexible => &[0],
             Self::Length(LengthType::Int16) => &[0xff; 2],
             Self::Length(LengthType::Int32) => &[0xff; 4],
-            Self::Marker => &[0xff],
+            Self::PrefixByte => &[0xff],
         }
     }
 }
@@ -117,7 +117,7 @@ macro_rules! scalars {
 }
 
 scalars! {
-    bool as u8 = false, 0xff, |v| v.into(), (v <= 1).then_some(v == 1);
+    bool as u8 = false, 0xff, |v| v.into(), match v { 0 => Some(false), 1 => Some(true), _ => None };
     i8 as i8 = 0, 0xff, |v| v, Some(v);
     i16 as i16 = 0, 0xff, |v| v, Some(v);
     u16 as u16 = 0, 0xff, |v| v, Some(v);
@@ -132,8 +132,8 @@ scalars! {
     Offset as i64 = Self(0), 0xff, |v| v.min(Self::MAX).to_i64(), Self::from_i64(v);
     Timestamp as i64 = Self(0), 0xff, |v| v.0, Some(Self(v));
     LeaderEpoch as i32 = Self(0), 0xff, |v| v.0, Self::from_i32(v);
-    ProducerId as i64 = Self(0), 0xff, |v| v.0, (v >= 0).then_some(Self(v));
-    ProducerEpoch as i16 = Self(0), 0xff, |v| v.0, (v >= 0).then_some(Self(v));
+    ProducerId as i64 = Self(0), 0xff, |v| v.0, if v >= 0 { Some(Self(v)) } else { None };
+    ProducerEpoch as i16 = Self(0), 0xff, |v| v.0, if v >= 0 { Some(Self(v)) } else { None };
     Duration as i32 = Self::ZERO, 0xff,
         |v| v.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(i32::MAX),
         Some(Self::from_millis(v.try_into().unwrap_or(0)));
@@ -187,7 +187,8 @@ impl Field for Bytes {
 
     fn read(&mut self, decoder: &mut Decoder<'_>) -> Result<(), DecodeError> {
         // Kafka's `records` fields can be null. Treat null as an empty byte string.
-        if !decoder.skip_prefix(Self::NULL.bytes(decoder.is_flexible())) {
+        let is_null = decoder.skip_prefix(Self::NULL.bytes(decoder.is_flexible()));
+        if !is_null {
             *self = decoder.bytes()?;
         }
         Ok(())
@@ -255,21 +256,26 @@ impl<T: Nullable> Field for Option<T> {
     }
 
     fn write(&self, encoder: &mut Encoder) {
-        if self.is_some() && matches!(T::NULL, Null::Marker) {
+        if self.is_some() && matches!(T::NULL, Null::PrefixByte) {
             encoder.put(&[1]);
         }
         self.write_tagged(encoder);
     }
 
     fn read(&mut self, decoder: &mut Decoder<'_>) -> Result<(), DecodeError> {
-        if decoder.skip_prefix(T::NULL.bytes(decoder.is_flexible())) {
+        let is_null = decoder.skip_prefix(T::NULL.bytes(decoder.is_flexible()));
+        if is_null {
             *self = None;
             return Ok(());
         }
-        if matches!(T::NULL, Null::Marker) && decoder.fixed()? != [1] {
-            return Err(OUT_OF_RANGE);
+        if matches!(T::NULL, Null::PrefixByte) {
+            let [prefix] = decoder.fixed()?;
+            if prefix != 1 {
+                return Err(OUT_OF_RANGE);
+            }
         }
-        self.insert(T::initial()).read(decoder)
+        let value = self.insert(T::initial());
+        value.read(decoder)
     }
 
     fn write_tagged(&self, encoder: &mut Encoder) {
@@ -280,14 +286,21 @@ impl<T: Nullable> Field for Option<T> {
     }
 
     fn read_tagged(&mut self, decoder: &mut Decoder<'_>) -> Result<(), DecodeError> {
-        if matches!(T::NULL, Null::Marker) { self.insert(T::initial()).read(decoder) } else { self.read(decoder) }
+        if matches!(T::NULL, Null::PrefixByte) {
+            let value = self.insert(T::initial());
+            value.read(decoder)
+        } else {
+            self.read(decoder)
+        }
     }
 
     #[cfg(feature = "testkit")]
     fn randomize(&mut self, sampler: &mut Sampler) {
-        *self = None;
-        if !sampler.choose_null() {
-            self.insert(T::initial()).randomize(sampler);
+        if sampler.choose_null() {
+            *self = None;
+        } else {
+            let value = self.insert(T::initial());
+            value.randomize(sampler);
         }
     }
 }

@@ -82,8 +82,9 @@ impl Format {
     ) -> Result<(), DecodeError> {
         /// Records are shared instead of allocated, so even the largest valid requests need far less than this.
         const MAX_ALLOCATED_BYTES: usize = 8 << 20;
-        let (body, error_details) = ([body], DetailReader { rest: &[], from: NodeId(0), depth: 0 });
-        let mut decoder = Decoder::new(version, self.is_flexible(version), &body, error_details);
+        let chunks = [body];
+        let error_details = DetailReader { rest: &[], from: NodeId(0), depth: 0 };
+        let mut decoder = Decoder::new(version, self.is_flexible(version), &chunks, error_details);
         decoder.limit_budget(MAX_ALLOCATED_BYTES);
         message.read(&mut decoder)
     }

@@ -44,7 +44,8 @@ impl Sampler {
         for bits in [63, 31, 15, 7, 1] {
             let candidate = self.random.below(1 << bits).into();
             if accept(candidate).is_some() {
-                return self.record(&candidate);
+                self.record(&candidate);
+                return;
             }
         }
     }

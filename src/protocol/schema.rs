@@ -100,9 +100,23 @@ pub(crate) struct FieldSpec {
     pub(crate) has_custom_default: bool,
 }
 
+impl FieldSpec {
+    fn exists_in(&self, version: i16) -> bool {
+        self.versions.contains(&version)
+    }
+
+    /// Returns the tag under which `value` is written, or `None` if the field is untagged or omitted.
+    fn tag_to_write(&self, value: &dyn Field, version: i16) -> Option<usize> {
+        let tag = self.tag?;
+        let is_written = self.exists_in(version) && (self.has_custom_default || !value.is_initial());
+        if is_written { Some(tag) } else { None }
+    }
+}
+
 impl Schema {
     pub(crate) const fn new(fields: &'static [FieldSpec]) -> Self {
-        let (mut rest, mut min_tag) = (fields, 0);
+        let mut rest = fields;
+        let mut min_tag = 0;
         while let [field, tail @ ..] = rest {
             if let Some(tag) = field.tag {
                 assert!(tag >= min_tag, "tags must be unique and in ascending order");
@@ -116,17 +130,23 @@ impl Schema {
     #[inline(never)]
     pub(crate) fn write(&self, values: &[&dyn Field], encoder: &mut Encoder) {
         let version = encoder.version();
-        let fields = self.0.iter().zip(values).filter(|(field, _)| field.versions.contains(&version));
-        for (_, value) in fields.clone().filter(|(field, _)| field.tag.is_none()) {
-            value.write(encoder);
+        for (field, value) in self.0.iter().zip(values) {
+            if field.tag.is_none() && field.exists_in(version) {
+                value.write(encoder);
+            }
         }
         if encoder.is_flexible() {
-            let tagged = fields.filter_map(|(field, value)| {
-                let tag = field.tag?;
-                (field.has_custom_default || !value.is_initial()).then_some((tag, value))
-            });
-            encoder.put_unsigned_varint(tagged.clone().count());
-            for (tag, value) in tagged {
+            self.write_tagged(values, encoder);
+        }
+    }
+
+    fn write_tagged(&self, values: &[&dyn Field], encoder: &mut Encoder) {
+        let version = encoder.version();
+        let fields = self.0.iter().zip(values.iter().copied());
+        let count = fields.clone().filter_map(|(field, value)| field.tag_to_write(value, version)).count();
+        encoder.put_unsigned_varint(count);
+        for (field, value) in fields {
+            if let Some(tag) = field.tag_to_write(value, version) {
                 encoder.put_unsigned_varint(tag);
                 encoder.put_sized(|encoder| value.write_tagged(encoder));
             }
@@ -136,23 +156,28 @@ impl Schema {
     #[inline(never)]
     pub(crate) fn read(&self, values: &mut [&mut dyn Field], decoder: &mut Decoder<'_>) -> Result<(), DecodeError> {
         for (field, value) in self.0.iter().zip(&mut *values) {
-            if field.tag.is_none() && field.versions.contains(&decoder.version()) {
+            if field.tag.is_none() && field.exists_in(decoder.version()) {
                 value.read(decoder).map_err(|error| error.in_field(field.name))?;
             }
         }
-        if decoder.is_flexible() { self.read_tagged(values, decoder) } else { Ok(()) }
+        if decoder.is_flexible() {
+            self.read_tagged(values, decoder)?;
+        }
+        Ok(())
     }
 
     fn read_tagged(&self, values: &mut [&mut dyn Field], decoder: &mut Decoder<'_>) -> Result<(), DecodeError> {
-        let mut previous = None;
-        for _ in 0..decoder.unsigned_varint()? {
-            let tag = Some(decoder.unsigned_varint()?);
-            if tag <= previous {
+        let count = decoder.unsigned_varint()?;
+        let mut previous_tag = None;
+        for _ in 0..count {
+            let tag = decoder.unsigned_varint()?;
+            if previous_tag.is_some_and(|previous| tag <= previous) {
                 return Err(DecodeError::new("tags out of order"));
             }
-            previous = tag;
-            match self.0.iter().zip(&mut *values).find(|(field, _)| field.tag == tag) {
-                Some((field, value)) if field.versions.contains(&decoder.version()) => {
+            previous_tag = Some(tag);
+            let known = self.0.iter().zip(&mut *values).find(|(field, _)| field.tag == Some(tag));
+            match known {
+                Some((field, value)) if field.exists_in(decoder.version()) => {
                     decoder.sized(|decoder| value.read_tagged(decoder)).map_err(|error| error.in_field(field.name))?;
                 }
                 _ => decoder.sized(Decoder::skip_to_end)?,
@@ -166,14 +191,15 @@ impl Schema {
     #[cfg(feature = "testkit")]
     pub(crate) fn randomize(&self, values: &mut [&mut dyn Field], sampler: &mut Sampler) {
         for (field, value) in self.0.iter().zip(values) {
-            if !field.versions.contains(&sampler.version) || (field.tag.is_some() && !sampler.is_flexible) {
+            if !field.exists_in(sampler.version) || (field.tag.is_some() && !sampler.is_flexible) {
                 continue;
             }
-            if field.tag < Some(FIRST_EXTENSION.into()) {
-                sampler.nested(&field.name, &mut |sampler| value.randomize(sampler));
-            } else {
+            let is_extension = field.tag.is_some_and(|tag| tag >= usize::from(FIRST_EXTENSION));
+            if is_extension {
                 // The other codec does not know this crate's extension tags, so do not record the value for comparison.
                 sampler.unrecorded(|sampler| value.randomize(sampler));
+            } else {
+                sampler.nested(&field.name, &mut |sampler| value.randomize(sampler));
             }
         }
     }

@@ -58,8 +58,9 @@ impl<'a> FieldReader<'a> {
 
     pub(crate) fn string(&mut self, field: &str) -> Result<&'a str, String> {
         let length = usize::from(self.u16(field)?);
-        let (bytes, rest) =
-            self.remaining.split_at_checked(length).ok_or_else(|| self.truncated_error(field, length))?;
+        let Some((bytes, rest)) = self.remaining.split_at_checked(length) else {
+            return Err(self.truncated_error(field, length));
+        };
         self.remaining = rest;
         std::str::from_utf8(bytes).map_err(|error| format!("{field} is not valid UTF-8: {error}"))
     }
@@ -84,8 +85,7 @@ impl<'a> FieldReader<'a> {
 
 /// Writes a string, truncated at a character boundary to at most 65,535 bytes.
 pub(crate) fn put_string(text: &str, into: &mut Vec<u8>) {
-    let max_length = text.len().min(usize::from(u16::MAX));
-    let end = (0..=max_length).rev().find(|index| text.is_char_boundary(*index)).unwrap_or(0);
+    let end = text.floor_char_boundary(usize::from(u16::MAX));
     let length = u16::try_from(end).unwrap_or(u16::MAX);
     into.extend_from_slice(&length.to_be_bytes());
     into.extend_from_slice(&text.as_bytes()[..end]);

@@ -70,8 +70,9 @@ impl<'a> MessageReader<'a> {
             return Ok(None);
         }
         let length = usize::try_from(length).map_err(|_| format!("invalid length {length} for {field}"))?;
-        let text = std::str::from_utf8(self.bytes(length, field)?);
-        text.map(Some).map_err(|error| format!("{field} is not valid UTF-8: {error}"))
+        let bytes = self.bytes(length, field)?;
+        let text = std::str::from_utf8(bytes).map_err(|error| format!("{field} is not valid UTF-8: {error}"))?;
+        Ok(Some(text))
     }
 
     /// Reads a field of type `bytes`, which must not be null. Its length is encoded like that of an array.
@@ -86,10 +87,11 @@ impl<'a> MessageReader<'a> {
             Encoding::NonFlexible => self.i32(field)?,
             Encoding::Flexible => self.compact_length(field)?,
         };
-        match count {
-            -1 => Ok(None),
-            other => u32::try_from(other).map(Some).map_err(|_| format!("invalid length {other} for {field}")),
+        if count == -1 {
+            return Ok(None);
         }
+        let count = u32::try_from(count).map_err(|_| format!("invalid length {count} for {field}"))?;
+        Ok(Some(count))
     }
 
     /// Reads the tagged fields at the end of a struct. Does nothing for non-flexible versions.
@@ -103,8 +105,9 @@ impl<'a> MessageReader<'a> {
         if self.encoding == Encoding::NonFlexible {
             return Ok(());
         }
+        let count = self.uvarint("the number of tagged fields")?;
         let mut min_tag = 0;
-        for _ in 0..self.uvarint("the number of tagged fields")? {
+        for _ in 0..count {
             let tag = self.uvarint("a tag")?;
             if tag < min_tag {
                 return Err(format!("tag {tag} is out of order"));
@@ -112,8 +115,10 @@ impl<'a> MessageReader<'a> {
             min_tag = tag.saturating_add(1);
             let size = self.uvarint("the size of a tagged field")?;
             let size = usize::try_from(size).map_err(|_| "a tagged field is too long")?;
-            let mut field = Self::new(self.bytes(size, "a tagged field")?, self.encoding);
-            if read_field(tag, &mut field)? {
+            let payload = self.bytes(size, "a tagged field")?;
+            let mut field = Self::new(payload, self.encoding);
+            let is_known = read_field(tag, &mut field)?;
+            if is_known {
                 field.finish()?;
             }
         }
@@ -145,8 +150,9 @@ impl<'a> MessageReader<'a> {
 
     fn bytes(&mut self, length: usize, field: &str) -> DecodeResult<&'a [u8]> {
         let rest = self.fields.remaining();
-        let truncated = || format!("cannot read {field}: expected {length} bytes, found {}", rest.len());
-        let (bytes, remaining) = rest.split_at_checked(length).ok_or_else(truncated)?;
+        let Some((bytes, remaining)) = rest.split_at_checked(length) else {
+            return Err(format!("cannot read {field}: expected {length} bytes, found {}", rest.len()));
+        };
         self.fields = FieldReader::new(remaining);
         Ok(bytes)
     }
@@ -177,7 +183,10 @@ impl FlexibleWriter {
 
     /// Writes the length of an array, or a null array for `None`.
     pub(crate) fn array_len(&mut self, count: Option<usize>) {
-        self.uvarint(count.map_or(0, |count| count as u64 + 1));
+        match count {
+            Some(count) => self.uvarint(count as u64 + 1),
+            None => self.uvarint(0),
+        }
     }
 
     /// Writes the tagged fields at the end of a struct. `fields` must be sorted by tag.
@@ -198,10 +207,11 @@ impl FlexibleWriter {
         loop {
             let low = u8::try_from(value & 0x7f).unwrap_or_default();
             value >>= 7;
-            self.bytes.push(if value == 0 { low } else { low | 0x80 });
             if value == 0 {
+                self.bytes.push(low);
                 return;
             }
+            self.bytes.push(low | 0x80);
         }
     }
 }
@@ -210,7 +220,8 @@ impl FlexibleWriter {
 pub(crate) fn put_non_flexible_string(text: &str, into: &mut Vec<u8>) {
     let length = i16::try_from(text.len()).unwrap_or(i16::MAX);
     into.extend_from_slice(&length.to_be_bytes());
-    into.extend_from_slice(&text.as_bytes()[..text.len().min(usize::from(length.unsigned_abs()))]);
+    let end = usize::from(length.unsigned_abs());
+    into.extend_from_slice(&text.as_bytes()[..end]);
 }
 
 #[cfg(test)]

@@ -2,8 +2,13 @@
 
 /// Computes Kafka's `Utils.abs(key.hashCode()) % partition_count`. Note that `Utils.abs` maps `i32::MIN` to 0.
 pub(crate) fn partition_for(key: &str, partition_count: u32) -> u32 {
-    let hash = key.encode_utf16().fold(0_i32, |hash, unit| hash.wrapping_mul(31).wrapping_add(i32::from(unit)));
-    hash.checked_abs().unwrap_or(0).unsigned_abs() % partition_count.max(1)
+    // Java's `String.hashCode`.
+    let mut hash = 0_i32;
+    for unit in key.encode_utf16() {
+        hash = hash.wrapping_mul(31).wrapping_add(i32::from(unit));
+    }
+    let magnitude = if hash == i32::MIN { 0 } else { hash.unsigned_abs() };
+    magnitude % partition_count.max(1)
 }
 
 #[cfg(test)]

@@ -42,7 +42,8 @@ impl Budget {
 
 /// Runs a controller command for `topic`, and waits until this node has applied it.
 pub(super) async fn execute(context: &RequestContext, topic: &str, command: Command) -> Result<()> {
-    call(context, topic, command).await.map(drop)
+    call(context, topic, command).await?;
+    Ok(())
 }
 
 /// Like [`execute`], but returns the controller's reply.
@@ -56,28 +57,43 @@ pub(super) async fn call(context: &RequestContext, topic: &str, command: Command
 /// Checks a command against a copy of this node's metadata, without running it.
 pub(super) fn validate(context: &RequestContext, command: Command) -> Result<()> {
     let node = context.node();
-    MetadataImage::clone(&node.metadata().image()).decide(node.clock().now(), command).reply.map(drop)
+    let mut image = MetadataImage::clone(&node.metadata().image());
+    let decision = image.decide(node.clock().now(), command);
+    decision.reply?;
+    Ok(())
 }
 
 /// Catches up with the controller, because the client may have changed a topic through another node. If the controller
 /// is unavailable, the request continues with this node's metadata.
 pub(super) async fn sync_metadata(context: &RequestContext) {
-    drop(context.node().sync_metadata_async().await);
+    // Stale metadata is better than failing the request.
+    let _ = context.node().sync_metadata_async().await;
 }
 
 /// Authorizes `operation`, and returns the topic's configuration.
 pub(super) fn topic_config(context: &RequestContext, operation: Operation, name: &str) -> Result<TopicConfig> {
     context.authorize(operation, Resource::Topic(name))?;
     let image = context.node().metadata().image();
-    image.topic(name).map(|topic| topic.config.clone()).ok_or(codes::UNKNOWN_TOPIC_OR_PARTITION)
+    let topic = image.topic(name).ok_or(codes::UNKNOWN_TOPIC_OR_PARTITION)?;
+    Ok(topic.config.clone())
 }
 
 /// Returns the keys that occur more than once.
 pub(super) fn duplicates<K: Ord + Copy>(keys: impl Iterator<Item = K>) -> BTreeSet<K> {
     let mut seen = BTreeSet::new();
-    keys.filter(|key| !seen.insert(*key)).collect()
+    let mut duplicates = BTreeSet::new();
+    for key in keys {
+        let is_new = seen.insert(key);
+        if !is_new {
+            duplicates.insert(key);
+        }
+    }
+    duplicates
 }
 
 pub(super) fn reject_duplicate<K: Ord>(duplicates: &BTreeSet<K>, key: &K) -> Result<()> {
-    if duplicates.contains(key) { Err(Error::invalid_request("the request has duplicate entries")) } else { Ok(()) }
+    if duplicates.contains(key) {
+        return Err(Error::invalid_request("the request has duplicate entries"));
+    }
+    Ok(())
 }

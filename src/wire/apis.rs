@@ -76,7 +76,8 @@ impl Api {
         F: Future<Output = R::Response> + Send + 'static,
     {
         Self::with_outcome(move |context: RequestContext, request| {
-            let (version, response) = (context.version, handler(context, request));
+            let version = context.version;
+            let response = handler(context, request);
             async move { Outcome::respond(&response.await, version) }
         })
     }
@@ -122,7 +123,8 @@ pub(super) fn api_versions(apis: &[Api], version: i16) -> Outcome {
         return Outcome::respond(&response, 0);
     }
     // Clients use KIP-890's transaction protocol only if this feature is finalized.
-    let (name, level) = ("transaction.version".to_owned(), 2);
+    let name = "transaction.version".to_owned();
+    let level = 2;
     response.supported_features.push(SupportedFeatureKey { name: name.clone(), min_version: 1, max_version: level });
     response.finalized_features.push(FinalizedFeatureKey { name, max_version_level: level, min_version_level: level });
     response.finalized_features_epoch = 0;

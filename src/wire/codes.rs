@@ -84,12 +84,15 @@ pub(super) fn message(error: &Error) -> Option<String> {
         _ => error.to_string(),
     };
     text.truncate(text.floor_char_boundary(MAX_MESSAGE_BYTES));
-    Some(text).filter(|text| !text.is_empty())
+    if text.is_empty() { None } else { Some(text) }
 }
 
 /// Returns the `error` and `error_message` fields for a result.
 pub(super) fn fields<T>(result: &Result<T>) -> (Option<Error>, Option<String>) {
-    result.as_ref().err().map_or((None, None), |error| (Some(bare(error)), message(error)))
+    match result {
+        Ok(_) => (None, None),
+        Err(error) => (Some(bare(error)), message(error)),
+    }
 }
 
 /// Returns the bare error for a failed read or write of a partition.

@@ -28,7 +28,7 @@ use crate::sync::{NotifyGuard, ProcessLocal};
 const MAX_IN_FLIGHT: usize = 64;
 /// The requests that start without waiting for the responses to earlier ones of these kinds.
 const PIPELINED_KEYS: [i16; 2] = [ProduceRequest::API_KEY, OffsetCommitRequest::API_KEY];
-/// How long a client may take to authenticate, or to send a request that holds shared memory.
+/// The time limit for authenticating, and for sending a request that uses the shared memory pool.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The state that all connections of a server share.
@@ -42,6 +42,12 @@ impl Shared {
     pub(super) fn new(config: &ServerConfig) -> Self {
         let memory = Arc::new(MemoryPool::new(config.max_buffered_bytes));
         Self { apis: apis::all(), memory, connection_count: AtomicUsize::new(0) }
+    }
+
+    /// Counts a new connection, or returns `false` if there are already `limit` of them.
+    fn try_add_connection(&self, limit: usize) -> bool {
+        let increment = |count| if count < limit { Some(count + 1) } else { None };
+        self.connection_count.try_update(Ordering::AcqRel, Ordering::Acquire, increment).is_ok()
     }
 }
 
@@ -77,14 +83,14 @@ pub struct Connection {
     /// Whether the client is waiting for the server, and is therefore not idle.
     is_handling: bool,
     /// Wakes the application when the log is closed.
-    shutdown: ProcessLocal<Option<(Waker, NotifyGuard)>>,
+    shutdown: ProcessLocal<Option<ShutdownSubscription>>,
 }
 
 impl Connection {
     pub(super) fn new(shared: &Arc<Shared>, session: Session) -> Result<Self, Disconnect> {
-        let add = |count| (count < session.config.max_connections).then_some(count + 1);
-        let added = shared.connection_count.try_update(Ordering::AcqRel, Ordering::Acquire, add);
-        added.map_err(|_| Disconnect::TooManyConnections)?;
+        if !shared.try_add_connection(session.config.max_connections) {
+            return Err(Disconnect::TooManyConnections);
+        }
         Ok(Self {
             shared: Arc::clone(shared),
             sasl: if session.config.authenticator.is_some() { SaslState::ExpectHandshake } else { SaslState::Complete },
@@ -110,14 +116,20 @@ impl Connection {
     pub fn poll_input(&mut self, context: &mut Context<'_>) -> Poll<Result<&mut [u8], Disconnect>> {
         self.check_open(context)?;
         self.start_requests(context);
-        let is_blocked = self.is_closing() || !matches!(self.input.peek_frame(self.max_frame_bytes()), Ok(None));
-        let space = if is_blocked { Poll::Pending } else { self.input.poll_space(context) };
-        self.large_frame_since =
-            (!is_blocked && self.input.has_large_frame()).then(|| self.large_frame_since.unwrap_or_else(|| self.now()));
+        let needs_input = self.needs_input();
+        let has_space = if needs_input { self.input.poll_space(context).is_ready() } else { false };
+
+        let is_receiving_large_frame = needs_input && self.input.has_large_frame();
+        if !is_receiving_large_frame {
+            self.large_frame_since = None;
+        } else if self.large_frame_since.is_none() {
+            self.large_frame_since = Some(self.now());
+        }
+
         if self.timeout().is_zero() {
             return Poll::Ready(Err(Disconnect::TimedOut));
         }
-        space.map(|()| Ok(self.input.space()))
+        if has_space { Poll::Ready(Ok(self.input.space())) } else { Poll::Pending }
     }
 
     /// Reports that the first `count` bytes of the buffer from [`poll_input`](Self::poll_input) were filled.
@@ -148,9 +160,15 @@ impl Connection {
             match &mut request.state {
                 State::Done(Outcome::Close(reason)) if output.is_none() => return Poll::Ready(Err(reason.clone())),
                 State::Done(Outcome::Respond(body)) => {
-                    output.get_or_insert_with(Output::default).push_frame(&request.header, std::mem::take(body));
+                    let body = std::mem::take(body);
+                    output.get_or_insert_with(Output::default).push_frame(&request.header, body);
                 }
-                State::Done(Outcome::NoResponse) => drop(output.get_or_insert_with(Output::default)),
+                State::Done(Outcome::NoResponse) => {
+                    // An empty output tells the application that a request has finished.
+                    if output.is_none() {
+                        output = Some(Output::default());
+                    }
+                }
                 _ => break,
             }
             self.in_flight.pop_front();
@@ -169,15 +187,18 @@ impl Connection {
     /// It has at most 30 seconds to authenticate, and to send the rest of a request that exceeds 64 KiB.
     #[must_use]
     pub fn timeout(&self) -> Duration {
-        let (now, idle_timeout) = (self.now(), self.session.config.idle_timeout);
+        let now = self.now();
+        let idle_timeout = self.session.config.idle_timeout;
         let idle_deadline = match self.sasl {
             SaslState::Complete if self.is_handling => now.after(idle_timeout),
             SaslState::Complete => self.active_at.after(idle_timeout),
             _ => self.active_at.after(idle_timeout.min(TRANSFER_TIMEOUT)),
         };
-        self.large_frame_since
-            .map_or(idle_deadline, |since| since.after(TRANSFER_TIMEOUT).min(idle_deadline))
-            .since(now)
+        let deadline = match self.large_frame_since {
+            Some(since) => since.after(TRANSFER_TIMEOUT).min(idle_deadline),
+            None => idle_deadline,
+        };
+        deadline.since(now)
     }
 
     fn now(&self) -> MonotonicTime {
@@ -191,11 +212,19 @@ impl Connection {
     }
 
     fn check_open(&mut self, context: &Context<'_>) -> Result<(), Disconnect> {
-        let (node, waker) = (&self.session.node, context.waker());
-        if self.shutdown.as_ref().is_none_or(|(subscribed, _)| !subscribed.will_wake(waker)) {
-            *self.shutdown = Some((waker.clone(), node.env().stopped().subscribe(waker.clone())));
+        let waker = context.waker();
+        let is_subscribed = self.shutdown.as_ref().is_some_and(|subscription| subscription.waker.will_wake(waker));
+        if !is_subscribed {
+            let stopped = self.session.node.env().stopped();
+            *self.shutdown =
+                Some(ShutdownSubscription { waker: waker.clone(), _guard: stopped.subscribe(waker.clone()) });
         }
         self.session.check_available()
+    }
+
+    /// Returns `true` if the connection stays open and its next request is incomplete.
+    fn needs_input(&self) -> bool {
+        !self.is_closing() && matches!(self.input.peek_frame(self.max_frame_bytes()), Ok(None))
     }
 
     fn max_frame_bytes(&self) -> usize {
@@ -211,21 +240,25 @@ impl Connection {
     /// an offset commit can start before the earlier ones have finished, and only once those have been appended.
     fn start_requests(&mut self, context: &mut Context<'_>) {
         while !self.is_closing() {
-            let (size, is_pipelined) = match self.input.peek_frame(self.max_frame_bytes()) {
-                Ok(Some(frame)) => {
-                    (frame.len(), PIPELINED_KEYS.iter().any(|key| frame.starts_with(&key.to_be_bytes())))
-                }
+            let frame = match self.input.peek_frame(self.max_frame_bytes()) {
+                Ok(Some(frame)) => frame,
                 Ok(None) => return,
-                Err(reason) => return self.close(reason),
+                Err(reason) => {
+                    self.close(reason);
+                    return;
+                }
             };
-            let can_follow = |last: &InFlight| is_pipelined && !matches!(last.state, State::Running(_));
-            if self.in_flight.len() >= MAX_IN_FLIGHT || !self.in_flight.back().is_none_or(can_follow) {
+            let size = frame.len();
+            let is_pipelined = PIPELINED_KEYS.iter().any(|key| frame.starts_with(&key.to_be_bytes()));
+            if !self.can_start_request(is_pipelined) {
                 return;
             }
+
             let frame = self.input.take_frame(size);
             self.large_frame_since = None;
             // Other requests are copied, because a delayed response or a group's state would keep the buffer in use.
-            match self.start(if is_pipelined { frame } else { Bytes::copy_from_slice(&frame) }) {
+            let frame = if is_pipelined { frame } else { Bytes::copy_from_slice(&frame) };
+            match self.start(frame) {
                 Ok(mut request) => {
                     if is_pipelined {
                         request.poll(context, /* waits for acknowledgement */ false);
@@ -238,6 +271,16 @@ impl Connection {
                 self.close(Disconnect::Unauthenticated);
             }
             self.mark_active();
+        }
+    }
+
+    fn can_start_request(&self, is_pipelined: bool) -> bool {
+        if self.in_flight.len() >= MAX_IN_FLIGHT {
+            return false;
+        }
+        match self.in_flight.back() {
+            Some(previous) => is_pipelined && !matches!(previous.state, State::Running(_)),
+            None => true,
         }
     }
 
@@ -259,24 +302,33 @@ impl Connection {
             return Ok(InFlight { header, state: State::Done(apis::api_versions(&self.shared.apis, version)) });
         }
         let api = self.shared.apis.iter().find(|api| api.key == api_key && api.format.versions.contains(&version));
-        let api = api.ok_or_else(|| {
-            Disconnect::InvalidRequest(format!("version {version} of API key {api_key} is not supported"))
-        })?;
+        let Some(api) = api else {
+            return Err(Disconnect::InvalidRequest(format!("version {version} of API key {api_key} is not supported")));
+        };
         let is_flexible = api.format.is_flexible(version);
-        header.extend(is_flexible.then_some(0));
+        if is_flexible {
+            // The number of tagged fields.
+            header.push(0);
+        }
         let client_id = read_client_id(&mut frame, is_flexible)?;
         let state = match &api.handler {
-            Some(_) if self.sasl != SaslState::Complete => return Err(Disconnect::Unauthenticated),
-            Some(handler) => State::Running(handler(
-                RequestContext { session: Arc::clone(&self.session), version, client_id, started_at: self.now() },
-                frame,
-            )?),
+            Some(handler) => {
+                if self.sasl != SaslState::Complete {
+                    return Err(Disconnect::Unauthenticated);
+                }
+                let context =
+                    RequestContext { session: Arc::clone(&self.session), version, client_id, started_at: self.now() };
+                State::Running(handler(context, frame)?)
+            }
             None if api_key == SaslHandshakeRequest::API_KEY => {
-                State::Done(Outcome::respond(&self.sasl.handshake(&apis::decode(version, frame)?, version), version))
+                let request = apis::decode(version, frame)?;
+                let response = self.sasl.handshake(&request, version);
+                State::Done(Outcome::respond(&response, version))
             }
             None => {
                 let SaslAuthenticateRequest { auth_bytes } = apis::decode(version, frame)?;
-                State::Done(Outcome::respond(&self.authenticate(&auth_bytes), version))
+                let response = self.authenticate(&auth_bytes);
+                State::Done(Outcome::respond(&response, version))
             }
         };
         Ok(InFlight { header, state })
@@ -285,7 +337,8 @@ impl Connection {
     fn authenticate(&mut self, token: &[u8]) -> <SaslAuthenticateRequest as Request>::Response {
         let (user, response) = self.sasl.authenticate(self.session.config.authenticator.as_deref(), token);
         if let Some(user) = user {
-            user.clone_into(&mut Arc::make_mut(&mut self.session).principal);
+            let session = Arc::make_mut(&mut self.session);
+            user.clone_into(&mut session.principal);
         }
         response
     }
@@ -302,6 +355,12 @@ impl fmt::Debug for Connection {
         let Session { principal, host, .. } = &**self.session;
         f.debug_struct("Connection").field("principal", principal).field("host", host).finish_non_exhaustive()
     }
+}
+
+/// A waker that is woken when the log is closed.
+struct ShutdownSubscription {
+    waker: Waker,
+    _guard: NotifyGuard,
 }
 
 /// A request whose response has not been returned yet.

@@ -1,4 +1,4 @@
-//! What a handler knows about its server, client and request.
+//! The server, client and request state that is passed to a handler.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::node::{Node, Topic};
 use crate::sync::Mutex;
 use crate::types::TopicId;
 
-/// How long a request waits for other nodes. It is below the 30 s after which clients give up by default.
+/// The time that a request waits for other nodes. It is below the 30 s after which clients give up by default.
 const CALL_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// The settings of a server. See the methods of [`ServerBuilder`](super::ServerBuilder).
@@ -92,13 +92,18 @@ impl RequestContext {
 
     pub(super) fn is_allowed(&self, operation: Operation, resource: Resource<'_>) -> bool {
         let access = Access { principal: self.principal(), host: self.client_host(), operation, resource };
-        self.config().authorizer.as_ref().is_none_or(|authorizer| authorizer.authorize(&access))
+        match &self.config().authorizer {
+            Some(authorizer) => authorizer.authorize(&access),
+            None => true,
+        }
     }
 
     /// Like [`Self::is_allowed`], but returns the error that Kafka has for this kind of resource.
     pub(super) fn authorize(&self, operation: Operation, resource: Resource<'_>) -> Result<()> {
+        if self.is_allowed(operation, resource) {
+            return Ok(());
+        }
         match resource {
-            _ if self.is_allowed(operation, resource) => Ok(()),
             Resource::Topic(_) => Err(codes::TOPIC_AUTHORIZATION_FAILED),
             Resource::Group(_) => Err(codes::GROUP_AUTHORIZATION_FAILED),
             Resource::TransactionalId(_) => Err(codes::TRANSACTIONAL_ID_AUTHORIZATION_FAILED),
@@ -111,8 +116,13 @@ impl RequestContext {
         if !is_requested {
             return i32::MIN;
         }
-        let allowed = resource.operations().iter().filter(|operation| self.is_allowed(**operation, resource));
-        allowed.map(|operation| 1 << *operation as i32).sum()
+        let mut bits = 0;
+        for &operation in resource.operations() {
+            if self.is_allowed(operation, resource) {
+                bits |= 1 << (operation as i32);
+            }
+        }
+        bits
     }
 
     /// Authorizes `operation` and returns the topic, or a bare error. A client that lacks permission does not learn
@@ -125,6 +135,7 @@ impl RequestContext {
     /// Like [`Self::topic`], for the versions of a request that identify topics by id (KIP-516).
     pub(super) fn topic_by_id(&self, operation: Operation, id: TopicId) -> Result<Arc<Topic>> {
         let topic = self.node().local_topics().get_by_id(id)?;
-        self.authorize(operation, Resource::Topic(&topic.name)).map(|()| topic)
+        self.authorize(operation, Resource::Topic(&topic.name))?;
+        Ok(topic)
     }
 }

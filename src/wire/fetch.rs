@@ -13,8 +13,7 @@ use crate::error::Result;
 use crate::node::Replica;
 use crate::partition::{Partition, RawFetch, ReadOptions};
 use crate::protocol::{
-    AbortedTransaction, FetchPartition, FetchPartitionData, FetchRequest, FetchResponse, FetchTopic,
-    FetchableTopicResponse,
+    AbortedTransaction, FetchPartition, FetchPartitionData, FetchRequest, FetchResponse, FetchableTopicResponse,
 };
 use crate::sync::NotifyGuard;
 use crate::types::{IsolationLevel, Offset};
@@ -27,35 +26,62 @@ pub(super) async fn fetch(context: RequestContext, request: FetchRequest) -> Fet
     if request.session_epoch > 0 {
         return FetchResponse { error: Some(codes::FETCH_SESSION_ID_NOT_FOUND), ..FetchResponse::default() };
     }
-    let sources: Vec<_> = request.topics.iter().flat_map(|topic| find_sources(&context, topic)).collect();
-    let read_if_ready = || Some(read(&request, &sources)).filter(|read| read.is_ready);
-    let mut ready = read_if_ready();
+    let sources = find_sources(&context, &request);
+    let mut ready = read_if_ready(&request, &sources);
     if ready.is_none() {
-        let mut subscription: Option<(Waker, Vec<NotifyGuard>)> = None;
-        let wait = poll_fn(|task| {
-            let waker = task.waker();
-            if subscription.as_ref().is_none_or(|(subscribed, _)| !subscribed.will_wake(waker)) {
-                let replicas = sources.iter().filter_map(|source| source.replica.as_ref().ok());
-                let guards = replicas.map(|replica| replica.changed().subscribe(waker.clone()));
-                subscription = Some((waker.clone(), guards.collect()));
-            }
-            read_if_ready().map_or(Poll::Pending, Poll::Ready)
-        });
-        let deadline = context.executor().now().after(request.max_wait.min(context.config().idle_timeout));
-        ready = context.executor().timeout_at(deadline, wait).await;
+        ready = wait_until_ready(&context, &request, &sources).await;
     }
-    let mut results = ready.unwrap_or_else(|| read(&request, &sources)).results.into_iter();
-    let responses = request.topics.iter().map(|topic| FetchableTopicResponse {
-        topic: topic.topic.clone(),
-        topic_id: topic.topic_id,
-        partitions: topic
-            .partitions
-            .iter()
-            .zip(&mut results)
-            .map(|(query, result)| to_response(query.partition, result))
-            .collect(),
+    // After the wait has timed out, respond with the records that are available.
+    let read = ready.unwrap_or_else(|| read(&request, &sources));
+
+    // The results are in the order of the request's partitions.
+    let mut results = read.results.into_iter();
+    let mut responses = Vec::with_capacity(request.topics.len());
+    for topic in &request.topics {
+        let mut partitions = Vec::with_capacity(topic.partitions.len());
+        for (query, result) in topic.partitions.iter().zip(&mut results) {
+            partitions.push(to_response(query.partition, result));
+        }
+        responses.push(FetchableTopicResponse { topic: topic.topic.clone(), topic_id: topic.topic_id, partitions });
+    }
+    FetchResponse { responses, ..FetchResponse::default() }
+}
+
+/// Reads again whenever a partition changes. Returns `None` if the request's maximum wait expires first.
+async fn wait_until_ready(context: &RequestContext, request: &FetchRequest, sources: &[Source<'_>]) -> Option<Read> {
+    let mut subscription: Option<Subscription> = None;
+    let wait = poll_fn(|task| {
+        let waker = task.waker();
+        let is_subscribed = subscription.as_ref().is_some_and(|subscription| subscription.waker.will_wake(waker));
+        if !is_subscribed {
+            subscription = Some(Subscription::new(waker, sources));
+        }
+        match read_if_ready(request, sources) {
+            Some(read) => Poll::Ready(read),
+            None => Poll::Pending,
+        }
     });
-    FetchResponse { responses: responses.collect(), ..FetchResponse::default() }
+    let max_wait = request.max_wait.min(context.config().idle_timeout);
+    let deadline = context.executor().now().after(max_wait);
+    context.executor().timeout_at(deadline, wait).await
+}
+
+/// A waker that is woken when any partition of a request changes.
+struct Subscription {
+    waker: Waker,
+    _guards: Vec<NotifyGuard>,
+}
+
+impl Subscription {
+    fn new(waker: &Waker, sources: &[Source<'_>]) -> Self {
+        let mut guards = Vec::new();
+        for source in sources {
+            if let Ok(replica) = &source.replica {
+                guards.push(replica.changed().subscribe(waker.clone()));
+            }
+        }
+        Self { waker: waker.clone(), _guards: guards }
+    }
 }
 
 /// One partition of a request.
@@ -64,16 +90,24 @@ struct Source<'a> {
     replica: Result<Arc<Replica>>,
 }
 
-fn find_sources<'a>(context: &RequestContext, request: &'a FetchTopic) -> impl Iterator<Item = Source<'a>> + use<'a> {
-    let topic = if context.version < FIRST_VERSION_WITH_TOPIC_IDS {
-        context.topic(Operation::Read, &request.topic)
-    } else {
-        context.topic_by_id(Operation::Read, request.topic_id)
-    };
-    request.partitions.iter().map(move |query| {
-        let replica = topic.as_ref().map_err(Clone::clone).and_then(|topic| topic.replica(query.partition).cloned());
-        Source { query, replica: replica.map_err(|error| codes::for_partition(&error)) }
-    })
+/// Looks up the replica for each partition of the request, in order.
+fn find_sources<'a>(context: &RequestContext, request: &'a FetchRequest) -> Vec<Source<'a>> {
+    let mut sources = Vec::new();
+    for requested in &request.topics {
+        let topic = if context.version < FIRST_VERSION_WITH_TOPIC_IDS {
+            context.topic(Operation::Read, &requested.topic)
+        } else {
+            context.topic_by_id(Operation::Read, requested.topic_id)
+        };
+        for query in &requested.partitions {
+            let replica = match &topic {
+                Ok(topic) => topic.replica(query.partition).cloned(),
+                Err(error) => Err(error.clone()),
+            };
+            sources.push(Source { query, replica: replica.map_err(|error| codes::for_partition(&error)) });
+        }
+    }
+    sources
 }
 
 /// One attempt to read all partitions of a request.
@@ -83,47 +117,86 @@ struct Read {
     is_ready: bool,
 }
 
+fn read_if_ready(request: &FetchRequest, sources: &[Source<'_>]) -> Option<Read> {
+    let read = read(request, sources);
+    if read.is_ready { Some(read) } else { None }
+}
+
 /// Reads the partitions in order. Only the first batch of the response may exceed the size limits (KIP-74).
 fn read(request: &FetchRequest, sources: &[Source<'_>]) -> Read {
-    let isolation = request.isolation_level;
-    let mut remaining = (request.max_bytes as usize).clamp(1, MAX_RESPONSE_BYTES);
-    let (mut total, mut is_ready) = (0, request.max_wait.is_zero() || sources.is_empty());
-    let mut read_source = |Source { query, replica }: &Source<'_>| {
-        let replica = replica.as_ref().map_err(Clone::clone)?;
+    let mut reader = SourceReader {
+        isolation: request.isolation_level,
+        remaining_bytes: (request.max_bytes as usize).clamp(1, MAX_RESPONSE_BYTES),
+        response_bytes: 0,
+        has_stopped_early: false,
+    };
+    let mut results = Vec::with_capacity(sources.len());
+    for source in sources {
+        let result = reader.read(source);
+        results.push(result.map_err(|error| codes::for_partition(&error)));
+    }
+    let is_ready = request.max_wait.is_zero()
+        || sources.is_empty()
+        || reader.has_stopped_early
+        || reader.remaining_bytes == 0
+        || reader.response_bytes >= request.min_bytes as usize
+        || results.iter().any(Result::is_err);
+    Read { results, is_ready }
+}
+
+/// Reads one partition after another, within the size limit that they share.
+struct SourceReader {
+    isolation: IsolationLevel,
+    /// The number of bytes that may still be read.
+    remaining_bytes: usize,
+    /// The size of the records returned so far.
+    response_bytes: usize,
+    /// Whether a read stopped at a size limit or at the end of a segment. Such a read would not grow by waiting.
+    has_stopped_early: bool,
+}
+
+impl SourceReader {
+    fn read(&mut self, source: &Source<'_>) -> Result<RawFetch> {
+        let query = source.query;
+        let replica = source.replica.as_ref().map_err(Clone::clone)?;
         replica.check_leader(query.current_leader_epoch)?;
         let offset = Offset::from_i64(query.fetch_offset).ok_or(codes::OFFSET_OUT_OF_RANGE)?;
         let partition = replica.partition();
-        if remaining == 0 {
+        if self.remaining_bytes == 0 {
             return Ok(without_records(partition));
         }
-        let max_bytes = remaining.min(query.partition_max_bytes as usize);
-        let options = ReadOptions::new().isolation_level(isolation).max_bytes(max_bytes);
-        let fetched = partition.read_raw(offset, None, options);
-        // A replica that has just resigned may have truncated its log.
-        let fetched =
-            fetched.map_err(|error| replica.check_leader(query.current_leader_epoch).err().unwrap_or(error))?;
+
+        let max_bytes = self.remaining_bytes.min(query.partition_max_bytes as usize);
+        let options = ReadOptions::new().isolation_level(self.isolation).max_bytes(max_bytes);
+        let fetched = match partition.read_raw(offset, None, options) {
+            Ok(fetched) => fetched,
+            Err(error) => {
+                // A replica that has just resigned may have truncated its log.
+                replica.check_leader(query.current_leader_epoch)?;
+                return Err(error);
+            }
+        };
+
         let size = fetched.records.len();
-        let end = match isolation {
+        let end = match self.isolation {
             IsolationLevel::ReadCommitted => fetched.last_stable_offset,
             IsolationLevel::ReadUncommitted => fetched.high_watermark,
         };
-        // A read that stops early, at a size limit or at the end of a segment, would not grow by waiting.
-        is_ready |= size > 0 && fetched.next_offset < end;
+        if size > 0 && fetched.next_offset < end {
+            self.has_stopped_early = true;
+        }
         if size == 0 && fetched.high_watermark < partition.log_end_offset() {
             partition.expedite_flush();
         }
+
         // A dropped batch counts too, which bounds the bytes that one request reads.
-        remaining = remaining.saturating_sub(size);
-        if size > max_bytes && total > 0 {
+        self.remaining_bytes = self.remaining_bytes.saturating_sub(size);
+        if size > max_bytes && self.response_bytes > 0 {
             return Ok(without_records(partition));
         }
-        total += size;
+        self.response_bytes += size;
         Ok(fetched)
-    };
-    let results = sources.iter().map(|source| read_source(source).map_err(|error| codes::for_partition(&error)));
-    let results: Vec<_> = results.collect();
-    is_ready |= remaining == 0 || total >= request.min_bytes as usize || results.iter().any(Result::is_err);
-    Read { results, is_ready }
+    }
 }
 
 fn without_records(partition: &Partition) -> RawFetch {

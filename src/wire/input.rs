@@ -35,7 +35,10 @@ impl MemoryPool {
     }
 
     fn try_reserve(&self, bytes: usize) -> bool {
-        let add = |used: usize| used.checked_add(bytes).filter(|used| *used <= self.limit);
+        let add = |used: usize| {
+            let total = used.checked_add(bytes)?;
+            if total <= self.limit { Some(total) } else { None }
+        };
         self.used.try_update(Ordering::AcqRel, Ordering::Acquire, add).is_ok()
     }
 
@@ -97,30 +100,25 @@ impl InputBuffer {
 
     /// Makes [`Self::space`] non-empty. The next frame must be incomplete, and its size must be valid.
     pub(super) fn poll_space(&mut self, context: &Context<'_>) -> Poll<()> {
-        let size = self.unread().first_chunk().map_or(0, |prefix| u32::from_be_bytes(*prefix) as usize);
-        let needed = PREFIX_BYTES + size;
+        let needed = self.next_frame_bytes();
         if !self.shared.is_empty() {
             self.writable = std::mem::take(&mut self.shared).into();
         }
         if self.start == self.end || self.start + needed > self.capacity() {
-            self.writable.copy_within(self.start..self.end, 0);
-            (self.start, self.end) = (0, self.end - self.start);
+            self.move_unread_to_front();
         }
+
         let capacity = self.capacity();
         if self.end == capacity {
-            let wanted = if needed <= STEP_BYTES { needed.next_power_of_two().max(FREE_BYTES) } else { needed };
-            let wanted = wanted.min(STEP_BYTES.max(2 * capacity)).min(self.pool.limit / 2 + FREE_BYTES);
+            let new_capacity = self.grown_capacity(needed);
             // Subscribe first, so that no release is missed.
             self.subscription = Some(self.pool.released.subscribe(context.waker().clone()));
-            if !self.pool.try_reserve(charge(wanted) - charge(capacity)) {
+            if !self.pool.try_reserve(charge(new_capacity) - charge(capacity)) {
                 return Poll::Pending;
             }
             self.subscription = None;
-            self.reallocate(wanted);
-        } else if needed.max(self.end) <= FREE_BYTES
-            && (capacity > STEP_BYTES || (capacity > FREE_BYTES && self.pool.is_half_used()))
-            && self.start == 0
-        {
+            self.reallocate(new_capacity);
+        } else if self.should_shrink(needed) {
             self.reallocate(FREE_BYTES);
             self.pool.release(charge(capacity));
         }
@@ -135,6 +133,38 @@ impl InputBuffer {
     pub(super) fn advance(&mut self, count: usize) {
         assert!(count <= self.writable.len().saturating_sub(self.end), "the count exceeds the input buffer");
         self.end += count;
+    }
+
+    /// Returns the size of the next frame including its prefix, or only that of the prefix if it is incomplete.
+    fn next_frame_bytes(&self) -> usize {
+        match self.unread().first_chunk() {
+            Some(prefix) => PREFIX_BYTES + u32::from_be_bytes(*prefix) as usize,
+            None => PREFIX_BYTES,
+        }
+    }
+
+    fn move_unread_to_front(&mut self) {
+        self.writable.copy_within(self.start..self.end, 0);
+        self.end -= self.start;
+        self.start = 0;
+    }
+
+    /// Returns the next capacity of a full buffer, for a frame of `needed` bytes.
+    fn grown_capacity(&self, needed: usize) -> usize {
+        let wanted = if needed <= STEP_BYTES { needed.next_power_of_two().max(FREE_BYTES) } else { needed };
+        let step_limit = STEP_BYTES.max(2 * self.capacity());
+        let pool_limit = self.pool.limit / 2 + FREE_BYTES;
+        wanted.min(step_limit).min(pool_limit)
+    }
+
+    /// Returns `true` if the buffer should return its memory to the pool before a frame of `needed` bytes.
+    fn should_shrink(&self, needed: usize) -> bool {
+        let fits_free_buffer = self.start == 0 && needed <= FREE_BYTES && self.end <= FREE_BYTES;
+        if !fits_free_buffer {
+            return false;
+        }
+        let capacity = self.capacity();
+        capacity > STEP_BYTES || (capacity > FREE_BYTES && self.pool.is_half_used())
     }
 
     fn reallocate(&mut self, capacity: usize) {
@@ -160,6 +190,7 @@ impl Drop for InputBuffer {
     }
 }
 
+/// Returns the number of bytes that a buffer of this capacity takes from the pool.
 const fn charge(capacity: usize) -> usize {
     capacity.saturating_sub(FREE_BYTES)
 }

@@ -12,80 +12,129 @@ use crate::error::{Error, Result};
 use crate::node::{Route, Topic};
 use crate::protocol::{
     DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse, FindCoordinatorRequest,
-    FindCoordinatorResponse, FoundCoordinator, MetadataRequest, MetadataResponse, MetadataResponseBroker,
-    MetadataResponsePartition, MetadataResponseTopic,
+    FindCoordinatorResponse, FoundCoordinator, MetadataRequest, MetadataRequestTopic, MetadataResponse,
+    MetadataResponseBroker, MetadataResponsePartition, MetadataResponseTopic,
 };
-use crate::types::NodeId;
+use crate::types::{NodeId, TopicId};
 
 /// The number of topics that one request creates automatically. The client's retries create the others.
 const MAX_AUTO_CREATED_TOPICS: u32 = 100;
 
+/// The values of `key_type` in `FindCoordinator`.
+const GROUP_KEY: i8 = 0;
+const TRANSACTION_KEY: i8 = 1;
+
 pub(super) async fn metadata(context: RequestContext, request: MetadataRequest) -> MetadataResponse {
-    let mut found = Vec::new();
-    if let Some(topics) = request.topics.filter(|topics| context.version > 0 || !topics.is_empty()) {
-        let may_create = request.allow_auto_topic_creation && context.config().auto_create_topics;
-        let creations = may_create.then_some(Budget::new(MAX_AUTO_CREATED_TOPICS));
-        // Remove duplicates, so that a small request cannot cause a huge response.
-        let keys = topics.into_iter().map(|topic| (topic.topic_id, topic.name.filter(|_| topic.topic_id.is_none())));
-        let mut seen = BTreeSet::new();
-        let keys: Vec<_> = keys.filter(|key| seen.insert(key.clone())).collect();
-        let results = admin::concurrently(&keys, |(topic_id, name)| async {
-            let topic = match *topic_id {
-                Some(id) => context.topic_by_id(Operation::Describe, id),
-                None => find_or_create(&context, name.as_deref().unwrap_or_default(), creations.as_ref()).await,
-            };
-            // The name can be null only since version 12.
-            topic.map_err(|error| (error, name.clone().or_else(|| (context.version < 12).then(String::new)), *topic_id))
-        });
-        found = results.await;
-    } else {
-        let topics = context.node().local_topics().snapshot();
-        let visible =
-            topics.values().filter(|topic| context.is_allowed(Operation::Describe, Resource::Topic(&topic.name)));
-        found.extend(visible.cloned().map(Ok));
-    }
-    let brokers = brokers(&context, /* includes fenced */ false);
-    let describe = |topic: Arc<Topic>| MetadataResponseTopic {
-        error: None,
-        name: Some(topic.name.to_string()),
-        topic_id: Some(topic.id),
-        is_internal: is_internal(&topic.name),
-        partitions: (0..).zip(&topic.routes).map(|(index, route)| describe_partition(index, route, &brokers)).collect(),
-        topic_authorized_operations: context
-            .authorized_operations(request.include_topic_authorized_operations, Resource::Topic(&topic.name)),
+    let found = match request.topics {
+        // In version 0, an empty list requests all topics.
+        Some(topics) if context.version > 0 || !topics.is_empty() => {
+            find_topics(&context, topics, request.allow_auto_topic_creation).await
+        }
+        _ => visible_topics(&context).into_iter().map(Ok).collect(),
     };
-    let failed =
-        |(error, name, topic_id)| MetadataResponseTopic { error: Some(error), name, topic_id, ..Default::default() };
+    let brokers = brokers(&context, /* includes fenced */ false);
+    let mut topics = Vec::with_capacity(found.len());
+    for result in found {
+        let topic = match result {
+            Ok(topic) => describe_topic(&context, &topic, &brokers, request.include_topic_authorized_operations),
+            Err(FailedTopic { error, name, topic_id }) => {
+                MetadataResponseTopic { error: Some(error), name, topic_id, ..Default::default() }
+            }
+        };
+        topics.push(topic);
+    }
     MetadataResponse {
-        topics: found.into_iter().map(|topic| topic.map_or_else(failed, describe)).collect(),
+        topics,
         cluster_id: Some(cluster_id(&context)),
         controller_id: Some(controller(&context, &brokers)),
         cluster_authorized_operations: context
             .authorized_operations(request.include_cluster_authorized_operations, Resource::Cluster),
-        brokers: brokers
-            .into_iter()
-            .map(|DescribeClusterBroker { broker_id, host, port, rack, .. }| MetadataResponseBroker {
-                node_id: broker_id,
-                host,
-                port,
-                rack,
-            })
-            .collect(),
+        brokers: brokers.into_iter().map(to_metadata_broker).collect(),
         ..MetadataResponse::default()
     }
+}
+
+/// A topic as a request identifies it. The id takes precedence over the name.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum TopicKey {
+    Id(TopicId),
+    Name(Option<String>),
+}
+
+type TopicLookup = std::result::Result<Arc<Topic>, FailedTopic>;
+
+/// A requested topic that cannot be described.
+struct FailedTopic {
+    error: Error,
+    name: Option<String>,
+    topic_id: Option<TopicId>,
+}
+
+/// Returns the topics that the client may describe.
+fn visible_topics(context: &RequestContext) -> Vec<Arc<Topic>> {
+    let topics = context.node().local_topics().snapshot();
+    let visible = topics.values().filter(|topic| context.is_allowed(Operation::Describe, Resource::Topic(&topic.name)));
+    visible.cloned().collect()
+}
+
+/// Looks up the requested topics, and creates unknown ones if both the client and the server allow that.
+async fn find_topics(
+    context: &RequestContext,
+    topics: Vec<MetadataRequestTopic>,
+    allows_creation: bool,
+) -> Vec<TopicLookup> {
+    let may_create = allows_creation && context.config().auto_create_topics;
+    let creations = if may_create { Some(Budget::new(MAX_AUTO_CREATED_TOPICS)) } else { None };
+
+    // Remove duplicates, so that a small request cannot cause a huge response.
+    let mut seen = BTreeSet::new();
+    let mut keys = Vec::new();
+    for topic in topics {
+        let key = match topic.topic_id {
+            Some(id) => TopicKey::Id(id),
+            None => TopicKey::Name(topic.name),
+        };
+        let is_new = seen.insert(key.clone());
+        if is_new {
+            keys.push(key);
+        }
+    }
+    admin::concurrently(&keys, |key| find_topic(context, key, creations.as_ref())).await
+}
+
+async fn find_topic(context: &RequestContext, key: &TopicKey, creations: Option<&Budget>) -> TopicLookup {
+    let result = match key {
+        TopicKey::Id(id) => context.topic_by_id(Operation::Describe, *id),
+        TopicKey::Name(name) => find_or_create(context, name.as_deref().unwrap_or_default(), creations).await,
+    };
+    let error = match result {
+        Ok(topic) => return Ok(topic),
+        Err(error) => error,
+    };
+    let mut failed = match key {
+        TopicKey::Id(id) => FailedTopic { error, name: None, topic_id: Some(*id) },
+        TopicKey::Name(name) => FailedTopic { error, name: name.clone(), topic_id: None },
+    };
+    // The name can be null only since version 12.
+    if failed.name.is_none() && context.version < 12 {
+        failed.name = Some(String::new());
+    }
+    Err(failed)
 }
 
 /// Returns a topic. Creates it if it is unknown and `creations` allows that.
 async fn find_or_create(context: &RequestContext, name: &str, creations: Option<&Budget>) -> Result<Arc<Topic>> {
     context.authorize(Operation::Describe, Resource::Topic(name))?;
-    let find = || context.node().local_topics().get(name).ok();
-    if let Some(topic) = find() {
+    if let Ok(topic) = context.node().local_topics().get(name) {
         return Ok(topic);
     }
     check_allowed_topic_name(name).map_err(|_| codes::INVALID_TOPIC_EXCEPTION)?;
-    let Some(creations) = creations.filter(|_| !is_internal(name)) else {
+    let Some(creations) = creations else {
         return Err(codes::UNKNOWN_TOPIC_OR_PARTITION);
     };
+    if is_internal(name) {
+        return Err(codes::UNKNOWN_TOPIC_OR_PARTITION);
+    }
     topics::authorize_creation(context, name)?;
     if !creations.try_take(1) {
         return Err(codes::LEADER_NOT_AVAILABLE);
@@ -97,8 +146,29 @@ async fn find_or_create(context: &RequestContext, name: &str, creations: Option<
             | Error::InvalidConfig { .. }),
         ) => Err(codes::bare(&error)),
         // Another client may have created the topic. After any other failure, the client should retry.
-        _ => find().ok_or(codes::LEADER_NOT_AVAILABLE),
+        _ => context.node().local_topics().get(name).map_err(|_| codes::LEADER_NOT_AVAILABLE),
     }
+}
+
+fn describe_topic(
+    context: &RequestContext,
+    topic: &Topic,
+    brokers: &[DescribeClusterBroker],
+    includes_operations: bool,
+) -> MetadataResponseTopic {
+    let partitions = (0..).zip(&topic.routes).map(|(index, route)| describe_partition(index, route, brokers));
+    MetadataResponseTopic {
+        error: None,
+        name: Some(topic.name.to_string()),
+        topic_id: Some(topic.id),
+        is_internal: is_internal(&topic.name),
+        partitions: partitions.collect(),
+        topic_authorized_operations: context.authorized_operations(includes_operations, Resource::Topic(&topic.name)),
+    }
+}
+
+fn to_metadata_broker(broker: DescribeClusterBroker) -> MetadataResponseBroker {
+    MetadataResponseBroker { node_id: broker.broker_id, host: broker.host, port: broker.port, rack: broker.rack }
 }
 
 fn describe_partition(
@@ -107,14 +177,19 @@ fn describe_partition(
     brokers: &[DescribeClusterBroker],
 ) -> MetadataResponsePartition {
     let is_reachable = |node: &NodeId| brokers.iter().any(|broker| broker.broker_id == *node);
-    let (state, leader_id) = (&route.state, route.state.leader.filter(is_reachable));
-    // A standalone partition keeps its own leader epoch. Clients ignore metadata that is older than their records.
-    let standalone = route.replica.as_ref().filter(|replica| replica.is_standalone());
+    let state = &route.state;
+    let leader_id = state.leader.filter(is_reachable);
+    let error = if leader_id.is_some() { None } else { Some(codes::LEADER_NOT_AVAILABLE) };
+    let leader_epoch = match &route.replica {
+        // A standalone partition keeps its own leader epoch. Clients ignore metadata that is older than their records.
+        Some(replica) if replica.is_standalone() => replica.partition().leader_epoch(),
+        _ => state.leader_epoch,
+    };
     MetadataResponsePartition {
-        error: leader_id.is_none().then_some(codes::LEADER_NOT_AVAILABLE),
+        error,
         partition_index,
         leader_id,
-        leader_epoch: Some(standalone.map_or(state.leader_epoch, |replica| replica.partition().leader_epoch())),
+        leader_epoch: Some(leader_epoch),
         replica_nodes: state.replicas.clone(),
         isr_nodes: state.isr.clone(),
         offline_replicas: state.replicas.iter().copied().filter(|node| !is_reachable(node)).collect(),
@@ -145,61 +220,88 @@ pub(super) async fn find_coordinator(
     request: FindCoordinatorRequest,
 ) -> FindCoordinatorResponse {
     let keys = if context.version < 4 { vec![request.key] } else { request.coordinator_keys };
-    let (brokers, deadline) = (brokers(&context, /* includes fenced */ false), context.deadline());
+    let brokers = brokers(&context, /* includes fenced */ false);
     let mut coordinators = Vec::new();
     for key in keys {
-        let leader = async {
-            let partition = match request.key_type {
-                0 => {
-                    context.authorize(Operation::Describe, Resource::Group(&key))?;
-                    context.node().group_partition(&key, deadline).await
-                }
-                1 => {
-                    context.authorize(Operation::Describe, Resource::TransactionalId(&key))?;
-                    context.node().txn_client().state_partition(&key, deadline).await
-                }
-                _ => return Err(codes::INVALID_REQUEST),
-            };
-            let leader = partition.ok().and_then(|(topic, index)| topic.route(index).ok()?.state.leader);
-            brokers.iter().find(|broker| Some(broker.broker_id) == leader).ok_or(codes::COORDINATOR_NOT_AVAILABLE)
-        };
-        coordinators.push(match leader.await {
-            Ok(DescribeClusterBroker { broker_id, host, port, .. }) => FoundCoordinator {
+        let coordinator = match coordinator_of(&context, request.key_type, &key, &brokers).await {
+            Ok(broker) => FoundCoordinator {
                 key,
-                node_id: Some(*broker_id),
-                host: host.clone(),
-                port: *port,
+                node_id: Some(broker.broker_id),
+                host: broker.host.clone(),
+                port: broker.port,
                 ..Default::default()
             },
             Err(error) => FoundCoordinator { key, error: Some(error), ..Default::default() },
-        });
+        };
+        coordinators.push(coordinator);
     }
+    // Before version 4, the response has the fields of a single coordinator instead of a list.
     let FoundCoordinator { node_id, host, port, error, .. } = coordinators.first().cloned().unwrap_or_default();
     FindCoordinatorResponse { error, node_id, host, port, coordinators, ..FindCoordinatorResponse::default() }
+}
+
+/// Returns the broker that leads the partition with the state of a group or a transactional id.
+async fn coordinator_of<'a>(
+    context: &RequestContext,
+    key_type: i8,
+    key: &str,
+    brokers: &'a [DescribeClusterBroker],
+) -> Result<&'a DescribeClusterBroker> {
+    let partition = match key_type {
+        GROUP_KEY => {
+            context.authorize(Operation::Describe, Resource::Group(key))?;
+            context.node().group_partition(key, context.deadline()).await
+        }
+        TRANSACTION_KEY => {
+            context.authorize(Operation::Describe, Resource::TransactionalId(key))?;
+            context.node().txn_client().state_partition(key, context.deadline()).await
+        }
+        _ => return Err(codes::INVALID_REQUEST),
+    };
+    let (topic, index) = partition.map_err(|_| codes::COORDINATOR_NOT_AVAILABLE)?;
+    let route = topic.route(index).map_err(|_| codes::COORDINATOR_NOT_AVAILABLE)?;
+    let leader = route.state.leader.ok_or(codes::COORDINATOR_NOT_AVAILABLE)?;
+    brokers.iter().find(|broker| broker.broker_id == leader).ok_or(codes::COORDINATOR_NOT_AVAILABLE)
 }
 
 /// Returns the nodes that have an advertised address.
 fn brokers(context: &RequestContext, includes_fenced: bool) -> Vec<DescribeClusterBroker> {
     let env = context.node().env();
     if env.cluster().is_none() {
-        let (host, port) = (context.config().host.clone(), context.config().port.into());
+        let host = context.config().host.clone();
+        let port = context.config().port.into();
         return vec![DescribeClusterBroker { broker_id: env.node_id(), host, port, ..Default::default() }];
     }
     let image = context.node().metadata().image();
-    let brokers = image.nodes().filter(|node| includes_fenced || node.is_active()).filter_map(|node| {
-        let (host, port) = node.registration.client_address.clone()?;
-        let (broker_id, rack) = (node.registration.id, node.registration.rack.clone());
-        Some(DescribeClusterBroker { broker_id, host, port: port.into(), rack, is_fenced: !node.is_active() })
-    });
-    brokers.collect()
+    let mut brokers = Vec::new();
+    for node in image.nodes() {
+        let is_fenced = !node.is_active();
+        if is_fenced && !includes_fenced {
+            continue;
+        }
+        let Some((host, port)) = node.registration.client_address.clone() else { continue };
+        brokers.push(DescribeClusterBroker {
+            broker_id: node.registration.id,
+            host,
+            port: port.into(),
+            rack: node.registration.rack.clone(),
+            is_fenced,
+        });
+    }
+    brokers
 }
 
 /// Returns the node to which clients send administrative requests. Every node forwards them to the controller, so this
-/// node stands in if the controller is unreachable for clients.
+/// node is returned if clients cannot reach the controller.
 fn controller(context: &RequestContext, brokers: &[DescribeClusterBroker]) -> NodeId {
-    let controller = context.node().controller().cluster().map(|member| member.controller());
-    let is_reachable = |id: &NodeId| brokers.iter().any(|broker| broker.broker_id == *id && !broker.is_fenced);
-    controller.filter(is_reachable).unwrap_or(context.node().env().node_id())
+    if let Some(member) = context.node().controller().cluster() {
+        let controller = member.controller();
+        let is_reachable = brokers.iter().any(|broker| broker.broker_id == controller && !broker.is_fenced);
+        if is_reachable {
+            return controller;
+        }
+    }
+    context.node().env().node_id()
 }
 
 fn cluster_id(context: &RequestContext) -> String {

@@ -26,33 +26,46 @@ const EARLIEST_LOCAL_TIMESTAMP: i64 = -4;
 const LATEST_TIERED_TIMESTAMP: i64 = -5;
 
 pub(super) async fn list_offsets(context: RequestContext, request: ListOffsetsRequest) -> ListOffsetsResponse {
-    let (mut topics, mut queries, mut seen) = (Vec::new(), Vec::new(), BTreeSet::new());
+    let mut topics = Vec::new();
+    let mut queries = Vec::new();
+    let mut seen = BTreeSet::new();
     for wanted in request.topics {
         let topic_id = context.topic(Operation::Describe, &wanted.name).map(|topic| topic.id);
-        let partitions = wanted.partitions.iter().map(|query| {
-            let (partition, leader_epoch) = (query.partition_index, query.current_leader_epoch);
-            let error = match topic_id.clone() {
-                Ok(topic_id) if seen.insert((topic_id, partition)) => {
-                    queries.push(PartitionQuery { topic_id, partition, leader_epoch, spec: query.timestamp });
-                    None
+        let mut partitions = Vec::with_capacity(wanted.partitions.len());
+        for query in &wanted.partitions {
+            let partition = query.partition_index;
+            let mut response = ListOffsetsPartitionResponse { partition_index: partition, ..Default::default() };
+            match topic_id.clone() {
+                Ok(topic_id) => {
+                    let is_new = seen.insert((topic_id, partition));
+                    if is_new {
+                        let leader_epoch = query.current_leader_epoch;
+                        queries.push(PartitionQuery { topic_id, partition, leader_epoch, spec: query.timestamp });
+                    } else {
+                        response.error = Some(codes::INVALID_REQUEST);
+                    }
                 }
-                Ok(_) => Some(codes::INVALID_REQUEST),
-                Err(error) => Some(error),
-            };
-            ListOffsetsPartitionResponse { partition_index: partition, error, ..Default::default() }
-        });
-        topics.push(ListOffsetsTopicResponse { partitions: partitions.collect(), name: wanted.name });
+                Err(error) => response.error = Some(error),
+            }
+            partitions.push(response);
+        }
+        topics.push(ListOffsetsTopicResponse { name: wanted.name, partitions });
     }
+
     let isolation = request.isolation_level;
     let uses_end = |timestamp| !matches!(timestamp, EARLIEST_TIMESTAMP | EARLIEST_LOCAL_TIMESTAMP);
     let find = move |partition: &Partition, timestamp| find_offset(partition, timestamp, isolation);
     let results = context.node().reads().look_up(&queries, uses_end, find).await;
+
+    // There is one result for each partition that has no error yet.
     let partitions = topics.iter_mut().flat_map(|topic| &mut topic.partitions);
-    for (partition, result) in partitions.filter(|partition| partition.error.is_none()).zip(results) {
+    let pending = partitions.filter(|partition| partition.error.is_none());
+    for (partition, result) in pending.zip(results) {
         match result {
             Ok(Some(found)) => {
                 partition.timestamp = Some(found.timestamp);
-                (partition.offset, partition.leader_epoch) = (Some(found.offset), found.leader_epoch);
+                partition.offset = Some(found.offset);
+                partition.leader_epoch = found.leader_epoch;
             }
             Ok(None) => {}
             // Clients know `OFFSET_NOT_AVAILABLE` since version 5.
@@ -83,12 +96,17 @@ fn find_offset(partition: &Partition, timestamp: i64, isolation: IsolationLevel)
 /// Finds the first visible record with the largest timestamp, by bisecting the range of timestamps. A search above
 /// the largest timestamp reads no records.
 fn find_max_timestamp(partition: &Partition, isolation: IsolationLevel) -> Result<Option<OffsetAndTimestamp>> {
-    let (mut low, mut high, mut best) = (0, i64::MAX, None);
+    let mut low = 0;
+    let mut high = i64::MAX;
+    let mut best = None;
     while low <= high {
         let middle = low + (high - low) / 2;
         match partition.offset_for_timestamp_with(Timestamp(middle), isolation)? {
             Some(found) if found.timestamp.0 == i64::MAX => return Ok(Some(found)),
-            Some(found) => (low, best) = (found.timestamp.0.max(middle).saturating_add(1), Some(found)),
+            Some(found) => {
+                low = found.timestamp.0.max(middle).saturating_add(1);
+                best = Some(found);
+            }
             None => high = middle - 1,
         }
     }
@@ -99,39 +117,74 @@ pub(super) async fn offset_for_leader_epoch(
     context: RequestContext,
     request: OffsetForLeaderEpochRequest,
 ) -> OffsetForLeaderEpochResponse {
-    let topics = request.topics.into_iter().map(|wanted| {
+    let mut topics = Vec::with_capacity(request.topics.len());
+    for wanted in request.topics {
         let topic = context.topic(Operation::Describe, &wanted.topic);
-        let partitions = wanted.partitions.iter().map(|query| {
+        let mut partitions = Vec::with_capacity(wanted.partitions.len());
+        for query in &wanted.partitions {
             let found = with_leader(&topic, query.partition, query.current_leader_epoch, |partition| {
-                // The current epoch may have no records yet.
-                let current = |epoch| (epoch == partition.leader_epoch()).then(|| (epoch, partition.log_end_offset()));
-                Ok(query
-                    .leader_epoch
-                    .and_then(|epoch| partition.end_offset_for_epoch(epoch).or_else(|| current(epoch))))
+                Ok(query.leader_epoch.and_then(|epoch| find_end_of_epoch(partition, epoch)))
             });
-            let (leader_epoch, end_offset) = found.as_ref().ok().copied().flatten().unzip();
-            OffsetForLeaderPartitionResult { error: found.err(), partition: query.partition, leader_epoch, end_offset }
-        });
-        OffsetForLeaderTopicResult { partitions: partitions.collect(), topic: wanted.topic }
-    });
-    OffsetForLeaderEpochResponse { topics: topics.collect(), ..OffsetForLeaderEpochResponse::default() }
+            let mut result = OffsetForLeaderPartitionResult {
+                error: None,
+                partition: query.partition,
+                leader_epoch: None,
+                end_offset: None,
+            };
+            match found {
+                Ok(Some((leader_epoch, end_offset))) => {
+                    result.leader_epoch = Some(leader_epoch);
+                    result.end_offset = Some(end_offset);
+                }
+                Ok(None) => {}
+                Err(error) => result.error = Some(error),
+            }
+            partitions.push(result);
+        }
+        topics.push(OffsetForLeaderTopicResult { topic: wanted.topic, partitions });
+    }
+    OffsetForLeaderEpochResponse { topics, ..OffsetForLeaderEpochResponse::default() }
+}
+
+fn find_end_of_epoch(partition: &Partition, epoch: LeaderEpoch) -> Option<(LeaderEpoch, Offset)> {
+    if let Some(found) = partition.end_offset_for_epoch(epoch) {
+        return Some(found);
+    }
+    // The current epoch may have no records yet.
+    if epoch == partition.leader_epoch() { Some((epoch, partition.log_end_offset())) } else { None }
 }
 
 pub(super) async fn delete_records(context: RequestContext, request: DeleteRecordsRequest) -> DeleteRecordsResponse {
-    let topics = request.topics.into_iter().map(|wanted| {
+    let mut topics = Vec::with_capacity(request.topics.len());
+    for wanted in request.topics {
         let topic = context.topic(Operation::Delete, &wanted.name);
-        let partitions = wanted.partitions.iter().map(|query| {
-            let start = with_leader(&topic, query.partition_index, None, |partition| match query.offset {
-                _ if is_internal(&wanted.name) => Err(codes::INVALID_TOPIC_EXCEPTION),
-                -1 => partition.delete_records(None),
-                offset => partition.delete_records(Some(Offset::from_i64(offset).ok_or(codes::OFFSET_OUT_OF_RANGE)?)),
+        let mut partitions = Vec::with_capacity(wanted.partitions.len());
+        for query in &wanted.partitions {
+            let partition_index = query.partition_index;
+            let deleted = with_leader(&topic, partition_index, None, |partition| {
+                delete_before(&wanted.name, partition, query.offset)
             });
-            let low_watermark = start.as_ref().ok().copied();
-            DeleteRecordsPartitionResult { partition_index: query.partition_index, low_watermark, error: start.err() }
-        });
-        DeleteRecordsTopicResult { partitions: partitions.collect(), name: wanted.name }
-    });
-    DeleteRecordsResponse { topics: topics.collect(), ..DeleteRecordsResponse::default() }
+            let result = match deleted {
+                Ok(start) => DeleteRecordsPartitionResult { partition_index, low_watermark: Some(start), error: None },
+                Err(error) => DeleteRecordsPartitionResult { partition_index, low_watermark: None, error: Some(error) },
+            };
+            partitions.push(result);
+        }
+        topics.push(DeleteRecordsTopicResult { name: wanted.name, partitions });
+    }
+    DeleteRecordsResponse { topics, ..DeleteRecordsResponse::default() }
+}
+
+/// Deletes the records before `offset`, or before the high watermark if it is −1. Returns the new log start offset.
+fn delete_before(topic: &str, partition: &Partition, offset: i64) -> Result<Offset> {
+    if is_internal(topic) {
+        return Err(codes::INVALID_TOPIC_EXCEPTION);
+    }
+    if offset == -1 {
+        return partition.delete_records(None);
+    }
+    let offset = Offset::from_i64(offset).ok_or(codes::OFFSET_OUT_OF_RANGE)?;
+    partition.delete_records(Some(offset))
 }
 
 /// Calls `operation` if this node leads the partition. Errors are bare.
@@ -141,7 +194,8 @@ fn with_leader<T>(
     epoch: Option<LeaderEpoch>,
     operation: impl FnOnce(&Partition) -> Result<T>,
 ) -> Result<T> {
-    let replica = topic.as_ref().map_err(Clone::clone)?.replica(index);
-    let result = replica.and_then(|replica| replica.check_leader(epoch).and_then(|()| operation(replica.partition())));
-    result.map_err(|error| codes::for_partition(&error))
+    let topic = topic.as_ref().map_err(Clone::clone)?;
+    let replica = topic.replica(index).map_err(|error| codes::for_partition(&error))?;
+    replica.check_leader(epoch).map_err(|error| codes::for_partition(&error))?;
+    operation(replica.partition()).map_err(|error| codes::for_partition(&error))
 }

@@ -6,7 +6,7 @@ use super::disconnect::Disconnect;
 use crate::node::executor::BoxFuture;
 use crate::protocol::Message;
 
-/// What the connection does once a handler has finished.
+/// The action that the connection takes once a handler has finished.
 pub(super) enum Outcome {
     /// Send this response body.
     Respond(Vec<Bytes>),

@@ -56,7 +56,10 @@ impl Buf for Output {
     }
 
     fn chunk(&self) -> &[u8] {
-        self.chunks.front().map_or(&[], |chunk| chunk)
+        match self.chunks.front() {
+            Some(chunk) => chunk,
+            None => &[],
+        }
     }
 
     fn chunks_vectored<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
@@ -71,7 +74,8 @@ impl Buf for Output {
         self.remaining -= count;
         while let Some(chunk) = self.chunks.front_mut() {
             if count < chunk.len() {
-                return chunk.advance(count);
+                chunk.advance(count);
+                return;
             }
             count -= chunk.len();
             self.chunks.pop_front();

@@ -37,73 +37,123 @@ const FIRST_VERSION_WITH_TOPIC_IDS: i16 = 13;
 const MAX_LISTED_BATCH_BYTES: usize = 1 << 20;
 const MAX_RECORD_ERRORS: usize = 10_000;
 
-/// A partition as a request identifies it: the topic's name or id, and the index.
-type PartitionKey<'a> = (&'a str, TopicId, u32);
+/// A partition as a request identifies it. Depending on the version, the request has the topic's name or its id.
+#[derive(Clone, Copy, Hash)]
+struct PartitionKey<'a> {
+    topic_name: &'a str,
+    topic_id: TopicId,
+    index: u32,
+}
+
+/// A batch that has passed the checks of this module, and goes to the appender.
+struct SubmittedBatch<'a> {
+    key: PartitionKey<'a>,
+    records: &'a Bytes,
+}
+
+/// The topic that receives the batches of one entry of a request, and the acknowledgement that they need.
+struct Target {
+    topic: Arc<Topic>,
+    acks: Acks,
+}
 
 pub(super) async fn produce(context: RequestContext, request: ProduceRequest) -> Outcome {
     let deadline = context.started_at.after(request.timeout);
     let acks = decode_acks(request.acks);
-    let checked = check_request(&context, &request).and(acks.ok_or(codes::INVALID_REQUIRED_ACKS));
+    let checked_acks = match check_request(&context, &request) {
+        Ok(()) => acks.ok_or(codes::INVALID_REQUIRED_ACKS),
+        Err(error) => Err(error),
+    };
     let transactional_id: Option<Arc<str>> = request.transactional_id.map(Arc::from);
-    let (mut response, mut batches, mut submitted) = (ProduceResponse::default(), Vec::new(), Vec::new());
+
+    // `batches` and `submitted` have one entry for each partition of `response` that has no error.
+    let mut response = ProduceResponse::default();
+    let mut batches = Vec::new();
+    let mut submitted = Vec::new();
     for data in &request.topic_data {
-        let target = checked.clone().and_then(|acks| Ok((find_topic(&context, data)?, acks)));
-        let partitions = data.partition_data.iter().map(|batch| {
-            let key = (data.name.as_str(), data.topic_id, batch.index);
-            let mut response = PartitionProduceResponse { index: batch.index, ..PartitionProduceResponse::default() };
-            let found = target.as_ref().map_err(Clone::clone).and_then(|(topic, acks)| {
-                let replica = topic.replica(batch.index)?;
-                check_order(&context, key, replica, &batch.records).map(|()| (replica, topic.id, *acks))
-            });
-            match found {
-                Ok((replica, topic_id, acks)) => {
-                    response.log_start_offset = Some(replica.partition().log_start_offset());
-                    let transactional_id = transactional_id.clone();
-                    let options = AppendOptions { acks, transactional_id, topic_id, leader_epoch: None, deadline };
+        let target = match &checked_acks {
+            Ok(acks) => find_topic(&context, data).map(|topic| Target { topic, acks: *acks }),
+            Err(error) => Err(error.clone()),
+        };
+        let mut partition_responses = Vec::with_capacity(data.partition_data.len());
+        for batch in &data.partition_data {
+            let key = PartitionKey { topic_name: &data.name, topic_id: data.topic_id, index: batch.index };
+            let mut partition = PartitionProduceResponse { index: batch.index, ..PartitionProduceResponse::default() };
+            match check_batch(&context, &target, key, &batch.records) {
+                Ok((target, replica)) => {
+                    partition.log_start_offset = Some(replica.partition().log_start_offset());
+                    let options = AppendOptions {
+                        acks: target.acks,
+                        transactional_id: transactional_id.clone(),
+                        topic_id: target.topic.id,
+                        leader_epoch: None,
+                        deadline,
+                    };
                     batches.push((Arc::clone(replica), batch.records.clone(), options));
-                    submitted.push((key, &batch.records));
+                    submitted.push(SubmittedBatch { key, records: &batch.records });
                 }
                 Err(error) => {
                     let error = record_rejection(&context, key, &batch.records, error);
-                    response.error = Some(codes::for_partition(&error));
+                    partition.error = Some(codes::for_partition(&error));
                 }
             }
-            response
-        });
-        let (name, partition_responses) = (data.name.clone(), partitions.collect());
+            partition_responses.push(partition);
+        }
+        let name = data.name.clone();
         response.responses.push(TopicProduceResponse { name, topic_id: data.topic_id, partition_responses });
     }
+
     let version =
         if context.version < FIRST_VERSION_WITH_IMPLICIT_ADD { TransactionVersion::V1 } else { TransactionVersion::V2 };
     let mut attempts = context.session.appender.append_request(batches, version).await;
-    for ((key, records), attempt) in submitted.iter().zip(&mut attempts) {
+    for (batch, attempt) in submitted.iter().zip(&mut attempts) {
         match attempt {
-            Ok(_) => record_append(&context, *key, records),
-            Err(error) => *error = record_rejection(&context, *key, records, error.clone()),
+            Ok(_) => record_append(&context, batch.key, batch.records),
+            Err(error) => *error = record_rejection(&context, batch.key, batch.records, error.clone()),
         }
     }
-    if acks != Some(Acks::None) {
-        list_invalid_records(&mut response, &attempts, submitted.iter().map(|(_, records)| *records));
-        return Outcome::Appended(Box::pin(acknowledge(context, response, attempts, deadline)));
+
+    if acks == Some(Acks::None) {
+        return outcome_without_acks(&response, &attempts);
     }
+    list_invalid_records(&mut response, &attempts, &submitted);
+    Outcome::Appended(Box::pin(acknowledge(context, response, attempts, deadline)))
+}
+
+/// A request with `acks=0` has no response, so only closing the connection can report a failure.
+fn outcome_without_acks(response: &ProduceResponse, attempts: &[Result<Attempt>]) -> Outcome {
     let mut partitions = response.responses.iter().flat_map(|topic| &topic.partition_responses);
-    if attempts.iter().any(Result::is_err) || partitions.any(|partition| partition.error.is_some()) {
-        Outcome::Close(Disconnect::ProduceFailed)
-    } else {
-        Outcome::NoResponse
-    }
+    let has_failed = attempts.iter().any(Result::is_err) || partitions.any(|partition| partition.error.is_some());
+    if has_failed { Outcome::Close(Disconnect::ProduceFailed) } else { Outcome::NoResponse }
+}
+
+/// Returns the target and its replica if the batch may be appended.
+fn check_batch<'a>(
+    context: &RequestContext,
+    target: &'a Result<Target>,
+    key: PartitionKey<'_>,
+    batch: &[u8],
+) -> Result<(&'a Target, &'a Arc<Replica>)> {
+    let target = target.as_ref().map_err(Clone::clone)?;
+    let replica = target.topic.replica(key.index)?;
+    check_order(context, key, replica, batch)?;
+    Ok((target, replica))
 }
 
 /// Fails if the batch would overtake a rejected one, and the partition could not tell from its producer state.
 fn check_order(context: &RequestContext, key: PartitionKey<'_>, replica: &Replica, batch: &[u8]) -> Result<()> {
-    if let Ok(header) = BatchHeader::parse(batch)
-        && context.session.rejected_batches.lock().has_predecessor(key, &header, context.started_at)
-        && header.producer_id().is_some_and(|id| !replica.partition().has_producer(id))
-    {
-        // This error is retriable, and an idempotent producer retries its batches in order.
-        return replica.check_leader(None).and(Err(codes::NOT_ENOUGH_REPLICAS));
+    let Ok(header) = BatchHeader::parse(batch) else { return Ok(()) };
+    let follows_rejection = context.session.rejected_batches.lock().has_predecessor(key, &header, context.started_at);
+    if !follows_rejection {
+        return Ok(());
     }
-    Ok(())
+    let is_unknown_producer = header.producer_id().is_some_and(|id| !replica.partition().has_producer(id));
+    if !is_unknown_producer {
+        return Ok(());
+    }
+    replica.check_leader(None)?;
+    // This error is retriable, and an idempotent producer retries its batches in order.
+    Err(codes::NOT_ENOUGH_REPLICAS)
 }
 
 fn record_append(context: &RequestContext, key: PartitionKey<'_>, batch: &[u8]) {
@@ -126,12 +176,14 @@ fn record_rejection(context: &RequestContext, key: PartitionKey<'_>, batch: &[u8
 }
 
 fn check_request(context: &RequestContext, request: &ProduceRequest) -> Result<()> {
-    match request.transactional_id.as_deref() {
-        _ if context.version < FIRST_VERSION_WITH_BATCHES => Err(codes::UNSUPPORTED_FOR_MESSAGE_FORMAT),
-        Some(id) if i16::try_from(id.len()).is_err() => Err(codes::INVALID_REQUEST),
-        Some(id) => context.authorize(Operation::Write, Resource::TransactionalId(id)),
-        None => Ok(()),
+    if context.version < FIRST_VERSION_WITH_BATCHES {
+        return Err(codes::UNSUPPORTED_FOR_MESSAGE_FORMAT);
     }
+    let Some(id) = &request.transactional_id else { return Ok(()) };
+    if i16::try_from(id.len()).is_err() {
+        return Err(codes::INVALID_REQUEST);
+    }
+    context.authorize(Operation::Write, Resource::TransactionalId(id))
 }
 
 fn find_topic(context: &RequestContext, data: &TopicProduceData) -> Result<Arc<Topic>> {
@@ -145,27 +197,40 @@ fn find_topic(context: &RequestContext, data: &TopicProduceData) -> Result<Arc<T
 
 /// Lists the records that lack the key that a compacted topic requires (KIP-467), so that the client can tell them
 /// from the rest of their batch. The attempts belong to the partitions of `response` that have no error yet.
-fn list_invalid_records<'a>(
+fn list_invalid_records(
     response: &mut ProduceResponse,
     attempts: &[Result<Attempt>],
-    records: impl Iterator<Item = &'a Bytes>,
+    submitted: &[SubmittedBatch<'_>],
 ) {
-    let partitions = response.responses.iter_mut().flat_map(|topic| &mut topic.partition_responses);
     let mut budget = MAX_RECORD_ERRORS;
-    for ((partition, attempt), records) in partitions.filter(|entry| entry.error.is_none()).zip(attempts).zip(records) {
-        if matches!(attempt, Err(Error::NullKey { .. }))
-            && let Ok(batches) = Batches::parse(records.clone(), MAX_LISTED_BATCH_BYTES)
-        {
-            let records = (0..).zip(batches.iter().flat_map(|batch| batch.records()));
-            let invalid = records.filter(|(_, record)| record.key().is_none()).take(budget);
-            let entry = |(batch_index, _)| BatchIndexAndErrorMessage {
-                batch_index,
-                batch_index_error_message: Some("a compacted topic requires a key".to_owned()),
-            };
-            partition.record_errors = invalid.map(entry).collect();
+    for ((partition, attempt), batch) in partitions_without_error(response).zip(attempts).zip(submitted) {
+        if matches!(attempt, Err(Error::NullKey { .. })) {
+            partition.record_errors = records_without_key(batch.records, budget);
             budget -= partition.record_errors.len();
         }
     }
+}
+
+/// Returns an entry for each of the first `limit` records that have no key.
+fn records_without_key(records: &Bytes, limit: usize) -> Vec<BatchIndexAndErrorMessage> {
+    let Ok(batches) = Batches::parse(records.clone(), MAX_LISTED_BATCH_BYTES) else { return Vec::new() };
+    let records = batches.iter().flat_map(|batch| batch.records());
+    let mut entries = Vec::new();
+    for (batch_index, record) in (0..).zip(records) {
+        if entries.len() == limit {
+            break;
+        }
+        if record.key().is_none() {
+            let batch_index_error_message = Some("a compacted topic requires a key".to_owned());
+            entries.push(BatchIndexAndErrorMessage { batch_index, batch_index_error_message });
+        }
+    }
+    entries
+}
+
+fn partitions_without_error(response: &mut ProduceResponse) -> impl Iterator<Item = &mut PartitionProduceResponse> {
+    let partitions = response.responses.iter_mut().flat_map(|topic| &mut topic.partition_responses);
+    partitions.filter(|partition| partition.error.is_none())
 }
 
 /// Waits for the attempts, which belong to the partitions of `response` that have no error yet.
@@ -178,19 +243,26 @@ async fn acknowledge(
     let mut attempts = attempts.into_iter();
     for topic in &mut response.responses {
         for partition in &mut topic.partition_responses {
-            let Some(attempt) = partition.error.is_none().then(|| attempts.next()).flatten() else { continue };
+            if partition.error.is_some() {
+                continue;
+            }
+            let Some(attempt) = attempts.next() else { continue };
             let result = match attempt {
                 Ok(attempt) => {
-                    context.executor().timeout_at(deadline, attempt).await.unwrap_or(Err(codes::REQUEST_TIMED_OUT))
+                    let acknowledged = context.executor().timeout_at(deadline, attempt).await;
+                    acknowledged.unwrap_or(Err(codes::REQUEST_TIMED_OUT))
                 }
                 Err(error) => Err(error),
             };
             match result {
                 Ok(appended) => {
-                    (partition.base_offset, partition.log_append_time) =
-                        (Some(appended.base_offset), appended.append_time);
+                    partition.base_offset = Some(appended.base_offset);
+                    partition.log_append_time = appended.append_time;
                 }
-                Err(error) => (partition.error, partition.error_message) = (Some(to_code(&error)), describe(&error)),
+                Err(error) => {
+                    partition.error = Some(to_code(&error));
+                    partition.error_message = describe(&error);
+                }
             }
         }
     }
@@ -209,7 +281,7 @@ fn to_code(error: &Error) -> Error {
     }
 }
 
-/// Returns a message if the error is the batch's fault. The code describes the other errors well enough.
+/// Returns a message if the batch itself is invalid. The code describes the other errors well enough.
 fn describe(error: &Error) -> Option<String> {
     let is_invalid = matches!(
         error,
@@ -220,5 +292,5 @@ fn describe(error: &Error) -> Option<String> {
             | Error::DecompressedSizeExceeded { .. }
             | Error::CodecDisabled { .. }
     );
-    codes::message(error).filter(|_| is_invalid)
+    if is_invalid { codes::message(error) } else { None }
 }

@@ -8,7 +8,7 @@ use crate::clock::MonotonicTime;
 use crate::record::header::BatchHeader;
 use crate::types::Sequence;
 
-/// How long after a rejection the requests that the client had already sent may still be handled.
+/// The time for which a rejection is kept. It covers the requests that the client had already sent.
 const RETENTION: Duration = Duration::from_secs(30);
 /// Further rejections are not recorded individually.
 const MAX_ENTRIES: usize = 1024;
@@ -78,7 +78,8 @@ impl RejectedBatches {
         }
         let rejection = self.lowest.get(&key(partition, batch))?;
         let is_recent = now.since(rejection.time) < RETENTION;
-        if is_recent && precedes(rejection.sequence, batch.base_sequence()?) { Some(rejection) } else { None }
+        let sequence = batch.base_sequence()?;
+        if is_recent && precedes(rejection.sequence, sequence) { Some(rejection) } else { None }
     }
 }
 

@@ -21,18 +21,23 @@ pub(super) enum SaslState {
 
 impl SaslState {
     pub(super) fn handshake(&mut self, request: &SaslHandshakeRequest, version: i16) -> SaslHandshakeResponse {
-        let (next, error) = match *self {
-            Self::Complete => {
-                return SaslHandshakeResponse { error: Some(codes::ILLEGAL_SASL_STATE), mechanisms: Vec::new() };
-            }
-            Self::ExpectHandshake if request.mechanism != MECHANISM => {
-                (Self::Failed, Some(codes::UNSUPPORTED_SASL_MECHANISM))
-            }
-            Self::ExpectHandshake if version == 0 => (Self::ExpectToken, None),
-            Self::ExpectHandshake => (Self::ExpectAuthenticate, None),
-            _ => (Self::Failed, Some(codes::ILLEGAL_SASL_STATE)),
+        if *self == Self::Complete {
+            return SaslHandshakeResponse { error: Some(codes::ILLEGAL_SASL_STATE), mechanisms: Vec::new() };
+        }
+        let error = if *self != Self::ExpectHandshake {
+            Some(codes::ILLEGAL_SASL_STATE)
+        } else if request.mechanism != MECHANISM {
+            Some(codes::UNSUPPORTED_SASL_MECHANISM)
+        } else {
+            None
         };
-        *self = next;
+        *self = if error.is_some() {
+            Self::Failed
+        } else if version == 0 {
+            Self::ExpectToken
+        } else {
+            Self::ExpectAuthenticate
+        };
         SaslHandshakeResponse { error, mechanisms: vec![MECHANISM.to_owned()] }
     }
 
@@ -50,20 +55,25 @@ impl SaslState {
             response.error = Some(codes::ILLEGAL_SASL_STATE);
             return (None, response);
         };
-        let user = parse_token(token).filter(|(user, password)| authenticator.authenticate(user, password));
-        *self = if user.is_some() { Self::Complete } else { Self::Failed };
-        if user.is_none() {
-            response.error = Some(codes::SASL_AUTHENTICATION_FAILED);
-            response.error_message = Some("authentication failed: invalid user name or password".to_owned());
+        if let Some((user, password)) = parse_token(token)
+            && authenticator.authenticate(user, password)
+        {
+            *self = Self::Complete;
+            return (Some(user), response);
         }
-        (user.map(|(user, _)| user), response)
+        *self = Self::Failed;
+        response.error = Some(codes::SASL_AUTHENTICATION_FAILED);
+        response.error_message = Some("authentication failed: invalid user name or password".to_owned());
+        (None, response)
     }
 }
 
 /// Returns the user name and password. Rejects a token that asks to act as another user.
 fn parse_token(token: &[u8]) -> Option<(&str, &str)> {
-    let (identity, rest) = str::from_utf8(token).ok()?.split_once('\0')?;
+    let token = str::from_utf8(token).ok()?;
+    let (identity, rest) = token.split_once('\0')?;
     let (user, password) = rest.split_once('\0')?;
     let is_valid = !user.is_empty() && !password.is_empty() && !password.contains('\0');
-    (is_valid && (identity.is_empty() || identity == user)).then_some((user, password))
+    let is_own_identity = identity.is_empty() || identity == user;
+    if is_valid && is_own_identity { Some((user, password)) } else { None }
 }

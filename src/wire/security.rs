@@ -54,7 +54,7 @@ pub struct Access<'a> {
     pub principal: &'a str,
     /// The host that was passed to [`Server::accept`](super::Server::accept).
     pub host: &'a str,
-    /// What the client wants to do.
+    /// The requested operation.
     pub operation: Operation,
     /// The resource, which may not exist.
     pub resource: Resource<'a>,

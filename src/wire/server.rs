@@ -67,8 +67,14 @@ impl Server {
     }
 
     fn session(&self, host: String) -> Session {
-        let (node, config, appender) = (Arc::clone(&self.node), Arc::clone(&self.config), self.appender.clone());
-        Session { node, config, appender, principal: "ANONYMOUS".to_owned(), host, rejected_batches: Arc::default() }
+        Session {
+            node: Arc::clone(&self.node),
+            config: Arc::clone(&self.config),
+            appender: self.appender.clone(),
+            principal: "ANONYMOUS".to_owned(),
+            host,
+            rejected_batches: Arc::default(),
+        }
     }
 }
 
@@ -76,7 +82,8 @@ impl Server {
 impl Server {
     /// Returns the context for calling a handler directly.
     pub(super) fn context(&self, version: i16) -> super::context::RequestContext {
-        let (session, started_at) = (Arc::new(self.session(String::new())), self.node.clock().monotonic());
+        let session = Arc::new(self.session(String::new()));
+        let started_at = self.node.clock().monotonic();
         super::context::RequestContext { session, version, client_id: "test".to_owned(), started_at }
     }
 }

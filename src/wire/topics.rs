@@ -20,6 +20,13 @@ use crate::types::{NodeId, PartitionState, TopicId};
 /// The number of partitions that one request may create, as in Kafka.
 const MAX_NEW_PARTITIONS: u32 = 10_000;
 
+/// The `replication_factor` of a client that leaves the choice to the server.
+const DEFAULT_REPLICATION_FACTOR: i16 = -1;
+
+/// The values of `election_type` in `ElectLeaders`.
+const PREFERRED_ELECTION: i8 = 0;
+const UNCLEAN_ELECTION: i8 = 1;
+
 pub(super) fn authorize_creation(context: &RequestContext, name: &str) -> Result<()> {
     if context.is_allowed(Operation::Create, Resource::Cluster) {
         return Ok(());
@@ -29,55 +36,80 @@ pub(super) fn authorize_creation(context: &RequestContext, name: &str) -> Result
 
 pub(super) async fn create(context: &RequestContext, name: &str, config: TopicConfig) -> Result<TopicId> {
     let id = context.node().env().new_topic_id();
-    admin::execute(context, name, Command::CreateTopic { name: name.to_owned(), id, config }).await.map(|()| id)
+    admin::execute(context, name, Command::CreateTopic { name: name.to_owned(), id, config }).await?;
+    Ok(id)
 }
 
 pub(super) async fn create_topics(context: RequestContext, request: CreateTopicsRequest) -> CreateTopicsResponse {
     let duplicates = admin::duplicates(request.topics.iter().map(|topic| &topic.name));
-    let partitions = Budget::new(MAX_NEW_PARTITIONS);
-    let created = admin::concurrently(&request.topics, |topic| async {
-        authorize_creation(&context, &topic.name)?;
-        admin::reject_duplicate(&duplicates, &&topic.name)?;
-        let (config, assignments) = new_config(&context, topic)?;
-        take_partitions(&partitions, config.partitions)?;
-        if request.validate_only {
-            let (name, id) = (topic.name.clone(), context.node().env().new_topic_id());
-            admin::validate(&context, Command::CreateTopic { name, id, config: config.clone() })?;
-            return Ok((None, config));
-        }
-        let id = create(&context, &topic.name, config.clone()).await?;
-        assign(&context, &topic.name, 0, assignments).await?;
-        // The controller fills in the default replication factor.
-        let created = context.node().local_topics().get_by_id(id);
-        Ok((Some(id), created.map_or(config, |topic| topic.config.clone())))
-    });
-    let created = created.await;
-    let topics = request.topics.iter().zip(created).map(|(topic, created)| describe_created(&context, topic, created));
+    let budget = Budget::new(MAX_NEW_PARTITIONS);
+    let results = admin::concurrently(&request.topics, |topic| {
+        create_topic(&context, topic, &duplicates, &budget, request.validate_only)
+    })
+    .await;
+    let topics = request.topics.iter().zip(results).map(|(topic, created)| describe_created(&context, topic, created));
     CreateTopicsResponse { topics: topics.collect(), ..CreateTopicsResponse::default() }
+}
+
+struct CreatedTopic {
+    /// `None` if the request was only validated.
+    id: Option<TopicId>,
+    config: TopicConfig,
+}
+
+/// Handles one entry of `CreateTopics`.
+async fn create_topic(
+    context: &RequestContext,
+    topic: &CreatableTopic,
+    duplicates: &BTreeSet<&String>,
+    budget: &Budget,
+    validate_only: bool,
+) -> Result<CreatedTopic> {
+    authorize_creation(context, &topic.name)?;
+    admin::reject_duplicate(duplicates, &&topic.name)?;
+    let (mut config, assignments) = new_config(context, topic)?;
+    take_partitions(budget, config.partitions)?;
+    if validate_only {
+        let id = context.node().env().new_topic_id();
+        admin::validate(context, Command::CreateTopic { name: topic.name.clone(), id, config: config.clone() })?;
+        return Ok(CreatedTopic { id: None, config });
+    }
+    let id = create(context, &topic.name, config.clone()).await?;
+    assign(context, &topic.name, 0, assignments).await?;
+    // The controller fills in the default replication factor.
+    if let Ok(created) = context.node().local_topics().get_by_id(id) {
+        config = created.config.clone();
+    }
+    Ok(CreatedTopic { id: Some(id), config })
 }
 
 fn describe_created(
     context: &RequestContext,
     topic: &CreatableTopic,
-    created: Result<(Option<TopicId>, TopicConfig)>,
+    created: Result<CreatedTopic>,
 ) -> CreatableTopicResult {
     let (error, error_message) = codes::fields(&created);
-    let mut result = CreatableTopicResult { name: topic.name.clone(), error, error_message, ..Default::default() };
-    if let Ok((topic_id, config)) = created {
-        result.topic_id = topic_id;
-        if context.is_allowed(Operation::DescribeConfigs, Resource::Topic(&topic.name)) {
-            result.num_partitions = Some(config.partitions);
-            result.replication_factor = config.replication_factor.unwrap_or(1).try_into().unwrap_or(i16::MAX);
-            let entries = configs::describe_topic(context, &config).into_iter().map(|entry| CreatableTopicConfigs {
-                name: entry.name,
-                value: entry.value,
-                config_source: entry.config_source,
-                ..Default::default()
-            });
-            result.configs = Some(entries.collect());
-        }
+    let mut result = CreatableTopicResult {
+        name: topic.name.clone(),
+        error,
+        error_message,
+        configs: Some(Vec::new()),
+        ..Default::default()
+    };
+    let Ok(CreatedTopic { id, config }) = created else { return result };
+    result.topic_id = id;
+    if context.is_allowed(Operation::DescribeConfigs, Resource::Topic(&topic.name)) {
+        result.num_partitions = Some(config.partitions);
+        let replication_factor = config.replication_factor.unwrap_or(1);
+        result.replication_factor = i16::try_from(replication_factor).unwrap_or(i16::MAX);
+        let entries = configs::describe_topic(context, &config).into_iter().map(|entry| CreatableTopicConfigs {
+            name: entry.name,
+            value: entry.value,
+            config_source: entry.config_source,
+            ..Default::default()
+        });
+        result.configs = Some(entries.collect());
     }
-    result.configs.get_or_insert_default();
     result
 }
 
@@ -87,61 +119,75 @@ fn new_config(context: &RequestContext, topic: &CreatableTopic) -> Result<(Topic
     for entry in &topic.configs {
         config = configs::set(config, &entry.name, entry.value.as_deref())?;
     }
+
+    let mut partitions = topic.num_partitions;
+    let mut factor = topic.replication_factor;
     let by_index: BTreeMap<_, _> =
         topic.assignments.iter().map(|entry| (entry.partition_index, &entry.broker_ids)).collect();
     let assignments: Vec<_> = by_index.values().map(|replicas| Vec::clone(replicas)).collect();
-    let (partitions, factor) = match assignments.first() {
-        None => (topic.num_partitions, topic.replication_factor),
-        Some(_) if topic.num_partitions.is_some() || topic.replication_factor != -1 => {
+    if let Some(first) = assignments.first() {
+        if partitions.is_some() || factor != DEFAULT_REPLICATION_FACTOR {
             return Err(Error::invalid_request(
                 "specify either the assignments, or the counts of partitions and replicas",
             ));
         }
-        Some(first) => {
-            let count = u32::try_from(topic.assignments.len()).unwrap_or(u32::MAX);
-            if !by_index.keys().copied().eq(0..count) {
-                return Err(invalid_assignment("the partitions must be numbered consecutively from 0"));
-            }
-            check_assignments(context, &assignments, first.len())?;
-            (Some(count), first.len().try_into().unwrap_or(i16::MAX))
+        let count = u32::try_from(topic.assignments.len()).unwrap_or(u32::MAX);
+        let is_consecutive = by_index.keys().copied().eq(0..count);
+        if !is_consecutive {
+            return Err(invalid_assignment("the partitions must be numbered consecutively from 0"));
         }
-    };
-    match partitions {
-        Some(0) => return Err(codes::with_message(&codes::INVALID_PARTITIONS, "a topic needs at least one partition")),
-        Some(count) => config.partitions = count,
-        None => {}
+        check_assignments(context, &assignments, first.len())?;
+        partitions = Some(count);
+        factor = i16::try_from(first.len()).unwrap_or(i16::MAX);
     }
-    match u32::try_from(factor) {
-        _ if factor == -1 => {}
-        Ok(requested @ 2..) if context.node().env().cluster().is_none() => {
-            return Err(Error::InvalidReplicationFactor { requested, nodes: 1 });
+
+    if let Some(count) = partitions {
+        if count == 0 {
+            return Err(codes::with_message(&codes::INVALID_PARTITIONS, "a topic needs at least one partition"));
         }
-        Ok(factor @ 1..) => config.replication_factor = Some(factor),
-        _ => return Err(codes::with_message(&codes::INVALID_REPLICATION_FACTOR, "a topic needs at least one replica")),
+        config.partitions = count;
+    }
+    if factor != DEFAULT_REPLICATION_FACTOR {
+        config.replication_factor = Some(check_replication_factor(context, factor)?);
     }
     Ok((config, assignments))
 }
 
+fn check_replication_factor(context: &RequestContext, factor: i16) -> Result<u32> {
+    let requested = u32::try_from(factor).unwrap_or(0);
+    if requested == 0 {
+        return Err(codes::with_message(&codes::INVALID_REPLICATION_FACTOR, "a topic needs at least one replica"));
+    }
+    if requested > 1 && context.node().env().cluster().is_none() {
+        return Err(Error::InvalidReplicationFactor { requested, nodes: 1 });
+    }
+    Ok(requested)
+}
+
 fn take_partitions(budget: &Budget, count: u32) -> Result<()> {
-    budget
-        .try_take(count)
-        .then_some(())
-        .ok_or(Error::PolicyViolation("one request can create at most 10,000 partitions"))
+    if !budget.try_take(count) {
+        return Err(Error::PolicyViolation("one request can create at most 10,000 partitions"));
+    }
+    Ok(())
 }
 
 fn check_assignments(context: &RequestContext, assignments: &[Vec<NodeId>], factor: usize) -> Result<()> {
-    let (image, env) = (context.node().metadata().image(), context.node().env());
+    let image = context.node().metadata().image();
+    let env = context.node().env();
     let mut nodes: BTreeSet<_> = image.assignable_nodes().map(|node| node.registration.id).collect();
-    nodes.extend(env.cluster().is_none().then(|| env.node_id()));
-    let is_valid = |replicas: &Vec<NodeId>| {
-        let usable: BTreeSet<_> = replicas.iter().filter(|node| nodes.contains(node)).collect();
-        factor > 0 && replicas.len() == factor && usable.len() == factor
-    };
-    if assignments.iter().all(is_valid) {
-        Ok(())
-    } else {
-        Err(invalid_assignment("every partition needs the same number of replicas, on different nodes that exist"))
+    if env.cluster().is_none() {
+        nodes.insert(env.node_id());
     }
+    for replicas in assignments {
+        let usable: BTreeSet<_> = replicas.iter().filter(|node| nodes.contains(node)).collect();
+        let is_valid = factor > 0 && replicas.len() == factor && usable.len() == factor;
+        if !is_valid {
+            return Err(invalid_assignment(
+                "every partition needs the same number of replicas, on different nodes that exist",
+            ));
+        }
+    }
+    Ok(())
 }
 
 fn invalid_assignment(reason: &str) -> Error {
@@ -161,30 +207,39 @@ pub(super) async fn delete_topics(context: RequestContext, request: DeleteTopics
     let by_name = request.topic_names.into_iter().map(|name| DeleteTopicState { name: Some(name), topic_id: None });
     let topics: Vec<_> = request.topics.into_iter().chain(by_name).collect();
     let duplicates = admin::duplicates(topics.iter().map(|topic| (topic.name.as_deref(), topic.topic_id)));
-    if topics.iter().filter_map(|topic| topic.topic_id).any(|id| context.node().local_topics().get_by_id(id).is_err()) {
+    let mut ids = topics.iter().filter_map(|topic| topic.topic_id);
+    let has_unknown_id = ids.any(|id| context.node().local_topics().get_by_id(id).is_err());
+    if has_unknown_id {
         admin::sync_metadata(&context).await;
     }
     let responses = admin::concurrently(&topics, |topic| async {
-        let DeleteTopicState { mut name, topic_id } = DeleteTopicState::clone(topic);
-        let deleted = async {
-            admin::reject_duplicate(&duplicates, &(topic.name.as_deref(), topic_id))?;
-            match (&name, topic_id) {
-                (Some(name), None) => {
-                    context.authorize(Operation::Delete, Resource::Topic(name))?;
-                    admin::execute(&context, name, Command::DeleteTopic { name: name.clone() }).await
-                }
-                // This node's metadata may be stale, so the name may already belong to another topic.
-                (None, Some(id)) => {
-                    let name = name.insert(context.topic_by_id(Operation::Delete, id)?.name.to_string());
-                    admin::execute(&context, name, Command::DeleteTopicById { id }).await
-                }
-                _ => Err(Error::invalid_request("specify either the name or the id of a topic")),
-            }
+        let mut topic_with_name = DeleteTopicState::clone(topic);
+        let deleted = match admin::reject_duplicate(&duplicates, &(topic.name.as_deref(), topic.topic_id)) {
+            Ok(()) => delete_topic(&context, &mut topic_with_name).await,
+            Err(error) => Err(error),
         };
-        let (error, error_message) = codes::fields(&deleted.await);
-        DeletableTopicResult { name, topic_id, error, error_message }
+        let (error, error_message) = codes::fields(&deleted);
+        DeletableTopicResult { name: topic_with_name.name, topic_id: topic.topic_id, error, error_message }
     });
     DeleteTopicsResponse { responses: responses.await, ..DeleteTopicsResponse::default() }
+}
+
+/// Handles one entry of `DeleteTopics`. If it identifies a topic by id, fills in the name for the response.
+async fn delete_topic(context: &RequestContext, topic: &mut DeleteTopicState) -> Result<()> {
+    match (&topic.name, topic.topic_id) {
+        (Some(name), None) => {
+            context.authorize(Operation::Delete, Resource::Topic(name))?;
+            admin::execute(context, name, Command::DeleteTopic { name: name.clone() }).await
+        }
+        (None, Some(id)) => {
+            let name = context.topic_by_id(Operation::Delete, id)?.name.to_string();
+            // This node's metadata may be stale, so the name may already belong to another topic.
+            let deleted = admin::execute(context, &name, Command::DeleteTopicById { id }).await;
+            topic.name = Some(name);
+            deleted
+        }
+        _ => Err(Error::invalid_request("specify either the name or the id of a topic")),
+    }
 }
 
 pub(super) async fn create_partitions(
@@ -193,89 +248,152 @@ pub(super) async fn create_partitions(
 ) -> CreatePartitionsResponse {
     let duplicates = admin::duplicates(request.topics.iter().map(|topic| &topic.name));
     admin::sync_metadata(&context).await;
-    let partitions = Budget::new(MAX_NEW_PARTITIONS);
-    let results = admin::concurrently(&request.topics, |CreatePartitionsTopic { name, count, assignments }| async {
-        let added = async {
-            let config = admin::topic_config(&context, Operation::Alter, name)?;
-            admin::reject_duplicate(&duplicates, &&*name)?;
-            let command = Command::AddPartitions { name: name.clone(), total: *count };
-            let added = count.saturating_sub(config.partitions);
-            take_partitions(&partitions, added)?;
-            let replicas: Vec<_> = assignments.iter().flatten().map(|entry| entry.broker_ids.clone()).collect();
-            if added > 0 && assignments.is_some() && replicas.len() != added as usize {
-                return Err(invalid_assignment("there must be one assignment for each new partition"));
-            }
-            check_assignments(&context, &replicas, config.replication_factor.unwrap_or(1) as usize)?;
-            if request.validate_only {
-                return admin::validate(&context, command);
-            }
-            let reply = admin::call(&context, name, command).await?;
-            if !replicas.is_empty() && reply != (Reply::PartitionsAdded { previous_count: config.partitions }) {
-                return Err(invalid_assignment(
-                    "the partitions were added without their assignments, because another \
-                     request changed their number",
-                ));
-            }
-            assign(&context, name, config.partitions, replicas).await
-        };
-        let (error, error_message) = codes::fields(&added.await);
-        CreatePartitionsTopicResult { name: name.clone(), error, error_message }
+    let budget = Budget::new(MAX_NEW_PARTITIONS);
+    let results = admin::concurrently(&request.topics, |topic| async {
+        let added = add_partitions(&context, topic, &duplicates, &budget, request.validate_only).await;
+        let (error, error_message) = codes::fields(&added);
+        CreatePartitionsTopicResult { name: topic.name.clone(), error, error_message }
     });
     CreatePartitionsResponse { results: results.await, ..CreatePartitionsResponse::default() }
 }
 
+/// Handles one entry of `CreatePartitions`.
+async fn add_partitions(
+    context: &RequestContext,
+    topic: &CreatePartitionsTopic,
+    duplicates: &BTreeSet<&String>,
+    budget: &Budget,
+    validate_only: bool,
+) -> Result<()> {
+    let CreatePartitionsTopic { name, count, assignments } = topic;
+    let config = admin::topic_config(context, Operation::Alter, name)?;
+    admin::reject_duplicate(duplicates, &name)?;
+    let added = count.saturating_sub(config.partitions);
+    take_partitions(budget, added)?;
+
+    let mut replicas = Vec::new();
+    if let Some(assignments) = assignments {
+        if added > 0 && assignments.len() != added as usize {
+            return Err(invalid_assignment("there must be one assignment for each new partition"));
+        }
+        replicas = assignments.iter().map(|entry| entry.broker_ids.clone()).collect();
+    }
+    check_assignments(context, &replicas, config.replication_factor.unwrap_or(1) as usize)?;
+
+    let command = Command::AddPartitions { name: name.clone(), total: *count };
+    if validate_only {
+        return admin::validate(context, command);
+    }
+    let reply = admin::call(context, name, command).await?;
+    let expected_reply = Reply::PartitionsAdded { previous_count: config.partitions };
+    if !replicas.is_empty() && reply != expected_reply {
+        return Err(invalid_assignment(
+            "the partitions were added without their assignments, because another request changed their number",
+        ));
+    }
+    assign(context, name, config.partitions, replicas).await
+}
+
 pub(super) async fn elect_leaders(context: RequestContext, request: ElectLeadersRequest) -> ElectLeadersResponse {
-    let is_unclean = request.election_type == 1;
     let mut checked = context.authorize(Operation::Alter, Resource::Cluster);
-    if !matches!(request.election_type, 0 | 1) {
+    if !matches!(request.election_type, PREFERRED_ELECTION | UNCLEAN_ELECTION) {
         checked = Err(codes::INVALID_REQUEST);
     }
-    let is_elected = |state: &PartitionState| {
-        if is_unclean { state.leader.is_some() } else { state.leader == state.replicas.first().copied() }
-    };
-    // Returns the topic's id if the partition needs an election.
-    let check = |name: &str, index: u32| {
-        checked.clone()?;
-        let topic = context.node().local_topics().get(name).map_err(|_| codes::UNKNOWN_TOPIC_OR_PARTITION)?;
+    let elections = Elections { context: &context, is_unclean: request.election_type == UNCLEAN_ELECTION, checked };
+    let topics = request.topic_partitions.unwrap_or_else(|| elections.all_needed());
+    let results = admin::concurrently(&topics, |topic| elections.run(topic)).await;
+    ElectLeadersResponse {
+        error: elections.checked.err(),
+        replica_election_results: results,
+        ..ElectLeadersResponse::default()
+    }
+}
+
+/// The elections of one `ElectLeaders` request.
+struct Elections<'a> {
+    context: &'a RequestContext,
+    is_unclean: bool,
+    /// The result of checking the request as a whole. An error applies to every partition.
+    checked: Result<()>,
+}
+
+impl Elections<'_> {
+    /// Returns the topic's id if the partition needs an election.
+    fn check_needed(&self, name: &str, index: u32) -> Result<TopicId> {
+        self.checked.clone()?;
+        let topic = self.context.node().local_topics().get(name).map_err(|_| codes::UNKNOWN_TOPIC_OR_PARTITION)?;
         let route = topic.routes.get(index as usize).ok_or(codes::UNKNOWN_TOPIC_OR_PARTITION)?;
-        if is_elected(&route.state) { Err(codes::ELECTION_NOT_NEEDED) } else { Ok(topic.id) }
-    };
-    let wanted = request.topic_partitions.unwrap_or_else(|| {
-        let topics = context.node().local_topics().snapshot();
-        let all = topics.values().map(|topic| {
-            let partitions = (0..topic.partition_count()).filter(|index| check(&topic.name, *index).is_ok());
-            ElectLeadersTopic { topic: topic.name.to_string(), partitions: partitions.collect() }
-        });
-        all.filter(|topic| !topic.partitions.is_empty()).collect()
-    });
-    let deadline = context.deadline();
-    let results = admin::concurrently(&wanted, |wanted| async {
-        let ElectLeadersTopic { topic, partitions } = ElectLeadersTopic::clone(wanted);
-        let needed: Vec<_> = partitions.iter().map(|index| check(&topic, *index)).collect();
-        let indexes: BTreeSet<_> =
-            partitions.iter().zip(&needed).filter_map(|(index, id)| id.is_ok().then_some(*index)).collect();
-        let mut preferred = Ok(());
-        if !is_unclean && !indexes.is_empty() {
-            let command = Command::ElectPreferredLeadersOf { partitions: [(topic.clone(), indexes)].into() };
-            preferred = admin::execute(&context, &topic, command).await;
+        if self.is_elected(&route.state) { Err(codes::ELECTION_NOT_NEEDED) } else { Ok(topic.id) }
+    }
+
+    fn is_elected(&self, state: &PartitionState) -> bool {
+        if self.is_unclean {
+            return state.leader.is_some();
         }
+        let preferred_leader = state.replicas.first().copied();
+        state.leader == preferred_leader
+    }
+
+    /// Returns all partitions that need an election.
+    fn all_needed(&self) -> Vec<ElectLeadersTopic> {
+        let topics = self.context.node().local_topics().snapshot();
+        let mut needed = Vec::new();
+        for topic in topics.values() {
+            let indexes = 0..topic.partition_count();
+            let partitions: Vec<_> = indexes.filter(|index| self.check_needed(&topic.name, *index).is_ok()).collect();
+            if !partitions.is_empty() {
+                needed.push(ElectLeadersTopic { topic: topic.name.to_string(), partitions });
+            }
+        }
+        needed
+    }
+
+    /// Runs the elections for the requested partitions of one topic.
+    async fn run(&self, requested: &ElectLeadersTopic) -> ReplicaElectionResult {
+        let ElectLeadersTopic { topic, partitions } = requested;
+        let mut checks = Vec::with_capacity(partitions.len());
+        let mut needed = BTreeSet::new();
+        for &index in partitions {
+            let check = self.check_needed(topic, index);
+            if check.is_ok() {
+                needed.insert(index);
+            }
+            checks.push(check);
+        }
+
+        // One command elects the preferred leaders of all partitions, whereas unclean elections run one by one.
+        let mut preferred = Ok(());
+        if !self.is_unclean && !needed.is_empty() {
+            let command = Command::ElectPreferredLeadersOf { partitions: [(topic.clone(), needed)].into() };
+            preferred = admin::execute(self.context, topic, command).await;
+        }
+
         let mut partition_result = Vec::new();
-        for (partition_id, needed) in partitions.into_iter().zip(needed) {
-            let result = match (needed, context.node().controller().cluster()) {
-                (Err(error), _) => Err(error),
-                (Ok(id), Some(member)) if is_unclean => {
-                    member.elect_unclean_leader_async((id, partition_id), deadline).await.map(drop)
-                }
-                _ if check(&topic, partition_id).is_ok() => {
-                    preferred.clone().and(Err(codes::PREFERRED_LEADER_NOT_AVAILABLE))
-                }
-                _ => Ok(()),
+        for (&partition_id, check) in partitions.iter().zip(checks) {
+            let result = match check {
+                Ok(topic_id) => self.finish(topic, topic_id, partition_id, &preferred).await,
+                Err(error) => Err(error),
             };
             let (error, error_message) = codes::fields(&result);
             partition_result.push(PartitionElectionResult { partition_id, error, error_message });
         }
-        ReplicaElectionResult { topic, partition_result }
-    });
-    let results = results.await;
-    ElectLeadersResponse { error: checked.err(), replica_election_results: results, ..ElectLeadersResponse::default() }
+        ReplicaElectionResult { topic: topic.clone(), partition_result }
+    }
+
+    /// Runs a partition's unclean election, or checks whether its preferred election has succeeded. `preferred` is the
+    /// result of the command for the topic's preferred elections.
+    async fn finish(&self, topic: &str, topic_id: TopicId, index: u32, preferred: &Result<()>) -> Result<()> {
+        if self.is_unclean
+            && let Some(member) = self.context.node().controller().cluster()
+        {
+            member.elect_unclean_leader_async((topic_id, index), self.context.deadline()).await?;
+            return Ok(());
+        }
+        let is_still_needed = self.check_needed(topic, index).is_ok();
+        if is_still_needed {
+            preferred.clone()?;
+            return Err(codes::PREFERRED_LEADER_NOT_AVAILABLE);
+        }
+        Ok(())
+    }
 }

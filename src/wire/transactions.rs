@@ -28,33 +28,55 @@ pub(super) async fn init_producer_id(
     context: RequestContext,
     request: InitProducerIdRequest,
 ) -> InitProducerIdResponse {
-    let identity = async {
-        let Some(id) = &request.transactional_id else { return init_idempotent(&context).await };
-        authorize(&context, id)?;
-        let timeout = request.transaction_timeout;
-        validate_timeout(timeout).map_err(|_| codes::INVALID_TRANSACTION_TIMEOUT)?;
-        if request.producer_id.is_some() != request.producer_epoch.is_some() {
-            return Err(codes::INVALID_REQUEST);
-        }
-        let expected =
-            request.producer_id.zip(request.producer_epoch).map(|(id, epoch)| ProducerIdentity { id, epoch });
-        call(&context, id, TxnRequest::InitProducerId { timeout, expected }, context.version >= 4).await
+    let identity = match &request.transactional_id {
+        Some(id) => init_transactional(&context, id, &request).await,
+        None => init_idempotent(&context).await.map(Some),
     };
-    let (error, identity) = split(identity.await);
-    let (producer_id, producer_epoch) = identity.map(|identity| (identity.id, identity.epoch)).unzip();
-    InitProducerIdResponse { error, producer_id, producer_epoch, ..InitProducerIdResponse::default() }
+    let mut response = InitProducerIdResponse::default();
+    match identity {
+        Ok(Some(identity)) => {
+            response.producer_id = Some(identity.id);
+            response.producer_epoch = Some(identity.epoch);
+        }
+        Ok(None) => {}
+        Err(error) => response.error = Some(error),
+    }
+    response
+}
+
+/// Asks the coordinator for the next identity of a transactional producer.
+async fn init_transactional(
+    context: &RequestContext,
+    id: &str,
+    request: &InitProducerIdRequest,
+) -> Result<Option<ProducerIdentity>> {
+    authorize(context, id)?;
+    let timeout = request.transaction_timeout;
+    validate_timeout(timeout).map_err(|_| codes::INVALID_TRANSACTION_TIMEOUT)?;
+    let expected = match (request.producer_id, request.producer_epoch) {
+        (Some(id), Some(epoch)) => Some(ProducerIdentity { id, epoch }),
+        (None, None) => None,
+        _ => return Err(codes::INVALID_REQUEST),
+    };
+    let knows_fenced = context.version >= 4;
+    call(context, id, TxnRequest::InitProducerId { timeout, expected }, knows_fenced).await
 }
 
 /// Returns a new producer id for a producer without transactions.
-async fn init_idempotent(context: &RequestContext) -> Result<Option<ProducerIdentity>> {
-    let may_write = |name: &str| context.is_allowed(Operation::Write, Resource::Topic(name));
+async fn init_idempotent(context: &RequestContext) -> Result<ProducerIdentity> {
     if let Err(error) = context.authorize(Operation::IdempotentWrite, Resource::Cluster)
-        && !context.node().local_topics().snapshot().keys().any(|name| may_write(name))
+        && !may_write_to_any_topic(context)
     {
         return Err(error);
     }
-    let id = context.node().producer_ids().allocate_async(context.deadline()).await;
-    Ok(Some(ProducerIdentity { id: id.map_err(|_| codes::COORDINATOR_LOAD_IN_PROGRESS)?, epoch: ProducerEpoch(0) }))
+    let allocated = context.node().producer_ids().allocate_async(context.deadline()).await;
+    let id = allocated.map_err(|_| codes::COORDINATOR_LOAD_IN_PROGRESS)?;
+    Ok(ProducerIdentity { id, epoch: ProducerEpoch(0) })
+}
+
+fn may_write_to_any_topic(context: &RequestContext) -> bool {
+    let topics = context.node().local_topics().snapshot();
+    topics.keys().any(|name| context.is_allowed(Operation::Write, Resource::Topic(name)))
 }
 
 pub(super) async fn add_partitions(
@@ -63,10 +85,15 @@ pub(super) async fn add_partitions(
 ) -> AddPartitionsToTxnResponse {
     let id = &request.v3_and_below_transactional_id;
     let authorized = authorize(&context, id);
-    let (mut results, mut partitions) = (Vec::new(), BTreeSet::new());
+    let mut results = Vec::new();
+    let mut partitions = BTreeSet::new();
     for wanted in request.v3_and_below_topics {
-        let topic = authorized.clone().and_then(|()| context.topic(Operation::Write, &wanted.name));
-        let errors = wanted.partitions.into_iter().map(|partition_index| {
+        let topic = match &authorized {
+            Ok(()) => context.topic(Operation::Write, &wanted.name),
+            Err(error) => Err(error.clone()),
+        };
+        let mut results_by_partition = Vec::with_capacity(wanted.partitions.len());
+        for partition_index in wanted.partitions {
             let error = match &topic {
                 Ok(topic) if is_internal(&topic.name) => Some(codes::TOPIC_AUTHORIZATION_FAILED),
                 Ok(topic) if partition_index >= topic.partition_count() => Some(codes::UNKNOWN_TOPIC_OR_PARTITION),
@@ -76,10 +103,11 @@ pub(super) async fn add_partitions(
                 }
                 Err(error) => Some(error.clone()),
             };
-            PartitionError { partition_index, error }
-        });
-        results.push(AddPartitionsToTxnTopicResult { results_by_partition: errors.collect(), name: wanted.name });
+            results_by_partition.push(PartitionError { partition_index, error });
+        }
+        results.push(AddPartitionsToTxnTopicResult { name: wanted.name, results_by_partition });
     }
+
     // Either all partitions are added, or none.
     let has_errors = results.iter().flat_map(|topic| &topic.results_by_partition).any(|result| result.error.is_some());
     let error = if has_errors || authorized.is_err() {
@@ -87,29 +115,36 @@ pub(super) async fn add_partitions(
     } else {
         let producer =
             ProducerIdentity { id: request.v3_and_below_producer_id, epoch: request.v3_and_below_producer_epoch };
-        let partitions = Vec::from_iter(partitions);
-        call(&context, id, TxnRequest::AddPartitions { producer, partitions: &partitions }, context.version >= 2)
-            .await
-            .err()
+        let partitions: Vec<_> = partitions.into_iter().collect();
+        let add = TxnRequest::AddPartitions { producer, partitions: &partitions };
+        let knows_fenced = context.version >= 2;
+        call(&context, id, add, knows_fenced).await.err()
     };
     for result in results.iter_mut().flat_map(|topic| &mut topic.results_by_partition) {
-        result.error = result.error.take().or_else(|| error.clone());
+        if result.error.is_none() {
+            result.error.clone_from(&error);
+        }
     }
     AddPartitionsToTxnResponse { results_by_topic_v3_and_below: results, ..AddPartitionsToTxnResponse::default() }
 }
 
 pub(super) async fn add_offsets(context: RequestContext, request: AddOffsetsToTxnRequest) -> AddOffsetsToTxnResponse {
-    let added = async {
-        authorize(&context, &request.transactional_id)?;
-        context.authorize(Operation::Read, Resource::Group(&request.group_id))?;
-        let partition = context.node().group_partition(&request.group_id, context.deadline()).await;
-        let (topic, index) = partition.map_err(|_| codes::COORDINATOR_NOT_AVAILABLE)?;
-        let producer = ProducerIdentity { id: request.producer_id, epoch: request.producer_epoch };
-        let partitions = [(topic.id, (&*topic.name, index).into())];
-        let add = TxnRequest::AddPartitions { producer, partitions: &partitions };
-        call(&context, &request.transactional_id, add, context.version >= 2).await
-    };
-    AddOffsetsToTxnResponse { error: added.await.err(), ..AddOffsetsToTxnResponse::default() }
+    let added = add_group_partition(&context, &request).await;
+    AddOffsetsToTxnResponse { error: added.err(), ..AddOffsetsToTxnResponse::default() }
+}
+
+/// Adds the group's partition of the offsets topic to the transaction.
+async fn add_group_partition(context: &RequestContext, request: &AddOffsetsToTxnRequest) -> Result<()> {
+    authorize(context, &request.transactional_id)?;
+    context.authorize(Operation::Read, Resource::Group(&request.group_id))?;
+    let partition = context.node().group_partition(&request.group_id, context.deadline()).await;
+    let (topic, index) = partition.map_err(|_| codes::COORDINATOR_NOT_AVAILABLE)?;
+    let producer = ProducerIdentity { id: request.producer_id, epoch: request.producer_epoch };
+    let partitions = [(topic.id, TopicPartition::from((&*topic.name, index)))];
+    let add = TxnRequest::AddPartitions { producer, partitions: &partitions };
+    let knows_fenced = context.version >= 2;
+    call(context, &request.transactional_id, add, knows_fenced).await?;
+    Ok(())
 }
 
 pub(super) async fn end_txn(context: RequestContext, request: EndTxnRequest) -> EndTxnResponse {
@@ -120,12 +155,21 @@ pub(super) async fn end_txn(context: RequestContext, request: EndTxnRequest) -> 
     } else {
         TxnRequest::EndTxn { producer, outcome }
     };
-    let (error, next) = match authorize(&context, &request.transactional_id) {
-        Ok(()) => split(call(&context, &request.transactional_id, end, context.version >= 2).await),
-        Err(error) => (Some(error), None),
+    let knows_fenced = context.version >= 2;
+    let ended = match authorize(&context, &request.transactional_id) {
+        Ok(()) => call(&context, &request.transactional_id, end, knows_fenced).await,
+        Err(error) => Err(error),
     };
-    let (producer_id, producer_epoch) = next.map(|next| (next.id, next.epoch)).unzip();
-    EndTxnResponse { error, producer_id, producer_epoch, ..EndTxnResponse::default() }
+    let mut response = EndTxnResponse::default();
+    match ended {
+        Ok(Some(next)) => {
+            response.producer_id = Some(next.id);
+            response.producer_epoch = Some(next.epoch);
+        }
+        Ok(None) => {}
+        Err(error) => response.error = Some(error),
+    }
+    response
 }
 
 fn authorize(context: &RequestContext, id: &str) -> Result<()> {
@@ -147,8 +191,4 @@ async fn call(
         Err(Error::ProducerFenced { .. }) if !knows_fenced => Err(codes::INVALID_PRODUCER_EPOCH),
         Err(error) => Err(codes::for_coordinator(&error)),
     }
-}
-
-fn split(result: Result<Option<ProducerIdentity>>) -> (Option<Error>, Option<ProducerIdentity>) {
-    result.map_or_else(|error| (Some(error), None), |identity| (None, identity))
 }

@@ -6,14 +6,12 @@ use bytes::Bytes;
 
 use super::{check_group, distinct, execute, execute_classic, to_code};
 use crate::error::{Error, Result};
-use crate::group::{
-    ClassicMemberRecord, ClassicReply, ClassicRequest, Command, Epoch, GroupProtocol, GroupState, GroupSummary,
-};
+use crate::group::{ClassicMemberRecord, ClassicReply, ClassicRequest, Command, Epoch, GroupProtocol, GroupState};
 use crate::node::group_messages::{encode_description, encode_summary};
 use crate::protocol::{
     ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, DeletableGroupResult, DeleteGroupsRequest,
-    DeleteGroupsResponse, DescribeGroupsRequest, DescribeGroupsResponse, DescribedClassicGroup, DescribedClassicMember,
-    DescribedGroup, ListGroupsRequest, ListGroupsResponse,
+    DeleteGroupsResponse, DescribeGroupsRequest, DescribeGroupsResponse, DescribedAssignment, DescribedClassicGroup,
+    DescribedClassicMember, DescribedGroup, ListGroupsRequest, ListGroupsResponse,
 };
 use crate::wire::admin::concurrently;
 use crate::wire::codes;
@@ -35,14 +33,33 @@ pub(in crate::wire) async fn list_groups(context: RequestContext, request: ListG
         }
     };
     let sees_all = context.is_allowed(Operation::Describe, Resource::Cluster);
-    let is_visible =
-        |group: &GroupSummary| sees_all || context.is_allowed(Operation::Describe, Resource::Group(&group.group));
-    let [states, types] = [request.states_filter, request.types_filter]
-        .map(|filter| filter.iter().map(|name| name.trim().to_lowercase()).collect::<BTreeSet<_>>());
-    let matches = |filter: &BTreeSet<String>, name: &str| filter.is_empty() || filter.contains(&name.to_lowercase());
-    let groups = groups.into_iter().filter(is_visible).map(encode_summary);
-    let groups = groups.filter(|group| matches(&states, &group.group_state) && matches(&types, &group.group_type));
-    ListGroupsResponse { groups: groups.collect(), ..ListGroupsResponse::default() }
+    let states = NameFilter::new(&request.states_filter);
+    let types = NameFilter::new(&request.types_filter);
+    let mut listed = Vec::new();
+    for summary in groups {
+        let is_visible = sees_all || context.is_allowed(Operation::Describe, Resource::Group(&summary.group));
+        if !is_visible {
+            continue;
+        }
+        let group = encode_summary(summary);
+        if states.matches(&group.group_state) && types.matches(&group.group_type) {
+            listed.push(group);
+        }
+    }
+    ListGroupsResponse { groups: listed, ..ListGroupsResponse::default() }
+}
+
+/// A case-insensitive set of names. An empty filter matches every name.
+struct NameFilter(BTreeSet<String>);
+
+impl NameFilter {
+    fn new(names: &[String]) -> Self {
+        Self(names.iter().map(|name| name.trim().to_lowercase()).collect())
+    }
+
+    fn matches(&self, name: &str) -> bool {
+        self.0.is_empty() || self.0.contains(&name.to_lowercase())
+    }
 }
 
 pub(in crate::wire) async fn describe_groups(
@@ -74,27 +91,31 @@ pub(in crate::wire) async fn describe_groups(
 
 async fn describe_classic(context: &RequestContext, group: &str) -> Result<DescribedClassicGroup> {
     check_group(context, Operation::Describe, group)?;
-    let ClassicReply::Description(state, record) = execute_classic(context, group, ClassicRequest::Describe).await?
-    else {
+    let reply = execute_classic(context, group, ClassicRequest::Describe).await?;
+    let ClassicReply::Description(state, record) = reply else {
         return Err(codes::UNKNOWN_SERVER_ERROR);
     };
     // During a rebalance, the protocol and the assignments are outdated.
     let is_stable = state == GroupState::Stable;
-    let member = |member: ClassicMemberRecord| DescribedClassicMember {
+    let protocol_data = if is_stable { record.protocol.unwrap_or_default() } else { String::new() };
+    Ok(DescribedClassicGroup {
+        group_state: state.to_string(),
+        protocol_type: record.protocol_type,
+        protocol_data,
+        members: record.members.into_iter().map(|member| describe_classic_member(member, is_stable)).collect(),
+        ..DescribedClassicGroup::default()
+    })
+}
+
+fn describe_classic_member(member: ClassicMemberRecord, is_stable: bool) -> DescribedClassicMember {
+    DescribedClassicMember {
         member_id: member.member_id,
         group_instance_id: member.instance_id,
         client_id: member.client_id,
         client_host: member.client_host,
         member_metadata: if is_stable { member.metadata } else { Bytes::new() },
         member_assignment: if is_stable { member.assignment } else { Bytes::new() },
-    };
-    Ok(DescribedClassicGroup {
-        group_state: state.to_string(),
-        protocol_type: record.protocol_type,
-        protocol_data: record.protocol.filter(|_| is_stable).unwrap_or_default(),
-        members: record.members.into_iter().map(member).collect(),
-        ..DescribedClassicGroup::default()
-    })
+    }
 }
 
 pub(in crate::wire) async fn consumer_group_describe(
@@ -103,7 +124,7 @@ pub(in crate::wire) async fn consumer_group_describe(
 ) -> ConsumerGroupDescribeResponse {
     let mut groups = Vec::new();
     for group_id in distinct(request.group_ids) {
-        groups.push(match describe_consumer(&context, &group_id).await {
+        let group = match describe_consumer(&context, &group_id).await {
             Ok(group) => DescribedGroup {
                 authorized_operations: context
                     .authorized_operations(request.include_authorized_operations, Resource::Group(&group_id)),
@@ -115,7 +136,8 @@ pub(in crate::wire) async fn consumer_group_describe(
                 group_id,
                 ..DescribedGroup::default()
             },
-        });
+        };
+        groups.push(group);
     }
     ConsumerGroupDescribeResponse { groups, ..ConsumerGroupDescribeResponse::default() }
 }
@@ -129,19 +151,32 @@ async fn describe_consumer(context: &RequestContext, group: &str) -> Result<Desc
     }
     let mut group = encode_description(snapshot);
     for member in &mut group.members {
-        (member.revoking, member.state, member.is_replaced) = (Vec::new(), 0, false);
+        // These tagged fields do not exist in Kafka. With their default values, they are omitted.
+        member.revoking = Vec::new();
+        member.state = 0;
+        member.is_replaced = false;
+
         member.member_type = CONSUMER_MEMBER;
-        for assignment in [&mut member.assignment, &mut member.target_assignment] {
-            assignment.topic_partitions.retain_mut(|entry| {
-                let topic = context.node().local_topics().get_by_id(entry.topic_id);
-                topic.map(|topic| entry.topic_name = topic.name.to_string()).is_ok()
-            });
-            for entry in &assignment.topic_partitions {
-                context.authorize(Operation::Describe, Resource::Topic(&entry.topic_name))?;
-            }
-        }
+        resolve_topic_names(context, &mut member.assignment)?;
+        resolve_topic_names(context, &mut member.target_assignment)?;
     }
     Ok(group)
+}
+
+/// Fills in the names of the assigned topics, and removes those that no longer exist. Fails unless the client may
+/// describe all the others.
+fn resolve_topic_names(context: &RequestContext, assignment: &mut DescribedAssignment) -> Result<()> {
+    let entries = std::mem::take(&mut assignment.topic_partitions);
+    for mut entry in entries {
+        if let Ok(topic) = context.node().local_topics().get_by_id(entry.topic_id) {
+            entry.topic_name = topic.name.to_string();
+            assignment.topic_partitions.push(entry);
+        }
+    }
+    for entry in &assignment.topic_partitions {
+        context.authorize(Operation::Describe, Resource::Topic(&entry.topic_name))?;
+    }
+    Ok(())
 }
 
 pub(in crate::wire) async fn delete_groups(

@@ -20,8 +20,9 @@ const UNEXPECTED_REPLY: Error = codes::UNKNOWN_SERVER_ERROR;
 
 pub(in crate::wire) async fn join_group(context: RequestContext, request: JoinGroupRequest) -> JoinGroupResponse {
     let JoinGroupRequest { group_id, session_timeout, member_id, group_instance_id, protocols, .. } = request;
+    let id_prefix = group_instance_id.as_ref().unwrap_or(&context.client_id);
     let join = JoinRequest {
-        new_member_id: new_member_id(&context, group_instance_id.as_ref().unwrap_or(&context.client_id)),
+        new_member_id: new_member_id(&context, id_prefix),
         name: MemberName { member_id: member_id.clone(), instance_id: group_instance_id },
         requires_member_id: context.version >= 4,
         can_skip_assignment: context.version >= 9,
@@ -43,11 +44,11 @@ pub(in crate::wire) async fn join_group(context: RequestContext, request: JoinGr
         Err(Error::RecordTooLarge { .. }) => return failed(codes::GROUP_MAX_SIZE_REACHED, member_id),
         Err(error) => return failed(to_code(&error), member_id),
     };
-    let member = |(name, metadata): (MemberName, _)| JoinGroupResponseMember {
+    let members = joined.members.into_iter().map(|(name, metadata)| JoinGroupResponseMember {
         member_id: name.member_id,
         group_instance_id: name.instance_id,
         metadata,
-    };
+    });
     JoinGroupResponse {
         generation_id: Some(joined.generation.0),
         protocol_type: Some(joined.protocol_type),
@@ -55,7 +56,7 @@ pub(in crate::wire) async fn join_group(context: RequestContext, request: JoinGr
         leader: joined.leader,
         skip_assignment: joined.skip_assignment,
         member_id: joined.member_id,
-        members: joined.members.into_iter().map(member).collect(),
+        members: members.collect(),
         ..JoinGroupResponse::default()
     }
 }
@@ -73,8 +74,12 @@ pub(in crate::wire) async fn sync_group(context: RequestContext, request: SyncGr
     };
     let error = match send(&context, &request.group_id, ClassicRequest::Sync(sync)).await {
         Ok(ClassicReply::Synced { protocol_type, protocol, assignment }) => {
-            let (protocol_type, protocol_name) = (Some(protocol_type), Some(protocol));
-            return SyncGroupResponse { protocol_type, protocol_name, assignment, ..SyncGroupResponse::default() };
+            return SyncGroupResponse {
+                protocol_type: Some(protocol_type),
+                protocol_name: Some(protocol),
+                assignment,
+                ..SyncGroupResponse::default()
+            };
         }
         Ok(_) => UNEXPECTED_REPLY,
         // The assignment exceeds a memory limit, so the group has started a new rebalance.
@@ -104,16 +109,24 @@ pub(in crate::wire) async fn leave_group(context: RequestContext, request: Leave
         Ok(results) => results,
         Err(error) => return LeaveGroupResponse { error: Some(to_code(&error)), ..LeaveGroupResponse::default() },
     };
-    let member = |(name, result): (MemberName, std::result::Result<(), NameProblem>)| LeaveGroupResponseMember {
-        member_id: name.member_id,
-        group_instance_id: name.instance_id,
-        error: result.err().map(|problem| match problem {
-            NameProblem::Unknown => codes::UNKNOWN_MEMBER_ID,
-            NameProblem::Fenced => codes::FENCED_INSTANCE_ID,
-        }),
+    let mut members = Vec::with_capacity(names.len());
+    for (name, result) in names.into_iter().zip(results) {
+        let error = match result {
+            Ok(()) => None,
+            Err(NameProblem::Unknown) => Some(codes::UNKNOWN_MEMBER_ID),
+            Err(NameProblem::Fenced) => Some(codes::FENCED_INSTANCE_ID),
+        };
+        members.push(LeaveGroupResponseMember {
+            member_id: name.member_id,
+            group_instance_id: name.instance_id,
+            error,
+        });
+    }
+    // Without batching, the response has no list of members, so it carries the error of its only member.
+    let error = match members.first() {
+        Some(member) if !is_batch => member.error.clone(),
+        _ => None,
     };
-    let members: Vec<_> = names.into_iter().zip(results).map(member).collect();
-    let error = members.first().filter(|_| !is_batch).and_then(|member| member.error.clone());
     LeaveGroupResponse { error, members, ..LeaveGroupResponse::default() }
 }
 
@@ -123,30 +136,44 @@ async fn leave(
     group: &str,
     names: &[MemberName],
 ) -> Result<Vec<std::result::Result<(), NameProblem>>> {
-    let ClassicReply::Left(mut results) = send(context, group, ClassicRequest::Leave(names.to_vec())).await? else {
+    let reply = send(context, group, ClassicRequest::Leave(names.to_vec())).await?;
+    let ClassicReply::Left(mut results) = reply else {
         return Err(UNEXPECTED_REPLY);
     };
     if results.iter().any(std::result::Result::is_ok) {
         return Ok(results);
     }
-    let description = execute(context, Command::Describe { group: group.to_owned() }).await;
-    let description = description.and_then(group::Reply::into_description).ok();
-    let members = description.filter(|group| group.protocol == GroupProtocol::Consumer).map(|group| group.members);
-    for member in members.unwrap_or_default() {
+
+    // No classic member was removed, so the group may use the consumer protocol.
+    let reply = execute(context, Command::Describe { group: group.to_owned() }).await;
+    let Ok(description) = reply.and_then(group::Reply::into_description) else { return Ok(results) };
+    if description.protocol != GroupProtocol::Consumer {
+        return Ok(results);
+    }
+    for member in description.members {
         let details = member.details.unwrap_or_default();
-        let is_named = |name: &MemberName| match &name.instance_id {
-            Some(_) if name.instance_id != details.instance_id => false,
-            Some(_) if name.member_id.is_empty() => true,
-            _ => name.member_id == member.member_id,
+        let instance_id = details.instance_id.as_deref();
+        let entry = names.iter().zip(&mut results).find(|(name, _)| refers_to(name, &member.member_id, instance_id));
+        let Some((_, result)) = entry else { continue };
+        *result = Ok(());
+        let leave = group::HeartbeatRequest {
+            group: group.to_owned(),
+            member_id: member.member_id,
+            intent: HeartbeatIntent::Leave,
+            details,
+            report: MemberReport::default(),
         };
-        if let Some((_, result)) = names.iter().zip(&mut results).find(|(name, _)| is_named(name)) {
-            *result = Ok(());
-            let (group, intent, report) = (group.to_owned(), HeartbeatIntent::Leave, MemberReport::default());
-            let leave = group::HeartbeatRequest { group, member_id: member.member_id, intent, details, report };
-            execute(context, Command::Heartbeat(Box::new(leave))).await?;
-        }
+        execute(context, Command::Heartbeat(Box::new(leave))).await?;
     }
     Ok(results)
+}
+
+/// Returns `true` if `name` identifies the member with these ids. An instance id suffices without a member id.
+fn refers_to(name: &MemberName, member_id: &str, instance_id: Option<&str>) -> bool {
+    if name.instance_id.is_none() {
+        return name.member_id == member_id;
+    }
+    name.instance_id.as_deref() == instance_id && (name.member_id.is_empty() || name.member_id == member_id)
 }
 
 async fn send(context: &RequestContext, group: &str, request: ClassicRequest) -> Result<ClassicReply> {

@@ -60,7 +60,10 @@ fn decode(context: &RequestContext, request: ConsumerGroupHeartbeatRequest) -> R
         0 => HeartbeatIntent::Join,
         -1 => HeartbeatIntent::Leave,
         -2 => HeartbeatIntent::LeaveTemporarily,
-        epoch => HeartbeatIntent::KeepAlive(Epoch(epoch.try_into().map_err(|_| codes::INVALID_REQUEST)?)),
+        epoch => {
+            let epoch = u32::try_from(epoch).map_err(|_| codes::INVALID_REQUEST)?;
+            HeartbeatIntent::KeepAlive(Epoch(epoch))
+        }
     };
     // librdkafka 2.16 sends such a join if it subscribes just after leaving. Kafka's `INVALID_REQUEST` is fatal for the
     // consumer, whereas this error makes it join again with all fields.
@@ -78,6 +81,10 @@ fn decode(context: &RequestContext, request: ConsumerGroupHeartbeatRequest) -> R
     let topics = request
         .subscribed_topic_names
         .map(|names| names.into_iter().filter(|name| check_topic_name(name).is_ok()).collect());
+    let assignor = match request.server_assignor {
+        Some(name) => Some(name.parse().map_err(|_| codes::UNSUPPORTED_ASSIGNOR)?),
+        None => None,
+    };
     Ok(ClientHeartbeat {
         group: request.group_id,
         member_id: request.member_id,
@@ -89,11 +96,7 @@ fn decode(context: &RequestContext, request: ConsumerGroupHeartbeatRequest) -> R
         rebalance_timeout: request.rebalance_timeout,
         topics,
         pattern: request.subscribed_topic_regex,
-        assignor: request
-            .server_assignor
-            .map(|name| name.parse())
-            .transpose()
-            .map_err(|_| codes::UNSUPPORTED_ASSIGNOR)?,
+        assignor,
         owned,
     })
 }

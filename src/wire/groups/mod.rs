@@ -46,17 +46,28 @@ fn to_code(error: &Error) -> Error {
 }
 
 /// Drops repeated group ids, which could multiply the size of a response.
-fn distinct(mut groups: Vec<String>) -> Vec<String> {
+fn distinct(groups: Vec<String>) -> Vec<String> {
     let mut seen = BTreeSet::new();
-    groups.retain(|group| seen.len() < MAX_ENTRIES && seen.insert(group.clone()));
-    groups
+    let mut distinct = Vec::new();
+    for group in groups {
+        if distinct.len() == MAX_ENTRIES {
+            break;
+        }
+        let is_new = seen.insert(group.clone());
+        if is_new {
+            distinct.push(group);
+        }
+    }
+    distinct
 }
 
 /// Generates a member id that starts with `prefix`.
 fn new_member_id(context: &RequestContext, prefix: &str) -> String {
     // Mix in the time, because a node can restart with the same seed.
     let node = context.node();
-    let mut random = Random::seeded(node.env().next_seed() ^ node.clock().wall().0.cast_unsigned());
+    let seed = node.env().next_seed();
+    let time = node.clock().wall().0.cast_unsigned();
+    let mut random = Random::seeded(seed ^ time);
     let prefix: String = prefix.chars().take(255).collect();
     format!("{prefix}-{:032x}", u128::from_be_bytes(random.uuid()))
 }

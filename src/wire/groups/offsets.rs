@@ -35,18 +35,24 @@ impl Commit {
     fn check(context: &RequestContext, access: &Result<()>, topics: Vec<OffsetCommitRequestTopic>) -> Self {
         let mut commit = Self::default();
         for OffsetCommitRequestTopic { name, partitions, .. } in topics {
-            let topic = access.clone().and_then(|()| context.topic(Operation::Read, &name));
+            let topic = match access {
+                Ok(()) => context.topic(Operation::Read, &name),
+                Err(error) => Err(error.clone()),
+            };
             let mut results = Vec::new();
             for partition in partitions {
-                let (partition_index, metadata) = (partition.partition_index, partition.committed_metadata);
-                let metadata = metadata.unwrap_or_default();
+                let partition_index = partition.partition_index;
+                let metadata = partition.committed_metadata.unwrap_or_default();
                 let error = match find_partition(&topic, partition_index) {
                     Err(error) => Some(error),
                     Ok(_) if metadata.len() > MAX_OFFSET_METADATA_BYTES => Some(codes::OFFSET_METADATA_TOO_LARGE),
                     Ok(topic_id) => {
-                        let (offset, leader_epoch) = (partition.committed_offset, partition.committed_leader_epoch);
-                        let value = OffsetAndMetadata::from_kafka(offset, leader_epoch, metadata);
-                        commit.offsets.push(((&*name, partition_index).into(), value));
+                        let value = OffsetAndMetadata::from_kafka(
+                            partition.committed_offset,
+                            partition.committed_leader_epoch,
+                            metadata,
+                        );
+                        commit.offsets.push((TopicPartition::from((&*name, partition_index)), value));
                         commit.topic_ids.push(topic_id);
                         None
                     }
@@ -70,7 +76,9 @@ fn fail_remaining(results: &mut [TopicErrors], error: &Error) {
     let error =
         if matches!(error, Error::RecordTooLarge { .. }) { codes::INVALID_COMMIT_OFFSET_SIZE } else { to_code(error) };
     for partition in results.iter_mut().flat_map(|topic| &mut topic.partitions) {
-        partition.error.get_or_insert_with(|| error.clone());
+        if partition.error.is_none() {
+            partition.error = Some(error.clone());
+        }
     }
 }
 
@@ -80,16 +88,22 @@ pub(in crate::wire) async fn offset_commit(context: RequestContext, request: Off
     let OffsetCommitRequest { group_id: group, member_id, group_instance_id: instance_id, topics, .. } = request;
     let access = check_group(&context, Operation::Read, &group);
     let Commit { offsets, topic_ids, mut results } = Commit::check(&context, &access, topics);
-    let submitted = (!offsets.is_empty()).then(|| {
+    let submitted = if offsets.is_empty() {
+        None
+    } else {
         let epoch = request.generation_id_or_member_epoch;
         let member = epoch.map(|epoch| MemberIdentity { member_id, instance_id, epoch: Epoch(epoch) });
         let command = Command::CommitOffsets { group, member, offsets, producer: None };
-        context.node().groups().local_coordinator().for_clients().commit(command, topic_ids)
-    });
+        let coordinator = context.node().groups().local_coordinator().for_clients();
+        Some(coordinator.commit(command, topic_ids))
+    };
     Outcome::Appended(Box::pin(async move {
-        if let Some(submitted) = submitted
-            && let Err(error) = async { submitted?.await }.await
-        {
+        let error = match submitted {
+            Some(Ok(commit)) => commit.await.err(),
+            Some(Err(error)) => Some(error),
+            None => None,
+        };
+        if let Some(error) = error {
             fail_remaining(&mut results, &error);
         }
         Outcome::respond(&OffsetCommitResponse { topics: results, ..OffsetCommitResponse::default() }, context.version)
@@ -101,17 +115,18 @@ pub(in crate::wire) async fn txn_offset_commit(
     request: TxnOffsetCommitRequest,
 ) -> TxnOffsetCommitResponse {
     let TxnOffsetCommitRequest { transactional_id, group_id: group, member_id, generation_id, topics, .. } = request;
-    let access = context.authorize(Operation::Write, Resource::TransactionalId(&transactional_id));
-    let access = access.and_then(|()| check_group(&context, Operation::Read, &group));
+    let access = check_transactional_commit(&context, &transactional_id, &group);
     let topics = topics.into_iter().map(Into::into).collect();
     let Commit { offsets, topic_ids, mut results } = Commit::check(&context, &access, topics);
     if !offsets.is_empty() {
         // A member that has lost its generation must be fenced, so it does not count as a non-member.
-        let member = (generation_id.is_some() || !member_id.is_empty()).then(|| MemberIdentity {
-            member_id,
-            instance_id: request.group_instance_id,
-            epoch: Epoch(generation_id.unwrap_or_default()),
-        });
+        let is_member = generation_id.is_some() || !member_id.is_empty();
+        let member = if is_member {
+            let epoch = Epoch(generation_id.unwrap_or_default());
+            Some(MemberIdentity { member_id, instance_id: request.group_instance_id, epoch })
+        } else {
+            None
+        };
         let producer = ProducerIdentity { id: request.producer_id, epoch: request.producer_epoch };
         let command = Command::CommitOffsets { group: group.clone(), member, offsets, producer: Some(producer) };
         let verify = || verify_transaction(&context, &transactional_id, producer, &group);
@@ -130,12 +145,18 @@ pub(in crate::wire) async fn txn_offset_commit(
     TxnOffsetCommitResponse { topics: results, ..TxnOffsetCommitResponse::default() }
 }
 
+fn check_transactional_commit(context: &RequestContext, transactional_id: &str, group: &str) -> Result<()> {
+    context.authorize(Operation::Write, Resource::TransactionalId(transactional_id))?;
+    check_group(context, Operation::Read, group)
+}
+
 /// Checks that the producer's transaction includes the group's partition of the offsets topic. Since version 5, the
 /// request itself adds that partition (KIP-890).
 async fn verify_transaction(context: &RequestContext, id: &str, producer: ProducerIdentity, group: &str) -> Result<()> {
-    let (node, deadline) = (context.node(), context.deadline());
+    let node = context.node();
+    let deadline = context.deadline();
     let (topic, index) = node.group_partition(group, deadline).await?;
-    let partitions = [(topic.id, (&*topic.name, index).into())];
+    let partitions = [(topic.id, TopicPartition::from((&*topic.name, index)))];
     if context.version >= 5 {
         node.txn_client().add_partitions_async(id, producer, &partitions, deadline).await
     } else {
@@ -149,42 +170,58 @@ pub(in crate::wire) async fn offset_fetch(context: RequestContext, request: Offs
     if !is_batch {
         groups = vec![OffsetFetchRequestGroup { group_id, topics, ..OffsetFetchRequestGroup::default() }];
     }
-    let (mut response, mut seen, mut entries) = (OffsetFetchResponse::default(), BTreeSet::new(), 0);
-    for OffsetFetchRequestGroup { group_id, member_id, member_epoch, topics } in groups {
-        if !seen.insert(group_id.clone()) {
+    let mut response = OffsetFetchResponse::default();
+    let mut seen = BTreeSet::new();
+    let mut requested_partitions = 0;
+    for group in groups {
+        let is_new = seen.insert(group.group_id.clone());
+        if !is_new {
             continue;
         }
-        entries += topics.iter().flatten().map(|topic| topic.partition_indexes.len()).sum::<usize>();
-        let result = if entries > MAX_ENTRIES {
-            Err(codes::INVALID_REQUEST)
+        for topic in group.topics.iter().flatten() {
+            requested_partitions += topic.partition_indexes.len();
+        }
+        let fetched = if requested_partitions > MAX_ENTRIES {
+            failed_group(group.group_id, codes::INVALID_REQUEST)
         } else {
-            let member = member_id.zip(member_epoch);
-            let member =
-                member.map(|(member_id, epoch)| MemberIdentity { member_id, instance_id: None, epoch: Epoch(epoch) });
-            fetch(&context, &group_id, member, topics.as_deref(), require_stable).await.map_err(|error| match error {
-                Error::FencedMemberEpoch { .. } => codes::STALE_MEMBER_EPOCH,
-                other => to_code(&other),
-            })
-        };
-        let (topics, error) = match result {
-            Ok(topics) => (topics, None),
-            // Version 1 has no error for the group.
-            Err(error) if context.version < 2 && entries <= MAX_ENTRIES => {
-                let failed = |topic: &OffsetFetchRequestTopic| {
-                    fetched_topic(topic, |index| no_offset(index, Some(error.clone())))
-                };
-                (topics.iter().flatten().map(failed).collect(), None)
-            }
-            Err(error) => (Vec::new(), Some(error)),
+            fetch_group(&context, group, require_stable).await
         };
         if is_batch {
-            response.groups.push(OffsetFetchResponseGroup { group_id, topics, error });
+            response.groups.push(fetched);
         } else {
-            (response.topics, response.error) = (topics, error);
+            response.topics = fetched.topics;
+            response.error = fetched.error;
         }
     }
     response
 }
+
+/// Handles one group of `OffsetFetch`.
+async fn fetch_group(
+    context: &RequestContext,
+    request: OffsetFetchRequestGroup,
+    require_stable: bool,
+) -> OffsetFetchResponseGroup {
+    let OffsetFetchRequestGroup { group_id, member_id, member_epoch, topics } = request;
+    let member = match (member_id, member_epoch) {
+        (Some(member_id), Some(epoch)) => Some(MemberIdentity { member_id, instance_id: None, epoch: Epoch(epoch) }),
+        _ => None,
+    };
+    let error = match fetch(context, &group_id, member, topics.as_deref(), require_stable).await {
+        Ok(topics) => return OffsetFetchResponseGroup { group_id, topics, error: None },
+        Err(Error::FencedMemberEpoch { .. }) => codes::STALE_MEMBER_EPOCH,
+        Err(error) => to_code(&error),
+    };
+    // Version 1 has no error for the group.
+    if context.version < 2 {
+        let topics = topics.iter().flatten().map(|topic| failed_topic(topic, &error)).collect();
+        return OffsetFetchResponseGroup { group_id, topics, error: None };
+    }
+    failed_group(group_id, error)
+}
+
+/// The entries for a response, by topic name and partition index.
+type FetchedOffsets = BTreeMap<String, BTreeMap<u32, OffsetFetchResponsePartition>>;
 
 /// Fetches the offsets of one group, for all topics that the client may see if `topics` is `None`.
 async fn fetch(
@@ -198,71 +235,115 @@ async fn fetch(
     if let Some(member) = member {
         execute(context, Command::CheckFetcher { group: group.to_owned(), member }).await?;
     }
-    let existing = topics.map(|topics| {
-        let mut partitions = BTreeSet::new();
-        for OffsetFetchRequestTopic { name, partition_indexes } in topics {
-            let topic = context.topic(Operation::Describe, name);
-            let indexes = partition_indexes.iter().filter(|index| find_partition(&topic, **index).is_ok());
-            partitions.extend(indexes.map(|index| TopicPartition::from((&**name, *index))));
+    let partitions = topics.map(|topics| existing_partitions(context, topics));
+    let offsets = read_offsets(context, group, partitions, require_stable).await?;
+    match topics {
+        Some(topics) => Ok(requested_topics(context, topics, &offsets)),
+        None => Ok(visible_topics(context, offsets)),
+    }
+}
+
+/// Returns the requested partitions that exist and that the client may see, without duplicates.
+fn existing_partitions(context: &RequestContext, topics: &[OffsetFetchRequestTopic]) -> Vec<TopicPartition> {
+    let mut partitions = BTreeSet::new();
+    for requested in topics {
+        let topic = context.topic(Operation::Describe, &requested.name);
+        for &index in &requested.partition_indexes {
+            if find_partition(&topic, index).is_ok() {
+                partitions.insert(TopicPartition::from((&*requested.name, index)));
+            }
         }
-        partitions.into_iter().collect()
-    });
+    }
+    partitions.into_iter().collect()
+}
+
+/// Asks the coordinator for the offsets of `partitions`, or for all of the group's offsets.
+async fn read_offsets(
+    context: &RequestContext,
+    group: &str,
+    partitions: Option<Vec<TopicPartition>>,
+    require_stable: bool,
+) -> Result<FetchedOffsets> {
     // Ask for the pending offsets first. In the other order, a transaction could commit between the two commands, and
     // the older offset would be returned as stable.
     let mut pending = Vec::new();
-    if require_stable
-        && let Reply::Partitions(found) = execute(context, Command::PendingOffsets { group: group.to_owned() }).await?
-    {
-        pending = found;
+    if require_stable {
+        let reply = execute(context, Command::PendingOffsets { group: group.to_owned() }).await?;
+        if let Reply::Partitions(found) = reply {
+            pending = found;
+        }
     }
-    let command = Command::FetchOffsets { group: group.to_owned(), partitions: existing, require_stable: false };
-    let mut found: BTreeMap<String, BTreeMap<u32, _>> = BTreeMap::new();
-    for (TopicPartition { topic, partition }, commit) in execute(context, command).await?.into_offsets()? {
+    let command = Command::FetchOffsets { group: group.to_owned(), partitions, require_stable: false };
+    let committed = execute(context, command).await?.into_offsets()?;
+
+    let mut offsets = FetchedOffsets::new();
+    for (TopicPartition { topic, partition }, commit) in committed {
         let entry = OffsetFetchResponsePartition {
             committed_offset: Some(commit.value.offset),
             committed_leader_epoch: commit.value.leader_epoch,
             metadata: Some(commit.value.metadata),
             ..no_offset(partition, None)
         };
-        found.entry(topic).or_default().insert(partition, entry);
+        offsets.entry(topic).or_default().insert(partition, entry);
     }
     for TopicPartition { topic, partition } in pending {
-        found.entry(topic).or_default().insert(partition, no_offset(partition, Some(codes::UNSTABLE_OFFSET_COMMIT)));
+        let entry = no_offset(partition, Some(codes::UNSTABLE_OFFSET_COMMIT));
+        offsets.entry(topic).or_default().insert(partition, entry);
     }
-    let Some(topics) = topics else {
-        found.retain(|name, _| context.is_allowed(Operation::Describe, Resource::Topic(name)));
-        let topic = |(name, partitions): (_, BTreeMap<_, _>)| OffsetFetchResponseTopic {
-            name,
-            partitions: partitions.into_values().collect(),
-            topic_id: None,
-        };
-        return Ok(found.into_iter().map(topic).collect());
-    };
-    // A partition that is requested twice is returned once, because its metadata can be large.
-    let mut seen: BTreeMap<String, BTreeSet<u32>> = BTreeMap::new();
-    let topic = |topic: &OffsetFetchRequestTopic| {
-        let (offsets, access) =
-            (found.get(&topic.name), context.authorize(Operation::Describe, Resource::Topic(&topic.name)));
-        let seen = seen.entry(topic.name.clone()).or_default();
-        let indexes = topic.partition_indexes.iter().filter(|index| seen.insert(**index));
-        let partition = |index: &u32| match (&access, offsets.and_then(|offsets| offsets.get(index))) {
-            (Ok(()), Some(entry)) => entry.clone(),
-            _ => no_offset(*index, access.as_ref().err().map(codes::bare)),
-        };
-        OffsetFetchResponseTopic {
-            name: topic.name.clone(),
-            partitions: indexes.map(partition).collect(),
-            topic_id: None,
-        }
-    };
-    Ok(topics.iter().map(topic).collect())
+    Ok(offsets)
 }
 
-fn fetched_topic(
-    topic: &OffsetFetchRequestTopic,
-    partition: impl Fn(u32) -> OffsetFetchResponsePartition,
-) -> OffsetFetchResponseTopic {
-    let partitions = topic.partition_indexes.iter().copied().map(partition).collect();
+/// Returns the offsets of all topics that the client may see.
+fn visible_topics(context: &RequestContext, offsets: FetchedOffsets) -> Vec<OffsetFetchResponseTopic> {
+    let mut topics = Vec::new();
+    for (name, partitions) in offsets {
+        if context.is_allowed(Operation::Describe, Resource::Topic(&name)) {
+            let partitions = partitions.into_values().collect();
+            topics.push(OffsetFetchResponseTopic { name, partitions, topic_id: None });
+        }
+    }
+    topics
+}
+
+/// Returns an entry for each requested partition, in the order of the request.
+fn requested_topics(
+    context: &RequestContext,
+    requested: &[OffsetFetchRequestTopic],
+    offsets: &FetchedOffsets,
+) -> Vec<OffsetFetchResponseTopic> {
+    // A partition that is requested twice is returned once, because its metadata can be large.
+    let mut seen: BTreeMap<String, BTreeSet<u32>> = BTreeMap::new();
+    let mut topics = Vec::with_capacity(requested.len());
+    for topic in requested {
+        let topic_offsets = offsets.get(&topic.name);
+        let access = context.authorize(Operation::Describe, Resource::Topic(&topic.name));
+        let seen_indexes = seen.entry(topic.name.clone()).or_default();
+        let mut partitions = Vec::new();
+        for &index in &topic.partition_indexes {
+            let is_new = seen_indexes.insert(index);
+            if !is_new {
+                continue;
+            }
+            let found = topic_offsets.and_then(|offsets| offsets.get(&index));
+            let entry = match (&access, found) {
+                (Ok(()), Some(entry)) => entry.clone(),
+                (Ok(()), None) => no_offset(index, None),
+                (Err(error), _) => no_offset(index, Some(codes::bare(error))),
+            };
+            partitions.push(entry);
+        }
+        topics.push(OffsetFetchResponseTopic { name: topic.name.clone(), partitions, topic_id: None });
+    }
+    topics
+}
+
+fn failed_group(group_id: String, error: Error) -> OffsetFetchResponseGroup {
+    OffsetFetchResponseGroup { group_id, topics: Vec::new(), error: Some(error) }
+}
+
+/// Reports `error` for each requested partition.
+fn failed_topic(topic: &OffsetFetchRequestTopic, error: &Error) -> OffsetFetchResponseTopic {
+    let partitions = topic.partition_indexes.iter().map(|index| no_offset(*index, Some(error.clone()))).collect();
     OffsetFetchResponseTopic { name: topic.name.clone(), partitions, topic_id: None }
 }
 
@@ -288,28 +369,33 @@ pub(in crate::wire) async fn offset_delete(
 async fn delete(context: &RequestContext, request: OffsetDeleteRequest) -> Result<Vec<TopicErrors>> {
     let OffsetDeleteRequest { group_id: group, topics } = request;
     check_group(context, Operation::Delete, &group)?;
-    if topics.iter().map(|topic| topic.partitions.len()).sum::<usize>() > MAX_ENTRIES {
+    let requested_partitions: usize = topics.iter().map(|topic| topic.partitions.len()).sum();
+    if requested_partitions > MAX_ENTRIES {
         return Err(codes::INVALID_REQUEST);
     }
     // Check the group first, because it disappears if it has nothing but the offsets that are deleted below.
     execute(context, Command::DeleteOffsets { group: group.clone(), partitions: Vec::new() }).await?;
     let mut results = Vec::new();
     for requested in topics {
-        let (topic, name) = (context.topic(Operation::Read, &requested.name), requested.name);
-        let check = |index| PartitionError { partition_index: index, error: find_partition(&topic, index).err() };
-        let partitions: Vec<_> =
-            requested.partitions.iter().map(|partition| check(partition.partition_index)).collect();
-        let valid = partitions.iter().filter(|partition| partition.error.is_none());
-        let valid = valid.map(|partition| (&*name, partition.partition_index).into()).collect();
-        let mut result = [TopicErrors { name, partitions }];
+        let topic = context.topic(Operation::Read, &requested.name);
+        let mut result = TopicErrors { name: requested.name, partitions: Vec::new() };
+        let mut valid = Vec::new();
+        for partition in requested.partitions {
+            let partition_index = partition.partition_index;
+            let error = find_partition(&topic, partition_index).err();
+            if error.is_none() {
+                valid.push(TopicPartition::from((&*result.name, partition_index)));
+            }
+            result.partitions.push(PartitionError { partition_index, error });
+        }
         match execute(context, Command::DeleteOffsets { group: group.clone(), partitions: valid }).await {
             Ok(_) | Err(Error::UnknownGroup { .. }) => {}
             Err(error @ (Error::GroupSubscribedToTopic { .. } | Error::UnstableOffsetCommit { .. })) => {
-                fail_remaining(&mut result, &error);
+                fail_remaining(std::slice::from_mut(&mut result), &error);
             }
             Err(error) => return Err(error),
         }
-        results.extend(result);
+        results.push(result);
     }
     Ok(results)
 }
