@@ -2,14 +2,17 @@
 //!
 //! A group has the records of only one protocol. Writing the first record of the other protocol deletes them.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::classic::{CONSUMER_PROTOCOL_TYPE, ClassicGroup, ClassicGroupRecord, ClassicMemberRecord, ClassicRequest};
+use super::classic::{
+    CONSUMER_PROTOCOL_TYPE, ClassicGroup, ClassicGroupRecord, ClassicMemberRecord, ClassicRequest, JoinRequest,
+};
 use super::protocol::{
-    Assignor, GroupProtocol, GroupSnapshot, MemberDescription, MemberDetails, ReconciliationPhase, Subscription,
+    Assignor, Epoch, GroupProtocol, GroupSnapshot, MemberDescription, MemberDetails, ReconciliationPhase, Subscription,
 };
 use super::state::GroupCoordinatorShard;
-use super::validation::{check_group_id, check_name};
+use super::validation::{check_group_id, check_name_length};
 use super::{CommandResult, Event, PartitionSet, Reply};
 use crate::error::{Error, Result};
 use crate::types::Timestamp;
@@ -21,41 +24,55 @@ pub(super) fn decide(
     request: ClassicRequest,
 ) -> CommandResult {
     check_group_id(group)?;
-    let entry = state.group(group);
     match &request {
-        ClassicRequest::Join(_) if entry.is_some_and(|entry| entry.consumer_group.has_members()) => {
-            let reason = "its members use the consumer protocol (KIP-848); set group.protocol=consumer".to_owned();
-            return Err(Error::InconsistentGroupProtocol { group: group.to_owned(), reason });
-        }
-        ClassicRequest::Join(join) => {
-            let names = [&join.new_member_id, &join.client_id, &join.client_host, &join.protocol_type].into_iter();
-            let names = names.chain(&join.name.instance_id).chain(join.protocols.iter().map(|protocol| &protocol.name));
-            check_lengths(names)?;
-        }
-        // As in Kafka, a group that only has offsets counts as a classic group.
-        ClassicRequest::Describe
-            if state.classic_group(group).is_none()
-                && entry.is_none_or(|entry| !entry.consumer_group.has_no_records()) =>
-        {
-            return Err(Error::UnknownGroup { group: group.to_owned() });
-        }
+        ClassicRequest::Join(join) => check_join(state, group, join)?,
+        ClassicRequest::Describe => check_is_classic(state, group)?,
         _ => {}
     }
-    let stored = entry.and_then(|entry| entry.current_classic().and(entry.classic.clone()));
+    let stored = match state.group(group) {
+        Some(entry) if entry.current_classic().is_some() => entry.classic.clone(),
+        _ => None,
+    };
     let transient = &mut state.transient;
-    let now = (transient.clock.elapsed(), timestamp);
-    let (reply, record) = transient.classic.handle(group, stored.as_deref(), request, &transient.config, now)?;
-    Ok((write_events(state, group, record), Reply::Classic(Box::new(reply))))
+    let now = transient.clock.elapsed();
+    let config = &transient.config;
+    let (reply, record) = transient.classic.handle(group, stored.as_deref(), request, config, now, timestamp)?;
+    let events = write_events(state, group, record);
+    Ok((events, Reply::Classic(Box::new(reply))))
 }
 
-fn check_lengths<'a>(names: impl Iterator<Item = &'a String>) -> Result<()> {
+/// Checks that the group has no members of the other protocol, and that the names in `join` fit in a record.
+fn check_join(state: &GroupCoordinatorShard, group: &str, join: &JoinRequest) -> Result<()> {
+    if state.group(group).is_some_and(|entry| entry.consumer_group.has_members()) {
+        let reason = "its members use the consumer protocol (KIP-848); set group.protocol=consumer".to_owned();
+        return Err(Error::InconsistentGroupProtocol { group: group.to_owned(), reason });
+    }
     let too_long_reason = "the names in a join request must not exceed 32,767 bytes";
-    names.filter(|name| !name.is_empty()).try_for_each(|name| check_name(name, "", too_long_reason))
+    for name in [&join.new_member_id, &join.client_id, &join.client_host, &join.protocol_type] {
+        check_name_length(name, too_long_reason)?;
+    }
+    if let Some(instance_id) = &join.name.instance_id {
+        check_name_length(instance_id, too_long_reason)?;
+    }
+    for protocol in &join.protocols {
+        check_name_length(&protocol.name, too_long_reason)?;
+    }
+    Ok(())
+}
+
+/// Checks that the group exists and is a classic group. As in Kafka, a group that only has offsets counts as one.
+fn check_is_classic(state: &GroupCoordinatorShard, group: &str) -> Result<()> {
+    let has_no_consumer_records = state.group(group).is_some_and(|entry| entry.consumer_group.has_no_records());
+    if state.classic_group(group).is_some() || has_no_consumer_records {
+        return Ok(());
+    }
+    Err(Error::UnknownGroup { group: group.to_owned() })
 }
 
 /// Fires the timers of the classic groups, stopping once there are `limit` events.
 pub(super) fn tick(state: &mut GroupCoordinatorShard, timestamp: Timestamp, limit: usize) -> Vec<Event> {
-    let (now, mut events) = (state.transient.clock.elapsed(), Vec::new());
+    let now = state.transient.clock.elapsed();
+    let mut events = Vec::new();
     let groups: Vec<_> = state.transient.classic.ids().cloned().collect();
     for group in groups {
         if events.len() >= limit {
@@ -69,8 +86,10 @@ pub(super) fn tick(state: &mut GroupCoordinatorShard, timestamp: Timestamp, limi
 
 fn write_events(state: &GroupCoordinatorShard, group: &str, record: Option<ClassicGroupRecord>) -> Vec<Event> {
     let Some(record) = record else { return Vec::new() };
-    let unused = state.group(group).map(|entry| &entry.consumer_group).filter(|unused| !unused.has_members());
-    let mut events = unused.map(|unused| unused.tombstones(group)).unwrap_or_default();
+    let mut events = match state.group(group) {
+        Some(entry) if !entry.consumer_group.has_members() => entry.consumer_group.tombstones(group),
+        _ => Vec::new(),
+    };
     events.push(Event::ClassicGroup { group: group.to_owned(), record: Some(Arc::new(record)) });
     events
 }
@@ -79,35 +98,45 @@ fn write_events(state: &GroupCoordinatorShard, group: &str, record: Option<Class
 pub(super) fn describe(state: &GroupCoordinatorShard, group: String, classic: &ClassicGroup) -> GroupSnapshot {
     let ClassicGroupRecord { protocol_type, generation, protocol, members, .. } = classic.to_record();
     let is_consumer = protocol_type == CONSUMER_PROTOCOL_TYPE;
-    let resolver = state.transient.resolver.as_ref().filter(|_| is_consumer);
-    let describe = |member: ClassicMemberRecord| {
-        let topics = is_consumer.then(|| member.subscribed_topics()).flatten().unwrap_or_default();
-        let assigned = resolver.and_then(|resolver| member.assigned_partitions(resolver.topics())).unwrap_or_default();
-        let details = MemberDetails {
-            instance_id: member.instance_id,
-            client_id: member.client_id,
-            client_host: member.client_host,
-            subscription: Subscription { topics, pattern: None },
-            ..MemberDetails::default()
-        };
-        MemberDescription {
-            member_id: member.member_id,
-            details: Some(details),
-            epoch: Some(generation),
-            phase: ReconciliationPhase::Stable,
-            is_replaced: false,
-            target: assigned.clone(),
-            assigned,
-            revoking: PartitionSet::default(),
-        }
-    };
+    let members = members.into_iter().map(|member| describe_member(state, member, generation, is_consumer)).collect();
     GroupSnapshot {
         group,
         state: classic.state(),
         epoch: generation,
         target_epoch: generation,
         assignor: Assignor::default(),
-        members: members.into_iter().map(describe).collect(),
+        members,
         protocol: GroupProtocol::Classic { protocol_type, assignor: protocol },
+    }
+}
+
+/// Describes a member. Its subscription and assignment can be parsed only if it is a consumer.
+fn describe_member(
+    state: &GroupCoordinatorShard,
+    member: ClassicMemberRecord,
+    generation: Epoch,
+    is_consumer: bool,
+) -> MemberDescription {
+    let topics = if is_consumer { member.subscribed_topics().unwrap_or_default() } else { BTreeSet::new() };
+    let assigned = match &state.transient.resolver {
+        Some(resolver) if is_consumer => member.assigned_partitions(resolver.topics()).unwrap_or_default(),
+        _ => PartitionSet::default(),
+    };
+    let details = MemberDetails {
+        instance_id: member.instance_id,
+        client_id: member.client_id,
+        client_host: member.client_host,
+        subscription: Subscription { topics, pattern: None },
+        ..MemberDetails::default()
+    };
+    MemberDescription {
+        member_id: member.member_id,
+        details: Some(details),
+        epoch: Some(generation),
+        phase: ReconciliationPhase::Stable,
+        is_replaced: false,
+        target: assigned.clone(),
+        assigned,
+        revoking: PartitionSet::default(),
     }
 }

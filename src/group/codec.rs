@@ -120,33 +120,33 @@ pub(super) fn decode(key: &[u8], value: Option<&[u8]>) -> DecodeResult<Option<Ev
             Event::OffsetCommit { group, partition, committed: value.map(decode_offset_commit).transpose()? }
         }
         CLASSIC_GROUP_KEY => {
-            Event::ClassicGroup { group, record: value.map(ClassicGroupRecord::decode).transpose()?.map(Arc::new) }
+            let record = value.map(ClassicGroupRecord::decode).transpose()?;
+            Event::ClassicGroup { group, record: record.map(Arc::new) }
         }
         PARTITION_METADATA_KEY => {
             reader.finish()?;
-            return Ok(value.is_none().then_some(Event::PartitionMetadataTombstone { group }));
+            if value.is_some() {
+                return Ok(None);
+            }
+            return Ok(Some(Event::PartitionMetadataTombstone { group }));
         }
         GROUP_EPOCH_KEY => Event::GroupEpoch { group, epoch: value.map(decode_epoch).transpose()? },
         TARGET_EPOCH_KEY => Event::TargetEpoch { group, epoch: value.map(decode_epoch).transpose()? },
+        MEMBER_METADATA_KEY => {
+            let member_id = reader.string("the member id")?.to_owned();
+            let details = value.map(decode_member).transpose()?;
+            Event::MemberMetadata { group, member_id, details: details.map(Arc::new) }
+        }
+        TARGET_ASSIGNMENT_KEY => {
+            let member_id = reader.string("the member id")?.to_owned();
+            let partitions = value.map(decode_target_assignment).transpose()?;
+            Event::TargetAssignment { group, member_id, partitions }
+        }
+        // Only `CURRENT_ASSIGNMENT_KEY` is left.
         _ => {
             let member_id = reader.string("the member id")?.to_owned();
-            match key_type {
-                MEMBER_METADATA_KEY => Event::MemberMetadata {
-                    group,
-                    member_id,
-                    details: value.map(decode_member).transpose()?.map(Arc::new),
-                },
-                TARGET_ASSIGNMENT_KEY => Event::TargetAssignment {
-                    group,
-                    member_id,
-                    partitions: value.map(decode_target_assignment).transpose()?,
-                },
-                _ => Event::CurrentAssignment {
-                    group,
-                    member_id,
-                    current: value.map(decode_current_assignment).transpose()?,
-                },
-            }
+            let current = value.map(decode_current_assignment).transpose()?;
+            Event::CurrentAssignment { group, member_id, current }
         }
     };
     reader.finish()?;
@@ -163,11 +163,15 @@ fn encode_key(key_type: i16, fields: &[&String]) -> Vec<u8> {
 
 fn encode_offset_commit(committed: &OffsetCommit) -> Vec<u8> {
     let OffsetCommit { value: offset, commit_timestamp, expire_timestamp, topic_id } = committed;
+    let leader_epoch = match offset.leader_epoch {
+        Some(epoch) => epoch.0,
+        None => -1,
+    };
     if let Some(topic_id) = topic_id {
         let mut writer = FlexibleWriter::default();
         writer.put(&FLEXIBLE_OFFSET_VERSION.to_be_bytes());
         writer.put(&offset.kafka_offset().to_be_bytes());
-        writer.put(&offset.leader_epoch.map_or(-1, |epoch| epoch.0).to_be_bytes());
+        writer.put(&leader_epoch.to_be_bytes());
         writer.string(&offset.metadata);
         writer.put(&commit_timestamp.0.to_be_bytes());
         writer.tagged_fields(&[(TOPIC_ID_TAG, &topic_id.0)]);
@@ -177,7 +181,7 @@ fn encode_offset_commit(committed: &OffsetCommit) -> Vec<u8> {
     let mut value = version.to_be_bytes().to_vec();
     value.extend_from_slice(&offset.kafka_offset().to_be_bytes());
     if version == DEFAULT_OFFSET_VERSION {
-        value.extend_from_slice(&offset.leader_epoch.map_or(-1, |epoch| epoch.0).to_be_bytes());
+        value.extend_from_slice(&leader_epoch.to_be_bytes());
     }
     put_non_flexible_string(&offset.metadata, &mut value);
     value.extend_from_slice(&commit_timestamp.0.to_be_bytes());
@@ -205,10 +209,12 @@ fn decode_offset_commit(value: &[u8]) -> DecodeResult<OffsetCommit> {
     };
     let mut topic_id = None;
     reader.tagged_fields(|tag, field| {
-        if tag == TOPIC_ID_TAG {
-            topic_id = Some(field.uuid("the topic id")?).filter(|id| *id != [0; 16]).map(TopicId);
+        if tag != TOPIC_ID_TAG {
+            return Ok(false);
         }
-        Ok(tag == TOPIC_ID_TAG)
+        let id = field.uuid("the topic id")?;
+        topic_id = if id == [0; 16] { None } else { Some(TopicId(id)) };
+        Ok(true)
     })?;
     reader.finish()?;
     let value = OffsetAndMetadata::from_kafka(offset, leader_epoch, metadata);
@@ -298,11 +304,12 @@ fn encode_current_assignment(current: &CurrentAssignment) -> Vec<u8> {
     };
     writer.put(&epoch.to_be_bytes());
     writer.put(&current.previous_epoch.to_i32().to_be_bytes());
-    writer.put(&[match current.phase {
+    let phase: u8 = match current.phase {
         ReconciliationPhase::Stable => 0,
         ReconciliationPhase::Unrevoked => 1,
         ReconciliationPhase::Unreleased => 2,
-    }]);
+    };
+    writer.put(&[phase]);
     write_partitions(&current.assigned, &mut writer);
     write_partitions(&current.revoking, &mut writer);
     writer.tagged_fields(&[]);
@@ -346,7 +353,8 @@ fn read_partitions(reader: &mut MessageReader<'_>) -> DecodeResult<PartitionSet>
     for _ in 0..reader.array_len("the number of topics")?.unwrap_or(0) {
         let topic = TopicId(reader.uuid("the topic id")?);
         for _ in 0..reader.array_len("the number of partitions")?.unwrap_or(0) {
-            partitions.insert(topic, non_negative(reader.i32("the partition index")?, "the partition index")?);
+            let index = non_negative(reader.i32("the partition index")?, "the partition index")?;
+            partitions.insert(topic, index);
         }
         reader.tagged_fields(|_, _| Ok(false))?;
     }

@@ -57,18 +57,26 @@ pub(super) fn fetch(
     if require_stable {
         check_stable(group, entry, &partitions)?;
     }
-    let fetched = partitions.into_iter().filter_map(|partition| {
-        let committed = offsets.get(&partition).filter(|committed| !committed.value.is_cleared)?;
+    let mut fetched = Vec::new();
+    for partition in partitions {
+        let Some(committed) = offsets.get(&partition) else { continue };
+        if committed.value.is_cleared {
+            continue;
+        }
         let topic_id = state.topic_id(&partition.topic);
         let is_current = !state.transient.uses_topic_ids || topic_id.is_some_and(|id| committed.applies_to(id));
-        is_current.then(|| (partition, OffsetCommit { topic_id, ..committed.clone() }))
-    });
-    Ok((Vec::new(), Reply::Offsets(fetched.collect())))
+        if is_current {
+            fetched.push((partition, OffsetCommit { topic_id, ..committed.clone() }));
+        }
+    }
+    Ok((Vec::new(), Reply::Offsets(fetched)))
 }
 
 /// Checks the member that fetches offsets. As in Kafka, only a group that uses KIP-848 does this.
 pub(super) fn check_fetcher(state: &GroupCoordinatorShard, group: &str, member: &MemberIdentity) -> CommandResult {
-    if let Some(entry) = state.group(group).filter(|entry| !entry.consumer_group.has_no_records()) {
+    if let Some(entry) = state.group(group)
+        && !entry.consumer_group.has_no_records()
+    {
         check_committer(group, Some(entry), Some(member))?;
     }
     Ok((Vec::new(), Reply::Done))
@@ -80,21 +88,23 @@ pub(super) fn delete_offsets(
     partitions: &[TopicPartition],
 ) -> CommandResult {
     let classic = state.transient.classic.get(group);
-    let Some(entry) = state.group(group).cloned().or_else(|| classic.map(|_| GroupEntry::default())) else {
-        return Err(Error::UnknownGroup { group: group.to_owned() });
+    let entry = match state.group(group) {
+        Some(entry) => entry.clone(),
+        // A classic group has no record until its first rebalance ends.
+        None if classic.is_some() => GroupEntry::default(),
+        None => return Err(Error::UnknownGroup { group: group.to_owned() }),
     };
     let subscribed = match classic {
         Some(classic) => classic.subscribed_topics().ok_or_else(|| Error::GroupNotEmpty { group: group.to_owned() })?,
         None => entry.consumer_group.subscribed_topics(state.transient.resolver.as_mut()),
     };
-    if let Some(TopicPartition { topic, .. }) =
-        partitions.iter().find(|partition| subscribed.contains(&partition.topic))
-    {
-        return Err(Error::GroupSubscribedToTopic { group: group.to_owned(), topic: topic.clone() });
+    if let Some(partition) = partitions.iter().find(|partition| subscribed.contains(&partition.topic)) {
+        return Err(Error::GroupSubscribedToTopic { group: group.to_owned(), topic: partition.topic.clone() });
     }
     check_stable(group, &entry, partitions)?;
     let existing = partitions.iter().filter(|partition| entry.offsets.get(partition).is_some());
-    Ok((existing.map(|partition| offset_tombstone(group, partition)).collect(), Reply::Done))
+    let events = existing.map(|partition| offset_tombstone(group, partition)).collect();
+    Ok((events, Reply::Done))
 }
 
 pub(super) fn delete_group(state: &GroupCoordinatorShard, group: &str) -> CommandResult {
@@ -117,32 +127,30 @@ fn commit_events(
     group: &str,
     offsets: Vec<(TopicPartition, OffsetAndMetadata)>,
 ) -> Vec<Event> {
-    let event = |(partition, offset): (TopicPartition, OffsetAndMetadata)| {
+    let mut events = Vec::with_capacity(offsets.len());
+    for (partition, offset) in offsets {
         // A negative leader epoch decodes as `None`. Store `None` now, so that the state is the same after a replay.
         let leader_epoch = offset.leader_epoch.filter(|epoch| epoch.0 >= 0);
         let offset = OffsetAndMetadata { leader_epoch, ..offset };
         let topic_id = state.topic_id(&partition.topic);
-        let committed =
-            Some(OffsetCommit { value: offset, commit_timestamp: now.wall, expire_timestamp: None, topic_id });
-        Event::OffsetCommit { group: group.to_owned(), partition, committed }
-    };
-    offsets.into_iter().map(event).collect()
+        let committed = OffsetCommit { value: offset, commit_timestamp: now.wall, expire_timestamp: None, topic_id };
+        events.push(Event::OffsetCommit { group: group.to_owned(), partition, committed: Some(committed) });
+    }
+    events
 }
 
 /// Checks that the committer is a member at its current epoch. A commit without a member identity is accepted only if
 /// the group has no members.
 fn check_committer(group: &str, entry: Option<&GroupEntry>, identity: Option<&MemberIdentity>) -> Result<()> {
     let Some(identity) = identity else {
-        let has_members = entry.is_some_and(|entry| entry.consumer_group.has_members());
-        return if has_members {
-            Err(Error::UnknownMemberId {
+        if entry.is_some_and(|entry| entry.consumer_group.has_members()) {
+            return Err(Error::UnknownMemberId {
                 group: group.to_owned(),
                 member: String::new(),
                 reason: MembershipProblem::NotSubscribed,
-            })
-        } else {
-            Ok(())
-        };
+            });
+        }
+        return Ok(());
     };
     let MemberIdentity { member_id, instance_id, epoch } = identity;
     let Some(entry) = entry else { return Err(unknown_member_error(group, member_id)) };
@@ -176,8 +184,14 @@ pub(crate) fn check_offsets(group: &str, offsets: &[(TopicPartition, OffsetAndMe
         }
         bytes += group.len() + topic.len() + size + RECORD_OVERHEAD_BYTES;
     }
-    let (size, limit) = (bytes as u64, MAX_COMMIT_BYTES as u64);
-    if size > limit { Err(Error::RecordTooLarge { size, limit, container: "an offset commit" }) } else { Ok(()) }
+    if bytes > MAX_COMMIT_BYTES {
+        return Err(Error::RecordTooLarge {
+            size: bytes as u64,
+            limit: MAX_COMMIT_BYTES as u64,
+            container: "an offset commit",
+        });
+    }
+    Ok(())
 }
 
 fn check_empty(state: &GroupCoordinatorShard, group: &str) -> Result<()> {
@@ -186,8 +200,10 @@ fn check_empty(state: &GroupCoordinatorShard, group: &str) -> Result<()> {
 
 /// Fails if any of `partitions` has a pending transactional offset.
 fn check_stable(group: &str, entry: &GroupEntry, partitions: &[TopicPartition]) -> Result<()> {
-    let pending = partitions.iter().find(|partition| entry.offsets.is_pending(partition));
-    pending.map_or(Ok(()), |partition| {
-        Err(Error::UnstableOffsetCommit { group: group.to_owned(), partition: partition.clone() })
-    })
+    for partition in partitions {
+        if entry.offsets.is_pending(partition) {
+            return Err(Error::UnstableOffsetCommit { group: group.to_owned(), partition: partition.clone() });
+        }
+    }
+    Ok(())
 }

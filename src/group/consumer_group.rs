@@ -66,6 +66,12 @@ impl ConsumerGroupMember {
         self.current.as_ref().is_some_and(|current| current.phase == ReconciliationPhase::Unrevoked)
     }
 
+    /// Returns whether the member has reached the target assignment of `target_epoch`, or has left temporarily.
+    fn is_reconciled_to(&self, target_epoch: Epoch) -> bool {
+        self.has_left_temporarily()
+            || self.current.as_ref().is_some_and(|current| current.is_reconciled_to(target_epoch))
+    }
+
     /// Returns whether any partition is assigned or pending revocation.
     pub(super) fn holds_partitions(&self) -> bool {
         self.current.as_ref().is_some_and(|current| !current.assigned.is_empty() || !current.revoking.is_empty())
@@ -110,8 +116,9 @@ impl ConsumerGroup {
 
     /// Returns whether another member has taken over this member's instance id.
     pub(super) fn is_replaced(&self, member_id: &str) -> bool {
-        let instance_id = self.members.get(member_id).and_then(ConsumerGroupMember::instance_id);
-        instance_id.and_then(|instance_id| self.instance_owner(instance_id)).is_some_and(|owner| owner != member_id)
+        let Some(member) = self.members.get(member_id) else { return false };
+        let Some(instance_id) = member.instance_id() else { return false };
+        self.instance_owner(instance_id).is_some_and(|owner| owner != member_id)
     }
 
     /// Returns the members that have metadata and whose instance id has not been taken over by another member.
@@ -128,23 +135,28 @@ impl ConsumerGroup {
 
     /// Returns the assignor that most members prefer, or the default on a tie.
     pub(super) fn assignor(&self) -> Assignor {
-        let votes =
-            |assignor| self.assignable_members().filter(|(.., details)| details.assignor == Some(assignor)).count();
-        if votes(Assignor::Range) > votes(Assignor::Uniform) { Assignor::Range } else { Assignor::Uniform }
+        if self.votes_for(Assignor::Range) > self.votes_for(Assignor::Uniform) {
+            Assignor::Range
+        } else {
+            Assignor::Uniform
+        }
+    }
+
+    /// Returns the number of members that prefer `assignor`.
+    fn votes_for(&self, assignor: Assignor) -> usize {
+        self.assignable_members().filter(|(.., details)| details.assignor == Some(assignor)).count()
     }
 
     pub(super) fn state(&self) -> GroupState {
-        let Some(target) = self.target_epoch.filter(|_| self.has_members()) else {
-            return if self.has_members() { GroupState::Assigning } else { GroupState::Empty };
-        };
+        if !self.has_members() {
+            return GroupState::Empty;
+        }
+        let Some(target_epoch) = self.target_epoch else { return GroupState::Assigning };
         if !self.is_target_current() {
             return GroupState::Assigning;
         }
-        let is_reconciled = |member: &ConsumerGroupMember| {
-            member.has_left_temporarily()
-                || member.current.as_ref().is_some_and(|current| current.is_reconciled_to(target))
-        };
-        if self.members.values().all(is_reconciled) { GroupState::Stable } else { GroupState::Reconciling }
+        let is_reconciled = self.members.values().all(|member| member.is_reconciled_to(target_epoch));
+        if is_reconciled { GroupState::Stable } else { GroupState::Reconciling }
     }
 
     /// Returns the member's assignment after one reconciliation step, or `None` if nothing changes.
@@ -158,21 +170,22 @@ impl ConsumerGroup {
 
     /// Returns the tombstones that delete the group, excluding those for its members and offsets.
     pub(super) fn tombstones(&self, group: &str) -> Vec<Event> {
-        let group = || group.to_owned();
         if self.epoch().is_none() && self.target_epoch().is_none() {
             return Vec::new();
         }
         vec![
-            Event::TargetEpoch { group: group(), epoch: None },
-            Event::PartitionMetadataTombstone { group: group() },
-            Event::GroupEpoch { group: group(), epoch: None },
+            Event::TargetEpoch { group: group.to_owned(), epoch: None },
+            Event::PartitionMetadataTombstone { group: group.to_owned() },
+            Event::GroupEpoch { group: group.to_owned(), epoch: None },
         ]
     }
 
     /// Returns the names of the topics that any member subscribes to.
     pub(super) fn subscribed_topics(&self, resolver: Option<&mut TopicResolver>) -> BTreeSet<String> {
         let mut names: BTreeSet<String> = BTreeSet::new();
-        names.extend(self.assignable_members().flat_map(|(.., details)| details.subscription.topics.iter().cloned()));
+        for (.., details) in self.assignable_members() {
+            names.extend(details.subscription.topics.iter().cloned());
+        }
         if let Some(resolver) = resolver {
             for (.., details) in self.assignable_members() {
                 let topics = resolver.resolve(&details.subscription);
@@ -184,11 +197,16 @@ impl ConsumerGroup {
 
     /// Returns the subset of `candidates` that no other member holds.
     fn free_partitions(&self, member_id: &str, candidates: &PartitionSet) -> PartitionSet {
-        let others = self.members.iter().filter(|(other, _)| *other != member_id);
-        let conflicting =
-            others.filter_map(|(_, member)| member.current.as_ref()).filter(|current| current.holds_any(candidates));
-        conflicting
-            .fold(candidates.clone(), |free, current| free.difference(&current.assigned).difference(&current.revoking))
+        let mut free = candidates.clone();
+        for (other_id, other) in &self.members {
+            if other_id != member_id
+                && let Some(current) = &other.current
+                && current.holds_any(candidates)
+            {
+                free = free.difference(&current.assigned).difference(&current.revoking);
+            }
+        }
+        free
     }
 
     /// Applies a membership event. Offset commits are ignored.
@@ -196,7 +214,7 @@ impl ConsumerGroup {
         match event {
             Event::GroupEpoch { epoch, .. } => {
                 self.epoch = *epoch;
-                self.epoch_timestamp = timestamp.filter(|_| epoch.is_some());
+                self.epoch_timestamp = if epoch.is_some() { timestamp } else { None };
             }
             Event::TargetEpoch { epoch, .. } => self.target_epoch = *epoch,
             Event::MemberMetadata { member_id, details, .. } => self.apply_details(offset, member_id, details.as_ref()),
@@ -217,18 +235,22 @@ impl ConsumerGroup {
             member.details_offset = if details.is_some() { offset } else { Offset::ZERO };
         });
         let new_instance_id = details.and_then(|details| details.instance_id.clone());
-        old_instance_id
-            .into_iter()
-            .chain(new_instance_id)
-            .for_each(|instance_id| self.update_instance_owner(instance_id));
+        if let Some(instance_id) = old_instance_id {
+            self.update_instance_owner(instance_id);
+        }
+        if let Some(instance_id) = new_instance_id {
+            self.update_instance_owner(instance_id);
+        }
     }
 
     fn update_instance_owner(&mut self, instance_id: String) {
         let members = self.members.iter().filter(|(_, member)| member.instance_id() == Some(&instance_id));
-        match members.max_by_key(|(_, member)| member.details_offset) {
-            Some((member_id, _)) => self.static_members.insert(instance_id, member_id.clone()),
-            None => self.static_members.remove(&instance_id),
-        };
+        let latest = members.max_by_key(|(_, member)| member.details_offset);
+        if let Some((member_id, _)) = latest {
+            self.static_members.insert(instance_id, member_id.clone());
+        } else {
+            self.static_members.remove(&instance_id);
+        }
     }
 
     fn update_member(&mut self, member_id: &str, update: impl FnOnce(&mut ConsumerGroupMember)) {

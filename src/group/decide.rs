@@ -4,7 +4,9 @@
 use std::collections::BTreeSet;
 
 use super::classic::{CONSUMER_PROTOCOL_TYPE, ClassicRequest, MemberName};
-use super::protocol::{GroupProtocol, GroupSnapshot, GroupState, GroupSummary, HeartbeatIntent, MemberDescription};
+use super::protocol::{
+    GroupProtocol, GroupSnapshot, GroupState, GroupSummary, HeartbeatIntent, HeartbeatRequest, MemberDescription,
+};
 use super::state::GroupCoordinatorShard;
 use super::{Command, CommandResult, Reply, classic_commands, commits, expire, heartbeat, sweep};
 use crate::clock::ClockReading;
@@ -13,15 +15,7 @@ use crate::error::Error;
 
 pub(super) fn decide(state: &mut GroupCoordinatorShard, now: ClockReading, command: Command) -> CommandResult {
     match command {
-        // The node and administrators remove the members of either protocol with this command.
-        Command::Heartbeat(request)
-            if matches!(request.intent, HeartbeatIntent::Leave | HeartbeatIntent::LeaveTemporarily)
-                && state.transient.classic.get(&request.group).is_some() =>
-        {
-            let leave = ClassicRequest::Leave(vec![MemberName { member_id: request.member_id, instance_id: None }]);
-            Ok((classic_commands::decide(state, now.wall, &request.group, leave)?.0, Reply::Left))
-        }
-        Command::Heartbeat(request) => heartbeat::decide(state, now, *request),
+        Command::Heartbeat(request) => decide_heartbeat(state, now, *request),
         Command::ClientHeartbeat(request) => heartbeat::decide_for_client(state, now, *request),
         Command::Classic { group, request } => classic_commands::decide(state, now.wall, &group, *request),
         Command::PendingOffsets { group } => {
@@ -51,6 +45,17 @@ pub(super) fn decide(state: &mut GroupCoordinatorShard, now: ClockReading, comma
     }
 }
 
+fn decide_heartbeat(state: &mut GroupCoordinatorShard, now: ClockReading, request: HeartbeatRequest) -> CommandResult {
+    // The node and administrators remove the members of either protocol with this command.
+    let is_leave = matches!(request.intent, HeartbeatIntent::Leave | HeartbeatIntent::LeaveTemporarily);
+    if is_leave && state.transient.classic.get(&request.group).is_some() {
+        let leave = ClassicRequest::Leave(vec![MemberName { member_id: request.member_id, instance_id: None }]);
+        let (events, _classic_reply) = classic_commands::decide(state, now.wall, &request.group, leave)?;
+        return Ok((events, Reply::Left));
+    }
+    heartbeat::decide(state, now, request)
+}
+
 /// Installs `config`. Members that have sent no heartbeat since the coordinator was loaded have not been granted a
 /// session timeout yet, so their sessions restart with the configured timeout.
 fn configure(state: &mut GroupCoordinatorShard, config: GroupConfig) {
@@ -61,13 +66,16 @@ fn configure(state: &mut GroupCoordinatorShard, config: GroupConfig) {
     for timers in member_timers.filter(|timers| timers.last_sequence == 0) {
         timers.session_timeout = config.session_timeout;
         timers.session_deadline = elapsed + config.session_timeout;
-        timers.revocation_deadline = timers.revocation_deadline.map(|deadline| deadline.max(timers.session_deadline));
+        if let Some(deadline) = timers.revocation_deadline {
+            timers.revocation_deadline = Some(deadline.max(timers.session_deadline));
+        }
     }
 }
 
 fn describe(state: &GroupCoordinatorShard, group: String) -> CommandResult {
     if let Some(classic) = state.classic_group(&group) {
-        return Ok((Vec::new(), Reply::Description(Box::new(classic_commands::describe(state, group, &classic)))));
+        let description = classic_commands::describe(state, group, &classic);
+        return Ok((Vec::new(), Reply::Description(Box::new(description))));
     }
     let Some(entry) = state.group(&group) else { return Err(Error::UnknownGroup { group }) };
     let consumer_group = &entry.consumer_group;
@@ -97,16 +105,34 @@ fn describe(state: &GroupCoordinatorShard, group: String) -> CommandResult {
 }
 
 fn list(state: &GroupCoordinatorShard) -> Reply {
-    let summarize = |group: &String| {
-        let consumer_group = state.group(group).map(|entry| &entry.consumer_group);
-        let (state, protocol_type, is_classic) = match (state.classic_group(group), consumer_group) {
-            (Some(classic), _) => (classic.state(), classic.protocol_type().to_owned(), true),
-            (None, Some(offsets_only)) if offsets_only.has_no_records() => (GroupState::Empty, String::new(), true),
-            (None, consumer_group) => (consumer_group?.state(), CONSUMER_PROTOCOL_TYPE.to_owned(), false),
-        };
-        Some(GroupSummary { group: group.clone(), state, protocol_type, is_classic })
-    };
     // A classic group has no record until its first rebalance ends.
     let ids: BTreeSet<_> = state.groups().map(|(id, _)| id).chain(state.transient.classic.ids()).collect();
-    Reply::Groups(ids.into_iter().filter_map(summarize).collect())
+    Reply::Groups(ids.into_iter().filter_map(|group| summarize(state, group)).collect())
+}
+
+fn summarize(state: &GroupCoordinatorShard, group: &str) -> Option<GroupSummary> {
+    if let Some(classic) = state.classic_group(group) {
+        return Some(GroupSummary {
+            group: group.to_owned(),
+            state: classic.state(),
+            protocol_type: classic.protocol_type().to_owned(),
+            is_classic: true,
+        });
+    }
+    let consumer_group = &state.group(group)?.consumer_group;
+    if consumer_group.has_no_records() {
+        // As in Kafka, a group that only has offsets counts as a classic group.
+        return Some(GroupSummary {
+            group: group.to_owned(),
+            state: GroupState::Empty,
+            protocol_type: String::new(),
+            is_classic: true,
+        });
+    }
+    Some(GroupSummary {
+        group: group.to_owned(),
+        state: consumer_group.state(),
+        protocol_type: CONSUMER_PROTOCOL_TYPE.to_owned(),
+        is_classic: false,
+    })
 }

@@ -24,30 +24,48 @@ use super::{Event, MAX_RECORDS_PER_COMMAND};
 use crate::clock::ClockReading;
 use crate::types::Timestamp;
 
+/// Decides which offsets have expired at one point in time.
+struct ExpiryCheck {
+    now: Timestamp,
+    /// The time since the coordinator was loaded.
+    uptime_ms: i64,
+    retention_ms: i64,
+}
+
+impl ExpiryCheck {
+    /// `empty_since` is the time at which the group became empty, if it has had members.
+    fn is_expired(&self, committed: &OffsetCommit, empty_since: Option<Timestamp>) -> bool {
+        let retention_start = match empty_since {
+            Some(empty_since) => committed.commit_timestamp.max(empty_since),
+            None => committed.commit_timestamp,
+        };
+        let expires_at = match committed.expire_timestamp {
+            Some(expire_timestamp) => expire_timestamp.0,
+            None => retention_start.0.saturating_add(self.retention_ms),
+        };
+        let period_ms = expires_at.saturating_sub(retention_start.0);
+        expires_at <= self.now.0 && period_ms <= self.uptime_ms
+    }
+}
+
 pub(super) fn expire(state: &mut GroupCoordinatorShard, now: ClockReading) -> Vec<Event> {
     let mut resolver = state.transient.resolver.take();
     let retention_ms = i64::try_from(state.transient.config.offsets_retention.as_millis()).unwrap_or(i64::MAX);
     // The incarnation holds the time at which this coordinator was loaded.
     let uptime = now.monotonic.since(state.transient.incarnation.0.monotonic);
     let uptime_ms = i64::try_from(uptime.as_millis()).unwrap_or(i64::MAX);
+    let check = ExpiryCheck { now: now.wall, uptime_ms, retention_ms };
     let mut events = Vec::new();
     for (name, group) in state.groups() {
         let classic = state.classic_group(name);
-        events.extend(expire_group(
-            name,
-            group,
-            classic.as_deref(),
-            now.wall,
-            uptime_ms,
-            retention_ms,
-            resolver.as_mut(),
-        ));
+        events.extend(expire_group(name, group, classic.as_deref(), &check, resolver.as_mut()));
         if events.len() > MAX_RECORDS_PER_COMMAND {
             break;
         }
     }
     state.transient.resolver = resolver;
-    state.schedule_expiry(now, /* is_done */ events.len() <= MAX_RECORDS_PER_COMMAND);
+    let is_done = events.len() <= MAX_RECORDS_PER_COMMAND;
+    state.schedule_expiry(now, is_done);
     events.truncate(MAX_RECORDS_PER_COMMAND);
     events
 }
@@ -56,13 +74,14 @@ fn expire_group(
     name: &str,
     group: &GroupEntry,
     classic: Option<&ClassicGroup>,
-    now: Timestamp,
-    uptime_ms: i64,
-    retention_ms: i64,
+    check: &ExpiryCheck,
     resolver: Option<&mut TopicResolver>,
 ) -> Vec<Event> {
     let GroupEntry { consumer_group, offsets, .. } = group;
-    let state = classic.map_or_else(|| consumer_group.state(), ClassicGroup::state);
+    let state = match classic {
+        Some(classic) => classic.state(),
+        None => consumer_group.state(),
+    };
     if offsets.has_pending() || !matches!(state, GroupState::Empty | GroupState::Stable) {
         return Vec::new();
     }
@@ -70,21 +89,24 @@ fn expire_group(
     if state == GroupState::Stable && resolver.is_none() {
         return Vec::new();
     }
-    let subscribed =
-        classic.map_or_else(|| Some(consumer_group.subscribed_topics(resolver)), ClassicGroup::subscribed_topics);
-    let Some(subscribed) = subscribed else { return Vec::new() };
-    let changed_at = consumer_group.epoch_timestamp().max(group.classic.as_ref().and_then(|record| record.timestamp));
-    let empty_since = changed_at.filter(|_| state == GroupState::Empty);
-    let is_expired = |committed: &OffsetCommit| {
-        let retention_start = committed.commit_timestamp.max(empty_since.unwrap_or(committed.commit_timestamp));
-        let expires_at =
-            committed.expire_timestamp.map_or(retention_start.0.saturating_add(retention_ms), |expires| expires.0);
-        expires_at <= now.0 && expires_at.saturating_sub(retention_start.0) <= uptime_ms
+    let subscribed = match classic {
+        Some(classic) => classic.subscribed_topics(),
+        None => Some(consumer_group.subscribed_topics(resolver)),
     };
-    let entries = offsets.iter();
-    let expired =
-        entries.filter(|(partition, committed)| !subscribed.contains(&partition.topic) && is_expired(committed));
-    let mut events: Vec<_> = expired.map(|(partition, _)| offset_tombstone(name, partition)).collect();
+    // If the subscriptions are unknown, every topic counts as subscribed.
+    let Some(subscribed) = subscribed else { return Vec::new() };
+    let empty_since = if state == GroupState::Empty {
+        let classic_timestamp = group.classic.as_ref().and_then(|record| record.timestamp);
+        consumer_group.epoch_timestamp().max(classic_timestamp)
+    } else {
+        None
+    };
+    let mut events = Vec::new();
+    for (partition, committed) in offsets.iter() {
+        if !subscribed.contains(&partition.topic) && check.is_expired(committed, empty_since) {
+            events.push(offset_tombstone(name, partition));
+        }
+    }
     if state == GroupState::Empty && events.len() == offsets.iter().count() {
         events.extend(group.tombstones(name));
     }

@@ -26,7 +26,10 @@ pub(super) fn decide(state: &mut GroupCoordinatorShard, now: ClockReading, reque
     match request.intent {
         HeartbeatIntent::Join => join(state, now, request),
         HeartbeatIntent::KeepAlive(epoch) => keep_alive(state, now, request, epoch),
-        HeartbeatIntent::Leave | HeartbeatIntent::LeaveTemporarily => Ok((leave(state, now, &request), Reply::Left)),
+        HeartbeatIntent::Leave | HeartbeatIntent::LeaveTemporarily => {
+            let events = leave(state, now, &request);
+            Ok((events, Reply::Left))
+        }
     }
 }
 
@@ -39,23 +42,17 @@ pub(super) fn decide_for_client(
     let ClientHeartbeat { group, member_id, intent, topics, pattern, owned, .. } = request;
     check_ids(&group, &member_id)?;
     let is_join = intent == HeartbeatIntent::Join;
-    let is_full = is_join || request.rebalance_timeout.is_some() && owned.is_some();
+    let is_full_request = is_join || (request.rebalance_timeout.is_some() && owned.is_some());
     let consumer_group = state.group(&group).map(|entry| &entry.consumer_group);
     let member = consumer_group.and_then(|consumer_group| consumer_group.member(&member_id));
-    if let Some(consumer_group) = consumer_group.filter(|_| is_join) {
-        // As in Kafka, a client cannot take over the instance id of a member that has not left.
-        let owner = request.instance_id.as_ref().and_then(|instance_id| consumer_group.instance_owner(instance_id));
-        let owner = owner.filter(|owner| **owner != member_id).and_then(|owner| consumer_group.member(owner));
-        if let Some(owner) = owner.filter(|owner| !owner.has_left_temporarily()) {
-            return Err(fenced_instance_error(&group, owner));
-        }
-        if member.is_some_and(|member| member.instance_id() != request.instance_id.as_ref())
-            || consumer_group.is_replaced(&member_id)
-        {
-            return Err(fenced_epoch_error(&group, &member_id, Epoch(0)));
-        }
+    if is_join && let Some(consumer_group) = consumer_group {
+        check_client_join(&group, &member_id, request.instance_id.as_ref(), consumer_group)?;
     }
-    let stored = member.filter(|_| !is_join).and_then(|member| member.details.as_deref()).cloned().unwrap_or_default();
+    // A join inherits nothing from an earlier membership with the same id.
+    let stored = match member {
+        Some(member) if !is_join => member.details.as_deref().cloned().unwrap_or_default(),
+        _ => MemberDetails::default(),
+    };
     let details = MemberDetails {
         instance_id: request.instance_id.or(stored.instance_id),
         rack: request.rack.or(stored.rack).filter(|rack| !rack.is_empty()),
@@ -70,25 +67,65 @@ pub(super) fn decide_for_client(
         session_timeout: None,
     };
     let current = member.and_then(|member| member.current.as_ref());
-    let held = current.map(|current| current.assigned.union(&current.revoking)).unwrap_or_default();
-    let owned = match owned {
-        // A client may report a partition that it was about to acquire when the coordinator took it back.
-        Some(owned) if current.and_then(CurrentAssignment::epoch).map(HeartbeatIntent::KeepAlive) == Some(intent) => {
-            owned.intersection(&held)
-        }
-        owned => owned.unwrap_or(held),
-    };
+    let owned = client_owned_partitions(owned, intent, current);
     // A client has one heartbeat in flight, on an ordered connection, so each counts as its latest.
-    let sequence = state.transient.member_timers(&group, &member_id).map_or(0, |timers| timers.last_sequence) + 1;
+    let sequence = match state.transient.member_timers(&group, &member_id) {
+        Some(timers) => timers.last_sequence + 1,
+        None => 1,
+    };
     let report = MemberReport { sequence, last_incarnation: Some(state.transient.incarnation), owned: owned.clone() };
     let request = HeartbeatRequest { group, member_id, intent, details, report };
-    let (events, mut reply) = if is_join { add_member(state, now, request) } else { decide(state, now, request) }?;
-    if let Reply::Heartbeat(response) = &mut reply
-        && (is_full || !events.is_empty())
+    let (events, mut reply) = if is_join { add_member(state, now, request)? } else { decide(state, now, request)? };
+    let needs_assignment = is_full_request || !events.is_empty();
+    if needs_assignment
+        && let Reply::Heartbeat(response) = &mut reply
+        && response.assignment.is_none()
     {
-        response.assignment.get_or_insert(owned);
+        response.assignment = Some(owned);
     }
     Ok((events, reply))
+}
+
+/// Checks that a Kafka client may join an existing group with this member id and instance id.
+fn check_client_join(
+    group: &str,
+    member_id: &str,
+    instance_id: Option<&String>,
+    consumer_group: &ConsumerGroup,
+) -> Result<()> {
+    // As in Kafka, a client cannot take over the instance id of a member that has not left.
+    if let Some(instance_id) = instance_id
+        && let Some(owner_id) = consumer_group.instance_owner(instance_id)
+        && owner_id != member_id
+        && let Some(owner) = consumer_group.member(owner_id)
+        && !owner.has_left_temporarily()
+    {
+        return Err(fenced_instance_error(group, owner));
+    }
+    let member = consumer_group.member(member_id);
+    let changes_instance_id = member.is_some_and(|member| member.instance_id() != instance_id);
+    if changes_instance_id || consumer_group.is_replaced(member_id) {
+        return Err(fenced_epoch_error(group, member_id, Epoch(0)));
+    }
+    Ok(())
+}
+
+/// Returns the partitions that a Kafka client counts as owning. If it omitted them, these are all that it holds.
+fn client_owned_partitions(
+    reported: Option<PartitionSet>,
+    intent: HeartbeatIntent,
+    current: Option<&CurrentAssignment>,
+) -> PartitionSet {
+    let Some(current) = current else { return reported.unwrap_or_default() };
+    let held = current.assigned.union(&current.revoking);
+    let Some(reported) = reported else { return held };
+    let is_at_current_epoch = current.epoch().is_some_and(|epoch| intent == HeartbeatIntent::KeepAlive(epoch));
+    if is_at_current_epoch {
+        // A client may report a partition that it was about to acquire when the coordinator took it back.
+        reported.intersection(&held)
+    } else {
+        reported
+    }
 }
 
 fn check_ids(group: &str, member_id: &str) -> Result<()> {
@@ -98,7 +135,8 @@ fn check_ids(group: &str, member_id: &str) -> Result<()> {
 
 fn join(state: &mut GroupCoordinatorShard, now: ClockReading, request: HeartbeatRequest) -> CommandResult {
     let HeartbeatRequest { group, member_id, details, report, .. } = &request;
-    if let Some(member) = state.group(group).and_then(|entry| entry.consumer_group.member(member_id)).cloned() {
+    let existing = state.group(group).and_then(|entry| entry.consumer_group.member(member_id)).cloned();
+    if let Some(member) = existing {
         let session_timeout = negotiate_session_timeout(details, &state.transient)?;
         return handle_duplicate_join(state, group, member_id, &member, report, session_timeout);
     }
@@ -120,12 +158,13 @@ fn add_member(state: &mut GroupCoordinatorShard, now: ClockReading, request: Hea
     check_details(&details)?;
     let session_timeout = negotiate_session_timeout(&details, &state.transient)?;
     let details = to_persisted(details);
-    let previous_id =
-        details.instance_id.as_ref().and_then(|instance_id| consumer_group?.instance_owner(instance_id)).cloned();
+    let previous_id = match (consumer_group, &details.instance_id) {
+        (Some(consumer_group), Some(instance_id)) => consumer_group.instance_owner(instance_id).cloned(),
+        _ => None,
+    };
     let limit = state.transient.config.max_members;
-    if previous_id.is_none()
-        && existing.is_none()
-        && consumer_group.is_some_and(|consumer_group| consumer_group.assignable_members().count() >= limit)
+    let grows_group = previous_id.is_none() && existing.is_none();
+    if grows_group && consumer_group.is_some_and(|consumer_group| consumer_group.assignable_members().count() >= limit)
     {
         return Err(Error::GroupMaxSizeReached { group, limit });
     }
@@ -140,22 +179,24 @@ fn add_member(state: &mut GroupCoordinatorShard, now: ClockReading, request: Hea
         details: Some(Arc::new(details.clone())),
     };
     staged.push(event);
-    let (needs_rebalance, removed) = if let Some(existing) = existing {
-        init_assignment(&mut staged, &member_id, existing.current.map(|current| current.assigned).unwrap_or_default());
-        (existing.details.is_none_or(|old| affects_target(&old, &details)), None)
+    let outcome = if let Some(existing) = existing {
+        let needs_rebalance = rejoin_affects_target(&existing, &details);
+        let assigned = existing.current.map(|current| current.assigned).unwrap_or_default();
+        init_assignment(&mut staged, &member_id, assigned);
+        JoinOutcome { needs_rebalance, removed_member_id: None }
     } else if let Some(previous_id) = &previous_id {
         replace_static_member(&mut staged, previous_id, &member_id, &details)
     } else {
         init_assignment(&mut staged, &member_id, PartitionSet::default());
-        (true, None)
+        JoinOutcome { needs_rebalance: true, removed_member_id: None }
     };
-    if needs_rebalance {
+    if outcome.needs_rebalance {
         staged.bump_group_epoch();
     }
     staged.update_target_assignment(resolver);
     staged.reconcile(&member_id, Some(&PartitionSet::default()));
-    if let Some(removed) = removed {
-        state.transient.record_departure(&group, &removed);
+    if let Some(removed_member_id) = outcome.removed_member_id {
+        state.transient.record_departure(&group, &removed_member_id);
     }
     state.transient.renew_session(&group, &member_id, &report, session_timeout);
     let reply = finish_heartbeat(
@@ -167,6 +208,14 @@ fn add_member(state: &mut GroupCoordinatorShard, now: ClockReading, request: Hea
         &report,
     );
     Ok((staged.into_events(), reply))
+}
+
+/// The effect of a join on the rest of the group.
+struct JoinOutcome {
+    /// Whether the target assignment must be recomputed.
+    needs_rebalance: bool,
+    /// The previous owner of the instance id, if it was removed.
+    removed_member_id: Option<String>,
 }
 
 /// Handles a join from an existing member. The request was either delayed, or retried after a lost response.
@@ -189,27 +238,24 @@ fn handle_duplicate_join(
     if !is_first_epoch || !report.owned.is_empty() {
         return Err(fenced_epoch_error(group, member_id, Epoch(0)));
     }
-    let is_stale =
-        state.transient.member_timers(group, member_id).is_some_and(|timers| report.sequence <= timers.last_sequence);
-    if !is_stale {
+    if !state.transient.is_stale_report(group, member_id, report) {
         state.transient.renew_session(group, member_id, report, session_timeout);
     }
-    Ok((Vec::new(), build_response(&state.transient, group, member_id, member.current.as_ref(), report)))
+    let reply = build_response(&state.transient, group, member_id, member.current.as_ref(), report);
+    Ok((Vec::new(), reply))
 }
 
 /// Transfers the target assignment of the static member `previous_id` to `member_id`. If the previous member has left
 /// or holds no partitions, it is removed and its current assignment is transferred too.
-///
-/// Returns whether the target assignment must be recomputed, and the previous member's id if it was removed.
 fn replace_static_member(
     staged: &mut StagedGroup,
     previous_id: &str,
     member_id: &str,
     details: &MemberDetails,
-) -> (bool, Option<String>) {
+) -> JoinOutcome {
     let old = staged.consumer_group.member(previous_id).cloned().unwrap_or_default();
-    let partitions = Some(old.target()).filter(|target| !target.is_empty());
-    let needs_rebalance = old.details.as_deref().is_none_or(|old| affects_target(old, details));
+    let target = old.target();
+    let needs_rebalance = rejoin_affects_target(&old, details);
     let can_remove = old.has_left_temporarily() || !old.holds_partitions();
     if can_remove {
         staged.remove_member(previous_id);
@@ -220,12 +266,21 @@ fn replace_static_member(
             partitions: None,
         });
     }
-    if partitions.is_some() {
-        staged.push(Event::TargetAssignment { group: staged.group_id(), member_id: member_id.to_owned(), partitions });
+    if !target.is_empty() {
+        staged.push(Event::TargetAssignment {
+            group: staged.group_id(),
+            member_id: member_id.to_owned(),
+            partitions: Some(target),
+        });
     }
-    let assigned = old.current.filter(|_| can_remove).map(|current| current.assigned).unwrap_or_default();
-    init_assignment(staged, member_id, assigned);
-    (needs_rebalance, can_remove.then(|| previous_id.to_owned()))
+    if can_remove {
+        let assigned = old.current.map(|current| current.assigned).unwrap_or_default();
+        init_assignment(staged, member_id, assigned);
+        JoinOutcome { needs_rebalance, removed_member_id: Some(previous_id.to_owned()) }
+    } else {
+        init_assignment(staged, member_id, PartitionSet::default());
+        JoinOutcome { needs_rebalance, removed_member_id: None }
+    }
 }
 
 /// Sets the assignment that a new member's first reconciliation step starts from.
@@ -254,8 +309,9 @@ fn keep_alive(
     if state.transient.resolver.is_none() {
         return Err(Error::CoordinatorLoading { group });
     }
-    if state.transient.member_timers(&group, &member_id).is_some_and(|timers| report.sequence <= timers.last_sequence) {
-        return Ok((Vec::new(), build_response(&state.transient, &group, &member_id, Some(current), &report)));
+    if state.transient.is_stale_report(&group, &member_id, &report) {
+        let reply = build_response(&state.transient, &group, &member_id, Some(current), &report);
+        return Ok((Vec::new(), reply));
     }
     let missed_epoch_bump = check_epoch(&group, &member_id, current, epoch, &report)?;
     // A member can report partitions that are not assigned to it only if it received them before the group was deleted
@@ -273,8 +329,11 @@ fn keep_alive(
     // Sequence numbers are lost when the coordinator is reloaded, so a heartbeat from before the reload cannot be
     // recognized as stale. Therefore trust the reported partitions only if the member has had a response from this
     // incarnation, that is, since the last load.
-    let owned = (report.last_incarnation == Some(state.transient.incarnation)).then_some(&report.owned);
-    if missed_epoch_bump || !has_changed && consumer_group.is_target_current() {
+    let is_report_trusted = report.last_incarnation == Some(state.transient.incarnation);
+    let owned = if is_report_trusted { Some(&report.owned) } else { None };
+    // Staging copies the group, which is unnecessary if only this member's current assignment can change.
+    let is_group_up_to_date = !has_changed && consumer_group.is_target_current();
+    if missed_epoch_bump || is_group_up_to_date {
         let next_assignment = if missed_epoch_bump { None } else { consumer_group.next_assignment(&member_id, owned) };
         let member = member.with_assignment(next_assignment.as_ref());
         state.transient.renew_session(&group, &member_id, &report, session_timeout);
@@ -286,9 +345,11 @@ fn keep_alive(
             next_assignment.is_some(),
             &report,
         );
-        let event =
-            next_assignment.map(|current| Event::CurrentAssignment { group, member_id, current: Some(current) });
-        return Ok((event.into_iter().collect(), reply));
+        let mut events = Vec::new();
+        if let Some(current) = next_assignment {
+            events.push(Event::CurrentAssignment { group, member_id, current: Some(current) });
+        }
+        return Ok((events, reply));
     }
     let mut staged = StagedGroup::new(&group, Some(consumer_group), now.wall);
     if has_changed {
@@ -325,17 +386,15 @@ fn check_epoch(
     epoch: Epoch,
     report: &MemberReport,
 ) -> Result<bool> {
-    match current.epoch() {
-        Some(current_epoch) if current_epoch == epoch => Ok(false),
-        Some(current_epoch)
-            if epoch < current_epoch
-                && epoch == current.previous_epoch
-                && report.owned.is_subset(&current.assigned) =>
-        {
-            Ok(true)
-        }
-        _ => Err(fenced_epoch_error(group, member_id, epoch)),
+    let Some(current_epoch) = current.epoch() else { return Err(fenced_epoch_error(group, member_id, epoch)) };
+    if epoch == current_epoch {
+        return Ok(false);
     }
+    let is_previous_epoch = epoch < current_epoch && epoch == current.previous_epoch;
+    if is_previous_epoch && report.owned.is_subset(&current.assigned) {
+        return Ok(true);
+    }
+    Err(fenced_epoch_error(group, member_id, epoch))
 }
 
 fn leave(state: &mut GroupCoordinatorShard, now: ClockReading, request: &HeartbeatRequest) -> Vec<Event> {
@@ -344,30 +403,29 @@ fn leave(state: &mut GroupCoordinatorShard, now: ClockReading, request: &Heartbe
     let Some(member) = consumer_group.member(member_id) else { return Vec::new() };
     let is_replaced = consumer_group.is_replaced(member_id);
     let mut staged = StagedGroup::new(group, Some(consumer_group), now.wall);
-    match &member.current {
-        Some(current)
-            if *intent == HeartbeatIntent::LeaveTemporarily && member.instance_id().is_some() && !is_replaced =>
-        {
-            let Presence::Active(previous_epoch) = current.presence else { return Vec::new() };
-            let (assigned, revoking) = (current.assigned.clone(), PartitionSet::default());
-            let suspended = CurrentAssignment {
-                presence: Presence::TemporarilyLeft,
-                previous_epoch,
-                phase: ReconciliationPhase::Stable,
-                assigned,
-                revoking,
-            };
-            let current = Some(suspended);
-            staged.push(Event::CurrentAssignment { group: group.clone(), member_id: member_id.clone(), current });
-            state.transient.record_temporary_leave(group, member_id);
+    let keeps_assignment =
+        *intent == HeartbeatIntent::LeaveTemporarily && member.instance_id().is_some() && !is_replaced;
+    if keeps_assignment && let Some(current) = &member.current {
+        let Presence::Active(previous_epoch) = current.presence else { return Vec::new() };
+        let reserved = CurrentAssignment {
+            presence: Presence::TemporarilyLeft,
+            previous_epoch,
+            phase: ReconciliationPhase::Stable,
+            assigned: current.assigned.clone(),
+            revoking: PartitionSet::default(),
+        };
+        staged.push(Event::CurrentAssignment {
+            group: group.clone(),
+            member_id: member_id.clone(),
+            current: Some(reserved),
+        });
+        state.transient.record_temporary_leave(group, member_id);
+    } else {
+        staged.remove_member(member_id);
+        if !is_replaced {
+            staged.bump_group_epoch();
         }
-        _ => {
-            staged.remove_member(member_id);
-            if !is_replaced {
-                staged.bump_group_epoch();
-            }
-            state.transient.record_departure(group, member_id);
-        }
+        state.transient.record_departure(group, member_id);
     }
     staged.into_events()
 }
@@ -382,19 +440,23 @@ fn finish_heartbeat(
     report: &MemberReport,
 ) -> Reply {
     let elapsed = transient.clock.elapsed();
-    if let Some(timers) = transient.timers.get_mut(group).and_then(|group_timers| group_timers.get_mut(member_id)) {
-        let details = member.and_then(|member| member.details.as_ref());
-        let rebalance_timeout = details.map_or(Duration::ZERO, |details| details.rebalance_timeout);
+    if let Some(timers) = transient.member_timers_mut(group, member_id) {
+        let rebalance_timeout = match member.and_then(|member| member.details.as_ref()) {
+            Some(details) => details.rebalance_timeout,
+            None => Duration::ZERO,
+        };
         // If this response is lost, the member keeps its partitions until its session expires, so the revocation
         // deadline must not precede the session deadline.
         let deadline = timers.session_deadline.max(elapsed + rebalance_timeout);
-        timers.revocation_deadline = match timers.revocation_deadline {
-            _ if !member.is_some_and(ConsumerGroupMember::is_revoking) => None,
-            Some(existing_deadline) if !assignment_changed => Some(existing_deadline),
-            _ => Some(deadline),
-        };
+        let is_revoking = member.is_some_and(ConsumerGroupMember::is_revoking);
+        if !is_revoking {
+            timers.revocation_deadline = None;
+        } else if assignment_changed || timers.revocation_deadline.is_none() {
+            timers.revocation_deadline = Some(deadline);
+        }
     }
-    build_response(transient, group, member_id, member.and_then(|member| member.current.as_ref()), report)
+    let current = member.and_then(|member| member.current.as_ref());
+    build_response(transient, group, member_id, current, report)
 }
 
 fn build_response(
@@ -407,24 +469,27 @@ fn build_response(
     let timers = transient.member_timers(group, member_id);
     let assigned = current.map(|current| current.assigned.clone()).unwrap_or_default();
     let elapsed = transient.clock.elapsed();
+    let session_timeout = timers.map(|timers| timers.session_timeout);
+    let revocation_deadline = timers.and_then(|timers| timers.revocation_deadline);
     Reply::Heartbeat(HeartbeatResponse {
         sequence: report.sequence,
         epoch: current.and_then(CurrentAssignment::epoch).unwrap_or_default(),
         incarnation: transient.incarnation,
-        heartbeat_interval: heartbeat_interval(transient, timers.map(|timers| timers.session_timeout)),
-        session_timeout: timers.map_or(Duration::ZERO, |timers| timers.session_timeout),
-        assignment: Some(assigned).filter(|assigned| *assigned != report.owned),
-        revocation_timeout: timers
-            .and_then(|timers| timers.revocation_deadline)
-            .map(|deadline| deadline.saturating_sub(elapsed)),
+        heartbeat_interval: heartbeat_interval(transient, session_timeout),
+        session_timeout: session_timeout.unwrap_or(Duration::ZERO),
+        assignment: if assigned == report.owned { None } else { Some(assigned) },
+        revocation_timeout: revocation_deadline.map(|deadline| deadline.saturating_sub(elapsed)),
     })
 }
 
 /// Returns the configured heartbeat interval, capped at a third of the session timeout so that one late heartbeat does
 /// not expire the session.
 fn heartbeat_interval(transient: &TransientState, session_timeout: Option<Duration>) -> Duration {
-    let max_interval = session_timeout.map_or(Duration::MAX, |session_timeout| session_timeout / 3);
-    transient.config.heartbeat_interval.min(max_interval).max(MIN_HEARTBEAT_INTERVAL)
+    let mut interval = transient.config.heartbeat_interval;
+    if let Some(session_timeout) = session_timeout {
+        interval = interval.min(session_timeout / 3);
+    }
+    interval.max(MIN_HEARTBEAT_INTERVAL)
 }
 
 /// Looks up a member, failing if it is unknown or another member has taken over its instance id.
@@ -434,16 +499,18 @@ pub(super) fn unfenced_member<'a>(
     instance_id: Option<&str>,
     consumer_group: &'a ConsumerGroup,
 ) -> Result<&'a ConsumerGroupMember> {
-    let instance_owner = instance_id.and_then(|instance_id| consumer_group.instance_owner(instance_id));
-    match consumer_group.member(member_id) {
-        Some(member) if consumer_group.is_replaced(member_id) => Err(fenced_instance_error(group, member)),
-        Some(member) => Ok(member),
-        None if instance_owner.is_some() => Err(Error::FencedInstanceId {
-            group: group.to_owned(),
-            instance: instance_id.unwrap_or_default().to_owned(),
-        }),
-        None => Err(unknown_member_error(group, member_id)),
+    if let Some(member) = consumer_group.member(member_id) {
+        if consumer_group.is_replaced(member_id) {
+            return Err(fenced_instance_error(group, member));
+        }
+        return Ok(member);
     }
+    if let Some(instance_id) = instance_id
+        && consumer_group.instance_owner(instance_id).is_some()
+    {
+        return Err(Error::FencedInstanceId { group: group.to_owned(), instance: instance_id.to_owned() });
+    }
+    Err(unknown_member_error(group, member_id))
 }
 
 fn fenced_instance_error(group: &str, member: &ConsumerGroupMember) -> Error {
@@ -463,6 +530,14 @@ fn affects_target(old: &MemberDetails, new: &MemberDetails) -> bool {
     old.subscription != new.subscription || old.assignor != new.assignor
 }
 
+/// Returns whether the target assignment can change if a member with the details `new` takes the place of `old`.
+fn rejoin_affects_target(old: &ConsumerGroupMember, new: &MemberDetails) -> bool {
+    match &old.details {
+        Some(old_details) => affects_target(old_details, new),
+        None => true,
+    }
+}
+
 /// Reduces `details` to what the member record stores: rounds the rebalance timeout down to whole milliseconds, and
 /// drops the session timeout.
 fn to_persisted(details: MemberDetails) -> MemberDetails {
@@ -473,7 +548,7 @@ fn to_persisted(details: MemberDetails) -> MemberDetails {
 /// Returns the requested session timeout, capped at the configured one.
 fn negotiate_session_timeout(details: &MemberDetails, transient: &TransientState) -> Result<Duration> {
     let max_timeout = transient.config.session_timeout;
-    let session_timeout = details.session_timeout.map_or(max_timeout, |requested| requested.min(max_timeout));
+    let session_timeout = details.session_timeout.unwrap_or(max_timeout).min(max_timeout);
     check_timeout("session_timeout", session_timeout)?;
     Ok(session_timeout)
 }
@@ -483,14 +558,25 @@ impl TransientState {
         self.timers.get(group)?.get(member_id)
     }
 
+    fn member_timers_mut(&mut self, group: &str, member_id: &str) -> Option<&mut MemberTimers> {
+        self.timers.get_mut(group)?.get_mut(member_id)
+    }
+
+    /// Returns whether this incarnation has already handled this heartbeat of the member, or a later one.
+    fn is_stale_report(&self, group: &str, member_id: &str, report: &MemberReport) -> bool {
+        self.member_timers(group, member_id).is_some_and(|timers| report.sequence <= timers.last_sequence)
+    }
+
     /// Renews the member's session. Call this only for the heartbeat with the member's highest sequence number so far.
     fn renew_session(&mut self, group: &str, member_id: &str, report: &MemberReport, session_timeout: Duration) {
         let group_timers = self.timers.entry(group.to_owned()).or_default();
         let previous = group_timers.get(member_id);
         // An earlier response may have granted a longer session, which the member relies on until this response
         // arrives. The deadline therefore never moves earlier.
-        let granted_deadline = previous.map_or(Duration::ZERO, |timers| timers.session_deadline);
-        let session_deadline = granted_deadline.max(self.clock.elapsed() + session_timeout);
+        let mut session_deadline = self.clock.elapsed() + session_timeout;
+        if let Some(previous) = previous {
+            session_deadline = session_deadline.max(previous.session_deadline);
+        }
         let revocation_deadline = previous.and_then(|timers| timers.revocation_deadline);
         group_timers.insert(
             member_id.to_owned(),
@@ -500,7 +586,7 @@ impl TransientState {
 
     fn record_temporary_leave(&mut self, group: &str, member_id: &str) {
         let elapsed = self.clock.elapsed();
-        if let Some(timers) = self.timers.get_mut(group).and_then(|group_timers| group_timers.get_mut(member_id)) {
+        if let Some(timers) = self.member_timers_mut(group, member_id) {
             timers.session_deadline = elapsed + timers.session_timeout;
             timers.revocation_deadline = None;
         }

@@ -207,7 +207,8 @@ impl MemberStateMachine {
 
     /// Handles the response to heartbeat `sequence`, ignoring it unless that heartbeat is in flight.
     pub(crate) fn handle_response(&mut self, now: MonotonicTime, sequence: u64, response: Result<HeartbeatResponse>) {
-        let Some(in_flight) = self.in_flight.take_if(|in_flight| in_flight.sequence == sequence) else { return };
+        let in_flight = self.in_flight.take_if(|in_flight| in_flight.sequence == sequence);
+        let Some(in_flight) = in_flight else { return };
         match response {
             Ok(response) => self.apply_response(now, in_flight, response),
             Err(Error::UnknownMemberId { .. }) => {
@@ -262,7 +263,7 @@ impl MemberStateMachine {
             self.next_heartbeat = now;
             self.in_flight = None;
         }
-        if !(revoked.is_empty() && assigned.is_empty()) {
+        if !revoked.is_empty() || !assigned.is_empty() {
             self.owned = self.owned.difference(&revoked).union(&assigned);
             self.has_pending_changes = self.owned != self.offered;
         }
@@ -277,7 +278,7 @@ impl MemberStateMachine {
     /// Returns the partitions owned as of the last poll. Returns `None` if the member has no valid lease, because the
     /// partitions may have been reassigned. Also returns `None` until a poll has reported any lost partitions.
     pub(crate) fn readable(&self, now: MonotonicTime) -> Option<&PartitionSet> {
-        (self.has_valid_lease(now) && self.lost.is_empty()).then_some(&self.owned)
+        if self.has_valid_lease(now) && self.lost.is_empty() { Some(&self.owned) } else { None }
     }
 
     /// Returns the identity to commit offsets with, or `None` if the member has not joined.
@@ -300,12 +301,16 @@ impl MemberStateMachine {
         if member_id != self.id || !matches!(self.state, State::Joined(_)) {
             return self.last_problem;
         }
-        let leases = [
-            (self.lease_expiry, MembershipProblem::SessionTimeout(self.session_timeout)),
-            (self.revocation_lease_expiry, MembershipProblem::RebalanceTimeout(self.config.details.rebalance_timeout)),
-        ];
-        let expired = leases.into_iter().filter(|(expiry, _)| expiry.is_some_and(|expiry| expiry <= now));
-        expired.min_by_key(|(expiry, _)| *expiry).map_or(MembershipProblem::Removed, |(_, problem)| problem)
+        let session_problem = MembershipProblem::SessionTimeout(self.session_timeout);
+        let revocation_problem = MembershipProblem::RebalanceTimeout(self.config.details.rebalance_timeout);
+        let session_expired_at = self.lease_expiry.filter(|expiry| *expiry <= now);
+        let revocation_expired_at = self.revocation_lease_expiry.filter(|expiry| *expiry <= now);
+        match (session_expired_at, revocation_expired_at) {
+            (Some(session), Some(revocation)) if revocation < session => revocation_problem,
+            (Some(_), _) => session_problem,
+            (None, Some(_)) => revocation_problem,
+            (None, None) => MembershipProblem::Removed,
+        }
     }
 
     /// Returns the fatal error that ended the membership, if any.
@@ -346,8 +351,11 @@ impl MemberStateMachine {
     /// Returns when to call [`Self::poll_heartbeat`] next, or `None` if the member is stale, failed or closed and has
     /// nothing to send.
     pub(crate) fn deadline(&self) -> Option<MonotonicTime> {
+        if self.pending_leave.is_some() {
+            // A leave request is due immediately.
+            return Some(MonotonicTime::default());
+        }
         match self.state {
-            _ if self.pending_leave.is_some() => Some(MonotonicTime::default()),
             State::Joining | State::Joined(_) => Some(self.heartbeat_deadline().min(self.clock.next_step())),
             State::Stale | State::Failed(_) | State::Closed(_) => None,
         }
@@ -364,23 +372,25 @@ impl MemberStateMachine {
             self.mark_partitions_lost();
             self.state = State::Stale;
             self.last_problem = MembershipProblem::MaxPollInterval(self.config.max_poll_interval);
-        } else if self.revocation_deadline.is_some_and(|deadline| deadline <= self.clock.elapsed())
-            && !self.owned.is_subset(&self.offered)
-        {
+        } else if self.is_revocation_overdue() {
             self.last_problem = MembershipProblem::RebalanceTimeout(self.config.details.rebalance_timeout);
             self.queue_leave(HeartbeatIntent::Leave);
             self.rejoin(now);
         }
     }
 
+    /// Returns whether the consumer still owns partitions that it should have revoked by now.
+    fn is_revocation_overdue(&self) -> bool {
+        let is_past_deadline = self.revocation_deadline.is_some_and(|deadline| deadline <= self.clock.elapsed());
+        is_past_deadline && !self.owned.is_subset(&self.offered)
+    }
+
     fn heartbeat_deadline(&self) -> MonotonicTime {
-        match &self.in_flight {
-            Some(in_flight) => {
-                let backoff = self.heartbeat_interval.saturating_mul(1 << self.retries.min(MAX_BACKOFF_EXPONENT));
-                in_flight.sent_at.after(backoff.min(self.session_timeout / 2).max(self.heartbeat_interval))
-            }
-            None => self.next_heartbeat,
-        }
+        let Some(in_flight) = &self.in_flight else { return self.next_heartbeat };
+        let exponent = self.retries.min(MAX_BACKOFF_EXPONENT);
+        let backoff = self.heartbeat_interval.saturating_mul(1 << exponent);
+        let wait = backoff.min(self.session_timeout / 2).max(self.heartbeat_interval);
+        in_flight.sent_at.after(wait)
     }
 
     fn build_request(&mut self, intent: HeartbeatIntent) -> HeartbeatRequest {
@@ -411,10 +421,10 @@ impl MemberStateMachine {
         self.revocation_deadline = response.revocation_timeout.map(|remaining| self.clock.elapsed() + remaining);
         self.offered = response.assignment.unwrap_or_else(|| reported.clone());
         self.has_pending_changes = self.owned != self.offered;
-        let expedited = self.expedited_deadline.take();
-        self.next_heartbeat = expedited.map_or(sent_at.after(self.heartbeat_interval), |deadline| {
-            deadline.min(sent_at.after(self.heartbeat_interval))
-        });
+        self.next_heartbeat = sent_at.after(self.heartbeat_interval);
+        if let Some(deadline) = self.expedited_deadline.take() {
+            self.next_heartbeat = self.next_heartbeat.min(deadline);
+        }
         // The heartbeat may have reported partitions that the consumer never acquired and that are no longer assigned.
         // Releasing those needs no poll, so send the next heartbeat immediately.
         if !reported.is_subset(&self.owned.union(&self.offered)) {
@@ -434,9 +444,9 @@ impl MemberStateMachine {
     /// Returns `true` if the coordinator cannot have reassigned the owned partitions.
     fn has_valid_lease(&self, now: MonotonicTime) -> bool {
         let is_joined = matches!(self.state, State::Joined(_));
-        is_joined
-            && self.lease_expiry.is_some_and(|deadline| now < deadline)
-            && self.revocation_lease_expiry.is_none_or(|deadline| now < deadline)
+        let has_session = self.lease_expiry.is_some_and(|expiry| now < expiry);
+        let is_revocation_late = self.revocation_lease_expiry.is_some_and(|expiry| expiry <= now);
+        is_joined && has_session && !is_revocation_late
     }
 
     /// Queues a leave request if the coordinator may know the current id.

@@ -52,7 +52,10 @@ pub(crate) struct OffsetCommit {
 impl OffsetCommit {
     /// Returns `false` if the offset was committed for another topic with the same name.
     pub(crate) fn applies_to(&self, topic: TopicId) -> bool {
-        self.topic_id.is_none_or(|id| id == topic)
+        match self.topic_id {
+            Some(id) => id == topic,
+            None => true,
+        }
     }
 }
 
@@ -126,7 +129,8 @@ impl OffsetStore {
     ) {
         let Some(committed) = committed else {
             self.committed.remove(partition);
-            return self.drop_pending(partition);
+            self.drop_pending(partition);
+            return;
         };
         let entry = OffsetEntry { record_offset: context.offset, committed: committed.clone() };
         let offsets = match context.producer {
@@ -139,13 +143,12 @@ impl OffsetStore {
     /// Commits or discards the producer's pending offsets that were written before `marker_offset`.
     pub(super) fn end_transaction(&mut self, producer: ProducerId, marker_offset: Offset, result: TransactionResult) {
         let Some(offsets) = self.pending.get_mut(&producer) else { return };
-        let (completed, still_pending) =
+        let (completed, still_pending): (BTreeMap<_, _>, BTreeMap<_, _>) =
             std::mem::take(offsets).into_iter().partition(|(_, entry)| entry.record_offset < marker_offset);
         *offsets = still_pending;
         if offsets.is_empty() {
             self.pending.remove(&producer);
         }
-        let completed: BTreeMap<TopicPartition, OffsetEntry> = completed;
         if result == TransactionResult::Committed {
             for (partition, entry) in completed {
                 self.commit_if_newer(partition, entry);
@@ -154,7 +157,11 @@ impl OffsetStore {
     }
 
     fn commit_if_newer(&mut self, partition: TopicPartition, entry: OffsetEntry) {
-        if self.committed.get(&partition).is_none_or(|current| current.record_offset < entry.record_offset) {
+        let is_newer = match self.committed.get(&partition) {
+            Some(current) => current.record_offset < entry.record_offset,
+            None => true,
+        };
+        if is_newer {
             self.committed.insert(partition, entry);
         }
     }

@@ -78,17 +78,15 @@ impl CurrentAssignment {
         filter_free: impl Fn(&PartitionSet) -> PartitionSet,
     ) -> Option<Self> {
         let Presence::Active(epoch) = self.presence else { return None };
-        let owns_any = |partitions: &PartitionSet| {
-            !partitions.is_empty() && owned.is_none_or(|owned| owned.intersects(partitions))
-        };
         // Nothing changes if the member has reached its target, or has yet to finish a revocation. The partitions are
         // compared as well as the epoch, because corrupt records can make them differ from the target.
-        if self.is_reconciled_to(target.epoch) && self.assigned == *target.partitions || owns_any(&self.revoking) {
+        let has_reached_target = self.is_reconciled_to(target.epoch) && self.assigned == *target.partitions;
+        if has_reached_target || may_own_any(owned, &self.revoking) {
             return None;
         }
         let retained = self.assigned.intersection(target.partitions);
         let revoking = self.assigned.difference(target.partitions);
-        let next = if owns_any(&revoking) {
+        let next = if may_own_any(owned, &revoking) {
             Self {
                 presence: self.presence,
                 previous_epoch: epoch,
@@ -108,14 +106,26 @@ impl CurrentAssignment {
             } else {
                 ReconciliationPhase::Stable
             };
-            let presence = Presence::Active(target.epoch);
-            let revoking = PartitionSet::default();
-            Self { presence, previous_epoch: epoch, phase, assigned: retained.union(&granted), revoking }
+            Self {
+                presence: Presence::Active(target.epoch),
+                previous_epoch: epoch,
+                phase,
+                assigned: retained.union(&granted),
+                revoking: PartitionSet::default(),
+            }
         };
         let is_unchanged = next.presence == self.presence
             && next.phase == self.phase
             && next.assigned == self.assigned
             && next.revoking == self.revoking;
-        (!is_unchanged).then_some(next)
+        if is_unchanged { None } else { Some(next) }
+    }
+}
+
+/// Returns whether a member that reported `owned` may still own any of `partitions`. Without a report, it may own all.
+fn may_own_any(owned: Option<&PartitionSet>, partitions: &PartitionSet) -> bool {
+    match owned {
+        Some(owned) => owned.intersects(partitions),
+        None => !partitions.is_empty(),
     }
 }

@@ -56,7 +56,8 @@ impl StagedGroup {
 
     /// Stages tombstones for all of the member's records.
     pub(super) fn remove_member(&mut self, member_id: &str) {
-        let (group, member_id) = (self.group_id(), member_id.to_owned());
+        let group = self.group_id();
+        let member_id = member_id.to_owned();
         self.push(Event::CurrentAssignment { group: group.clone(), member_id: member_id.clone(), current: None });
         self.push(Event::TargetAssignment { group: group.clone(), member_id: member_id.clone(), partitions: None });
         self.push(Event::MemberMetadata { group, member_id, details: None });
@@ -80,8 +81,11 @@ impl StagedGroup {
         let targets = assign::assign(self.consumer_group.assignor(), &subscriptions, resolver);
         for (subscription, target) in subscriptions.into_iter().zip(targets) {
             if target != subscription.previous_target {
-                let (member_id, partitions) = (subscription.member_id, Some(target));
-                self.push(Event::TargetAssignment { group: self.group_id(), member_id, partitions });
+                self.push(Event::TargetAssignment {
+                    group: self.group_id(),
+                    member_id: subscription.member_id,
+                    partitions: Some(target),
+                });
             }
         }
         self.push(Event::TargetEpoch { group: self.group_id(), epoch: self.consumer_group.epoch() });

@@ -41,18 +41,27 @@ impl GroupEntry {
     /// Returns the tombstones that delete an empty group, excluding those for its offsets.
     pub(super) fn tombstones(&self, group: &str) -> Vec<Event> {
         let mut events = self.consumer_group.tombstones(group);
-        events.extend(self.classic_tombstone(group));
+        if let Some(tombstone) = self.classic_tombstone(group) {
+            events.push(tombstone);
+        }
         events
     }
 
     /// Returns the classic record, unless the group also has members of the other protocol. A group has both if
     /// the record's tombstone was in a corrupt batch that the load skipped.
     pub(super) fn current_classic(&self) -> Option<&ClassicGroupRecord> {
-        self.classic.as_deref().filter(|_| !self.consumer_group.has_members())
+        if self.consumer_group.has_members() {
+            return None;
+        }
+        self.classic.as_deref()
     }
 
     pub(super) fn classic_tombstone(&self, group: &str) -> Option<Event> {
-        self.classic.as_ref().map(|_| Event::ClassicGroup { group: group.to_owned(), record: None })
+        if self.classic.is_some() { Some(Event::ClassicGroup { group: group.to_owned(), record: None }) } else { None }
+    }
+
+    fn has_no_records(&self) -> bool {
+        self.consumer_group.has_no_records() && self.classic.is_none() && self.offsets.is_empty()
     }
 }
 
@@ -100,6 +109,13 @@ pub(super) struct MemberTimers {
     pub(super) revocation_deadline: Option<Duration>,
 }
 
+impl MemberTimers {
+    /// Returns whether the member has missed its session deadline or its revocation deadline.
+    pub(super) fn is_expired(&self, elapsed: Duration) -> bool {
+        self.session_deadline <= elapsed || self.revocation_deadline.is_some_and(|deadline| deadline <= elapsed)
+    }
+}
+
 impl GroupCoordinatorShard {
     pub(super) fn group(&self, group: &str) -> Option<&GroupEntry> {
         self.groups.get(group)
@@ -111,10 +127,11 @@ impl GroupCoordinatorShard {
 
     /// Returns the group if it uses the classic protocol. Also works if the sessions have not been started.
     pub(super) fn classic_group(&self, group: &str) -> Option<Cow<'_, ClassicGroup>> {
-        self.transient.classic.get(group).map(Cow::Borrowed).or_else(|| {
-            let record = self.group(group)?.current_classic()?;
-            Some(Cow::Owned(ClassicGroup::new(group, record, Duration::ZERO)))
-        })
+        if let Some(classic) = self.transient.classic.get(group) {
+            return Some(Cow::Borrowed(classic));
+        }
+        let record = self.group(group)?.current_classic()?;
+        Some(Cow::Owned(ClassicGroup::new(group, record, Duration::ZERO)))
     }
 
     /// Returns whether a group has members of either protocol.
@@ -154,7 +171,10 @@ impl GroupCoordinatorShard {
 
     /// Returns the current id of a topic, if topic ids are in use.
     pub(super) fn topic_id(&self, name: &str) -> Option<TopicId> {
-        let resolver = self.transient.resolver.as_ref().filter(|_| self.transient.uses_topic_ids)?;
+        if !self.transient.uses_topic_ids {
+            return None;
+        }
+        let resolver = self.transient.resolver.as_ref()?;
         resolver.topics().id(name)
     }
 
@@ -189,7 +209,9 @@ impl GroupCoordinatorShard {
         match event {
             Event::OffsetCommit { partition, committed, .. } => {
                 group.offsets.apply(context, partition, committed.as_ref());
-                if let Some(producer) = context.producer.filter(|_| committed.is_some()) {
+                if committed.is_some()
+                    && let Some(producer) = context.producer
+                {
                     self.open_transactions.entry(producer.id).or_default().insert(group_id.clone());
                 }
             }
@@ -209,7 +231,8 @@ impl GroupCoordinatorShard {
         producer: ProducerIdentity,
         result: TransactionResult,
     ) {
-        for group_id in self.open_transactions.remove(&producer.id).unwrap_or_default() {
+        let Some(group_ids) = self.open_transactions.remove(&producer.id) else { return };
+        for group_id in group_ids {
             if let Some(group) = self.groups.get_mut(&group_id) {
                 group.offsets.end_transaction(producer.id, marker_offset, result);
                 if group.offsets.has_pending_from(producer.id) {
@@ -221,9 +244,7 @@ impl GroupCoordinatorShard {
     }
 
     fn remove_if_unused(&mut self, group_id: &str) {
-        if self.groups.get(group_id).is_some_and(|group| {
-            group.consumer_group.has_no_records() && group.classic.is_none() && group.offsets.is_empty()
-        }) {
+        if self.groups.get(group_id).is_some_and(GroupEntry::has_no_records) {
             self.groups.remove(group_id);
         }
     }
@@ -242,19 +263,22 @@ impl GroupCoordinatorShard {
         transient.incarnation = Incarnation(now);
         transient.next_tick = now.monotonic;
         transient.next_expiry = now.monotonic;
-        let session = transient.config.session_timeout;
+        let session_timeout = transient.config.session_timeout;
         transient.timers.clear();
         let records = self.groups.iter().filter_map(|(id, group)| Some((id, group.current_classic()?)));
         transient.classic = ClassicGroups::load(records);
         for (group_id, group) in &self.groups {
             for (member_id, member) in group.consumer_group.members() {
-                let revocation_timeout =
-                    member.details.as_ref().map_or(session, |details| details.rebalance_timeout.max(session));
-                let revocation_deadline = member.is_revoking().then_some(revocation_timeout);
+                let revocation_timeout = match &member.details {
+                    Some(details) => details.rebalance_timeout.max(session_timeout),
+                    None => session_timeout,
+                };
+                // The clock starts at zero, so each deadline equals its timeout.
+                let revocation_deadline = if member.is_revoking() { Some(revocation_timeout) } else { None };
                 let timers = MemberTimers {
                     last_sequence: 0,
-                    session_timeout: session,
-                    session_deadline: session,
+                    session_timeout,
+                    session_deadline: session_timeout,
                     revocation_deadline,
                 };
                 transient.timers.entry(group_id.clone()).or_default().insert(member_id.clone(), timers);

@@ -9,14 +9,17 @@ use super::commits::offset_tombstone;
 use super::consumer_group::ConsumerGroup;
 use super::partition_set::PartitionSet;
 use super::staged_group::StagedGroup;
-use super::state::GroupCoordinatorShard;
+use super::state::{GroupCoordinatorShard, GroupEntry};
 use super::topics::{TopicResolver, TopicsSnapshot};
 use super::{Action, EXPIRY_CHECK_INTERVAL, Event, MAX_RECORDS_PER_COMMAND, classic_commands};
 use crate::clock::{ClockReading, MonotonicTime};
-use crate::types::Timestamp;
+use crate::types::{Timestamp, TopicPartition};
 
 /// Limits the rate of ticks, because each visits all members.
 const MIN_TICK_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The number of records that removing a member writes.
+const TOMBSTONES_PER_MEMBER: usize = 3;
 
 /// Installs new topic metadata and starts a sweep.
 pub(super) fn update_topics(
@@ -24,26 +27,14 @@ pub(super) fn update_topics(
     now: ClockReading,
     topics: Arc<TopicsSnapshot>,
 ) -> Vec<Event> {
-    let deleted: BTreeSet<String> = match &state.transient.resolver {
-        // On the first update after loading, any topic that has offsets but no metadata was deleted.
-        None => state
-            .committed_offsets()
-            .map(|(_, partition, _)| &partition.topic)
-            .filter(|name| !topics.0.contains_key(*name))
-            .cloned()
-            .collect(),
-        Some(previous) => {
-            let id = |name| topics.0.get(name).map(|topic| topic.id);
-            let removed = previous.topics().0.iter().filter(|(name, topic)| id(*name) != Some(topic.id));
-            removed.map(|(name, _)| name.clone()).collect()
-        }
-    };
+    let deleted = newly_deleted_topics(state, &topics);
     // An unfinished sweep may have left a topic in `deleted_topics` that has since been recreated. Drop such a topic
     // from `deleted_topics` if its old offsets are gone, so that the sweep does not delete offsets committed for the
     // new topic.
     let mut unfinished = std::mem::take(&mut state.transient.deleted_topics);
     unfinished.retain(|name| !topics.0.contains_key(name) || state.has_offsets_for_topic(name));
-    state.transient.deleted_topics.extend(unfinished.into_iter().chain(deleted));
+    state.transient.deleted_topics.extend(unfinished);
+    state.transient.deleted_topics.extend(deleted);
     state.transient.resolver = Some(TopicResolver::new(topics));
     state.transient.needs_sweep = true;
     let events = sweep(state, now.wall, MAX_RECORDS_PER_COMMAND);
@@ -51,6 +42,26 @@ pub(super) fn update_topics(
         state.transient.next_tick = now.monotonic;
     }
     events
+}
+
+/// Returns the names of the topics that `topics` shows to have been deleted or recreated since the last update.
+fn newly_deleted_topics(state: &GroupCoordinatorShard, topics: &TopicsSnapshot) -> BTreeSet<String> {
+    let mut deleted = BTreeSet::new();
+    if let Some(previous) = &state.transient.resolver {
+        for (name, topic) in &previous.topics().0 {
+            if topics.id(name) != Some(topic.id) {
+                deleted.insert(name.clone());
+            }
+        }
+    } else {
+        // On the first update after loading, any topic that has offsets but no metadata was deleted.
+        for (_, partition, _) in state.committed_offsets() {
+            if !topics.0.contains_key(&partition.topic) {
+                deleted.insert(partition.topic.clone());
+            }
+        }
+    }
+    deleted
 }
 
 /// Starts a sweep that removes the offsets of a deleted topic.
@@ -63,22 +74,25 @@ pub(super) fn delete_topic_offsets(state: &mut GroupCoordinatorShard, now: Clock
 /// Removes expired members. If there are none, continues an unfinished sweep.
 pub(super) fn tick(state: &mut GroupCoordinatorShard, now: ClockReading) -> Vec<Event> {
     let mut events = remove_expired_members(state, now.wall);
-    let budget = MAX_RECORDS_PER_COMMAND.saturating_sub(events.len());
-    if state.transient.needs_sweep {
-        // The sweep must see the groups without the removed members. The removals are not applied yet, so if there are
-        // any, the sweep waits for the next tick.
-        if events.is_empty() {
-            events.extend(sweep(state, now.wall, budget));
-        }
+    // The sweep must see the groups without the removed members. The removals are not applied yet, so if there are any,
+    // the sweep waits for the next tick.
+    if state.transient.needs_sweep && events.is_empty() {
+        events = sweep(state, now.wall, MAX_RECORDS_PER_COMMAND);
     }
-    events.extend(classic_commands::tick(state, now.wall, MAX_RECORDS_PER_COMMAND.saturating_sub(events.len())));
+    let remaining = MAX_RECORDS_PER_COMMAND.saturating_sub(events.len());
+    events.extend(classic_commands::tick(state, now.wall, remaining));
     let is_done = events.len() < MAX_RECORDS_PER_COMMAND && !state.transient.needs_sweep;
-    let (next_step, elapsed) = (state.transient.clock.next_step(), state.transient.clock.elapsed());
-    let next_timer = state.transient.classic.time_to_next_deadline(elapsed);
-    let next_tick =
-        next_timer.map_or(next_step, |delay| next_step.min(now.monotonic.after(delay.max(MIN_TICK_INTERVAL))));
-    state.transient.next_tick = if is_done { next_tick } else { now.monotonic };
+    state.transient.next_tick = if is_done { next_tick_time(state, now.monotonic) } else { now.monotonic };
     events
+}
+
+/// Returns the time of the clock's next step or of the next timer of a classic group, whichever is earlier.
+fn next_tick_time(state: &GroupCoordinatorShard, now: MonotonicTime) -> MonotonicTime {
+    let next_step = state.transient.clock.next_step();
+    let elapsed = state.transient.clock.elapsed();
+    let Some(delay) = state.transient.classic.time_to_next_deadline(elapsed) else { return next_step };
+    let next_timer = now.after(delay.max(MIN_TICK_INTERVAL));
+    next_step.min(next_timer)
 }
 
 /// Removes members that missed their session or revocation deadline.
@@ -87,22 +101,24 @@ fn remove_expired_members(state: &mut GroupCoordinatorShard, timestamp: Timestam
     let mut events = Vec::new();
     let mut removed = Vec::new();
     for (group, group_timers) in &state.transient.timers {
-        let expired = group_timers.iter().filter(|(_, timers)| {
-            timers.session_deadline <= elapsed || timers.revocation_deadline.is_some_and(|deadline| deadline <= elapsed)
-        });
-        // Removing a member writes three tombstones.
-        let expired: Vec<_> = expired
+        let max_removals = (MAX_RECORDS_PER_COMMAND - events.len()) / TOMBSTONES_PER_MEMBER;
+        let expired: Vec<_> = group_timers
+            .iter()
+            .filter(|(_, timers)| timers.is_expired(elapsed))
             .map(|(member_id, _)| member_id.clone())
-            .take((MAX_RECORDS_PER_COMMAND - events.len()) / 3)
+            .take(max_removals)
             .collect();
         if expired.is_empty() {
             continue;
         }
-        let mut staged = StagedGroup::new(group, state.group(group).map(|group| &group.consumer_group), timestamp);
+        let consumer_group = state.group(group).map(|entry| &entry.consumer_group);
+        let mut staged = StagedGroup::new(group, consumer_group, timestamp);
         let mut needs_rebalance = false;
         for member_id in expired {
             if staged.consumer_group.member(&member_id).is_some() {
-                needs_rebalance |= !staged.consumer_group.is_replaced(&member_id);
+                if !staged.consumer_group.is_replaced(&member_id) {
+                    needs_rebalance = true;
+                }
                 staged.remove_member(&member_id);
             }
             removed.push((group.clone(), member_id));
@@ -111,8 +127,8 @@ fn remove_expired_members(state: &mut GroupCoordinatorShard, timestamp: Timestam
             staged.bump_group_epoch();
         }
         events.extend(staged.into_events());
-        // Another group needs room for at least three tombstones and an epoch bump.
-        if MAX_RECORDS_PER_COMMAND - events.len().min(MAX_RECORDS_PER_COMMAND) < 4 {
+        // Another group needs room for at least one member's tombstones and an epoch bump.
+        if events.len() + TOMBSTONES_PER_MEMBER + 1 > MAX_RECORDS_PER_COMMAND {
             break;
         }
     }
@@ -129,21 +145,19 @@ fn sweep(state: &mut GroupCoordinatorShard, timestamp: Timestamp, limit: usize) 
     let mut events = Vec::new();
     for (name, group) in state.groups() {
         let has_target = group.consumer_group.has_members() && group.consumer_group.is_target_current();
-        if resolver.as_mut().is_some_and(|resolver| has_target && !is_target_valid(&group.consumer_group, resolver)) {
+        if has_target
+            && let Some(resolver) = &mut resolver
+            && !is_target_valid(&group.consumer_group, resolver)
+        {
             let mut staged = StagedGroup::new(name, Some(&group.consumer_group), timestamp);
             staged.bump_group_epoch();
             events.extend(staged.into_events());
         }
-        let deleted = group.offsets.partitions().filter(|partition| match &resolver {
-            // A tombstone also removes pending offsets, so write one only if no committed or pending offset belongs to
-            // the current topic id.
-            Some(resolver) if state.transient.uses_topic_ids => {
-                let current_id = resolver.topics().id(&partition.topic);
-                current_id.is_none_or(|id| !group.offsets.all_for(partition).any(|offset| offset.applies_to(id)))
+        for partition in group.offsets.partitions() {
+            if is_of_deleted_topic(state, resolver.as_ref(), group, partition) {
+                events.push(offset_tombstone(name, partition));
             }
-            _ => state.transient.deleted_topics.contains(&partition.topic),
-        });
-        events.extend(deleted.map(|partition| offset_tombstone(name, partition)));
+        }
         if events.len() > limit {
             break;
         }
@@ -158,6 +172,25 @@ fn sweep(state: &mut GroupCoordinatorShard, timestamp: Timestamp, limit: usize) 
     events
 }
 
+/// Returns whether the group's offsets for `partition` were committed for a topic that has been deleted.
+fn is_of_deleted_topic(
+    state: &GroupCoordinatorShard,
+    resolver: Option<&TopicResolver>,
+    group: &GroupEntry,
+    partition: &TopicPartition,
+) -> bool {
+    if state.transient.uses_topic_ids
+        && let Some(resolver) = resolver
+    {
+        let Some(current_id) = resolver.topics().id(&partition.topic) else { return true };
+        // A tombstone also removes pending offsets, so write one only if no committed or pending offset belongs to the
+        // current topic id.
+        let has_current_offset = group.offsets.all_for(partition).any(|offset| offset.applies_to(current_id));
+        return !has_current_offset;
+    }
+    state.transient.deleted_topics.contains(&partition.topic)
+}
+
 /// Returns whether the target assigns exactly the subscribed partitions, each to one of its subscribers.
 fn is_target_valid(consumer_group: &ConsumerGroup, resolver: &mut TopicResolver) -> bool {
     let mut topics = BTreeSet::new();
@@ -168,8 +201,11 @@ fn is_target_valid(consumer_group: &ConsumerGroup, resolver: &mut TopicResolver)
         if !target.is_subset(&resolver.partitions(&subscribed)) {
             return false;
         }
-        if !target.iter().all(|(topic, partition)| targeted.insert(topic, partition)) {
-            return false;
+        for (topic, partition) in target.iter() {
+            let is_new = targeted.insert(topic, partition);
+            if !is_new {
+                return false;
+            }
         }
         topics.extend(subscribed);
     }
@@ -178,15 +214,27 @@ fn is_target_valid(consumer_group: &ConsumerGroup, resolver: &mut TopicResolver)
 
 impl GroupCoordinatorShard {
     pub(super) fn due_actions(&self, now: ClockReading) -> Vec<Action> {
-        let tick = (self.needs_ticks() && self.transient.next_tick <= now.monotonic).then_some(Action::Tick);
-        let is_expiry_due = self.groups().next().is_some() && self.transient.next_expiry <= now.monotonic;
-        tick.into_iter().chain(is_expiry_due.then_some(Action::Expire)).collect()
+        let mut actions = Vec::new();
+        if self.needs_ticks() && self.transient.next_tick <= now.monotonic {
+            actions.push(Action::Tick);
+        }
+        if self.needs_expiry_checks() && self.transient.next_expiry <= now.monotonic {
+            actions.push(Action::Expire);
+        }
+        actions
     }
 
     pub(super) fn next_action_time(&self) -> Option<MonotonicTime> {
-        let tick = self.needs_ticks().then_some(self.transient.next_tick);
-        let expiry = self.groups().next().map(|_| self.transient.next_expiry);
-        tick.into_iter().chain(expiry).min()
+        match (self.needs_ticks(), self.needs_expiry_checks()) {
+            (true, true) => Some(self.transient.next_tick.min(self.transient.next_expiry)),
+            (true, false) => Some(self.transient.next_tick),
+            (false, true) => Some(self.transient.next_expiry),
+            (false, false) => None,
+        }
+    }
+
+    fn needs_expiry_checks(&self) -> bool {
+        self.group_count() > 0
     }
 
     fn needs_ticks(&self) -> bool {

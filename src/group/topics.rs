@@ -78,7 +78,9 @@ impl TopicResolver {
                 let matched = self.match_pattern(pattern);
                 self.pattern_cache.insert(pattern.clone(), matched);
             }
-            topic_ids.extend(self.pattern_cache.get(pattern).into_iter().flatten());
+            if let Some(matched) = self.pattern_cache.get(pattern) {
+                topic_ids.extend(matched);
+            }
         }
         topic_ids
     }
@@ -91,11 +93,14 @@ impl TopicResolver {
 
     /// Returns all partitions of `topics`.
     pub(super) fn partitions(&self, topics: &BTreeSet<TopicId>) -> PartitionSet {
-        let topic_partitions = |id: &TopicId| {
-            let id = *id;
-            (0..self.topic(id).map_or(0, |topic| topic.partitions)).map(move |partition| (id, partition))
-        };
-        topics.iter().flat_map(topic_partitions).collect()
+        let mut partitions = PartitionSet::default();
+        for id in topics {
+            let Some(topic) = self.topic(*id) else { continue };
+            for partition in 0..topic.partitions {
+                partitions.insert(*id, partition);
+            }
+        }
+        partitions
     }
 }
 

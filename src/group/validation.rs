@@ -19,12 +19,18 @@ pub(crate) fn check_group_id(group: &str) -> Result<()> {
 }
 
 pub(super) fn check_name(name: &str, empty_reason: &'static str, too_long_reason: &'static str) -> Result<()> {
-    let invalid = |reason| Err(Error::InvalidName { name: name.to_owned(), reason });
-    match name.len() {
-        0 => invalid(empty_reason),
-        length if length > MAX_NAME_BYTES => invalid(too_long_reason),
-        _ => Ok(()),
+    if name.is_empty() {
+        return Err(Error::InvalidName { name: name.to_owned(), reason: empty_reason });
     }
+    check_name_length(name, too_long_reason)
+}
+
+/// Checks a name that may be empty.
+pub(super) fn check_name_length(name: &str, too_long_reason: &'static str) -> Result<()> {
+    if name.len() > MAX_NAME_BYTES {
+        return Err(Error::InvalidName { name: name.to_owned(), reason: too_long_reason });
+    }
+    Ok(())
 }
 
 /// Validates a member's details, except for the session timeout. That is validated separately, after the coordinator
@@ -32,16 +38,22 @@ pub(super) fn check_name(name: &str, empty_reason: &'static str, too_long_reason
 pub(crate) fn check_details(details: &MemberDetails) -> Result<()> {
     let MemberDetails { instance_id, rack, client_id, client_host, subscription, .. } = details;
     let too_long_reason = "instance id, rack, client id and client host must not exceed 32,767 bytes";
-    for name in [instance_id.as_ref(), rack.as_ref()].into_iter().flatten() {
-        check_name(name, "instance id and rack must not be empty", too_long_reason)?;
+    let empty_reason = "instance id and rack must not be empty";
+    if let Some(instance_id) = instance_id {
+        check_name(instance_id, empty_reason, too_long_reason)?;
     }
-    for name in [client_id, client_host].into_iter().filter(|name| !name.is_empty()) {
-        check_name(name, "", too_long_reason)?;
+    if let Some(rack) = rack {
+        check_name(rack, empty_reason, too_long_reason)?;
     }
+    check_name_length(client_id, too_long_reason)?;
+    check_name_length(client_host, too_long_reason)?;
     for topic in &subscription.topics {
         check_topic_name(topic).map_err(|reason| Error::InvalidName { name: topic.clone(), reason })?;
     }
-    let bytes = subscription.topics.iter().chain(&subscription.pattern).map(String::len).sum::<usize>();
+    let mut bytes: usize = subscription.topics.iter().map(String::len).sum();
+    if let Some(pattern) = &subscription.pattern {
+        bytes += pattern.len();
+    }
     if bytes > MAX_SUBSCRIPTION_BYTES {
         let reason =
             format!("topic names and pattern total {bytes} bytes, above the limit of {MAX_SUBSCRIPTION_BYTES}");
@@ -55,7 +67,11 @@ pub(crate) fn check_details(details: &MemberDetails) -> Result<()> {
 
 /// Checks that `timeout` is a positive `i32` in milliseconds, as Kafka's records require.
 pub(crate) fn check_timeout(setting: &'static str, timeout: Duration) -> Result<()> {
-    let millis = i32::try_from(timeout.as_millis()).ok().filter(|millis| *millis > 0);
-    let reason = || format!("{timeout:?} is not between 1 ms and {} ms", i32::MAX);
-    millis.map(|_| ()).ok_or_else(|| Error::InvalidConfig { setting, reason: reason() })
+    if let Ok(millis) = i32::try_from(timeout.as_millis())
+        && millis > 0
+    {
+        return Ok(());
+    }
+    let reason = format!("{timeout:?} is not between 1 ms and {} ms", i32::MAX);
+    Err(Error::InvalidConfig { setting, reason })
 }

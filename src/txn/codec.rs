@@ -76,17 +76,24 @@ fn encode_value(metadata: &TransactionMetadata) -> Vec<u8> {
     let previous = metadata.previous_producer_id.map(|id| id.0.to_be_bytes());
     let next = metadata.next_producer_id.map(|id| id.0.to_be_bytes());
     let version = metadata.version.to_be_bytes();
-    let ids = [(TAG_PREVIOUS_PRODUCER_ID, &previous), (TAG_NEXT_PRODUCER_ID, &next)];
     let mut tags: Vec<(u32, &[u8])> = Vec::new();
-    tags.extend(ids.iter().filter_map(|(tag, id)| Some((*tag, id.as_ref()?.as_slice()))));
-    tags.extend((metadata.version != 0).then_some((TAG_TRANSACTION_VERSION, version.as_slice())));
+    if let Some(previous) = &previous {
+        tags.push((TAG_PREVIOUS_PRODUCER_ID, previous));
+    }
+    if let Some(next) = &next {
+        tags.push((TAG_NEXT_PRODUCER_ID, next));
+    }
+    if metadata.version != 0 {
+        tags.push((TAG_TRANSACTION_VERSION, &version));
+    }
     writer.tagged_fields(&tags);
     writer.into_bytes()
 }
 
 fn encode_partitions(metadata: &TransactionMetadata, writer: &mut FlexibleWriter) {
     if metadata.state == TransactionState::Empty {
-        return writer.array_len(None);
+        writer.array_len(None);
+        return;
     }
     writer.array_len(Some(metadata.partitions.len()));
     for (topic, indexes) in &metadata.partitions {
@@ -146,9 +153,11 @@ fn decode_value(value: &[u8]) -> DecodeResult<TransactionMetadata> {
 fn decode_partitions(reader: &mut MessageReader<'_>) -> DecodeResult<PartitionsByTopic> {
     let mut partitions = PartitionsByTopic::new();
     for _ in 0..reader.array_len("topic count")?.unwrap_or(0) {
-        let indexes = partitions.entry(reader.string("topic name")?.to_owned()).or_default();
+        let topic = reader.string("topic name")?.to_owned();
+        let indexes = partitions.entry(topic).or_default();
         for _ in 0..reader.array_len("partition count")?.unwrap_or(0) {
-            indexes.insert(non_negative(reader.i32("partition index")?, "partition index")?);
+            let index = non_negative(reader.i32("partition index")?, "partition index")?;
+            indexes.insert(index);
         }
         reader.tagged_fields(|_, _| Ok(false))?;
     }

@@ -62,22 +62,23 @@ fn init_producer_id(
                 Some(expected) if expected == identity(metadata) => BumpReason::OwnerRequest(expected.epoch),
                 Some(expected) => return Err(fenced_error(metadata, expected)),
             };
-            Ok((
-                vec![update_event(id, prepare_end(metadata, now, TransactionResult::Aborted, None), Some(bump_reason))],
-                Reply::Aborting,
-            ))
+            let next = prepare_end(metadata, now, TransactionResult::Aborted, None);
+            let event = update_event(id, next, Some(bump_reason));
+            Ok((vec![event], Reply::Aborting))
         }
         TransactionState::Empty | TransactionState::Complete(_) => {
             let bump_reason = match expected {
                 None => BumpReason::Takeover,
                 Some(expected) if expected == identity(metadata) => BumpReason::OwnerRequest(expected.epoch),
-                // The producer caused the last epoch bump but never learned the new epoch, so return the current
-                // producer id and epoch. The exception is the maximum epoch, which is never given to a producer. In
-                // that case, the next arm leads to a new producer id.
-                Some(expected) if caused_last_bump(transaction, expected) && !metadata.is_epoch_reserved() => {
-                    return Ok((Vec::new(), Reply::Identity(identity(metadata))));
+                Some(expected) if caused_last_bump(transaction, expected) => {
+                    // The producer caused the last epoch bump but never learned the new epoch, so return the current
+                    // producer id and epoch. The exception is the maximum epoch, which is never given to a producer.
+                    // In that case, the producer gets a new producer id below.
+                    if !metadata.is_epoch_reserved() {
+                        return Ok((Vec::new(), Reply::Identity(identity(metadata))));
+                    }
+                    BumpReason::OwnerRequest(expected.epoch)
                 }
-                Some(expected) if caused_last_bump(transaction, expected) => BumpReason::OwnerRequest(expected.epoch),
                 Some(expected) => return Err(fenced_error(metadata, expected)),
             };
             let Some(next) = next_producer_metadata(metadata, now, new_producer_id) else {
@@ -117,8 +118,9 @@ fn next_producer_metadata(
     if !metadata.is_epoch_exhausted() {
         return Some(empty_metadata(metadata.producer_id, metadata.next_epoch(), now.wall));
     }
-    let previous_producer_id = Some(metadata.producer_id);
-    Some(TransactionMetadata { previous_producer_id, ..empty_metadata(new_producer_id?, ProducerEpoch(0), now.wall) })
+    let mut next = empty_metadata(new_producer_id?, ProducerEpoch(0), now.wall);
+    next.previous_producer_id = Some(metadata.producer_id);
+    Some(next)
 }
 
 fn add_partitions(
@@ -131,10 +133,10 @@ fn add_partitions(
     let transaction = find_transaction(shard, &id)?;
     check_owner(&id, transaction, producer)?;
     let metadata = &transaction.metadata;
-    let is_ongoing = match metadata.state {
-        TransactionState::Prepared(_) => return Err(Error::ConcurrentTransactions),
-        state => state == TransactionState::Ongoing,
-    };
+    if matches!(metadata.state, TransactionState::Prepared(_)) {
+        return Err(Error::ConcurrentTransactions);
+    }
+    let is_ongoing = metadata.state == TransactionState::Ongoing;
     if partitions.iter().all(|partition| is_ongoing && metadata.contains(partition)) {
         return Ok((Vec::new(), Reply::Done));
     }
@@ -170,23 +172,26 @@ fn end_txn(
         return handle_end_retry(&id, transaction, producer, outcome);
     }
     check_owner(&id, transaction, producer)?;
-    match (metadata.state, outcome) {
-        (TransactionState::Prepared(_), _) => return Err(Error::ConcurrentTransactions),
-        (TransactionState::Empty | TransactionState::Complete(_), TransactionResult::Committed) => {
-            return Err(Error::InvalidTransactionState("there is no ongoing transaction to commit"));
+    match metadata.state {
+        TransactionState::Ongoing => {}
+        TransactionState::Prepared(_) => return Err(Error::ConcurrentTransactions),
+        TransactionState::Empty | TransactionState::Complete(_) => {
+            if outcome == TransactionResult::Committed {
+                return Err(Error::InvalidTransactionState("there is no ongoing transaction to commit"));
+            }
         }
-        (TransactionState::Ongoing, _)
-        | (TransactionState::Empty | TransactionState::Complete(_), TransactionResult::Aborted) => {}
     }
     if metadata.is_epoch_exhausted() && new_producer_id.is_none() {
         return Ok(NEEDS_PRODUCER_ID);
     }
-    let next = prepare_end(metadata, now, outcome, new_producer_id.filter(|_| metadata.is_epoch_exhausted()));
+    let next_producer_id = if metadata.is_epoch_exhausted() { new_producer_id } else { None };
+    let next = prepare_end(metadata, now, outcome, next_producer_id);
     let next_identity = match next.next_producer_id {
         Some(id) => ProducerIdentity { id, epoch: ProducerEpoch(0) },
         None => identity(&next),
     };
-    Ok((vec![update_event(id, next, Some(BumpReason::OwnerRequest(producer.epoch)))], Reply::Identity(next_identity)))
+    let event = update_event(id, next, Some(BumpReason::OwnerRequest(producer.epoch)));
+    Ok((vec![event], Reply::Identity(next_identity)))
 }
 
 fn end_txn_in_epoch(
@@ -240,12 +245,12 @@ fn handle_end_retry(
     outcome: TransactionResult,
 ) -> CommandResult {
     let metadata = &transaction.metadata;
+    // A request to commit a timed-out transaction fails with the timeout. A request to abort it matches the result of
+    // the timeout, so the code below treats that request like a retried abort.
+    if outcome == TransactionResult::Committed && is_timed_out(transaction, producer) {
+        return Err(timed_out_error(id, metadata));
+    }
     match metadata.state {
-        // A request to commit a timed-out transaction fails with the timeout. A request to abort it matches the result
-        // of the timeout, so the arms below treat that request like a retried abort.
-        _ if outcome == TransactionResult::Committed && is_timed_out(transaction, producer) => {
-            Err(timed_out_error(id, metadata))
-        }
         TransactionState::Prepared(decided) if decided == outcome => Err(Error::ConcurrentTransactions),
         // The maximum epoch is never given to a producer, so the caller must reinitialize.
         TransactionState::Complete(_) if metadata.is_epoch_reserved() && is_timed_out(transaction, producer) => {
@@ -276,7 +281,7 @@ fn complete(
     id: String,
     producer: ProducerIdentity,
 ) -> Vec<Event> {
-    let Some(metadata) = shard.transaction(&id).map(|transaction| &transaction.metadata) else { return Vec::new() };
+    let Some(TransactionEntry { metadata, .. }) = shard.transaction(&id) else { return Vec::new() };
     let TransactionState::Prepared(outcome) = metadata.state else { return Vec::new() };
     if identity(metadata) != producer {
         return Vec::new();
@@ -302,10 +307,10 @@ fn abort_timed_out(
     producer: ProducerIdentity,
 ) -> Vec<Event> {
     let is_past_deadline = shard.deadlines.get(&id).is_some_and(|deadline| *deadline <= now.monotonic);
-    let Some(metadata) = shard.transaction(&id).map(|transaction| &transaction.metadata).filter(|_| is_past_deadline)
-    else {
+    if !is_past_deadline {
         return Vec::new();
-    };
+    }
+    let Some(TransactionEntry { metadata, .. }) = shard.transaction(&id) else { return Vec::new() };
     if metadata.state != TransactionState::Ongoing || identity(metadata) != producer {
         return Vec::new();
     }
@@ -318,8 +323,13 @@ fn expire(shard: &mut TransactionCoordinatorShard, now: ClockReading, ids: Vec<S
     if ids.len() < MAX_EXPIRED_PER_BATCH {
         shard.next_expiry = now.monotonic.after(EXPIRY_INTERVAL);
     }
-    let is_id_expired = |id: &String| shard.transaction(id).is_some_and(|entry| is_expired(&entry.metadata, now.wall));
-    ids.into_iter().filter(is_id_expired).map(|id| Event::Removed { id }).collect()
+    let mut events = Vec::new();
+    for id in ids {
+        if shard.transaction(&id).is_some_and(|entry| is_expired(&entry.metadata, now.wall)) {
+            events.push(Event::Removed { id });
+        }
+    }
+    events
 }
 
 fn is_expired(metadata: &TransactionMetadata, wall: Timestamp) -> bool {
@@ -331,22 +341,29 @@ fn is_expired(metadata: &TransactionMetadata, wall: Timestamp) -> bool {
 impl TransactionCoordinatorShard {
     /// Returns the marker writes, timeouts and expirations that are due at `now`.
     pub(super) fn pending_actions(&self, now: ClockReading) -> Vec<Action> {
-        let markers = self.prepared().filter_map(|(id, entry)| write_markers_action(id, &entry.metadata));
-        let timed_out = self.deadlines.iter().filter(|(_, deadline)| **deadline <= now.monotonic);
-        let timed_out = timed_out.filter_map(|(id, _)| {
-            let producer = identity(&self.transaction(id)?.metadata);
-            Some(Action::AbortTimedOut { id: id.clone(), producer })
-        });
-        let has_ids = self.transactions().next().is_some();
-        let expiry = (has_ids && self.next_expiry <= now.monotonic).then(|| {
-            // Use the earliest possible time, so that a jump of the wall clock expires no id early. This method cannot
-            // modify the detector, so it updates a copy. The resulting `Expire` command updates the original.
-            let mut jump_detector = self.jump_detector;
-            let wall = jump_detector.observe(now).earliest;
-            let expired = self.transactions().filter(|(_, entry)| is_expired(&entry.metadata, wall));
-            Action::Expire { ids: expired.map(|(id, _)| id.clone()).take(MAX_EXPIRED_PER_BATCH).collect() }
-        });
-        markers.chain(timed_out).chain(expiry).collect()
+        let mut actions: Vec<_> =
+            self.prepared().filter_map(|(id, entry)| write_markers_action(id, &entry.metadata)).collect();
+        for (id, deadline) in &self.deadlines {
+            if *deadline <= now.monotonic
+                && let Some(entry) = self.transaction(id)
+            {
+                actions.push(Action::AbortTimedOut { id: id.clone(), producer: identity(&entry.metadata) });
+            }
+        }
+        if self.has_ids() && self.next_expiry <= now.monotonic {
+            actions.push(Action::Expire { ids: self.expired_ids(now) });
+        }
+        actions
+    }
+
+    /// Returns the next batch of expired transactional ids.
+    fn expired_ids(&self, now: ClockReading) -> Vec<String> {
+        // Use the earliest possible time, so that a jump of the wall clock expires no id early. This method cannot
+        // modify the detector, so it updates a copy. The resulting `Expire` command updates the original.
+        let mut jump_detector = self.jump_detector;
+        let wall = jump_detector.observe(now).earliest;
+        let expired = self.transactions().filter(|(_, entry)| is_expired(&entry.metadata, wall));
+        expired.map(|(id, _)| id.clone()).take(MAX_EXPIRED_PER_BATCH).collect()
     }
 
     /// Rebuilds the deadlines after loading. Elapsed wall-clock time is deducted from each timeout. A transaction whose
@@ -364,7 +381,8 @@ impl TransactionCoordinatorShard {
 fn timeout_deadline(metadata: &TransactionMetadata, now: ClockReading) -> MonotonicTime {
     let started = metadata.started_at.unwrap_or(now.wall);
     let elapsed_ms = u64::try_from(now.wall.0.saturating_sub(started.0)).unwrap_or(0);
-    now.monotonic.after(metadata.timeout().saturating_sub(Duration::from_millis(elapsed_ms)))
+    let remaining = metadata.timeout().saturating_sub(Duration::from_millis(elapsed_ms));
+    now.monotonic.after(remaining)
 }
 
 fn write_markers_action(id: &str, metadata: &TransactionMetadata) -> Option<Action> {
@@ -385,11 +403,15 @@ fn prepare_end(
     outcome: TransactionResult,
     next_producer_id: Option<ProducerId>,
 ) -> TransactionMetadata {
+    let started_at = match metadata.started_at {
+        Some(started_at) if metadata.state == TransactionState::Ongoing => started_at,
+        _ => now.wall,
+    };
     TransactionMetadata {
         state: TransactionState::Prepared(outcome),
         producer_epoch: metadata.next_epoch(),
         next_producer_id,
-        started_at: metadata.started_at.filter(|_| metadata.state == TransactionState::Ongoing).or(Some(now.wall)),
+        started_at: Some(started_at),
         ..prepare_update(metadata, now)
     }
 }
@@ -454,9 +476,8 @@ fn check_owner(id: &str, transaction: &TransactionEntry, producer: ProducerIdent
     if transaction.bump_reason == BumpReason::Unknown && owns_last_ended_txn(metadata, producer) {
         return Err(Error::TransactionAborted);
     }
-    let next_identity = ProducerIdentity { epoch: ProducerEpoch(0), ..producer };
     // The producer already uses its new producer id, which takes effect only when the transaction completes.
-    if metadata.next_producer_id == Some(producer.id) && next_identity == producer {
+    if metadata.next_producer_id == Some(producer.id) && producer.epoch == ProducerEpoch(0) {
         return Err(Error::ConcurrentTransactions);
     }
     if metadata.producer_id == producer.id {
@@ -487,8 +508,12 @@ pub(crate) fn validate_id(id: &str) -> Result<()> {
 }
 
 pub(crate) fn validate_timeout(timeout: Duration) -> Result<u32> {
-    let reason = || format!("must be between 1 ms and {MAX_TRANSACTION_TIMEOUT:?}, got {timeout:?}");
-    let invalid = || Error::InvalidConfig { setting: "transaction_timeout", reason: reason() };
-    let millis = u32::try_from(timeout.as_millis()).ok().filter(|millis| *millis > 0);
-    millis.filter(|_| timeout <= MAX_TRANSACTION_TIMEOUT).ok_or_else(invalid)
+    if timeout <= MAX_TRANSACTION_TIMEOUT
+        && let Ok(millis) = u32::try_from(timeout.as_millis())
+        && millis > 0
+    {
+        return Ok(millis);
+    }
+    let reason = format!("must be between 1 ms and {MAX_TRANSACTION_TIMEOUT:?}, got {timeout:?}");
+    Err(Error::InvalidConfig { setting: "transaction_timeout", reason })
 }

@@ -184,9 +184,15 @@ impl StateMachine for TransactionCoordinatorShard {
     }
 
     fn deadline(&self) -> Option<MonotonicTime> {
+        let next_timeout = self.deadlines.values().copied().min();
         // Schedule an expiration scan only if there are any ids.
-        let expiry = self.transactions().next().map(|_| self.next_expiry);
-        self.deadlines.values().copied().chain(expiry).min()
+        if !self.has_ids() {
+            return next_timeout;
+        }
+        match next_timeout {
+            Some(next_timeout) => Some(next_timeout.min(self.next_expiry)),
+            None => Some(self.next_expiry),
+        }
     }
 }
 

@@ -31,13 +31,12 @@ impl TransactionState {
     /// A producer can abort a transaction to which it has added no partitions, so `Prepared(Aborted)` can also follow
     /// `Empty` and `Complete`.
     pub(super) fn can_transition_to(self, next: Self) -> bool {
-        use TransactionResult::{Aborted, Committed};
+        let is_idle = matches!(self, Self::Empty | Self::Complete(_));
         match next {
-            Self::Empty | Self::Prepared(Aborted) if matches!(self, Self::Empty | Self::Complete(_)) => true,
-            Self::Ongoing => matches!(self, Self::Empty | Self::Ongoing | Self::Complete(_)),
-            Self::Prepared(Aborted | Committed) => self == Self::Ongoing,
+            Self::Empty => is_idle,
+            Self::Ongoing | Self::Prepared(TransactionResult::Aborted) => is_idle || self == Self::Ongoing,
+            Self::Prepared(TransactionResult::Committed) => self == Self::Ongoing,
             Self::Complete(outcome) => self == Self::Prepared(outcome),
-            Self::Empty => false,
         }
     }
 }
@@ -114,6 +113,10 @@ impl TransactionCoordinatorShard {
         self.transactions.iter()
     }
 
+    pub(super) fn has_ids(&self) -> bool {
+        !self.transactions.is_empty()
+    }
+
     pub(crate) fn is_prepared(&self, id: &str) -> bool {
         self.prepared.contains(id)
     }
@@ -126,8 +129,10 @@ impl TransactionCoordinatorShard {
     pub(super) fn is_valid_transition(&self, event: &Event) -> bool {
         match event {
             Event::Updated { id, metadata, .. } => {
-                let previous =
-                    self.transactions.get(id).map_or(TransactionState::Empty, |previous| previous.metadata.state);
+                let previous = match self.transactions.get(id) {
+                    Some(entry) => entry.metadata.state,
+                    None => TransactionState::Empty,
+                };
                 previous.can_transition_to(metadata.state)
             }
             Event::Removed { .. } => true,
@@ -145,7 +150,10 @@ impl TransactionCoordinatorShard {
                 if metadata.state != TransactionState::Ongoing {
                     self.deadlines.remove(id);
                 }
-                let previous = self.transactions.get(id).map_or(BumpReason::Unknown, |previous| previous.bump_reason);
+                let previous = match self.transactions.get(id) {
+                    Some(entry) => entry.bump_reason,
+                    None => BumpReason::Unknown,
+                };
                 let bump_reason = bump_reason.unwrap_or(previous);
                 self.transactions.insert(id.clone(), TransactionEntry { metadata: metadata.clone(), bump_reason });
             }
@@ -183,12 +191,9 @@ impl TransactionMetadata {
     }
 
     pub(crate) fn topic_partitions(&self) -> impl Iterator<Item = TopicPartition> {
-        let expand_topic = |(topic, indexes): (&String, &BTreeSet<u32>)| {
-            let topic = topic.clone();
-            let to_topic_partition = move |index: &u32| TopicPartition { topic: topic.clone(), partition: *index };
-            indexes.iter().map(to_topic_partition).collect::<Vec<_>>()
-        };
-        self.partitions.iter().flat_map(expand_topic)
+        self.partitions.iter().flat_map(|(topic, indexes)| {
+            indexes.iter().map(move |index| TopicPartition { topic: topic.clone(), partition: *index })
+        })
     }
 
     /// Returns `true` if the current producer id and epoch directly follow `producer`, either by one epoch bump or
@@ -239,7 +244,8 @@ impl TransactionMetadata {
         }
         if let Some(next_id) = ended.next_producer_id.take() {
             ended.previous_producer_id = Some(self.producer_id);
-            (ended.producer_id, ended.producer_epoch) = (next_id, ProducerEpoch(0));
+            ended.producer_id = next_id;
+            ended.producer_epoch = ProducerEpoch(0);
         }
         ended
     }

@@ -17,7 +17,8 @@ pub(super) fn assign(subscriptions: &[MemberSubscription], topics: &SubscribedTo
     let mut order: Vec<usize> = (0..subscriptions.len()).collect();
     order.sort_by_key(|index| {
         let MemberSubscription { member_id, instance_id, .. } = &subscriptions[*index];
-        (instance_id.is_none(), instance_id.as_ref().unwrap_or(member_id))
+        let is_dynamic = instance_id.is_none();
+        (is_dynamic, instance_id.as_ref().unwrap_or(member_id))
     });
     let mut targets = vec![PartitionSet::default(); subscriptions.len()];
     for (id, topic) in topics {
@@ -37,8 +38,10 @@ fn assign_topic(
     targets: &mut [PartitionSet],
 ) {
     let member_count = u32::try_from(members.len()).unwrap_or(u32::MAX).max(1);
-    let (base_share, mut extra) = (partitions / member_count, partitions % member_count);
+    let base_share = partitions / member_count;
+    let mut extra = partitions % member_count;
     let mut is_assigned = vec![false; partitions as usize];
+    // The members that may need more partitions, each with the number that it lacks for the base share.
     let mut unfilled = Vec::new();
     for member in members {
         let owned = subscriptions[*member].previous_target.for_topic(id).filter(|partition| *partition < partitions);
@@ -56,10 +59,12 @@ fn assign_topic(
         }
     }
     let mut unassigned = (0..partitions).filter(|partition| !is_assigned[*partition as usize]);
-    for (member, missing) in unfilled {
-        let extra_share = u32::from(extra > 0);
-        extra -= extra_share;
-        for partition in unassigned.by_ref().take((missing + extra_share) as usize) {
+    for (member, mut missing) in unfilled {
+        if extra > 0 {
+            extra -= 1;
+            missing += 1;
+        }
+        for partition in unassigned.by_ref().take(missing as usize) {
             targets[member].insert(id, partition);
         }
     }

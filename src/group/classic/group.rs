@@ -90,7 +90,8 @@ pub(super) struct Effects {
 impl ClassicGroup {
     /// Restores a group from its record, and starts the sessions of its members at `now`.
     pub(in crate::group) fn new(id: &str, record: &ClassicGroupRecord, now: Duration) -> Self {
-        let restore = |member: &ClassicMemberRecord| {
+        let mut members = BTreeMap::new();
+        for member in &record.members {
             let name = record.protocol.clone().unwrap_or_default();
             let restored = Member {
                 instance_id: member.instance_id.clone(),
@@ -103,8 +104,8 @@ impl ClassicGroup {
                 session_deadline: now + member.session_timeout,
                 ..Member::default()
             };
-            (member.member_id.clone(), restored)
-        };
+            members.insert(member.member_id.clone(), restored);
+        }
         Self {
             id: id.to_owned(),
             phase: if record.members.is_empty() { Phase::Empty } else { Phase::Stable },
@@ -112,7 +113,7 @@ impl ClassicGroup {
             protocol_type: record.protocol_type.clone(),
             protocol: record.protocol.clone(),
             leader: record.leader.clone(),
-            members: record.members.iter().map(restore).collect(),
+            members,
             pending: BTreeMap::new(),
             last_ticket: 0,
             effects: Effects::default(),
@@ -121,7 +122,7 @@ impl ClassicGroup {
 
     /// Returns the current members as a record without a timestamp.
     pub(in crate::group) fn to_record(&self) -> ClassicGroupRecord {
-        let member = |(member_id, member): (&String, &Member)| ClassicMemberRecord {
+        let members = self.members.iter().map(|(member_id, member)| ClassicMemberRecord {
             member_id: member_id.clone(),
             instance_id: member.instance_id.clone(),
             client_id: member.client_id.clone(),
@@ -130,14 +131,14 @@ impl ClassicGroup {
             session_timeout: member.session_timeout,
             metadata: self.metadata_of(member),
             assignment: member.assignment.clone(),
-        };
+        });
         ClassicGroupRecord {
             protocol_type: self.protocol_type.clone(),
             generation: self.generation,
             protocol: self.protocol.clone(),
             leader: self.leader.clone(),
             timestamp: None,
-            members: self.members.iter().map(member).collect(),
+            members: members.collect(),
         }
     }
 
@@ -170,7 +171,8 @@ impl ClassicGroup {
         let mut topics = BTreeSet::new();
         for member in self.members.values() {
             let metadata = member.protocols.first()?.metadata.clone();
-            topics.extend(ClassicMemberRecord { metadata, ..ClassicMemberRecord::default() }.subscribed_topics()?);
+            let record = ClassicMemberRecord { metadata, ..ClassicMemberRecord::default() };
+            topics.extend(record.subscribed_topics()?);
         }
         Some(topics)
     }
@@ -182,9 +184,9 @@ impl ClassicGroup {
 
     /// Estimates the group's memory in bytes.
     pub(super) fn size(&self) -> usize {
-        let members = self.members.iter().map(|(id, member)| member.size(id));
-        let pending = self.pending.keys().map(|id| OVERHEAD_BYTES + id.len());
-        members.chain(pending).sum::<usize>() + 2 * self.id.len() + self.protocol_type.len()
+        let member_bytes: usize = self.members.iter().map(|(id, member)| member.size(id)).sum();
+        let pending_bytes: usize = self.pending.keys().map(|id| OVERHEAD_BYTES + id.len()).sum();
+        member_bytes + pending_bytes + 2 * self.id.len() + self.protocol_type.len()
     }
 
     pub(super) fn take_effects(&mut self) -> Effects {
@@ -218,14 +220,18 @@ impl ClassicGroup {
             session_deadline: now + request.session_timeout,
             ..Member::default()
         };
-        let previous = previous_id.as_ref().and_then(|id| self.members.get_key_value(id));
-        if let Some((_, previous)) = previous {
+        let mut is_unchanged = false;
+        let mut previous_size = 0;
+        if let Some(previous_id) = &previous_id
+            && let Some(previous) = self.members.get(previous_id)
+        {
             member.instance_id.clone_from(&previous.instance_id);
             member.assignment = previous.assignment.clone();
             member.sync_deadline = previous.sync_deadline;
+            is_unchanged = previous.protocols == member.protocols;
+            previous_size = previous.size(previous_id);
         }
-        let is_unchanged = previous.is_some_and(|(_, previous)| previous.protocols == member.protocols);
-        self.check_growth(member.size(&member_id), previous.map_or(0, |(id, previous)| previous.size(id)), free_bytes)?;
+        self.check_growth(member.size(&member_id), previous_size, free_bytes)?;
         if is_first_join && member.instance_id.is_none() && request.requires_member_id {
             self.pending.insert(member_id.clone(), member.session_deadline);
             return Ok(ClassicReply::MemberIdRequired(member_id));
@@ -233,8 +239,11 @@ impl ClassicGroup {
 
         let name = MemberName { member_id: member_id.clone(), instance_id: member.instance_id.clone() };
         let was_leader = previous_id.is_some() && self.leader == previous_id;
-        if let Some(previous) = previous_id.as_ref().and_then(|id| self.members.remove(id)) {
-            self.effects.wakes_waiters |= previous.is_waiting;
+        if let Some(previous_id) = &previous_id {
+            let previous = self.members.remove(previous_id);
+            if previous.is_some_and(|previous| previous.is_waiting) {
+                self.effects.wakes_waiters = true;
+            }
         }
         if was_leader {
             self.leader = Some(member_id.clone());
@@ -242,36 +251,48 @@ impl ClassicGroup {
         self.pending.remove(&member_id);
         self.members.insert(member_id.clone(), member);
         self.protocol_type = protocol_type;
-        match (previous_id, self.phase) {
-            (None, Phase::Preparing { earliest_end: Some(_), deadline }) => {
-                self.phase = Phase::Preparing { earliest_end: Some(now + config.initial_rebalance_delay), deadline };
-            }
-            (None, Phase::Empty) => {
-                let earliest_end = Some(now + config.initial_rebalance_delay);
-                self.phase = Phase::Preparing { earliest_end, deadline: now + self.rebalance_timeout() };
-            }
-            // A restarted static member takes over its assignment without a rebalance.
-            (Some(previous_id), Phase::Stable) if is_first_join && self.select_protocol() == self.protocol => {
-                self.effects.needs_write = true;
-                let mut response = self.join_response(&member_id);
-                response.skip_assignment = was_leader && request.can_skip_assignment;
-                if was_leader && !request.can_skip_assignment {
-                    // An older client must not learn that it leads, or it would compute an assignment in vain.
-                    (response.leader, response.members) = (previous_id, Vec::new());
+        match previous_id {
+            None => self.delay_initial_rebalance(config, now),
+            // A static member has restarted, and has a new member id.
+            Some(previous_id) if is_first_join => {
+                if self.phase == Phase::Stable && self.select_protocol() == self.protocol {
+                    // It takes over its assignment without a rebalance.
+                    self.effects.needs_write = true;
+                    let mut response = self.join_response(&member_id);
+                    response.skip_assignment = was_leader && request.can_skip_assignment;
+                    if was_leader && !request.can_skip_assignment {
+                        // An older client must not learn that it leads, or it would compute an assignment in vain.
+                        response.leader = previous_id;
+                        response.members = Vec::new();
+                    }
+                    return Ok(ClassicReply::Joined(response));
                 }
-                return Ok(ClassicReply::Joined(response));
+                self.effects.renamed = Some(name.clone());
             }
-            (Some(_), _) if is_first_join => self.effects.renamed = Some(name.clone()),
-            // The member missed the response. In a stable group, the leader rejoins in order to start a rebalance.
-            (Some(_), Phase::Completing | Phase::Stable)
-                if is_unchanged && !(was_leader && self.phase == Phase::Stable) =>
-            {
-                return Ok(ClassicReply::Joined(self.join_response(&member_id)));
+            Some(_) => {
+                let missed_response = match self.phase {
+                    Phase::Completing => is_unchanged,
+                    // In a stable group, the leader rejoins in order to start a rebalance.
+                    Phase::Stable => is_unchanged && !was_leader,
+                    Phase::Empty | Phase::Preparing { .. } => false,
+                };
+                if missed_response {
+                    return Ok(ClassicReply::Joined(self.join_response(&member_id)));
+                }
             }
-            _ => {}
         }
         self.start_rebalance(now);
         Ok(self.await_join(name, now))
+    }
+
+    /// Starts or extends the time for which the first rebalance of an empty group waits for more new members.
+    fn delay_initial_rebalance(&mut self, config: &GroupConfig, now: Duration) {
+        let deadline = match self.phase {
+            Phase::Empty => now + self.rebalance_timeout(),
+            Phase::Preparing { earliest_end: Some(_), deadline } => deadline,
+            Phase::Preparing { earliest_end: None, .. } | Phase::Completing | Phase::Stable => return,
+        };
+        self.phase = Phase::Preparing { earliest_end: Some(now + config.initial_rebalance_delay), deadline };
     }
 
     /// Validates a join, and returns the id of the member that it updates or replaces.
@@ -286,7 +307,8 @@ impl ClassicGroup {
             Err(_) if is_pending || name.member_id.is_empty() => None,
             Err(problem) => return Err(self.name_error(name, problem)),
         };
-        if previous_id.is_none() && !is_pending && self.members.len() + self.pending.len() >= config.max_members {
+        let grows_group = previous_id.is_none() && !is_pending;
+        if grows_group && self.members.len() + self.pending.len() >= config.max_members {
             return Err(Error::GroupMaxSizeReached { group: self.id.clone(), limit: config.max_members });
         }
         if request.protocol_type.is_empty() || !(1..=MAX_PROTOCOLS).contains(&protocols.len()) {
@@ -295,19 +317,31 @@ impl ClassicGroup {
         if self.has_members() && request.protocol_type != self.protocol_type {
             return Err(self.protocol_error("its members have another protocol type"));
         }
-        let others = self.members.iter().filter(|(id, _)| Some(*id) != previous_id);
-        if !protocols.iter().any(|protocol| others.clone().all(|(_, other)| other.metadata(&protocol.name).is_some())) {
+        let has_common_protocol =
+            protocols.iter().any(|protocol| self.is_supported_by_others(&protocol.name, previous_id));
+        if !has_common_protocol {
             return Err(self.protocol_error("none of the member's protocols is supported by all other members"));
         }
         Ok(previous_id.cloned())
     }
 
+    /// Returns whether all members except `excluded_id` support `protocol`.
+    fn is_supported_by_others(&self, protocol: &str, excluded_id: Option<&String>) -> bool {
+        let mut others = self.members.iter().filter(|(id, _)| Some(*id) != excluded_id);
+        others.all(|(_, member)| member.supports(protocol))
+    }
+
     fn check_growth(&self, added: usize, removed: usize, free_bytes: usize) -> Result<()> {
-        let (growth, size) = (added.saturating_sub(removed), self.size());
+        let growth = added.saturating_sub(removed);
+        let size = self.size();
+        let new_size = size + growth;
         let limit = MAX_GROUP_BYTES.min(size + free_bytes);
-        if growth > 0 && size + growth > limit {
-            let (size, limit) = ((size + growth) as u64, limit as u64);
-            return Err(Error::RecordTooLarge { size, limit, container: "the memory of a classic group" });
+        if growth > 0 && new_size > limit {
+            return Err(Error::RecordTooLarge {
+                size: new_size as u64,
+                limit: limit as u64,
+                container: "the memory of a classic group",
+            });
         }
         Ok(())
     }
@@ -326,8 +360,12 @@ impl ClassicGroup {
     fn issue_ticket(&mut self, name: MemberName, generation: Option<Epoch>) -> Ticket {
         self.last_ticket += 1;
         if let Some(member) = self.members.get_mut(&name.member_id) {
-            self.effects.wakes_waiters |= member.is_waiting;
-            (member.ticket, member.is_waiting) = (self.last_ticket, true);
+            if member.is_waiting {
+                // The new ticket invalidates the one that the member was waiting with.
+                self.effects.wakes_waiters = true;
+            }
+            member.ticket = self.last_ticket;
+            member.is_waiting = true;
         }
         Ticket { member: name, number: self.last_ticket, generation }
     }
@@ -336,9 +374,9 @@ impl ClassicGroup {
     pub(super) fn sync(&mut self, request: SyncRequest, free_bytes: usize, now: Duration) -> Result<ClassicReply> {
         let SyncRequest { member, protocol_type, protocol, assignments } = request;
         let name = self.check_generation(&member, now)?;
-        if protocol_type.is_some_and(|other| other != self.protocol_type)
-            || protocol.is_some() && protocol != self.protocol
-        {
+        let has_other_type = protocol_type.is_some_and(|other| other != self.protocol_type);
+        let has_other_protocol = protocol.is_some() && protocol != self.protocol;
+        if has_other_type || has_other_protocol {
             return Err(self.protocol_error("it has selected another protocol"));
         }
         if let Phase::Preparing { .. } = self.phase {
@@ -350,16 +388,20 @@ impl ClassicGroup {
         if let Some(member) = self.members.get_mut(&name.member_id) {
             member.sync_deadline = None;
         }
-        Ok(match self.phase {
-            Phase::Stable => self.sync_response(&name.member_id),
-            _ => ClassicReply::Waiting(self.issue_ticket(name, Some(self.generation))),
-        })
+        if self.phase == Phase::Stable {
+            return Ok(self.sync_response(&name.member_id));
+        }
+        let ticket = self.issue_ticket(name, Some(self.generation));
+        Ok(ClassicReply::Waiting(ticket))
     }
 
     /// Installs the leader's assignment. Members that it omits get an empty one.
     fn assign(&mut self, mut assignments: BTreeMap<String, Bytes>, free_bytes: usize, now: Duration) -> Result<()> {
         let added = self.members.keys().filter_map(|id| assignments.get(id)).map(Bytes::len).sum();
-        self.check_growth(added, 0, free_bytes).inspect_err(|_| self.start_rebalance(now))?;
+        if let Err(error) = self.check_growth(added, 0, free_bytes) {
+            self.start_rebalance(now);
+            return Err(error);
+        }
         for (id, member) in &mut self.members {
             member.assignment = assignments.remove(id).unwrap_or_default();
         }
@@ -370,11 +412,14 @@ impl ClassicGroup {
 
     pub(super) fn resume(&mut self, ticket: Ticket, now: Duration) -> Result<ClassicReply> {
         let member_id = self.find(&ticket.member).map_err(|problem| self.name_error(&ticket.member, problem))?;
-        if self.members.get(member_id).is_none_or(|member| member.ticket != ticket.number) {
+        let is_latest_ticket = self.members.get(member_id).is_some_and(|member| member.ticket == ticket.number);
+        if !is_latest_ticket {
             return Err(self.rebalance_error());
         }
+        if self.is_waiting(&ticket) {
+            return Ok(ClassicReply::Waiting(ticket));
+        }
         match (ticket.generation, self.phase) {
-            _ if self.is_waiting(&ticket) => Ok(ClassicReply::Waiting(ticket)),
             // The next rebalance began before the member learned of the last one.
             (None, Phase::Preparing { .. }) => Ok(self.await_join(ticket.member, now)),
             (None, _) => Ok(ClassicReply::Joined(self.join_response(member_id))),
@@ -396,49 +441,70 @@ impl ClassicGroup {
         is_transactional: bool,
         now: Duration,
     ) -> Result<()> {
-        match member {
-            Some(member) => drop(self.check_generation(member, now)?),
-            None if is_transactional => {}
-            None => {
-                let (group, reason) = (self.id.clone(), MembershipProblem::NotSubscribed);
-                return Err(Error::UnknownMemberId { group, member: String::new(), reason });
-            }
+        if let Some(member) = member {
+            self.check_generation(member, now)?;
+        } else if !is_transactional {
+            return Err(Error::UnknownMemberId {
+                group: self.id.clone(),
+                member: String::new(),
+                reason: MembershipProblem::NotSubscribed,
+            });
         }
         if self.phase == Phase::Completing && !is_transactional { Err(self.rebalance_error()) } else { Ok(()) }
     }
 
     pub(super) fn leave(&mut self, names: &[MemberName], now: Duration) -> Vec<std::result::Result<(), NameProblem>> {
         let count = self.members.len();
-        let remove = |name: &MemberName| {
-            if self.pending.remove(&name.member_id).is_none() {
-                let member_id = self.find(name)?.clone();
-                self.members.remove(&member_id);
-            }
-            Ok(())
-        };
-        let results = names.iter().map(remove).collect();
+        let mut results = Vec::with_capacity(names.len());
+        for name in names {
+            results.push(self.remove_member(name));
+        }
         self.after_removal(count, now);
         results
+    }
+
+    /// Removes a member, or a member id that was issued but not used yet.
+    fn remove_member(&mut self, name: &MemberName) -> std::result::Result<(), NameProblem> {
+        let was_pending = self.pending.remove(&name.member_id).is_some();
+        if !was_pending {
+            let member_id = self.find(name)?.clone();
+            self.members.remove(&member_id);
+        }
+        Ok(())
     }
 
     /// Removes the members that missed a deadline, and ends the join phase if its time has come.
     pub(super) fn tick(&mut self, now: Duration) {
         let count = self.members.len();
         self.pending.retain(|_, deadline| *deadline > now);
-        self.members.retain(|_, member| {
-            member.is_waiting || member.session_deadline > now && member.sync_deadline.is_none_or(|end| end > now)
-        });
+        self.members.retain(|_, member| !member.is_expired(now));
         self.after_removal(count, now);
     }
 
     /// Returns the earliest time after `now` at which [`Self::tick`] may change the group.
     pub(super) fn next_deadline(&self, now: Duration) -> Option<Duration> {
-        let phase = match self.phase {
-            Phase::Preparing { earliest_end, deadline } => [earliest_end, Some(deadline)],
-            _ => [None; 2],
+        let mut earliest: Option<Duration> = None;
+        let mut consider = |time: Duration| {
+            if time > now {
+                earliest = Some(earliest.unwrap_or(time).min(time));
+            }
         };
-        let members = self.members.values().flat_map(|member| [Some(member.session_deadline), member.sync_deadline]);
-        members.chain(phase).flatten().chain(self.pending.values().copied()).filter(|time| *time > now).min()
+        if let Phase::Preparing { earliest_end, deadline } = self.phase {
+            consider(deadline);
+            if let Some(earliest_end) = earliest_end {
+                consider(earliest_end);
+            }
+        }
+        for member in self.members.values() {
+            consider(member.session_deadline);
+            if let Some(sync_deadline) = member.sync_deadline {
+                consider(sync_deadline);
+            }
+        }
+        for deadline in self.pending.values() {
+            consider(*deadline);
+        }
+        earliest
     }
 
     fn after_removal(&mut self, previous_count: usize, now: Duration) {
@@ -450,26 +516,29 @@ impl ClassicGroup {
     }
 
     fn start_rebalance(&mut self, now: Duration) {
-        if !matches!(self.phase, Phase::Preparing { .. }) {
-            self.enter(Phase::Preparing { earliest_end: None, deadline: now + self.rebalance_timeout() }, now);
-            self.members.values_mut().for_each(|member| member.sync_deadline = None);
+        if matches!(self.phase, Phase::Preparing { .. }) {
+            return;
+        }
+        let deadline = now + self.rebalance_timeout();
+        self.enter(Phase::Preparing { earliest_end: None, deadline }, now);
+        for member in self.members.values_mut() {
+            member.sync_deadline = None;
         }
     }
 
     /// Starts the next generation if the join phase is over.
     fn try_complete_join(&mut self, now: Duration) {
         let Phase::Preparing { earliest_end, deadline } = self.phase else { return };
-        let is_complete = self.pending.is_empty()
-            && self.members.values().all(|member| member.is_waiting)
-            && earliest_end.is_none_or(|end| end <= now);
+        let have_all_joined = self.pending.is_empty() && self.members.values().all(|member| member.is_waiting);
+        let is_delayed = earliest_end.is_some_and(|end| now < end);
+        let is_complete = have_all_joined && !is_delayed;
         if self.has_members() && !is_complete && now < deadline {
             return;
         }
         // A static member stays until its session expires.
         self.members.retain(|_, member| member.is_waiting || member.instance_id.is_some());
-        let joined = self.members.iter().filter(|(_, member)| member.is_waiting);
-        let leader = joined.min_by_key(|(id, member)| (self.leader.as_ref() != Some(*id), member.ticket));
-        let (leader, deadline) = (leader.map(|(id, _)| id.clone()), now + self.rebalance_timeout());
+        let leader = self.select_leader();
+        let deadline = now + self.rebalance_timeout();
         if leader.is_none() && self.has_members() {
             self.phase = Phase::Preparing { earliest_end: None, deadline };
             return;
@@ -478,35 +547,60 @@ impl ClassicGroup {
         self.generation = self.generation.next();
         self.protocol = self.select_protocol();
         for member in self.members.values_mut() {
-            (member.assignment, member.sync_deadline) = (Bytes::new(), Some(deadline));
+            member.assignment = Bytes::new();
+            member.sync_deadline = Some(deadline);
         }
-        self.effects.needs_write |= !self.has_members();
-        self.enter(if self.has_members() { Phase::Completing } else { Phase::Empty }, now);
+        if self.has_members() {
+            self.enter(Phase::Completing, now);
+        } else {
+            self.effects.needs_write = true;
+            self.enter(Phase::Empty, now);
+        }
+    }
+
+    /// Returns the current leader if it has joined the rebalance, and otherwise the member that joined first.
+    fn select_leader(&self) -> Option<String> {
+        if let Some(leader) = &self.leader
+            && self.members.get(leader).is_some_and(|member| member.is_waiting)
+        {
+            return Some(leader.clone());
+        }
+        let joined = self.members.iter().filter(|(_, member)| member.is_waiting);
+        let (first_id, _) = joined.min_by_key(|(_, member)| member.ticket)?;
+        Some(first_id.clone())
     }
 
     /// Starts a phase, which releases the members that waited for the previous one to end.
     fn enter(&mut self, phase: Phase, now: Duration) {
         self.phase = phase;
         for member in self.members.values_mut().filter(|member| member.is_waiting) {
-            (member.is_waiting, member.session_deadline) = (false, now + member.session_timeout);
+            member.is_waiting = false;
+            member.session_deadline = now + member.session_timeout;
             self.effects.wakes_waiters = true;
         }
     }
 
     /// Returns the protocol that most members prefer among those that all support.
     fn select_protocol(&self) -> Option<String> {
-        let is_common = |name: &&String| self.members.values().all(|member| member.metadata(name).is_some());
         let first = self.members.values().next()?;
-        let common: Vec<_> = first.protocols.iter().map(|protocol| &protocol.name).filter(is_common).collect();
-        let votes = |name: &String| {
-            let choices = self.members.values().filter_map(|member| {
-                member.protocols.iter().map(|protocol| &protocol.name).find(|name| common.contains(name))
-            });
-            choices.filter(|choice| *choice == name).count()
-        };
-        // On a tie, keep the current protocol.
-        let best = common.iter().min_by_key(|name| (Reverse(votes(name)), self.protocol.as_ref() != Some(**name)));
-        best.map(|name| (*name).clone())
+        let mut common = Vec::new();
+        for protocol in &first.protocols {
+            if self.members.values().all(|member| member.supports(&protocol.name)) {
+                common.push(&protocol.name);
+            }
+        }
+        let best = common.iter().copied().min_by_key(|name| {
+            // On a tie, keep the current protocol.
+            let is_change = self.protocol.as_ref() != Some(*name);
+            (Reverse(self.votes_for(name, &common)), is_change)
+        });
+        best.cloned()
+    }
+
+    /// Returns the number of members that prefer `protocol` to all other `candidates`.
+    fn votes_for(&self, protocol: &str, candidates: &[&String]) -> usize {
+        let choices = self.members.values().filter_map(|member| member.preferred_protocol(candidates));
+        choices.filter(|choice| *choice == protocol).count()
     }
 
     fn rebalance_timeout(&self) -> Duration {
@@ -516,14 +610,19 @@ impl ClassicGroup {
     /// Returns the id of the member that `name` refers to.
     fn find(&self, name: &MemberName) -> std::result::Result<&String, NameProblem> {
         let MemberName { member_id, instance_id } = name;
-        match self.members.get_key_value(member_id) {
-            Some((id, member)) if instance_id.is_none() || member.instance_id == *instance_id => Ok(id),
-            _ if instance_id.is_none() => Err(NameProblem::Unknown),
-            _ => match self.members.iter().find(|(_, member)| member.instance_id == *instance_id) {
-                Some((id, _)) if member_id.is_empty() => Ok(id),
-                Some(_) => Err(NameProblem::Fenced),
-                None => Err(NameProblem::Unknown),
-            },
+        if let Some((id, member)) = self.members.get_key_value(member_id)
+            && (instance_id.is_none() || member.instance_id == *instance_id)
+        {
+            return Ok(id);
+        }
+        if instance_id.is_none() {
+            return Err(NameProblem::Unknown);
+        }
+        let instance_owner = self.members.iter().find(|(_, member)| member.instance_id == *instance_id);
+        match instance_owner {
+            Some((id, _)) if member_id.is_empty() => Ok(id),
+            Some(_) => Err(NameProblem::Fenced),
+            None => Err(NameProblem::Unknown),
         }
     }
 
@@ -546,17 +645,21 @@ impl ClassicGroup {
     }
 
     fn join_response(&self, member_id: &str) -> JoinResponse {
-        let describe = |(id, member): (&String, &Member)| {
-            (MemberName { member_id: id.clone(), instance_id: member.instance_id.clone() }, self.metadata_of(member))
-        };
         let leader = self.leader.clone().unwrap_or_default();
+        let mut members = Vec::new();
+        if leader == member_id {
+            for (id, member) in &self.members {
+                let name = MemberName { member_id: id.clone(), instance_id: member.instance_id.clone() };
+                members.push((name, self.metadata_of(member)));
+            }
+        }
         JoinResponse {
             generation: self.generation,
             protocol_type: self.protocol_type.clone(),
             protocol: self.protocol.clone().unwrap_or_default(),
             member_id: member_id.to_owned(),
             skip_assignment: false,
-            members: if leader == member_id { self.members.iter().map(describe).collect() } else { Vec::new() },
+            members,
             leader,
         }
     }
@@ -595,10 +698,32 @@ impl Member {
         self.protocols.iter().find(|other| other.name == protocol).map(|protocol| &protocol.metadata)
     }
 
+    fn supports(&self, protocol: &str) -> bool {
+        self.metadata(protocol).is_some()
+    }
+
+    /// Returns the protocol among `candidates` that the member prefers most.
+    fn preferred_protocol(&self, candidates: &[&String]) -> Option<&String> {
+        self.protocols.iter().map(|protocol| &protocol.name).find(|name| candidates.contains(name))
+    }
+
+    /// Returns whether the member has missed its session deadline or its sync deadline.
+    fn is_expired(&self, now: Duration) -> bool {
+        if self.is_waiting {
+            return false;
+        }
+        self.session_deadline <= now || self.sync_deadline.is_some_and(|deadline| deadline <= now)
+    }
+
     fn size(&self, id: &str) -> usize {
-        let protocols = self.protocols.iter().map(|protocol| protocol.name.len() + protocol.metadata.len());
-        let names = id.len() + self.instance_id.as_ref().map_or(0, String::len) + self.client_id.len();
-        let overhead = OVERHEAD_BYTES * (1 + self.protocols.len());
-        overhead + names + self.client_host.len() + self.assignment.len() + protocols.sum::<usize>()
+        let mut size =
+            OVERHEAD_BYTES + id.len() + self.client_id.len() + self.client_host.len() + self.assignment.len();
+        if let Some(instance_id) = &self.instance_id {
+            size += instance_id.len();
+        }
+        for protocol in &self.protocols {
+            size += OVERHEAD_BYTES + protocol.name.len() + protocol.metadata.len();
+        }
+        size
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::group::{ClassicGroup, Effects};
-use super::protocol::{ClassicReply, ClassicRequest, Ticket};
+use super::protocol::{ClassicReply, ClassicRequest, MemberName, Ticket};
 use super::record::ClassicGroupRecord;
 use crate::config::GroupConfig;
 use crate::error::Result;
@@ -27,7 +27,8 @@ impl ClassicGroups {
         let records = records.filter(|(_, record)| !record.members.is_empty());
         let groups: BTreeMap<_, _> =
             records.map(|(id, record)| (id.clone(), ClassicGroup::new(id, record, Duration::ZERO))).collect();
-        Self { total_bytes: groups.values().map(ClassicGroup::size).sum(), groups, wakes_waiters: false }
+        let total_bytes = groups.values().map(ClassicGroup::size).sum();
+        Self { groups, total_bytes, wakes_waiters: false }
     }
 
     pub(in crate::group) fn is_empty(&self) -> bool {
@@ -68,27 +69,28 @@ impl ClassicGroups {
         stored: Option<&ClassicGroupRecord>,
         request: ClassicRequest,
         config: &GroupConfig,
-        (now, timestamp): (Duration, Timestamp),
+        now: Duration,
+        timestamp: Timestamp,
     ) -> Result<(ClassicReply, Option<ClassicGroupRecord>)> {
         // Heartbeats are frequent and change no sizes.
-        if let (ClassicRequest::Heartbeat(member), Some(group)) = (&request, self.groups.get_mut(id)) {
-            return group.heartbeat(member, now).map(|()| (ClassicReply::Alive, None));
+        if let ClassicRequest::Heartbeat(member) = &request
+            && let Some(group) = self.groups.get_mut(id)
+        {
+            group.heartbeat(member, now)?;
+            return Ok((ClassicReply::Alive, None));
         }
         let free_bytes = MAX_TOTAL_BYTES.saturating_sub(self.total_bytes);
-        let (reply, record) = self.update(id, stored, (now, timestamp), |group| match request {
-            ClassicRequest::Join(join) => group.join(join, config, free_bytes, now),
-            ClassicRequest::Sync(sync) => group.sync(sync, free_bytes, now),
-            ClassicRequest::Resume(ticket) => group.resume(ticket, now),
-            ClassicRequest::Heartbeat(member) => group.heartbeat(&member, now).map(|()| ClassicReply::Alive),
-            ClassicRequest::Leave(names) => Ok(ClassicReply::Left(group.leave(&names, now))),
-            ClassicRequest::Describe => Ok(ClassicReply::Description(group.state(), group.to_record())),
-        });
-        Ok((reply?, record))
+        let mut group = self.take_group(id, stored, now);
+        let result = dispatch(&mut group, request, config, free_bytes, now);
+        // The group must be put back even if the request failed.
+        let record = self.put_back(id, group, stored, timestamp);
+        Ok((result?, record))
     }
 
     /// Returns the time from `now` until the next timer of any group.
     pub(in crate::group) fn time_to_next_deadline(&self, now: Duration) -> Option<Duration> {
-        Some(self.groups.values().filter_map(|group| group.next_deadline(now)).min()?.saturating_sub(now))
+        let deadline = self.groups.values().filter_map(|group| group.next_deadline(now)).min()?;
+        Some(deadline.saturating_sub(now))
     }
 
     /// Fires the timers of a group, and returns the record to write, if any.
@@ -98,39 +100,79 @@ impl ClassicGroups {
         now: Duration,
         timestamp: Timestamp,
     ) -> Option<ClassicGroupRecord> {
-        self.update(id, None, (now, timestamp), |group| group.tick(now)).1
+        let mut group = self.take_group(id, None, now);
+        group.tick(now);
+        self.put_back(id, group, None, timestamp)
     }
 
-    fn update<T>(
+    /// Removes a group in order to change it. If it is idle or new, creates it from its record.
+    fn take_group(&mut self, id: &str, stored: Option<&ClassicGroupRecord>, now: Duration) -> ClassicGroup {
+        if let Some(group) = self.groups.remove(id) {
+            self.total_bytes -= group.size();
+            return group;
+        }
+        match stored {
+            Some(record) => ClassicGroup::new(id, record, now),
+            None => ClassicGroup::new(id, &ClassicGroupRecord::default(), now),
+        }
+    }
+
+    /// Puts back a group from [`Self::take_group`] unless it is idle, and returns the record to write, if any.
+    fn put_back(
         &mut self,
         id: &str,
+        mut group: ClassicGroup,
         stored: Option<&ClassicGroupRecord>,
-        (now, timestamp): (Duration, Timestamp),
-        change: impl FnOnce(&mut ClassicGroup) -> T,
-    ) -> (T, Option<ClassicGroupRecord>) {
-        let live = self.groups.remove(id).inspect(|group| self.total_bytes -= group.size());
-        let mut group =
-            live.unwrap_or_else(|| ClassicGroup::new(id, stored.unwrap_or(&ClassicGroupRecord::default()), now));
-        let output = change(&mut group);
+        timestamp: Timestamp,
+    ) -> Option<ClassicGroupRecord> {
         let Effects { needs_write, renamed, wakes_waiters } = group.take_effects();
         self.wakes_waiters |= wakes_waiters;
         let record = if needs_write {
             Some(ClassicGroupRecord { timestamp: Timestamp::from_i64(timestamp.0), ..group.to_record() })
+        } else if let Some(name) = renamed
+            && let Some(stored) = stored
+        {
+            rename_static_member(stored, name)
         } else {
-            renamed.zip(stored).and_then(|(name, stored)| {
-                let mut record = stored.clone();
-                let member = record.members.iter_mut().find(|member| member.instance_id == name.instance_id)?;
-                if record.leader.as_ref() == Some(&member.member_id) {
-                    record.leader = Some(name.member_id.clone());
-                }
-                member.member_id = name.member_id;
-                Some(record)
-            })
+            None
         };
         if !group.is_idle() {
             self.total_bytes += group.size();
             self.groups.insert(id.to_owned(), group);
         }
-        (output, record)
+        record
     }
+}
+
+/// Passes a request to the group, which may grow by at most `free_bytes`.
+fn dispatch(
+    group: &mut ClassicGroup,
+    request: ClassicRequest,
+    config: &GroupConfig,
+    free_bytes: usize,
+    now: Duration,
+) -> Result<ClassicReply> {
+    match request {
+        ClassicRequest::Join(join) => group.join(join, config, free_bytes, now),
+        ClassicRequest::Sync(sync) => group.sync(sync, free_bytes, now),
+        ClassicRequest::Resume(ticket) => group.resume(ticket, now),
+        ClassicRequest::Heartbeat(member) => {
+            group.heartbeat(&member, now)?;
+            Ok(ClassicReply::Alive)
+        }
+        ClassicRequest::Leave(names) => Ok(ClassicReply::Left(group.leave(&names, now))),
+        ClassicRequest::Describe => Ok(ClassicReply::Description(group.state(), group.to_record())),
+    }
+}
+
+/// Returns a copy of `stored` in which the member with the instance id of `name` also has its member id. Returns `None`
+/// if the record has no such member.
+fn rename_static_member(stored: &ClassicGroupRecord, name: MemberName) -> Option<ClassicGroupRecord> {
+    let mut record = stored.clone();
+    let member = record.members.iter_mut().find(|member| member.instance_id == name.instance_id)?;
+    if record.leader.as_ref() == Some(&member.member_id) {
+        record.leader = Some(name.member_id.clone());
+    }
+    member.member_id = name.member_id;
+    Some(record)
 }

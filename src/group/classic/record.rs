@@ -61,7 +61,7 @@ impl ClassicGroupRecord {
         out.extend(self.generation.to_i32().to_be_bytes());
         put_nullable_string(self.protocol.as_deref(), &mut out);
         put_nullable_string(self.leader.as_deref(), &mut out);
-        out.extend(self.timestamp.map_or(-1, |timestamp| timestamp.0).to_be_bytes());
+        out.extend(Timestamp::to_i64(self.timestamp).to_be_bytes());
         put_i32(self.members.len(), &mut out);
         for member in &self.members {
             put_non_flexible_string(&member.member_id, &mut out);
@@ -70,10 +70,8 @@ impl ClassicGroupRecord {
             put_non_flexible_string(&member.client_host, &mut out);
             put_i32(member.rebalance_timeout.as_millis(), &mut out);
             put_i32(member.session_timeout.as_millis(), &mut out);
-            for bytes in [&member.metadata, &member.assignment] {
-                put_i32(bytes.len(), &mut out);
-                out.extend_from_slice(bytes);
-            }
+            put_bytes(&member.metadata, &mut out);
+            put_bytes(&member.assignment, &mut out);
         }
         out
     }
@@ -104,7 +102,6 @@ impl ClassicGroupRecord {
 
 impl ClassicMemberRecord {
     fn read(reader: &mut MessageReader<'_>, version: i16) -> Result<Self, String> {
-        let duration = |millis: i32| Duration::from_millis(millis.try_into().unwrap_or(0));
         let member_id = reader.string("the member id")?.to_owned();
         let instance_id = if version >= 3 { reader.nullable_string("the instance id")? } else { None };
         let client_id = reader.string("the client id")?.to_owned();
@@ -119,8 +116,8 @@ impl ClassicMemberRecord {
             instance_id: instance_id.map(ToOwned::to_owned),
             client_id,
             client_host,
-            rebalance_timeout: duration(rebalance_timeout.unwrap_or(session_timeout)),
-            session_timeout: duration(session_timeout),
+            rebalance_timeout: timeout_from_millis(rebalance_timeout.unwrap_or(session_timeout)),
+            session_timeout: timeout_from_millis(session_timeout),
             metadata,
             assignment,
         })
@@ -129,17 +126,24 @@ impl ClassicMemberRecord {
     /// Parses the topics that a consumer subscribes to. Returns `None` if the metadata is malformed.
     pub(in crate::group) fn subscribed_topics(&self) -> Option<BTreeSet<String>> {
         let mut reader = MessageReader::new(self.metadata.get(2..)?, Encoding::NonFlexible);
-        (0..reader.array_len("").ok()??).map(|_| reader.string("").ok().map(ToOwned::to_owned)).collect()
+        let mut topics = BTreeSet::new();
+        for _ in 0..read_array_len(&mut reader)? {
+            let topic = reader.string("the topic name").ok()?;
+            topics.insert(topic.to_owned());
+        }
+        Some(topics)
     }
 
     /// Parses a consumer's assignment, omitting unknown topics. Returns `None` if it is malformed.
     pub(in crate::group) fn assigned_partitions(&self, topics: &TopicsSnapshot) -> Option<PartitionSet> {
         let mut reader = MessageReader::new(self.assignment.get(2..)?, Encoding::NonFlexible);
         let mut partitions = PartitionSet::default();
-        for _ in 0..reader.array_len("").ok()?? {
-            let topic = topics.id(reader.string("").ok()?);
-            for _ in 0..reader.array_len("").ok()?? {
-                let index = reader.i32("").ok()?.try_into().ok()?;
+        for _ in 0..read_array_len(&mut reader)? {
+            let name = reader.string("the topic name").ok()?;
+            let topic = topics.id(name);
+            for _ in 0..read_array_len(&mut reader)? {
+                let index = reader.i32("the partition index").ok()?;
+                let index = u32::try_from(index).ok()?;
                 if let Some(topic) = topic {
                     partitions.insert(topic, index);
                 }
@@ -147,6 +151,21 @@ impl ClassicMemberRecord {
         }
         Some(partitions)
     }
+}
+
+/// Reads the length of an array. Returns `None` if the array is null or its length is malformed.
+fn read_array_len(reader: &mut MessageReader<'_>) -> Option<u32> {
+    reader.array_len("the array length").ok().flatten()
+}
+
+/// Converts a stored timeout. A negative one becomes zero.
+fn timeout_from_millis(millis: i32) -> Duration {
+    Duration::from_millis(u64::try_from(millis).unwrap_or(0))
+}
+
+fn put_bytes(bytes: &[u8], out: &mut Vec<u8>) {
+    put_i32(bytes.len(), out);
+    out.extend_from_slice(bytes);
 }
 
 fn put_nullable_string(text: Option<&str>, out: &mut Vec<u8>) {

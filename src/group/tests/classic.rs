@@ -73,7 +73,8 @@ impl Client {
             ClassicReply::MemberIdRequired(member_id) => self.request.name.member_id = member_id,
             ClassicReply::Waiting(ticket) => self.ticket = Some(ticket),
             ClassicReply::Joined(joined) => {
-                (self.request.name.member_id, self.generation) = (joined.member_id.clone(), joined.generation);
+                self.request.name.member_id = joined.member_id.clone();
+                self.generation = joined.generation;
                 self.joined = Some(joined);
             }
             ClassicReply::Synced { assignment, .. } => self.assignment = Some(assignment),
@@ -83,7 +84,9 @@ impl Client {
     }
 
     fn join(&mut self, harness: &mut Harness) -> Result<()> {
-        (self.joined, self.assignment, self.joins) = (None, None, self.joins + 1);
+        self.joined = None;
+        self.assignment = None;
+        self.joins += 1;
         let new_member_id = format!("{}{}", self.request.client_id, self.joins);
         self.send(harness, ClassicRequest::Join(JoinRequest { new_member_id, ..self.request.clone() }))
     }
@@ -96,7 +99,8 @@ impl Client {
             let rest = [[0, 0, 0, 1], [0, 0, 0, index], generation].concat();
             (name.member_id.clone(), consumer_bytes("orders", &rest))
         });
-        let (member, assignments) = (self.identity(), assignments.collect());
+        let member = self.identity();
+        let assignments = assignments.collect();
         self.send(
             harness,
             ClassicRequest::Sync(SyncRequest { member, protocol_type: None, protocol: None, assignments }),
@@ -153,14 +157,17 @@ fn stable_pair(mut a: Client, mut b: Client) -> (Harness, Client, Client) {
 /// Advances time while `client` sends heartbeats.
 fn run_with_heartbeats(harness: &mut Harness, client: &Client, seconds: u32) {
     for _ in 0..seconds {
-        drop(client.heartbeat(harness));
+        // The heartbeat renews the session even if it reports a rebalance.
+        let _ = client.heartbeat(harness);
         harness.run_for(SECOND);
     }
 }
 
 #[test]
 fn each_new_member_extends_the_initial_delay() {
-    let (mut harness, mut a, mut b) = (new_harness(), Client::new("z"), Client::new("b"));
+    let mut harness = new_harness();
+    let mut a = Client::new("z");
+    let mut b = Client::new("b");
     a.join(&mut harness).unwrap();
     harness.run_for(Duration::from_millis(2300));
     b.join(&mut harness).unwrap();
@@ -188,7 +195,9 @@ fn each_new_member_extends_the_initial_delay() {
 
 #[test]
 fn issued_member_ids_count_towards_the_limit_and_expire() {
-    let (mut harness, mut a, mut b) = (new_harness(), Client::new("a"), Client::new("b"));
+    let mut harness = new_harness();
+    let mut a = Client::new("a");
+    let mut b = Client::new("b");
     harness.run(Command::Configure(GroupConfig::new().max_members(1))).unwrap();
     a.request.requires_member_id = true;
     a.join(&mut harness).unwrap();
@@ -223,8 +232,10 @@ fn invalid_joins_do_not_disturb_the_group() {
 
 #[test]
 fn memory_of_all_groups_is_bounded() {
-    let (mut harness, mut join) = (new_harness(), Client::new("a").request);
-    (join.new_member_id, join.protocols[0].metadata) = ("a".to_owned(), vec![0; 15 << 20].into());
+    let mut harness = new_harness();
+    let mut join = Client::new("a").request;
+    join.new_member_id = "a".to_owned();
+    join.protocols[0].metadata = vec![0; 15 << 20].into();
     let join_group = |harness: &mut Harness, group: u32| {
         let request = Box::new(ClassicRequest::Join(join.clone()));
         harness.run(Command::Classic { group: group.to_string(), request }).is_ok()
@@ -236,7 +247,10 @@ fn memory_of_all_groups_is_bounded() {
 
 #[test]
 fn members_vote_among_the_common_protocols() {
-    let (mut harness, mut a, mut b, mut c) = (new_harness(), Client::new("a"), Client::new("b"), Client::new("c"));
+    let mut harness = new_harness();
+    let mut a = Client::new("a");
+    let mut b = Client::new("b");
+    let mut c = Client::new("c");
     a.request.protocols = protocols(&["range", "sticky"]);
     b.request.protocols = protocols(&["custom", "sticky", "range"]);
     c.request.protocols = protocols(&["custom", "sticky", "range"]);
@@ -407,7 +421,8 @@ fn a_stale_classic_record_does_not_take_over_a_group() {
 #[test]
 fn offsets_expire_unless_a_member_may_use_them() {
     for (protocol_type, unsubscribed) in [("consumer", None), ("connect", Some(2))] {
-        let (mut harness, mut a) = (new_harness(), Client::new("a"));
+        let mut harness = new_harness();
+        let mut a = Client::new("a");
         harness.run(Command::Configure(GroupConfig::new().offsets_retention(60 * SECOND))).unwrap();
         a.request.protocol_type = protocol_type.to_owned();
         rebalance(&mut harness, &mut [&mut a]);
@@ -443,26 +458,34 @@ fn step(client: &mut Client, harness: &mut Harness) {
         Err(Error::RebalanceInProgress { .. } | Error::IllegalGeneration { .. }) => {}
         Err(error) => panic!("{error}"),
     }
-    (client.joined, client.assignment) = (None, None);
+    client.joined = None;
+    client.assignment = None;
 }
 
 #[test]
 fn random_schedules_keep_assignments_exclusive_and_converge() {
     for seed in 0..60 {
-        let (mut random, mut harness) = (Random::seeded(seed), new_harness());
+        let mut random = Random::seeded(seed);
+        let mut harness = new_harness();
         let mut clients =
             [Client::new("a"), Client::new("b"), Client::new_static("c", "i"), Client::new_static("d", "j")];
         clients[0].request.requires_member_id = true;
         for _ in 0..400 {
             let waiting = clients.each_ref().map(|client| client.is_waiting(&harness));
             let index = usize::try_from(random.below(4)).unwrap();
-            let (client, action) = (&mut clients[index], random.below(40));
+            let client = &mut clients[index];
+            let action = random.below(40);
             match action {
                 0 => harness.restart(),
-                1 => drop(send(&mut harness, ClassicRequest::Leave(vec![client.request.name.clone()]))),
+                1 => {
+                    // The client need not be a member, so any result is acceptable.
+                    let _ = send(&mut harness, ClassicRequest::Leave(vec![client.request.name.clone()]));
+                }
                 2 => *client = Client { request: client.request.clone(), joins: client.joins, ..Client::new("") },
                 3 => {
-                    (client.ticket, client.joined, client.assignment) = (None, None, None);
+                    client.ticket = None;
+                    client.joined = None;
+                    client.assignment = None;
                     client.request.name.member_id.clear();
                 }
                 4 => harness.run_for(8 * SECOND),

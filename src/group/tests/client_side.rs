@@ -37,7 +37,8 @@ impl TestClient {
     /// Advances the clock by `duration` without responding, and returns the intents of the heartbeats that the member
     /// sends.
     fn run_for(&mut self, duration: Duration) -> Vec<HeartbeatIntent> {
-        let (end, mut intents) = (self.now.after(duration), Vec::new());
+        let end = self.now.after(duration);
+        let mut intents = Vec::new();
         while self.now < end {
             self.now = self.now.after(SECOND / 2);
             while let Some(request) = self.heartbeat() {

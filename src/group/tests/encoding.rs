@@ -245,7 +245,7 @@ fn any_offset_commit() -> impl Strategy<Value = OffsetCommit> {
             // The version with an expire timestamp has no leader epoch.
             value: OffsetAndMetadata {
                 offset: Offset(offset),
-                leader_epoch: leader_epoch.filter(|_| expires.is_none()),
+                leader_epoch: if expires.is_none() { leader_epoch } else { None },
                 metadata,
                 is_cleared: false,
             },
@@ -257,7 +257,8 @@ fn any_offset_commit() -> impl Strategy<Value = OffsetCommit> {
 }
 
 pub(super) fn any_event() -> impl Strategy<Value = Event> {
-    let (group, member) = ("[a-zé]{0,9}", "[a-z\u{1f600}]{0,9}");
+    let group = "[a-zé]{0,9}";
+    let member = "[a-z\u{1f600}]{0,9}";
     prop_oneof![
         (group, "[a-z]{0,9}", 0..=i32::MAX.unsigned_abs(), option::of(any_offset_commit())).prop_map(
             |(group, topic, partition, committed)| Event::OffsetCommit {
@@ -284,7 +285,8 @@ pub(super) fn any_event() -> impl Strategy<Value = Event> {
 }
 
 fn any_classic_group() -> impl Strategy<Value = ClassicGroupRecord> {
-    let (name, bytes) = ("[a-z]{0,5}", || vec(any::<u8>(), 0..9));
+    let name = "[a-z]{0,5}";
+    let bytes = || vec(any::<u8>(), 0..9);
     let member = (name, option::of(name), 0..99_u64, bytes(), bytes()).prop_map(
         |(id, instance_id, millis, metadata, assignment)| ClassicMemberRecord {
             member_id: id,

@@ -62,7 +62,8 @@ fn commit_to_non_empty_group_requires_current_epoch() {
         matches!(harness.commit(None, "orders", 1), Err(Error::UnknownMemberId { member, .. }) if member.is_empty())
     );
     let offsets = vec![(partition("orders"), offset_and_metadata(1))];
-    let (group, member) = (GROUP.to_owned(), Some(a.identity()));
+    let group = GROUP.to_owned();
+    let member = Some(a.identity());
     harness.run(Command::CommitOffsets { group, member, offsets, producer: None }).unwrap();
     harness.set_topics(&[("orders", 5)]);
     harness.commit(Some(a.identity()), "orders", 2).unwrap();
@@ -145,7 +146,8 @@ fn latest_commit_in_log_order_wins() {
 fn invalid_offset_rejects_entire_commit() {
     let mut harness = Harness::new(&[("orders", 4)]);
     let mut commit_error = |change: &dyn Fn(&mut TopicPartition, &mut OffsetAndMetadata)| {
-        let (mut partition, mut value) = (partition("orders"), offset_and_metadata(1));
+        let mut partition = partition("orders");
+        let mut value = offset_and_metadata(1);
         change(&mut partition, &mut value);
         let offsets = vec![(super::partition("bills"), super::offset_and_metadata(1)), (partition, value)];
         let command = Command::CommitOffsets { group: GROUP.to_owned(), member: None, offsets, producer: None };
@@ -280,7 +282,8 @@ fn unfinished_offset_deletion_keeps_offsets_of_recreated_topic() {
 
 #[test]
 fn topic_id_is_tagged_field_zero_of_version_four() {
-    let (value, topic_id) = (offset_and_metadata(5), Some(TopicId([9; 16])));
+    let value = offset_and_metadata(5);
+    let topic_id = Some(TopicId([9; 16]));
     let committed = Some(OffsetCommit { value, commit_timestamp: Timestamp(6), expire_timestamp: None, topic_id });
     let event = Event::OffsetCommit { group: GROUP.to_owned(), partition: partition("orders"), committed };
     let record = codec::encode(&event);

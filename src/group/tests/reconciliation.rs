@@ -182,7 +182,8 @@ fn duplicate_ownership_from_corrupt_record_is_repaired() {
         let Ok(Reply::Heartbeat(response)) = harness.run_unchecked(Command::Heartbeat(Box::new(request))) else {
             panic!()
         };
-        (b.epoch, b.last_incarnation) = (response.epoch, Some(response.incarnation));
+        b.epoch = response.epoch;
+        b.last_incarnation = Some(response.incarnation);
         b.owned = response.assignment.unwrap_or(b.owned);
     }
     assert_exclusive_ownership(&harness.coordinator);

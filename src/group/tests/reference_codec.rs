@@ -7,7 +7,8 @@ use super::encoding::{any_details, any_event, hex};
 use super::*;
 
 fn read_uvarint(input: &mut Bytes) -> usize {
-    let (mut value, mut shift) = (0, 0);
+    let mut value = 0;
+    let mut shift = 0;
     loop {
         let byte = input.get_u8();
         value |= usize::from(byte & 0x7f) << shift;
@@ -51,7 +52,8 @@ fn unsigned(number: i32) -> u32 {
 }
 
 fn decode_event(key: &[u8], value: Option<&[u8]>) -> Event {
-    let (key, value) = (&mut Bytes::copy_from_slice(key), value.map(Bytes::copy_from_slice));
+    let key = &mut Bytes::copy_from_slice(key);
+    let value = value.map(Bytes::copy_from_slice);
     let kind = key.get_i16();
     let group = read_string(key);
     let event = match kind {
@@ -106,9 +108,12 @@ fn decode_offset_commit(mut value: Bytes) -> OffsetCommit {
 fn decode_classic_group(mut value: Bytes) -> ClassicGroupRecord {
     let value = &mut value;
     assert_eq!(value.get_i16(), 3);
-    let (protocol_type, generation) = (read_string(value), Epoch(unsigned(value.get_i32())));
-    let (protocol, leader) = (read_nullable_string(value), read_nullable_string(value));
-    let (timestamp, member_count) = (Timestamp::from_i64(value.get_i64()), value.get_i32());
+    let protocol_type = read_string(value);
+    let generation = Epoch(unsigned(value.get_i32()));
+    let protocol = read_nullable_string(value);
+    let leader = read_nullable_string(value);
+    let timestamp = Timestamp::from_i64(value.get_i64());
+    let member_count = value.get_i32();
     let read_member = |_| ClassicMemberRecord {
         member_id: read_string(value),
         instance_id: read_nullable_string(value),
@@ -136,8 +141,10 @@ fn decode_epoch(mut value: Bytes) -> Epoch {
 fn decode_member(mut value: Bytes) -> MemberDetails {
     let value = &mut value;
     expect_version_zero(value);
-    let (instance_id, rack) = (read_compact_nullable_string(value), read_compact_nullable_string(value));
-    let (client_id, client_host) = (read_compact_string(value), read_compact_string(value));
+    let instance_id = read_compact_nullable_string(value);
+    let rack = read_compact_nullable_string(value);
+    let client_id = read_compact_string(value);
+    let client_host = read_compact_string(value);
     let topics = (1..read_uvarint(value)).map(|_| read_compact_string(value)).collect();
     let pattern = read_compact_nullable_string(value);
     let rebalance_timeout = Duration::from_millis(unsigned(value.get_i32()).into());
@@ -177,7 +184,8 @@ fn decode_current_assignment(mut value: Bytes) -> CurrentAssignment {
     let previous_epoch = Epoch(unsigned(value.get_i32()));
     let phase = [ReconciliationPhase::Stable, ReconciliationPhase::Unrevoked, ReconciliationPhase::Unreleased]
         [usize::from(value.get_u8())];
-    let (assigned, revoking) = (read_partitions(value), read_partitions(value));
+    let assigned = read_partitions(value);
+    let revoking = read_partitions(value);
     expect_end(value);
     let presence = if epoch == -2 { Presence::TemporarilyLeft } else { Presence::Active(Epoch(unsigned(epoch))) };
     CurrentAssignment { presence, previous_epoch, phase, assigned, revoking }
@@ -272,7 +280,8 @@ fn both_decoders_agree_on_kafka_fixtures() {
         ("0001 0003677270 00066f7264657273 00000003", "0004 000000000000002a 00000007 026d 0000018bcfe56800 00"),
         ("0003 0003677270", "0000 00000005 00"),
     ] {
-        let (key, value) = (hex(key), hex(value));
+        let key = hex(key);
+        let value = hex(value);
         assert_eq!(GroupCoordinatorShard::decode(&key, Some(&value)), Ok(Some(decode_event(&key, Some(&value)))));
     }
 }

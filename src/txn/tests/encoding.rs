@@ -45,7 +45,8 @@ fn encoding_matches_kafka() {
     assert_eq!(ongoing, expected);
 
     let empty = decode_metadata("0000 00000000000003e8 0000 0000ea60 00 ffffffff 0000018bcfe56864 ffffffffffffffff");
-    let (epoch, no_partitions) = (ProducerEpoch(0), PartitionsByTopic::new());
+    let epoch = ProducerEpoch(0);
+    let no_partitions = PartitionsByTopic::new();
     let expected = TransactionMetadata {
         producer_epoch: epoch,
         state: TransactionState::Empty,

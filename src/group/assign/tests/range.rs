@@ -9,7 +9,8 @@ fn reference_range(group: &TestGroup) -> Vec<PartitionSet> {
         let mut members: Vec<_> =
             (0..group.members.len()).filter(|index| group.members[*index].topics.contains(id)).collect();
         members.sort_by(|a, b| {
-            let (a, b) = (&group.members[*a], &group.members[*b]);
+            let a = &group.members[*a];
+            let b = &group.members[*b];
             match (&a.instance_id, &b.instance_id) {
                 (Some(a), Some(b)) => a.cmp(b),
                 (Some(_), None) => std::cmp::Ordering::Less,
@@ -17,7 +18,8 @@ fn reference_range(group: &TestGroup) -> Vec<PartitionSet> {
                 (None, None) => a.member_id.cmp(&b.member_id),
             }
         });
-        let (partition_count, count) = (topic.partitions as usize, members.len());
+        let partition_count = topic.partitions as usize;
+        let count = members.len();
         if count == 0 {
             continue;
         }
@@ -39,7 +41,8 @@ fn reference_range(group: &TestGroup) -> Vec<PartitionSet> {
         for above_base_share in [true, false] {
             for index in (0..count).filter(|index| (previous[*index].len() > base_share) == above_base_share) {
                 if extra > 0 {
-                    (target_counts[index], extra) = (base_share + 1, extra - 1);
+                    target_counts[index] = base_share + 1;
+                    extra -= 1;
                 }
             }
         }
@@ -110,8 +113,10 @@ fn minimizes_moves() {
         let before = group.members.clone();
         let targets = group.assign(Assignor::Range);
         for (index, count) in counts.iter().enumerate() {
-            let (count, members) = (*count as usize, before.len());
-            let (base_share, extra) = (count / members, count % members);
+            let count = *count as usize;
+            let members = before.len();
+            let base_share = count / members;
+            let extra = count % members;
             let previous: Vec<_> =
                 before.iter().map(|member| member.previous_target.for_topic(id(index)).count()).collect();
             let above_base_share = previous.iter().filter(|previous| **previous > base_share).count();

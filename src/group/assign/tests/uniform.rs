@@ -52,7 +52,10 @@ fn brute_force_optimum(group: &TestGroup) -> (usize, usize) {
     for (id, topic) in &group.topics {
         let members: Vec<_> =
             (0..group.members.len()).filter(|index| group.members[*index].topics.contains(id)).collect();
-        for partition in (0..topic.partitions).filter(|_| !members.is_empty()) {
+        if members.is_empty() {
+            continue;
+        }
+        for partition in 0..topic.partitions {
             let previous_owner =
                 members.iter().copied().find(|index| group.members[*index].previous_target.contains(*id, partition));
             partitions.push((members.clone(), previous_owner));
@@ -104,14 +107,17 @@ fn minimizes_moves_among_balanced_assignments() {
             let index = below(group.members.len());
             match below(4) {
                 0 if group.members.len() < 4 => group.members.insert(index, subscriber(90 + change, [0, 1])),
-                1 if group.members.len() > 1 => drop(group.members.remove(index)),
+                1 if group.members.len() > 1 => {
+                    group.members.remove(index);
+                }
                 2 => group.members[index].topics = [id(0), id(below(counts.len()))].into(),
                 _ => {
                     let topic = group.topics.get_mut(&id(below(counts.len()))).unwrap();
                     topic.partitions = (topic.partitions + 1).min(4);
                 }
             }
-            let (expected, before) = (brute_force_optimum(&group), owners(&group.members));
+            let expected = brute_force_optimum(&group);
+            let before = owners(&group.members);
             let subscriptions: Vec<_> =
                 group.members.iter().map(|member| (member.member_id.clone(), member.topics.clone())).collect();
             let targets = group.assign(Assignor::Uniform);
@@ -135,7 +141,8 @@ fn is_as_balanced_as_subscriptions_allow() {
         let mut random = Random::seeded(seed);
         let mut group = TestGroup::random(&mut random);
         let targets = group.assign(Assignor::Uniform);
-        let (loads, count) = (loads(&targets), targets.len());
+        let loads = loads(&targets);
+        let count = targets.len();
         for from in 0..count {
             let mut reached = BTreeSet::from([from]);
             loop {

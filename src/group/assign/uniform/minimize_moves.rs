@@ -36,14 +36,18 @@ impl Plan {
         }
         while let Some(cycle) = self.find_negative_cycle() {
             let member_count = self.load.len();
+            let class_nodes = member_count..member_count + self.classes.len();
+            // Choose all partitions before moving any, because the cycle was found in the current assignment.
             let mut transfers = Vec::new();
             for (index, edge) in cycle.iter().enumerate() {
                 let next = cycle[(index + 1) % cycle.len()];
                 if let Some(partition) = edge.partition {
                     transfers.push((partition, edge.to));
-                } else if (member_count..member_count + self.classes.len()).contains(&edge.to) {
-                    let partition = self.pick_for_transfer(edge.from, edge.to - member_count, next.to);
-                    transfers.extend(partition.map(|partition| (partition, next.to)));
+                } else if class_nodes.contains(&edge.to) {
+                    let class = edge.to - member_count;
+                    if let Some(partition) = self.pick_for_transfer(edge.from, class, next.to) {
+                        transfers.push((partition, next.to));
+                    }
                 }
             }
             for (partition, to) in transfers {
@@ -59,7 +63,8 @@ impl Plan {
         if edges.iter().all(|edge| edge.cost >= 0) {
             return None;
         }
-        let (mut cost, mut predecessors) = (vec![0; node_count], vec![None; node_count]);
+        let mut cost = vec![0; node_count];
+        let mut predecessors = vec![None; node_count];
         loop {
             self.visits += edges.len();
             let mut has_converged = true;
@@ -81,27 +86,35 @@ impl Plan {
 
     /// Builds the graph. Its nodes are numbered in this order: members, classes, loads.
     fn edges(&self) -> Vec<Edge> {
-        let (member_count, first_load_node) = (self.load.len(), self.load.len() + self.classes.len());
-        let edge = |from, to, cost, partition| Edge { from, to, cost, partition };
+        let first_class_node = self.load.len();
+        let first_load_node = first_class_node + self.classes.len();
         let mut edges = Vec::new();
         for (index, partition) in self.partitions.iter().enumerate() {
-            if let (Some(owner), Some(previous_owner)) = (partition.owner, partition.previous_owner) {
-                edges.extend((owner != previous_owner).then(|| edge(owner, previous_owner, -1, Some(index))));
+            if let Some(owner) = partition.owner
+                && let Some(previous_owner) = partition.previous_owner
+                && owner != previous_owner
+            {
+                edges.push(Edge { from: owner, to: previous_owner, cost: -1, partition: Some(index) });
             }
         }
         for (member, assigned) in self.assigned.iter().enumerate() {
             for (class, partitions) in assigned {
                 let has_moved =
                     partitions.iter().any(|partition| self.partitions[*partition].previous_owner != Some(member));
-                edges.push(edge(member, member_count + class, i64::from(!has_moved), None));
+                let cost = i64::from(!has_moved);
+                edges.push(Edge { from: member, to: first_class_node + class, cost, partition: None });
             }
         }
         for (class, subscribers) in self.classes.iter().enumerate() {
-            edges.extend(subscribers.iter().map(|member| edge(member_count + class, *member, 0, None)));
+            for member in subscribers {
+                edges.push(Edge { from: first_class_node + class, to: *member, cost: 0, partition: None });
+            }
         }
         for (member, load) in self.load.iter().enumerate() {
-            edges.push(edge(member, first_load_node + load, 0, None));
-            edges.extend(load.checked_sub(1).map(|lower_load| edge(first_load_node + lower_load, member, 0, None)));
+            edges.push(Edge { from: member, to: first_load_node + load, cost: 0, partition: None });
+            if *load > 0 {
+                edges.push(Edge { from: first_load_node + load - 1, to: member, cost: 0, partition: None });
+            }
         }
         edges
     }
@@ -110,26 +123,32 @@ impl Plan {
 /// Finds a cycle among the predecessor edges.
 fn find_cycle(predecessors: &[Option<Edge>]) -> Option<Vec<Edge>> {
     // The start of the walk that first visited each node.
-    let mut visited_from = vec![usize::MAX; predecessors.len()];
+    let mut visited_from = vec![None; predecessors.len()];
     for start in 0..predecessors.len() {
         let mut node = start;
-        while visited_from[node] == usize::MAX {
-            visited_from[node] = start;
+        while visited_from[node].is_none() {
+            visited_from[node] = Some(start);
             let Some(edge) = predecessors[node] else { break };
             node = edge.from;
-            if visited_from[node] == start {
-                let mut cycle = Vec::new();
-                let end = node;
-                while let Some(edge) = predecessors[node] {
-                    cycle.push(edge);
-                    node = edge.from;
-                    if node == end {
-                        cycle.reverse();
-                        return Some(cycle);
-                    }
-                }
+            if visited_from[node] == Some(start) {
+                return Some(trace_cycle(node, predecessors));
             }
         }
     }
     None
+}
+
+/// Returns the edges of the cycle through `end`, in order.
+fn trace_cycle(end: usize, predecessors: &[Option<Edge>]) -> Vec<Edge> {
+    let mut cycle = Vec::new();
+    let mut node = end;
+    while let Some(edge) = predecessors[node] {
+        cycle.push(edge);
+        node = edge.from;
+        if node == end {
+            break;
+        }
+    }
+    cycle.reverse();
+    cycle
 }

@@ -14,6 +14,7 @@
 
 mod minimize_moves;
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::super::partition_set::PartitionSet;
@@ -57,8 +58,21 @@ pub(super) struct Plan {
     pub(super) visits: usize,
 }
 
-/// The member and topic class through which the path search reached a member.
-type Predecessor = (usize, usize);
+/// One step of a path: member `from` passes a partition of `class` to member `to`.
+#[derive(Clone, Copy, Debug)]
+struct Transfer {
+    from: usize,
+    class: usize,
+    to: usize,
+}
+
+/// The result of a path search.
+enum PathSearch {
+    /// The transfers of the shortest path, in execution order.
+    Found(Vec<Transfer>),
+    /// There is no path. Lists the members that the search visited.
+    NotFound { visited: Vec<usize> },
+}
 
 impl Plan {
     pub(super) fn new(subscriptions: &[MemberSubscription], topics: &SubscribedTopics<'_>) -> Self {
@@ -67,8 +81,11 @@ impl Plan {
             let next = rack_indexes.len();
             rack_indexes.entry(rack).or_insert(next);
         }
-        let racks =
-            subscriptions.iter().map(|subscription| rack_indexes.get(subscription.rack.as_deref()?).copied()).collect();
+        let mut racks = Vec::with_capacity(subscriptions.len());
+        for subscription in subscriptions {
+            let rack = subscription.rack.as_deref();
+            racks.push(rack.and_then(|rack| rack_indexes.get(rack).copied()));
+        }
         let mut subscribers: BTreeMap<TopicId, Vec<usize>> = BTreeMap::new();
         for (index, subscription) in subscriptions.iter().enumerate() {
             for topic in subscription.topics.iter().filter(|topic| topics.contains_key(topic)) {
@@ -92,23 +109,26 @@ impl Plan {
         for (members, class) in class_by_subscribers {
             classes[class] = members;
         }
-        let (assigned, load) = (vec![BTreeMap::new(); subscriptions.len()], vec![0; subscriptions.len()]);
+        let assigned = vec![BTreeMap::new(); subscriptions.len()];
+        let load = vec![0; subscriptions.len()];
         let mut plan = Self { partitions, classes, assigned, load, racks, visits: 0 };
         for (member, subscription) in subscriptions.iter().enumerate() {
-            for (topic, index) in
-                subscription.previous_target.iter().filter(|(topic, _)| subscription.topics.contains(topic))
-            {
-                let partition = first_index.get(&topic).map(|first_index| first_index + index as usize);
-                plan.retain(member, partition.filter(|_| index < topics[&topic].partitions));
+            for (topic, index) in subscription.previous_target.iter() {
+                // Skip the partition if the member has unsubscribed, or if it no longer exists.
+                if subscription.topics.contains(&topic)
+                    && let Some(first_index) = first_index.get(&topic)
+                    && index < topics[&topic].partitions
+                {
+                    plan.retain(member, first_index + index as usize);
+                }
             }
         }
         plan
     }
 
-    /// Keeps `partition` with `member`, its previous owner. Does nothing if the partition no longer exists (`None`) or
-    /// already has an owner.
-    fn retain(&mut self, member: usize, partition: Option<usize>) {
-        if let Some(partition) = partition.filter(|partition| self.partitions[*partition].owner.is_none()) {
+    /// Keeps `partition` with `member`, its previous owner. Does nothing if the partition already has an owner.
+    fn retain(&mut self, member: usize, partition: usize) {
+        if self.partitions[partition].owner.is_none() {
             self.partitions[partition].previous_owner = Some(member);
             self.set_owner(partition, member);
         }
@@ -116,11 +136,15 @@ impl Plan {
 
     pub(super) fn assign_unowned(&mut self) {
         let mut unassigned: Vec<Vec<usize>> = vec![Vec::new(); self.classes.len()];
-        for (index, partition) in self.partitions.iter().enumerate().filter(|(_, partition)| partition.owner.is_none())
-        {
-            unassigned[partition.class].push(index);
+        for (index, partition) in self.partitions.iter().enumerate() {
+            if partition.owner.is_none() {
+                unassigned[partition.class].push(index);
+            }
         }
-        for (class, unassigned) in unassigned.into_iter().enumerate().filter(|(_, unassigned)| !unassigned.is_empty()) {
+        for (class, unassigned) in unassigned.into_iter().enumerate() {
+            if unassigned.is_empty() {
+                continue;
+            }
             let mut by_load: BTreeSet<_> =
                 self.classes[class].iter().map(|member| (self.load[*member], *member)).collect();
             self.visits += by_load.len() + unassigned.len();
@@ -137,28 +161,34 @@ impl Plan {
         // searches skip settled members.
         let mut is_settled = vec![false; self.load.len()];
         loop {
-            let unsettled = || (0..self.load.len()).filter(|member| !is_settled[*member]);
-            let Some(from) = unsettled().max_by_key(|member| (self.load[*member], usize::MAX - member)) else { return };
-            let min_load = unsettled().map(|member| self.load[member]).min().unwrap_or(0);
+            let unsettled = (0..self.load.len()).filter(|member| !is_settled[*member]);
+            // On a tie, take the member with the lowest index.
+            let most_loaded = unsettled.clone().max_by_key(|member| (self.load[*member], Reverse(*member)));
+            let Some(from) = most_loaded else { return };
+            let min_load = unsettled.map(|member| self.load[member]).min().unwrap_or(0);
             self.visits += self.load.len();
             if self.load[from] < min_load + 2 {
                 return;
             }
             match self.find_transfer_path(from, &is_settled) {
-                Ok(path) => path.into_iter().for_each(|(from, class, to)| self.transfer(from, class, to)),
-                Err(visited) => visited.into_iter().for_each(|member| is_settled[member] = true),
+                PathSearch::Found(path) => {
+                    for transfer in path {
+                        self.transfer(transfer);
+                    }
+                }
+                PathSearch::NotFound { visited } => {
+                    for member in visited {
+                        is_settled[member] = true;
+                    }
+                }
             }
         }
     }
 
-    /// Finds the shortest path to a member with at least two partitions fewer, as `(from, class, to)` transfers in
-    /// execution order. If there is none, returns the visited members as the error.
-    fn find_transfer_path(
-        &mut self,
-        from: usize,
-        is_settled: &[bool],
-    ) -> Result<Vec<(usize, usize, usize)>, Vec<usize>> {
-        let mut predecessors: Vec<Option<Predecessor>> = vec![None; self.load.len()];
+    /// Finds the shortest path to a member with at least two partitions fewer, by breadth-first search.
+    fn find_transfer_path(&mut self, from: usize, is_settled: &[bool]) -> PathSearch {
+        // The transfer through which the search reached each member.
+        let mut predecessors: Vec<Option<Transfer>> = vec![None; self.load.len()];
         let mut is_visited = is_settled.to_vec();
         let mut visited = vec![from];
         is_visited[from] = true;
@@ -167,28 +197,36 @@ impl Plan {
         while !level.is_empty() {
             let mut next = Vec::new();
             for member in level {
-                for class in self.assigned[member].keys().copied().filter(|class| visited_classes.insert(*class)) {
+                for class in self.assigned[member].keys().copied() {
+                    let is_first_visit = visited_classes.insert(class);
+                    if !is_first_visit {
+                        continue;
+                    }
                     self.visits += self.classes[class].len();
                     for other in self.classes[class].iter().copied() {
-                        if !std::mem::replace(&mut is_visited[other], true) {
-                            predecessors[other] = Some((member, class));
+                        if !is_visited[other] {
+                            is_visited[other] = true;
+                            predecessors[other] = Some(Transfer { from: member, class, to: other });
                             next.push(other);
                         }
                     }
                 }
             }
-            let lighter = next.iter().copied().filter(|other| self.load[*other] + 2 <= self.load[from]);
-            if let Some(end) = lighter.min_by_key(|other| (self.load[*other], *other)) {
-                return Ok(trace_path(end, &predecessors));
+            let less_loaded = next.iter().copied().filter(|other| self.load[*other] + 2 <= self.load[from]);
+            if let Some(end) = less_loaded.min_by_key(|other| (self.load[*other], *other)) {
+                return PathSearch::Found(trace_path(end, &predecessors));
             }
             visited.extend(&next);
             level = next;
         }
-        Err(visited)
+        PathSearch::NotFound { visited }
     }
 
-    fn transfer(&mut self, from: usize, class: usize, to: usize) {
-        self.visits += self.assigned[from].get(&class).map_or(0, BTreeSet::len);
+    fn transfer(&mut self, transfer: Transfer) {
+        let Transfer { from, class, to } = transfer;
+        if let Some(candidates) = self.assigned[from].get(&class) {
+            self.visits += candidates.len();
+        }
         if let Some(partition) = self.pick_for_transfer(from, class, to) {
             self.set_owner(partition, to);
         }
@@ -197,13 +235,14 @@ impl Plan {
     /// Chooses the partition of `class` to move. Prefers one that `to` owned previously, then one that has already
     /// moved, then one with no replica in the rack of `from`.
     fn pick_for_transfer(&self, from: usize, class: usize, to: usize) -> Option<usize> {
-        let rank = |partition: &usize| {
-            let PlannedPartition { previous_owner, racks, .. } = &self.partitions[*partition];
-            let is_remote = self.racks[from].is_none_or(|rack| !racks.contains(&rack));
-            (*previous_owner == Some(to), *previous_owner != Some(from), is_remote, *partition)
-        };
-        let partitions = self.assigned[from].get(&class).into_iter().flatten().copied();
-        partitions.max_by_key(rank)
+        let candidates = self.assigned[from].get(&class)?;
+        candidates.iter().copied().max_by_key(|partition| {
+            let previous_owner = self.partitions[*partition].previous_owner;
+            let returns_to_previous_owner = previous_owner == Some(to);
+            let has_moved = previous_owner != Some(from);
+            let is_remote = self.rack_score(*partition, Some(from)) == 0;
+            (returns_to_previous_owner, has_moved, is_remote, *partition)
+        })
     }
 
     /// Swaps the owners of moved partitions if that puts more of them in a rack that has a replica.
@@ -218,12 +257,12 @@ impl Plan {
                 continue;
             }
             self.visits += moved.len();
-            if let Some(other) = moved.iter().copied().find(|other| self.should_swap(partition, *other)) {
-                let (owner, other_owner) = (self.partitions[partition].owner, self.partitions[other].owner);
-                if let (Some(owner), Some(other_owner)) = (owner, other_owner) {
-                    self.set_owner(partition, other_owner);
-                    self.set_owner(other, owner);
-                }
+            let Some(other) = moved.iter().copied().find(|other| self.should_swap(partition, *other)) else { continue };
+            if let Some(owner) = self.partitions[partition].owner
+                && let Some(other_owner) = self.partitions[other].owner
+            {
+                self.set_owner(partition, other_owner);
+                self.set_owner(other, owner);
             }
         }
     }
@@ -242,7 +281,8 @@ impl Plan {
 
     /// Returns whether the owners can be swapped so that `partition` becomes rack-local and overall locality improves.
     fn should_swap(&self, partition: usize, other: usize) -> bool {
-        let (owner, other_owner) = (self.partitions[partition].owner, self.partitions[other].owner);
+        let owner = self.partitions[partition].owner;
+        let other_owner = self.partitions[other].owner;
         let swapped_score = self.rack_score(partition, other_owner) + self.rack_score(other, owner);
         let current_score = self.rack_score(partition, owner) + self.rack_score(other, other_owner);
         swapped_score > current_score
@@ -258,7 +298,8 @@ impl Plan {
 
     fn set_owner(&mut self, partition: usize, member: usize) {
         let class = self.partitions[partition].class;
-        if let Some(owner) = self.partitions[partition].owner.replace(member) {
+        let old_owner = self.partitions[partition].owner.replace(member);
+        if let Some(owner) = old_owner {
             self.load[owner] -= 1;
             if let Some(partitions) = self.assigned[owner].get_mut(&class) {
                 partitions.remove(&partition);
@@ -272,21 +313,26 @@ impl Plan {
     }
 
     pub(super) fn targets(&self) -> Vec<PartitionSet> {
-        let to_target = |partitions: &BTreeMap<usize, BTreeSet<usize>>| {
-            let partitions = partitions.values().flatten().map(|partition| &self.partitions[*partition]);
-            partitions.map(|partition| (partition.topic, partition.index)).collect()
-        };
-        self.assigned.iter().map(to_target).collect()
+        let mut targets = Vec::with_capacity(self.assigned.len());
+        for partitions_by_class in &self.assigned {
+            let mut target = PartitionSet::default();
+            for partition in partitions_by_class.values().flatten() {
+                let partition = &self.partitions[*partition];
+                target.insert(partition.topic, partition.index);
+            }
+            targets.push(target);
+        }
+        targets
     }
 }
 
 /// Returns the transfers leading to `end`, last first, so that each member releases a partition before it receives one.
-fn trace_path(end: usize, predecessors: &[Option<Predecessor>]) -> Vec<(usize, usize, usize)> {
+fn trace_path(end: usize, predecessors: &[Option<Transfer>]) -> Vec<Transfer> {
     let mut path = Vec::new();
     let mut to = end;
-    while let Some((from, class)) = predecessors[to] {
-        path.push((from, class, to));
-        to = from;
+    while let Some(transfer) = predecessors[to] {
+        path.push(transfer);
+        to = transfer.from;
     }
     path
 }

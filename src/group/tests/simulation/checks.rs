@@ -101,7 +101,8 @@ impl Simulation {
         let mut resolver = self.resolver();
         let members = self.describe_members();
         let mut subscriptions = BTreeMap::new();
-        let (mut subscribed, mut read) = (PartitionSet::default(), PartitionSet::default());
+        let mut subscribed = PartitionSet::default();
+        let mut read = PartitionSet::default();
         for member in &members {
             let topics = resolver.resolve(&member.details.as_ref().unwrap().subscription);
             subscribed = subscribed.union(&resolver.partitions(&topics));
@@ -152,7 +153,8 @@ impl Simulation {
 
     /// Asserts that a stable group writes no membership records and moves no partitions, even across a suspension.
     pub(super) fn check_quiescent(&mut self) {
-        let (before, readers) = (self.harness.log.len(), self.readers());
+        let before = self.harness.log.len();
+        let readers = self.readers();
         self.run_for(2 * HEARTBEAT_INTERVAL);
         self.harness.advance_clock(3600 * SECOND);
         assert!(self.readers().is_empty(), "all leases should have expired");

@@ -58,7 +58,9 @@ impl Simulation {
     /// committed offsets are arbitrary.
     pub(super) fn send_commits(&mut self, index: usize) {
         let identity = self.clients[index].member.as_ref().and_then(MemberStateMachine::identity);
-        if let Some(identity) = identity.filter(|_| self.one_in(4)) {
+        if let Some(identity) = identity
+            && self.one_in(4)
+        {
             self.send(Packet::Commit(identity, 7));
         }
         if !self.clients[index].old_identities.is_empty() && self.one_in(4) {
@@ -144,10 +146,13 @@ impl Simulation {
 
     /// Possibly makes one client fail permanently, without notifying the coordinator.
     pub(super) fn fail_client_permanently(&mut self) {
-        let (failure_mode, never, now) = (self.random_below(5), MonotonicTime(u64::MAX), self.now());
+        let failure_mode = self.random_below(5);
+        let never = MonotonicTime(u64::MAX);
+        let now = self.now();
         let Some(index) = self.pick_client() else { return };
         let client = &mut self.clients[index];
-        (client.paused_until, client.disconnected_until) = (now, now);
+        client.paused_until = now;
+        client.disconnected_until = now;
         match failure_mode {
             0 => client.paused_until = never,
             1 => client.disconnected_until = never,
@@ -180,7 +185,8 @@ impl Simulation {
 
     pub(super) fn change_subscription(&mut self) {
         let Some(index) = self.pick_client() else { return };
-        let (subscription, now) = (self.pick_subscription(), self.now());
+        let subscription = self.pick_subscription();
+        let now = self.now();
         if let Some(member) = &mut self.clients[index].member {
             member.subscribe(now, subscription);
         }

@@ -51,7 +51,8 @@ impl Simulation {
     }
 
     pub(super) fn deliver_heartbeat(&mut self, client: usize, request: HeartbeatRequest) {
-        let (member_id, sequence) = (request.member_id.clone(), request.report.sequence);
+        let member_id = request.member_id.clone();
+        let sequence = request.report.sequence;
         let last_sequence = self
             .harness
             .coordinator
@@ -111,7 +112,9 @@ impl Simulation {
             (self.has_transactions && self.one_in(3)).then(|| producer(i64::try_from(self.random_below(3)).unwrap()));
         let result = self.submit(commit_command(Some(identity), "orders", offset, producer));
         assert_eq!(result.is_ok(), should_succeed, "{result:?}");
-        if let Some(producer) = producer.filter(|_| result.is_ok()) {
+        if let Some(producer) = producer
+            && result.is_ok()
+        {
             self.open_transactions.insert(producer.id.0);
         }
     }
