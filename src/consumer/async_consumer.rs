@@ -36,7 +36,9 @@ impl ConsumerBuilder {
     ///
     /// Dropping the future has no effect on the group, because only the first poll joins it.
     pub async fn open_async(self) -> Result<AsyncConsumer> {
-        Ok(AsyncConsumer { poller: AsyncPoller::open(Arc::clone(&self.node), || self.open()).await? })
+        let node = Arc::clone(&self.node);
+        let poller = AsyncPoller::open(node, || self.open()).await?;
+        Ok(AsyncConsumer { poller })
     }
 }
 
@@ -229,7 +231,9 @@ impl ReaderBuilder {
     /// [background threads](crate::LogBuilder::background_threads), [`Error::Io`] if the thread cannot be started, or
     /// any error of [`Self::open`].
     pub async fn open_async(self) -> Result<AsyncReader> {
-        Ok(AsyncReader { poller: AsyncPoller::open(Arc::clone(&self.node), || self.open()).await? })
+        let node = Arc::clone(&self.node);
+        let poller = AsyncPoller::open(node, || self.open()).await?;
+        Ok(AsyncReader { poller })
     }
 }
 

@@ -26,8 +26,9 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::node::{ClientThread, Node, Reply};
 use crate::types::{Offset, TopicId};
 
-/// How long a consumer returns single records from one poll before it polls again. The limit is needed because only a
-/// poll commits automatically, revokes partitions and shows the group that the application is making progress.
+/// The longest time for which a consumer returns single records from one poll before it polls again. The limit is
+/// needed because only a poll commits automatically, revokes partitions and shows the group that the application is
+/// making progress.
 const MAX_UNREAD_AGE: Duration = Duration::from_millis(100);
 
 /// A consumer or a reader.
@@ -74,7 +75,8 @@ impl<C: BlockingClient> AsyncPoller<C> {
             // `poll_record` has already returned some of these records, so rewind and fetch only the others.
             self.start_poll();
         }
-        Ok(poll_fn(|context| self.poll_unread(context)).await?.records)
+        let unread = poll_fn(|context| self.poll_unread(context)).await?;
+        Ok(unread.records)
     }
 
     /// Returns the next record.
@@ -132,7 +134,10 @@ impl<C: BlockingClient> AsyncPoller<C> {
         operation: impl FnOnce(&mut C) -> Result<R> + Send + 'static,
     ) -> Result<R> {
         self.interrupt_poll().await;
-        let rewind = if let State::Fetched(unread) = &self.state { Some(unread.rewind()) } else { None };
+        let rewind = match &self.state {
+            State::Fetched(unread) => Some(unread.rewind()),
+            _ => None,
+        };
         let job = move |client: &mut C| {
             let Some(rewind) = rewind else { return operation(client) };
             rewind.replace_position(client.fetcher(), rewind.from, rewind.to);
@@ -157,10 +162,12 @@ impl<C: BlockingClient> AsyncPoller<C> {
     }
 
     fn start_poll(&mut self) {
-        self.state = State::Polling(self.rewind_and_run(|client| {
+        let reply = self.rewind_and_run(|client| {
             let records = client.poll_until_woken()?;
-            Ok(Unread::new(records, client.fetcher()).map(Box::new))
-        }));
+            let unread = Unread::new(records, client.fetcher());
+            Ok(unread.map(Box::new))
+        });
+        self.state = State::Polling(reply);
     }
 
     /// Waits for the poll in progress, if there is one, and stores its result.
@@ -170,7 +177,8 @@ impl<C: BlockingClient> AsyncPoller<C> {
         self.state = match std::mem::take(&mut self.state) {
             State::Polling(mut reply) => match Pin::new(&mut reply).poll(context) {
                 Poll::Pending => State::Polling(reply),
-                Poll::Ready(Ok(unread)) => unread.map_or(State::Idle, State::Fetched),
+                Poll::Ready(Ok(Some(unread))) => State::Fetched(unread),
+                Poll::Ready(Ok(None)) => State::Idle,
                 Poll::Ready(Err(error)) => State::Failed(error),
             },
             state => state,
@@ -238,26 +246,32 @@ impl Unread {
         let index = fetcher.assignment().index_of(records.topic(), records.partition())?;
         let state = &fetcher.assignment().states()[index];
         let FetchPosition::At(end) = state.fetch_position else { return None };
-        let (remaining, membership) =
-            (records.clone().into_iter().peekable(), fetcher.membership().map(Arc::downgrade));
-        let (topic_id, fetched_at) = (state.topic_id(), fetcher.now());
-        Some(Self { records, remaining, last_returned: None, topic_id, end, membership, fetched_at })
+        let remaining = records.clone().into_iter().peekable();
+        Some(Self {
+            records,
+            remaining,
+            last_returned: None,
+            topic_id: state.topic_id(),
+            end,
+            membership: fetcher.membership().map(Arc::downgrade),
+            fetched_at: fetcher.now(),
+        })
     }
 
     /// Returns `false` if the group could have reassigned the partition to another member by now.
     fn has_valid_lease(&self) -> bool {
-        self.membership.as_ref().is_none_or(|member| member.upgrade().is_some_and(|member| member.can_fetch()))
+        // Without a group, partitions are never reassigned.
+        let Some(membership) = &self.membership else { return true };
+        membership.upgrade().is_some_and(|membership| membership.can_fetch())
     }
 
     fn rewind(&self) -> Rewind {
-        let Self { records, topic_id, end, .. } = self;
-        let to = records.position_after(self.last_returned);
         Rewind {
-            topic: records.topic().to_owned(),
-            topic_id: *topic_id,
-            partition: records.partition(),
-            from: *end,
-            to,
+            topic: self.records.topic().to_owned(),
+            topic_id: self.topic_id,
+            partition: self.records.partition(),
+            from: self.end,
+            to: self.records.position_after(self.last_returned),
         }
     }
 }
@@ -289,9 +303,11 @@ impl Rewind {
 
     /// Returns the partition's index in the assignment, unless its topic was recreated or it is not at `position`.
     fn index_if_at(&self, fetcher: &Fetcher, position: Position) -> Option<usize> {
-        fetcher.assignment().index_of(&self.topic, self.partition).filter(|&index| {
-            let state = &fetcher.assignment().states()[index];
-            state.topic_id() == self.topic_id && state.fetch_position == FetchPosition::At(position)
-        })
+        let index = fetcher.assignment().index_of(&self.topic, self.partition)?;
+        let state = &fetcher.assignment().states()[index];
+        if state.topic_id() != self.topic_id || state.fetch_position != FetchPosition::At(position) {
+            return None;
+        }
+        Some(index)
     }
 }

@@ -186,7 +186,8 @@ impl ConsumerBuilder {
     #[doc(alias = "enable.auto.commit")]
     #[doc(alias = "auto.commit.interval.ms")]
     pub fn auto_commit(mut self, interval: Duration) -> Self {
-        (self.auto_commit, self.auto_commit_interval) = (true, interval);
+        self.auto_commit = true;
+        self.auto_commit_interval = interval;
         self
     }
 
@@ -286,16 +287,23 @@ impl ConsumerBuilder {
             // Refresh the metadata first. Otherwise, an existing partition that this node does not know yet would count
             // as new, and be read from the beginning.
             let deadline = self.node.partitions().deadline(RetryPolicy::BestEffort);
-            drop(self.node.scheduler().block_on(self.node.controller().sync_metadata(deadline)));
+            // The refresh is best effort: if it fails, the consumer opens with the metadata that this node has.
+            let _ = self.node.scheduler().block_on(self.node.controller().sync_metadata(deadline));
         }
         // Take the topic snapshot after the manual assignment, so that it includes those partitions.
         let mut initializer = PositionInitializer::new(self.start_offset, &self.node.local_topics().snapshot());
         if settings.is_none() {
             initializer.schedule_now();
         }
-        let commits = CommitManager::new(self.auto_commit.then_some(self.auto_commit_interval), fetcher.now());
-        let core = ConsumerCore { fetcher, session: GroupSession::new(self.group, settings), commits, initializer };
+        let commits = CommitManager::new(self.enabled_auto_commit_interval(), fetcher.now());
+        let session = GroupSession::new(self.group, settings);
+        let core = ConsumerCore { fetcher, session, commits, initializer };
         Ok(Consumer::new(core, self.listener))
+    }
+
+    /// Returns `None` if auto-commit is disabled.
+    fn enabled_auto_commit_interval(&self) -> Option<Duration> {
+        if self.auto_commit { Some(self.auto_commit_interval) } else { None }
     }
 
     fn member_settings(&self) -> Result<MemberConfig> {
@@ -321,7 +329,7 @@ impl fmt::Debug for ConsumerBuilder {
             .field("group", &self.group)
             .field("details", &self.details)
             .field("partitions", &self.partitions)
-            .field("auto_commit", &self.auto_commit.then_some(self.auto_commit_interval))
+            .field("auto_commit", &self.enabled_auto_commit_interval())
             .field("start_offset", &self.start_offset)
             .field("options", &self.options)
             .finish_non_exhaustive()

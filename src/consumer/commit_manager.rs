@@ -26,16 +26,13 @@ use super::committed_offset::{CommittedOffset, PartitionOffsets};
 use super::fetcher::Fetcher;
 use super::group_session::GroupSession;
 use super::membership::MembershipManager;
-use super::subscription_state::{SubscriptionState, TopicPartitionState};
+use super::subscription_state::SubscriptionState;
 use super::txn_offset_tracker::TxnOffsetTracker;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, MembershipProblem, Result};
 use crate::group::{MemberIdentity, OffsetAndMetadata, TransactionOffsets};
 use crate::node::PendingReply;
 use crate::types::{TopicId, TopicPartition};
-
-/// Offsets to commit, and the topic id of each in the same order.
-type OffsetsWithTopicIds = (PartitionOffsets, Vec<TopicId>);
 
 pub(super) type CommitCallback = Box<dyn FnOnce(Result<()>) + Send>;
 
@@ -86,7 +83,7 @@ impl CommitManager {
     }
 
     pub(super) fn next_auto_commit(&self) -> Option<MonotonicTime> {
-        self.auto_commit_interval.map(|_| self.next_auto_commit)
+        if self.auto_commit_interval.is_some() { Some(self.next_auto_commit) } else { None }
     }
 
     pub(super) fn has_pending(&self) -> bool {
@@ -95,22 +92,31 @@ impl CommitManager {
 
     /// Returns `true` if another request of `commit` can be sent now without overtaking an earlier request.
     fn can_send(&self, fetcher: &Fetcher, commit: &InFlightCommit) -> bool {
-        let mut requests = self.pending.iter().flat_map(|pending| &pending.commit.requests).chain(&commit.requests);
-        requests.all(|request| is_standalone(fetcher) && request.response.is_some())
+        let pending_requests = self.pending.iter().flat_map(|pending| &pending.commit.requests);
+        let mut earlier_requests = pending_requests.chain(&commit.requests);
+        if is_standalone(fetcher) {
+            earlier_requests.all(|request| request.response.is_some())
+        } else {
+            // In a cluster, concurrent requests can be reordered.
+            earlier_requests.next().is_none()
+        }
     }
 
     /// Cancels retries for `partitions`, because a new owner may have committed later offsets. `partitions` must be
     /// sorted.
     pub(super) fn cancel_retries(&mut self, partitions: &[TopicPartition]) {
         for request in self.pending.iter_mut().flat_map(|pending| &mut pending.commit.requests) {
-            request.is_cancelled |=
-                request.offsets.iter().any(|(partition, _)| partitions.binary_search(partition).is_ok());
+            if request.contains_any(partitions) {
+                request.is_cancelled = true;
+            }
         }
     }
 
     /// Marks all pending requests for resending, so that they take effect after the one being retried.
     fn mark_for_resend(&mut self) {
-        self.pending.iter_mut().for_each(|pending| pending.commit.mark_for_resend());
+        for pending in &mut self.pending {
+            pending.commit.mark_for_resend();
+        }
     }
 
     /// Commits the changed fetch positions and waits for the result.
@@ -133,22 +139,20 @@ impl CommitManager {
         self.wait_for_pending(fetcher, session);
         self.txn_offsets.apply_outcome(fetcher.assignment_mut());
         fetcher.refresh_metadata()?;
-        let topic_id_of = |(partition, _): &(TopicPartition, OffsetAndMetadata)| {
-            let topic = fetcher.node().local_topics().get(&partition.topic)?;
-            topic.route(partition.partition).map(|_| topic.id)
-        };
-        let resolve = || offsets.iter().map(topic_id_of).collect::<Result<_>>();
-        let topic_ids = resolve().or_else(|_| {
+        let topic_ids = if let Ok(topic_ids) = resolve_topic_ids(fetcher, &offsets) {
+            topic_ids
+        } else {
+            // This node's metadata may be out of date.
             fetcher.node().sync_metadata();
-            resolve()
-        })?;
-        self.send_commit_and_wait(fetcher, session, (offsets, topic_ids))
+            resolve_topic_ids(fetcher, &offsets)?
+        };
+        self.send_commit_and_wait(fetcher, session, OffsetsWithTopicIds { offsets, topic_ids })
     }
 
     /// Invokes the callbacks of completed commits, then starts a new one.
     pub(super) fn commit_async(&mut self, fetcher: &mut Fetcher, session: &GroupSession, callback: CommitCallback) {
         let is_full = self.pending.back().is_some_and(|last| last.callbacks.len() >= MAX_MERGED_COMMITS);
-        self.complete_pending(fetcher, session, is_full);
+        self.complete_pending(fetcher, session, /* blocking */ is_full);
         self.begin_commit(fetcher, session, callback);
     }
 
@@ -168,19 +172,23 @@ impl CommitManager {
     /// Starts a commit of the changed positions, which the caller must add to `pending`. In a cluster, if the last
     /// pending commit is still unsent, removes that commit and merges it into the result.
     fn next_async_commit(&mut self, fetcher: &mut Fetcher, session: &GroupSession) -> AsyncCommit {
-        let new = |commit| AsyncCommit { commit, callbacks: Vec::new(), is_automatic: false };
         if let Err(error) = fetcher.refresh_metadata() {
-            return new(InFlightCommit { requests: VecDeque::new(), result: Err(error) });
+            return AsyncCommit::new(InFlightCommit { requests: VecDeque::new(), result: Err(error) });
         }
         let offsets = self.uncommitted_offsets(fetcher.assignment_mut());
-        let is_queued = self.pending.len() > 1 && self.pending.back().is_some_and(|last| last.commit.is_unsent());
-        if is_queued
-            && !is_standalone(fetcher)
-            && let Some(queued) = self.pending.pop_back()
-        {
-            return AsyncCommit { commit: self.send_commit(fetcher, session, queued.commit.merge(offsets)), ..queued };
-        }
-        new(self.send_commit(fetcher, session, offsets))
+        let Some(mut queued) = self.take_mergeable_commit(fetcher) else {
+            return AsyncCommit::new(self.send_commit(fetcher, session, offsets));
+        };
+        let merged_offsets = queued.commit.merge(offsets);
+        queued.commit = self.send_commit(fetcher, session, merged_offsets);
+        queued
+    }
+
+    /// In a cluster, removes and returns the last pending commit if it is unsent and queued behind another commit.
+    fn take_mergeable_commit(&mut self, fetcher: &Fetcher) -> Option<AsyncCommit> {
+        let last = self.pending.back()?;
+        let is_queued = self.pending.len() > 1 && last.commit.is_unsent();
+        if is_queued && !is_standalone(fetcher) { self.pending.pop_back() } else { None }
     }
 
     /// Commits if auto-commit is enabled and its interval has elapsed.
@@ -194,7 +202,15 @@ impl CommitManager {
             }
             self.begin_auto_commit(fetcher, session);
         }
-        self.auto_commit_error.take().map_or(Ok(()), Err)
+        self.take_auto_commit_error()
+    }
+
+    /// Returns the error of an automatic commit that failed in the background, and clears it.
+    fn take_auto_commit_error(&mut self) -> Result<()> {
+        match self.auto_commit_error.take() {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     }
 
     /// Finishes the pending commits, then commits if auto-commit is enabled. In a cluster, returns `None` instead of
@@ -219,7 +235,7 @@ impl CommitManager {
             return None;
         }
         self.end_revocation();
-        Some(self.auto_commit_error.take().map_or(Ok(()), Err))
+        Some(self.take_auto_commit_error())
     }
 
     pub(super) const fn end_revocation(&mut self) {
@@ -241,9 +257,9 @@ impl CommitManager {
         // Wait first, because a retried commit could overwrite the transaction's offsets.
         self.wait_for_pending(fetcher, session);
         // The refresh fails only if the log is closed, and then nothing can be committed anyway.
-        drop(fetcher.refresh_metadata());
+        let _ = fetcher.refresh_metadata();
         let member = session.identity_for_transaction();
-        let (offsets, topic_ids) = self.uncommitted_offsets(fetcher.assignment_mut());
+        let OffsetsWithTopicIds { offsets, topic_ids } = self.uncommitted_offsets(fetcher.assignment_mut());
         TransactionOffsets {
             group: session.group().to_owned(),
             member,
@@ -262,12 +278,17 @@ impl CommitManager {
     /// Returns the positions that differ from the committed offsets, with their topic ids.
     fn uncommitted_offsets(&mut self, assignment: &mut SubscriptionState) -> OffsetsWithTopicIds {
         self.txn_offsets.apply_outcome(assignment);
-        let states = assignment.states().iter();
-        let to_entry = |state: &TopicPartitionState| {
-            let position = CommittedOffset::from(state.uncommitted_position()?).into();
-            Some(((state.topic_partition(), position), state.topic_id()))
-        };
-        states.filter_map(to_entry).unzip()
+        let mut uncommitted = OffsetsWithTopicIds::default();
+        for state in assignment.states() {
+            if let Some(position) = state.uncommitted_position() {
+                uncommitted.push(OffsetEntry {
+                    partition: state.topic_partition(),
+                    offset: CommittedOffset::from(position).into(),
+                    topic_id: state.topic_id(),
+                });
+            }
+        }
+        uncommitted
     }
 
     /// Invokes the callbacks of completed commits without blocking.
@@ -284,16 +305,17 @@ impl CommitManager {
     /// stops at the first commit that is still outstanding.
     fn complete_pending(&mut self, fetcher: &mut Fetcher, session: &GroupSession, blocking: bool) {
         while let Some(mut pending) = self.pending.pop_front() {
-            match self.poll_commit(fetcher, session, &mut pending.commit, blocking) {
-                Some(result) => {
-                    for callback in pending.callbacks {
-                        callback(result.clone());
-                    }
-                    if let (true, Err(error)) = (pending.is_automatic, result) {
-                        self.auto_commit_error = Some(error);
-                    }
-                }
-                None => return self.pending.push_front(pending),
+            let Some(result) = self.poll_commit(fetcher, session, &mut pending.commit, blocking) else {
+                self.pending.push_front(pending);
+                return;
+            };
+            for callback in pending.callbacks {
+                callback(result.clone());
+            }
+            if pending.is_automatic
+                && let Err(error) = result
+            {
+                self.auto_commit_error = Some(error);
             }
         }
     }
@@ -317,11 +339,15 @@ impl CommitManager {
         offsets: OffsetsWithTopicIds,
     ) -> InFlightCommit {
         let mut commit = InFlightCommit { requests: VecDeque::new(), result: Ok(()) };
-        for mut request in split_into_requests(session.group(), offsets, fetcher.node().env().api_deadline()) {
+        let deadline = fetcher.node().env().api_deadline();
+        for mut request in split_into_requests(session.group(), offsets, deadline) {
             // Cache the offsets as committed now, so that later commits omit them while they are in flight.
-            fetcher.assignment_mut().update_committed(&request.offsets, /* is_committed */ true);
-            let result = if self.can_send(fetcher, &commit) { request.send(fetcher, session) } else { Ok(()) };
-            match result {
+            fetcher.assignment_mut().update_committed(&request.contents.offsets, /* is_committed */ true);
+            if !self.can_send(fetcher, &commit) {
+                commit.requests.push_back(request);
+                continue;
+            }
+            match request.send(fetcher, session) {
                 Ok(()) => commit.requests.push_back(request),
                 Err(error) => commit.fail_request(fetcher.assignment_mut(), &request, error),
             }
@@ -358,12 +384,44 @@ impl CommitManager {
     }
 }
 
+/// Offsets to commit, and the topic id of each in the same order.
+#[derive(Default)]
+struct OffsetsWithTopicIds {
+    offsets: PartitionOffsets,
+    topic_ids: Vec<TopicId>,
+}
+
+impl OffsetsWithTopicIds {
+    fn push(&mut self, entry: OffsetEntry) {
+        self.offsets.push((entry.partition, entry.offset));
+        self.topic_ids.push(entry.topic_id);
+    }
+
+    fn into_entries(self) -> impl Iterator<Item = OffsetEntry> {
+        let pairs = self.offsets.into_iter().zip(self.topic_ids);
+        pairs.map(|((partition, offset), topic_id)| OffsetEntry { partition, offset, topic_id })
+    }
+}
+
+/// The offset to commit for one partition.
+struct OffsetEntry {
+    partition: TopicPartition,
+    offset: OffsetAndMetadata,
+    topic_id: TopicId,
+}
+
 /// An asynchronous commit whose callbacks have not run yet.
 struct AsyncCommit {
     commit: InFlightCommit,
     callbacks: Vec<CommitCallback>,
     /// Whether this includes an automatic commit, whose error is returned by a poll instead of a callback.
     is_automatic: bool,
+}
+
+impl AsyncCommit {
+    fn new(commit: InFlightCommit) -> Self {
+        Self { commit, callbacks: Vec::new(), is_automatic: false }
+    }
 }
 
 /// The outstanding requests of one commit, and its first error.
@@ -379,24 +437,28 @@ impl InFlightCommit {
 
     /// Returns the offsets of this commit, overwritten by `later`.
     fn merge(self, later: OffsetsWithTopicIds) -> OffsetsWithTopicIds {
-        let parts = self.requests.into_iter().map(|request| (request.offsets, request.topic_ids)).chain([later]);
         let mut latest = BTreeMap::new();
-        for ((partition, offset), topic_id) in parts.flat_map(|(offsets, topic_ids)| offsets.into_iter().zip(topic_ids))
-        {
-            latest.insert(partition, (offset, topic_id));
+        let earlier_entries = self.requests.into_iter().flat_map(|request| request.contents.into_entries());
+        for entry in earlier_entries.chain(later.into_entries()) {
+            latest.insert(entry.partition, (entry.offset, entry.topic_id));
         }
-        latest.into_iter().map(|(partition, (offset, topic_id))| ((partition, offset), topic_id)).unzip()
+        let mut merged = OffsetsWithTopicIds::default();
+        for (partition, (offset, topic_id)) in latest {
+            merged.push(OffsetEntry { partition, offset, topic_id });
+        }
+        merged
     }
 
     fn mark_for_resend(&mut self) {
         for request in &mut self.requests {
-            (request.response, request.member) = (None, None);
+            request.response = None;
+            request.member = None;
         }
     }
 
     fn fail_request(&mut self, assignment: &mut SubscriptionState, request: &CommitRequest, error: Error) {
         // Clear the cached committed offsets, so that the next commit includes these partitions again.
-        assignment.update_committed(&request.offsets, /* is_committed */ false);
+        assignment.update_committed(&request.contents.offsets, /* is_committed */ false);
         if self.result.is_ok() {
             self.result = Err(error);
         }
@@ -405,8 +467,7 @@ impl InFlightCommit {
 
 /// A part of a commit that fits within the coordinator's size limit.
 struct CommitRequest {
-    offsets: PartitionOffsets,
-    topic_ids: Vec<TopicId>,
+    contents: OffsetsWithTopicIds,
     /// The member id and epoch with which the request was last sent.
     member: Option<MemberIdentity>,
     /// `None` while the request is waiting to be sent or resent.
@@ -418,10 +479,10 @@ struct CommitRequest {
 }
 
 impl CommitRequest {
-    fn new((offsets, topic_ids): OffsetsWithTopicIds, deadline: MonotonicTime) -> Self {
+    /// Creates a request without any offsets.
+    fn new(deadline: MonotonicTime) -> Self {
         Self {
-            offsets,
-            topic_ids,
+            contents: OffsetsWithTopicIds::default(),
             member: None,
             response: None,
             retries_left: MAX_STALE_EPOCH_RETRIES,
@@ -430,11 +491,18 @@ impl CommitRequest {
         }
     }
 
+    /// Returns `true` if the request has an offset for any of `partitions`, which must be sorted.
+    fn contains_any(&self, partitions: &[TopicPartition]) -> bool {
+        self.contents.offsets.iter().any(|(partition, _)| partitions.binary_search(partition).is_ok())
+    }
+
     fn send(&mut self, fetcher: &Fetcher, session: &GroupSession) -> Result<()> {
         self.member = session.member_identity()?;
-        let offsets = (self.offsets.clone(), &*self.topic_ids);
-        let (groups, member) = (fetcher.node().groups(), self.member.clone());
-        self.response = Some(groups.begin_commit(session.group(), member, offsets, self.deadline, fetcher.signal())?);
+        let offsets = (self.contents.offsets.clone(), self.contents.topic_ids.as_slice());
+        let groups = fetcher.node().groups();
+        let response =
+            groups.begin_commit(session.group(), self.member.clone(), offsets, self.deadline, fetcher.signal())?;
+        self.response = Some(response);
         Ok(())
     }
 
@@ -448,8 +516,7 @@ impl CommitRequest {
                     Err(error) => return Some(Err(error)),
                 }
             }
-            let result = if blocking { self.response.take()?.wait() } else { self.response.as_ref()?.try_take()? };
-            self.response = None;
+            let result = self.take_response(blocking)?;
             match result {
                 Err(Error::StaleMemberEpoch { .. }) if self.retries_left > 0 => self.retries_left -= 1,
                 Err(Error::UnknownMemberId { member, .. }) => return Some(Err(session.unknown_member_error(member))),
@@ -458,24 +525,39 @@ impl CommitRequest {
         }
     }
 
+    /// Takes the coordinator's response. Returns `None` if it has not arrived yet and `blocking` is not set.
+    fn take_response(&mut self, blocking: bool) -> Option<Result<()>> {
+        if blocking {
+            let response = self.response.take()?;
+            return Some(response.wait());
+        }
+        let response = self.response.as_ref()?;
+        let result = response.try_take()?;
+        self.response = None;
+        Some(result)
+    }
+
     /// Resends the request with the current member epoch. Returns `false` without sending if `blocking` is not set and
     /// the new epoch is not known yet.
     fn try_resend(&mut self, fetcher: &Fetcher, session: &GroupSession, blocking: bool) -> Result<bool> {
         if self.is_cancelled {
             let mut error = session.not_a_member_error();
-            if let Error::UnknownMemberId { reason: reason @ MembershipProblem::Removed, .. } = &mut error {
+            if let Error::UnknownMemberId { reason, .. } = &mut error
+                && matches!(reason, MembershipProblem::Removed)
+            {
                 *reason = MembershipProblem::PartitionReassigned;
             }
             return Err(error);
         }
-        if let Some(membership) = session.membership().filter(|_| blocking) {
+        if blocking && let Some(membership) = session.membership() {
             membership.wait_for_new_epoch(self.member.as_ref(), self.deadline);
         }
         let can_wait_for_new_epoch = !blocking && self.member.is_some() && fetcher.now() < self.deadline;
         if can_wait_for_new_epoch && session.member_identity()? == self.member {
             return Ok(false);
         }
-        self.send(fetcher, session).map(|()| true)
+        self.send(fetcher, session)?;
+        Ok(true)
     }
 }
 
@@ -483,23 +565,30 @@ fn is_standalone(fetcher: &Fetcher) -> bool {
     fetcher.node().groups().is_standalone()
 }
 
+/// Returns the topic id for each of `offsets`. Fails if a partition is not in this node's metadata.
+fn resolve_topic_ids(fetcher: &Fetcher, offsets: &PartitionOffsets) -> Result<Vec<TopicId>> {
+    let mut topic_ids = Vec::with_capacity(offsets.len());
+    for (partition, _) in offsets {
+        let topic = fetcher.node().local_topics().get(&partition.topic)?;
+        // Only an existing partition has a route.
+        topic.route(partition.partition)?;
+        topic_ids.push(topic.id);
+    }
+    Ok(topic_ids)
+}
+
 /// Splits a commit into requests that fit within `MAX_REQUEST_BYTES`.
-fn split_into_requests(
-    group: &str,
-    (offsets, topic_ids): OffsetsWithTopicIds,
-    deadline: MonotonicTime,
-) -> Vec<CommitRequest> {
+fn split_into_requests(group: &str, offsets: OffsetsWithTopicIds, deadline: MonotonicTime) -> Vec<CommitRequest> {
     let mut requests: Vec<CommitRequest> = Vec::new();
     let mut remaining_bytes = 0;
-    for ((partition, position), topic_id) in offsets.into_iter().zip(topic_ids) {
-        let size = group.len() + partition.topic.len() + position.metadata.len() + MAX_RECORD_OVERHEAD;
+    for entry in offsets.into_entries() {
+        let size = group.len() + entry.partition.topic.len() + entry.offset.metadata.len() + MAX_RECORD_OVERHEAD;
         match requests.last_mut() {
-            Some(request) if size <= remaining_bytes => {
-                request.offsets.push((partition, position));
-                request.topic_ids.push(topic_id);
-            }
+            Some(request) if size <= remaining_bytes => request.contents.push(entry),
             _ => {
-                requests.push(CommitRequest::new((vec![(partition, position)], vec![topic_id]), deadline));
+                let mut request = CommitRequest::new(deadline);
+                request.contents.push(entry);
+                requests.push(request);
                 remaining_bytes = MAX_REQUEST_BYTES;
             }
         }

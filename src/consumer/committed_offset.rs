@@ -70,5 +70,11 @@ pub(super) type PartitionOffsets = Vec<(TopicPartition, group::OffsetAndMetadata
 pub(super) fn to_partition_offsets(
     offsets: impl IntoIterator<Item = (impl Into<TopicPartition>, impl Into<CommittedOffset>)>,
 ) -> PartitionOffsets {
-    offsets.into_iter().map(|(partition, offset)| (partition.into(), offset.into().into())).collect()
+    let mut converted = Vec::new();
+    for (partition, offset) in offsets {
+        let partition: TopicPartition = partition.into();
+        let offset: CommittedOffset = offset.into();
+        converted.push((partition, group::OffsetAndMetadata::from(offset)));
+    }
+    converted
 }

@@ -31,10 +31,11 @@ impl ConsumerCore {
             return Ok(position);
         }
         self.initialize_positions(/* blocking */ true)?;
-        self.fetcher.resolve_position(topic, partition)?.ok_or_else(|| {
-            let partition = TopicPartition { topic: topic.to_owned(), partition };
-            Error::UnstableOffsetCommit { group: self.session.group().to_owned(), partition }
-        })
+        if let Some(position) = self.fetcher.resolve_position(topic, partition)? {
+            return Ok(position);
+        }
+        let partition = TopicPartition { topic: topic.to_owned(), partition };
+        Err(Error::UnstableOffsetCommit { group: self.session.group().to_owned(), partition })
     }
 
     /// Clears the selected positions, so that they are initialized again from the committed offsets.

@@ -181,11 +181,19 @@ impl Fetcher {
     }
 
     fn not_assigned_error(&self, topic: &str, partition: Option<u32>) -> Error {
-        let lookup = self.node.local_topics().get(topic).and_then(|topic| match partition {
-            Some(partition_index) => topic.route(partition_index).map(drop),
-            None => Ok(()),
-        });
-        lookup.err().unwrap_or_else(|| Error::NotAssigned { topic: topic.to_owned(), partition })
+        match self.check_exists(topic, partition) {
+            Ok(()) => Error::NotAssigned { topic: topic.to_owned(), partition },
+            Err(error) => error,
+        }
+    }
+
+    /// Fails if the topic does not exist, or if `partition` is given and does not exist.
+    fn check_exists(&self, topic: &str, partition: Option<u32>) -> Result<()> {
+        let topic = self.node.local_topics().get(topic)?;
+        if let Some(partition_index) = partition {
+            topic.route(partition_index)?;
+        }
+        Ok(())
     }
 
     /// Returns the fetch position, or `None` if it is not initialized yet. If the position is not resolved to an offset
@@ -193,16 +201,20 @@ impl Fetcher {
     pub(super) fn position(&self, topic: &str, partition_index: u32) -> Result<Option<Position>> {
         let index = self.index_of(topic, partition_index)?;
         let state = &self.assignment.states()[index];
-        let spec = match (state.fetch_position, state.route()?.target()) {
-            (FetchPosition::Uninitialized, _) => return Ok(None),
-            (FetchPosition::At(position), _) => return Ok(Some(position)),
-            (FetchPosition::Earliest, Target::Local(replica)) => {
-                return Ok(Some(replica.partition().log_start_offset().into()));
+        let route = state.route()?;
+        let spec = match state.fetch_position {
+            FetchPosition::Uninitialized => return Ok(None),
+            FetchPosition::At(position) => return Ok(Some(position)),
+            FetchPosition::Earliest => {
+                if let Target::Local(replica) = route.target() {
+                    return Ok(Some(replica.partition().log_start_offset().into()));
+                }
+                OffsetSpec::Earliest
             }
-            (FetchPosition::Earliest, _) => OffsetSpec::Earliest,
-            (FetchPosition::AwaitingLookup(spec), _) => spec,
+            FetchPosition::AwaitingLookup(spec) => spec,
         };
-        Ok(self.look_up(&[index], spec)?.pop())
+        let mut positions = self.look_up(&[index], spec)?;
+        Ok(positions.pop())
     }
 
     /// Like [`Self::position`], but also completes a pending lookup, so that the next fetch starts at the result.
@@ -210,9 +222,11 @@ impl Fetcher {
         if let Some(prefetcher) = &mut self.prefetcher {
             prefetcher.receive(&mut self.assignment);
         }
-        let (index, position) = (self.index_of(topic, partition_index)?, self.position(topic, partition_index)?);
-        if let (FetchPosition::AwaitingLookup(_), Some(position)) =
-            (self.assignment.states()[index].fetch_position, position)
+        let index = self.index_of(topic, partition_index)?;
+        let position = self.position(topic, partition_index)?;
+        let state = &self.assignment.states()[index];
+        if state.fetch_position.is_awaiting_lookup()
+            && let Some(position) = position
         {
             self.assignment.set_position(index, FetchPosition::At(position));
         }
@@ -227,36 +241,47 @@ impl Fetcher {
         while prefetcher.receive(&mut self.assignment) {
             prefetcher.send(&self.assignment);
         }
-        let mut states =
-            self.assignment.states().iter().filter(|state| !state.is_deleted() && state.prefetch.buffered.is_none());
-        states.any(|state| matches!(state.fetch_position, FetchPosition::AwaitingLookup(_)))
+        self.assignment.states().iter().any(|state| {
+            !state.is_deleted() && state.prefetch.buffered.is_none() && state.fetch_position.is_awaiting_lookup()
+        })
     }
 
     /// Returns the position for `start` without waiting for another node.
     pub(super) fn start_position(&self, index: usize, start: StartOffset) -> Result<FetchPosition> {
-        Ok(match start.lookup() {
-            None => FetchPosition::Earliest,
-            Some(spec) if self.prefetcher.is_some() => FetchPosition::AwaitingLookup(spec),
-            Some(spec) => match self.look_up(&[index], spec) {
-                // The topic was deleted. Any position will do, because the next fetch handles the deletion.
-                Err(Error::UnknownTopic { .. }) => FetchPosition::Earliest,
-                positions => FetchPosition::At(positions?[0]),
-            },
-        })
+        let Some(spec) = start.lookup() else { return Ok(FetchPosition::Earliest) };
+        if self.prefetcher.is_some() {
+            return Ok(FetchPosition::AwaitingLookup(spec));
+        }
+        match self.look_up(&[index], spec) {
+            Ok(positions) => Ok(FetchPosition::At(positions[0])),
+            // The topic was deleted. Any position will do, because the next fetch handles the deletion.
+            Err(Error::UnknownTopic { .. }) => Ok(FetchPosition::Earliest),
+            Err(error) => Err(error),
+        }
     }
 
     /// Looks up an offset in each of the given partitions, waiting for their leaders.
     fn look_up(&self, indexes: &[usize], spec: OffsetSpec) -> Result<Vec<Position>> {
-        let states = || indexes.iter().map(|&index| &self.assignment.states()[index]);
-        let queries: Vec<_> =
-            states().map(|state| PartitionQuery::new(state.topic_id(), state.partition_index, spec)).collect();
-        let offsets =
+        let states = self.assignment.states();
+        let mut queries = Vec::with_capacity(indexes.len());
+        for &index in indexes {
+            let state = &states[index];
+            queries.push(PartitionQuery::new(state.topic_id(), state.partition_index, spec));
+        }
+        let results =
             self.node.scheduler().block_on(self.node.partitions().list_offsets(&queries, self.options.isolation))?;
-        let positions = states().zip(offsets).map(|(state, offset)| match offset {
-            Err(Error::UnknownTopicId { .. }) => Err(Error::UnknownTopic { name: state.topic.to_string() }),
-            offset => offset.map(Position::from),
-        });
-        positions.collect()
+
+        let mut positions = Vec::with_capacity(indexes.len());
+        for (&index, result) in indexes.iter().zip(results) {
+            match result {
+                Ok(offset) => positions.push(Position::from(offset)),
+                Err(Error::UnknownTopicId { .. }) => {
+                    return Err(Error::UnknownTopic { name: states[index].topic.to_string() });
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(positions)
     }
 
     pub(super) fn seek(&mut self, topic: &str, partition_index: u32, position: Position) -> Result<()> {
@@ -266,14 +291,18 @@ impl Fetcher {
         let route = state.route()?;
         if position.offset > Offset::MAX {
             // Such an offset can be neither read nor committed.
-            let (log_start_offset, log_end_offset) = match route.target() {
-                Target::Local(replica) => {
-                    (replica.partition().log_start_offset(), replica.partition().log_end_offset())
-                }
-                Target::Remote(_) | Target::NoLeader => (Offset::ZERO, Offset::MAX),
-            };
-            let (partition, requested) = (state.topic_partition(), position.offset);
-            return Err(Error::OffsetOutOfRange { partition, requested, log_start_offset, log_end_offset });
+            let mut log_start_offset = Offset::ZERO;
+            let mut log_end_offset = Offset::MAX;
+            if let Target::Local(replica) = route.target() {
+                log_start_offset = replica.partition().log_start_offset();
+                log_end_offset = replica.partition().log_end_offset();
+            }
+            return Err(Error::OffsetOutOfRange {
+                partition: state.topic_partition(),
+                requested: position.offset,
+                log_start_offset,
+                log_end_offset,
+            });
         }
         self.assignment.seek(index, FetchPosition::At(position));
         Ok(())
@@ -310,7 +339,11 @@ impl Fetcher {
         let states = self.assignment.states();
         let (deleted, existing): (Vec<_>, Vec<_>) =
             self.select(selector)?.into_iter().partition(|&index| states[index].is_deleted());
-        if let Some(&index) = deleted.first().filter(|_| existing.is_empty() && selector != PartitionSelector::All) {
+        if existing.is_empty()
+            && selector != PartitionSelector::All
+            && let Some(&index) = deleted.first()
+        {
+            // A deleted partition has no route, so this returns the error that describes the deletion.
             states[index].route()?;
         }
         Ok(existing)
@@ -321,10 +354,14 @@ impl Fetcher {
         for index in self.select(selector)? {
             let state = self.assignment.state_mut(index);
             state.paused = paused;
-            // Pausing discards the buffered result, unless it is a remainder. Otherwise, an application that pauses
-            // between polls would have the same batch decompressed repeatedly.
-            state.prefetch.buffered.take_if(|buffered| paused && !matches!(buffered, Buffered::Remainder(_)));
-            state.listener.take_if(|_| paused);
+            if paused {
+                // Pausing discards the buffered result, unless it is a remainder. Otherwise, an application that pauses
+                // between polls would have the same batch decompressed repeatedly.
+                if !state.prefetch.has_remainder() {
+                    state.prefetch.buffered = None;
+                }
+                state.listener = None;
+            }
         }
         self.assignment.bump_revision();
         Ok(())
@@ -352,7 +389,10 @@ impl Fetcher {
 
     /// Returns `false` if the group could have reassigned the partitions to another member by now.
     fn has_valid_lease(&self) -> bool {
-        self.membership.as_ref().is_none_or(|membership| membership.can_fetch())
+        match &self.membership {
+            Some(membership) => membership.can_fetch(),
+            None => true,
+        }
     }
 
     pub(super) fn clear_skip_limits(&mut self) {
@@ -366,13 +406,17 @@ impl Fetcher {
         if !self.has_valid_lease() {
             return Ok(FetchOutcome::Idle);
         }
-        let Some(prefetcher) = &mut self.prefetcher else { return self.fetch_next() };
-        prefetcher.receive(&mut self.assignment);
+        if let Some(prefetcher) = &mut self.prefetcher {
+            prefetcher.receive(&mut self.assignment);
+        }
         let outcome = self.fetch_next();
         if let Some(prefetcher) = &mut self.prefetcher {
             prefetcher.send(&self.assignment);
-            if matches!(outcome, Ok(FetchOutcome::Idle)) && prefetcher.receive(&mut self.assignment) {
-                return Ok(FetchOutcome::Retry);
+            if matches!(outcome, Ok(FetchOutcome::Idle)) {
+                let has_new_results = prefetcher.receive(&mut self.assignment);
+                if has_new_results {
+                    return Ok(FetchOutcome::Retry);
+                }
             }
         }
         outcome
@@ -384,17 +428,19 @@ impl Fetcher {
         for _ in 0..self.ready.len() {
             let Some(index) = self.ready.next_from(start) else { break };
             start = index + 1;
-            let outcome = self.fetch_partition(index);
-            if !matches!(outcome, Ok(FetchOutcome::Idle)) {
-                let state = self.assignment.state_mut(index);
-                state.listener = None;
-                let has_remainder = outcome.is_ok() && state.prefetch.has_remainder();
-                self.assignment.set_next_fetch_index(if has_remainder { index } else { index + 1 });
-            }
-            match outcome {
+            match self.fetch_partition(index) {
                 Ok(FetchOutcome::Idle) => {}
-                Ok(outcome) => return Ok(outcome),
+                Ok(outcome) => {
+                    let state = self.assignment.state_mut(index);
+                    state.listener = None;
+                    // The next fetch stays with this partition until its remainder is returned.
+                    let next_index = if state.prefetch.has_remainder() { index } else { index + 1 };
+                    self.assignment.set_next_fetch_index(next_index);
+                    return Ok(outcome);
+                }
                 Err(error) => {
+                    self.assignment.state_mut(index).listener = None;
+                    self.assignment.set_next_fetch_index(index + 1);
                     self.last_error_partition = Some(self.assignment.states()[index].topic_partition());
                     if matches!(error, Error::UnknownTopic { .. }) {
                         self.assignment.mark_deletion_reported(index, &self.node.local_topics().snapshot());
@@ -414,10 +460,8 @@ impl Fetcher {
         }
         let state = &self.assignment.states()[index];
         // A group member skips deleted partitions, because the group will revoke them.
-        if state.paused
-            || state.fetch_position == FetchPosition::Uninitialized
-            || state.is_deleted() && self.membership.is_some()
-        {
+        let awaits_revocation = state.is_deleted() && self.membership.is_some();
+        if state.paused || state.fetch_position == FetchPosition::Uninitialized || awaits_revocation {
             self.ready.remove(index);
             return Ok(FetchOutcome::Idle);
         }
@@ -427,7 +471,7 @@ impl Fetcher {
         }
         let state = self.assignment.state_mut(index);
         match state.fetch_target() {
-            Target::Local(_) if state.listener.as_ref().is_some_and(|listener| listener.token() == index) => {}
+            Target::Local(_) if state.has_listener_with_token(index) => {}
             Target::Local(replica) => {
                 // A listener's token is the partition's index in the assignment. Replace any listener whose token is
                 // outdated.
@@ -450,52 +494,73 @@ impl Fetcher {
         if state.prefetch.has_remainder() {
             return Ok(self.fetch_remainder(index));
         }
-        let Some(result) = self.read(index).transpose() else { return Ok(FetchOutcome::Idle) };
-        let is_empty = result.as_ref().is_ok_and(|fetched| fetched.next_offset() == fetched.fetch_offset());
+        match self.read(index) {
+            Ok(None) => Ok(FetchOutcome::Idle),
+            Ok(Some(fetched)) => {
+                let is_empty = fetched.next_offset() == fetched.fetch_offset();
+                if is_empty {
+                    Ok(self.handle_empty_fetch(index, fetched))
+                } else {
+                    Ok(self.handle_nonempty_fetch(index, fetched))
+                }
+            }
+            Err(error) => self.handle_fetch_error(index, error),
+        }
+    }
+
+    fn handle_empty_fetch(&mut self, index: usize, fetched: FetchData) -> FetchOutcome {
+        let state = &self.assignment.states()[index];
+        // An empty partition leaves the ready set if it has a listener to bring it back. The exception is a partition
+        // read from a local follower, whose listener is not notified if the follower stops replicating.
+        if state.has_listener_with_token(index) && state.follower().is_none() {
+            self.ready.remove(index);
+        }
+        // An append also signals the listener while its records are still waiting for a sync.
+        if let Target::Local(replica) = state.fetch_target() {
+            replica.partition().expedite_flush();
+        }
+        self.advance_position(index, fetched)
+    }
+
+    fn handle_nonempty_fetch(&mut self, index: usize, fetched: FetchData) -> FetchOutcome {
         // The lease may have expired during the read.
-        if !is_empty && !self.has_valid_lease() {
+        if !self.has_valid_lease() {
+            return FetchOutcome::Idle;
+        }
+        let to_return = match self.options.max_poll_records {
+            Some(max_records) => self.split(index, FetchSplitter::new(fetched), max_records),
+            None => fetched,
+        };
+        self.advance_position(index, to_return)
+    }
+
+    fn handle_fetch_error(&mut self, index: usize, error: Error) -> Result<FetchOutcome> {
+        // The lease may have expired during the read.
+        if !self.has_valid_lease() {
             return Ok(FetchOutcome::Idle);
         }
         let state = self.assignment.state_mut(index);
-        match result {
-            Ok(fetched) => {
-                // An empty partition leaves the ready set if it has a listener to bring it back. The exception is a
-                // partition read from a local follower, whose listener is not notified if the follower stops
-                // replicating.
-                let has_listener = state.listener.as_ref().is_some_and(|listener| listener.token() == index);
-                if is_empty && has_listener && state.follower().is_none() {
-                    self.ready.remove(index);
-                }
-                // An append also signals the listener while its records are still waiting for a sync.
-                if is_empty && let Target::Local(replica) = state.fetch_target() {
-                    replica.partition().expedite_flush();
-                }
-                let fetched = match self.options.max_poll_records {
-                    Some(max_records) if !is_empty => self.split(index, FetchSplitter::new(fetched), max_records),
-                    _ => fetched,
-                };
-                Ok(self.advance_position(index, fetched))
-            }
-            Err(Error::OffsetOutOfRange { log_start_offset, .. })
-                if state.fetch_position == FetchPosition::Earliest =>
-            {
+        match error {
+            Error::OffsetOutOfRange { log_start_offset, .. } if state.fetch_position == FetchPosition::Earliest => {
                 // The fetch used an outdated log start offset for `Earliest`, so retry from the current one.
-                (state.prefetch.log_start_offset, state.prefetch.can_long_poll) = (log_start_offset, false);
+                state.prefetch.log_start_offset = log_start_offset;
+                state.prefetch.can_long_poll = false;
                 Ok(FetchOutcome::Retry)
             }
-            Err(error @ Error::OffsetOutOfRange { .. }) => self.apply_reset_policy(index, error),
-            Err(error @ Error::Closed { .. }) => self.handle_closed_partition(error),
-            Err(error) => Err(error),
+            Error::OffsetOutOfRange { .. } => self.apply_reset_policy(index, error),
+            Error::Closed { .. } => self.handle_closed_partition(error),
+            _ => Err(error),
         }
     }
 
     /// Returns the next records from the partition's remainder.
     fn fetch_remainder(&mut self, index: usize) -> FetchOutcome {
-        let has_valid_lease = self.has_valid_lease();
-        let buffered = self.assignment.state_mut(index).prefetch.buffered.take_if(|_| has_valid_lease);
-        let (Some(Buffered::Remainder(splitter)), Some(max_records)) = (buffered, self.options.max_poll_records) else {
+        if !self.has_valid_lease() {
             return FetchOutcome::Idle;
-        };
+        }
+        let buffered = self.assignment.state_mut(index).prefetch.buffered.take();
+        let Some(Buffered::Remainder(splitter)) = buffered else { return FetchOutcome::Idle };
+        let Some(max_records) = self.options.max_poll_records else { return FetchOutcome::Idle };
         let part = self.split(index, *splitter, max_records);
         let state = &self.assignment.states()[index];
         if state.prefetch.buffered.is_none() && matches!(state.fetch_target(), Target::Remote(_)) {
@@ -507,20 +572,24 @@ impl Fetcher {
     /// Returns the first `max_records` records, and keeps the others as the partition's remainder.
     fn split(&mut self, index: usize, splitter: FetchSplitter, max_records: usize) -> FetchData {
         let (part, remainder) = splitter.split(max_records);
-        let Some(remainder) = remainder else { return part };
-        let state = &self.assignment.states()[index];
-        // Another partition can still have a remainder if it was paused. Discard that older remainder to bound memory
-        // use.
-        if let Some((topic, partition)) =
-            self.remainder_owner.replace((Arc::clone(&state.topic), state.partition_index))
-            && let Some(owner) = self.assignment.index_of(&topic, partition)
-            && let buffered @ Some(Buffered::Remainder(_)) = &mut self.assignment.state_mut(owner).prefetch.buffered
-        {
-            *buffered = None;
+        if let Some(remainder) = remainder {
+            self.discard_previous_remainder();
+            let state = self.assignment.state_mut(index);
+            state.prefetch.buffered = Some(Buffered::Remainder(Box::new(remainder)));
+            self.remainder_owner = Some((Arc::clone(&state.topic), state.partition_index));
+        }
+        part
+    }
+
+    /// Discards the remainder that another partition can still have if it was paused. This bounds memory use.
+    fn discard_previous_remainder(&mut self) {
+        let Some((topic, partition_index)) = &self.remainder_owner else { return };
+        let Some(index) = self.assignment.index_of(topic, *partition_index) else { return };
+        let prefetch = &mut self.assignment.state_mut(index).prefetch;
+        if prefetch.has_remainder() {
+            prefetch.buffered = None;
             self.assignment.bump_revision();
         }
-        self.assignment.state_mut(index).prefetch.buffered = Some(Buffered::Remainder(Box::new(remainder)));
-        part
     }
 
     /// Retries if the partition may have been closed by a topic change, and fails with `error` otherwise.
@@ -541,13 +610,17 @@ impl Fetcher {
             return self.take_buffered(index);
         }
         if let Some(Target::Local(replica)) = state.follower() {
-            let result = replica.check_readable_follower(Some(route.state.leader_epoch));
-            return result.and_then(|()| read_local(replica, state.fetch_position, self.options)).or_else(|error| {
+            let result = match replica.check_readable_follower(Some(route.state.leader_epoch)) {
+                Ok(()) => read_local(replica, state.fetch_position, self.options),
+                Err(error) => Err(error),
+            };
+            if let Err(error) = result {
                 let now = self.now();
                 self.assignment.state_mut(index).prefetch.fall_back_to_leader(&error, now);
                 self.assignment.bump_revision();
-                Ok(None)
-            });
+                return Ok(None);
+            }
+            return result;
         }
         let Target::Local(replica) = route.target() else { return Ok(None) };
         match read_local(replica, state.fetch_position, self.options) {
@@ -566,14 +639,13 @@ impl Fetcher {
     }
 
     fn take_buffered(&mut self, index: usize) -> Result<Option<FetchData>> {
-        let buffered = &mut self.assignment.state_mut(index).prefetch.buffered;
-        let Some(Buffered::Ready(result)) = buffered.take_if(|buffered| matches!(buffered, Buffered::Ready(_))) else {
-            return Ok(None);
-        };
+        let Some(result) = self.assignment.state_mut(index).prefetch.take_ready() else { return Ok(None) };
         self.assignment.bump_revision();
+        let raw = result?;
         let state = &self.assignment.states()[index];
         let offset = state.remote_position().unwrap_or_default().offset;
-        FetchData::from_raw(result?, offset, self.options.isolation, state.max_decompressed_bytes()).map(Some)
+        let fetched = FetchData::from_raw(raw, offset, self.options.isolation, state.max_decompressed_bytes())?;
+        Ok(Some(fetched))
     }
 
     /// Advances the position past `fetched`. Even an empty fetch resolves `Earliest` to a fixed offset.
@@ -590,25 +662,20 @@ impl Fetcher {
         } else if state.fetch_position == FetchPosition::Earliest {
             state.fetch_position = FetchPosition::At(fetched.fetch_offset().into());
         }
-        match fetched.records().next() {
-            Some(_) => {
-                state.has_returned_records = true;
-                FetchOutcome::Records(ConsumerRecords::new(
-                    Arc::clone(&state.topic),
-                    state.partition_index,
-                    start,
-                    fetched,
-                ))
-            }
-            None if advanced => {
-                let limit = self
-                    .skip_limits
-                    .entry((state.topic_id(), state.partition_index))
-                    .or_insert(fetched.high_watermark());
-                if fetched.fetch_offset() < *limit { FetchOutcome::Retry } else { FetchOutcome::Idle }
-            }
-            None => FetchOutcome::Idle,
+
+        let has_visible_records = fetched.records().next().is_some();
+        if has_visible_records {
+            state.has_returned_records = true;
+            let records = ConsumerRecords::new(Arc::clone(&state.topic), state.partition_index, start, fetched);
+            return FetchOutcome::Records(records);
         }
+        if !advanced {
+            return FetchOutcome::Idle;
+        }
+        // The fetch skipped only invisible offsets, so there may be records after them.
+        let key = (state.topic_id(), state.partition_index);
+        let skip_limit = *self.skip_limits.entry(key).or_insert(fetched.high_watermark());
+        if fetched.fetch_offset() < skip_limit { FetchOutcome::Retry } else { FetchOutcome::Idle }
     }
 
     /// Resets an out-of-range position, or returns `error` if the policy does not allow that.
@@ -618,7 +685,8 @@ impl Fetcher {
             OffsetResetPolicy::Earliest => StartOffset::Earliest,
             OffsetResetPolicy::Latest => StartOffset::Latest,
         };
-        self.assignment.set_position(index, self.start_position(index, target)?);
+        let position = self.start_position(index, target)?;
+        self.assignment.set_position(index, position);
         Ok(FetchOutcome::Retry)
     }
 }

@@ -30,6 +30,13 @@ struct GroupSubscription {
     metadata_version: u64,
 }
 
+impl GroupSubscription {
+    /// Returns `None` if the consumer is not currently a member.
+    fn identity(&self) -> Option<MemberIdentity> {
+        self.membership.as_ref()?.identity()
+    }
+}
+
 impl GroupSession {
     /// Creates a session without joining the group. `settings` is `None` if partitions are assigned manually.
     pub(super) fn new(group: String, settings: Option<MemberConfig>) -> Self {
@@ -49,7 +56,8 @@ impl GroupSession {
 
     /// Returns `None` if partitions are assigned manually.
     pub(super) fn max_poll_interval(&self) -> Option<Duration> {
-        Some(self.subscription.as_ref()?.settings.max_poll_interval)
+        let subscription = self.subscription.as_ref()?;
+        Some(subscription.settings.max_poll_interval)
     }
 
     pub(super) fn membership(&self) -> Option<&Arc<MembershipManager>> {
@@ -77,28 +85,35 @@ impl GroupSession {
     /// Fails if the consumer is not currently a member, or has not yet processed the loss of its partitions.
     pub(super) fn member_identity(&self) -> Result<Option<MemberIdentity>> {
         let Some(subscription) = &self.subscription else { return Ok(None) };
-        let identity = subscription.membership.as_ref().and_then(|membership| membership.identity());
-        identity.map(Some).ok_or_else(|| self.not_a_member_error())
+        match subscription.identity() {
+            Some(identity) => Ok(Some(identity)),
+            None => Err(self.not_a_member_error()),
+        }
     }
 
     /// Returns the member identity. If the consumer is not allowed to commit, returns an identity that the coordinator
     /// will reject.
     pub(super) fn identity_for_transaction(&self) -> Option<MemberIdentity> {
-        let invalid_identity = |subscription: &GroupSubscription| {
-            let instance_id = subscription.settings.details.instance_id.clone();
-            MemberIdentity { member_id: String::new(), instance_id, epoch: Epoch::default() }
-        };
-        self.member_identity().unwrap_or_else(|_| self.subscription.as_ref().map(invalid_identity))
+        if let Ok(identity) = self.member_identity() {
+            return identity;
+        }
+        let subscription = self.subscription.as_ref()?;
+        let instance_id = subscription.settings.details.instance_id.clone();
+        Some(MemberIdentity { member_id: String::new(), instance_id, epoch: Epoch::default() })
     }
 
     /// Returns the membership's fatal error if there is one, otherwise `UnknownMemberId`.
     pub(super) fn not_a_member_error(&self) -> Error {
-        let subscription = self.subscription.as_ref();
-        let failure = self.membership().and_then(|membership| membership.fatal_error());
-        failure.unwrap_or_else(|| {
-            let member = subscription.map(|subscription| subscription.member_id.clone()).unwrap_or_default();
-            self.unknown_member_error(member)
-        })
+        if let Some(membership) = self.membership()
+            && let Some(error) = membership.fatal_error()
+        {
+            return error;
+        }
+        let member_id = match &self.subscription {
+            Some(subscription) => subscription.member_id.clone(),
+            None => String::new(),
+        };
+        self.unknown_member_error(member_id)
     }
 
     /// Returns `UnknownMemberId` with the cause that the membership has observed.
@@ -143,9 +158,8 @@ impl GroupSession {
     /// Returns whether there are unresolved partitions and the metadata has changed since they were checked.
     pub(super) fn should_retry_unresolved(&self, fetcher: &Fetcher) -> bool {
         let version = fetcher.node().local_topics().version();
-        self.subscription
-            .as_ref()
-            .is_some_and(|subscription| !subscription.unresolved.is_empty() && subscription.metadata_version != version)
+        let Some(subscription) = &self.subscription else { return false };
+        !subscription.unresolved.is_empty() && subscription.metadata_version != version
     }
 
     /// Assigns `partitions` and retries the unresolved partitions. Any partition that is not in this node's topic
@@ -154,19 +168,26 @@ impl GroupSession {
     /// Returns the newly assigned partitions in sorted order. Their positions are not initialized yet.
     pub(super) fn assign(&mut self, fetcher: &mut Fetcher, partitions: &PartitionSet) -> Vec<TopicPartition> {
         let Some(subscription) = &mut self.subscription else { return Vec::new() };
-        let identity = subscription.membership.as_ref().and_then(|membership| membership.identity());
-        subscription.member_id =
-            identity.map_or_else(|| std::mem::take(&mut subscription.member_id), |identity| identity.member_id);
+        if let Some(identity) = subscription.identity() {
+            subscription.member_id = identity.member_id;
+        }
         // Read the version before the topics, so that a concurrent change triggers another check.
         subscription.metadata_version = fetcher.node().local_topics().version();
         let topics = fetcher.node().local_topics().snapshot();
         let mut assigned = Vec::new();
-        for (topic_id, indexes) in std::mem::take(&mut subscription.unresolved).union(partitions).topics() {
+        let to_assign = subscription.unresolved.union(partitions);
+        subscription.unresolved = PartitionSet::default();
+        for (topic_id, indexes) in to_assign.topics() {
             let topic = topics.values().find(|topic| topic.id == topic_id);
             for &partition in indexes {
-                match topic.map(|topic| fetcher.assignment_mut().assign_uninitialized(topic, partition)) {
-                    Some(Ok(topic_partition)) => assigned.push(topic_partition),
-                    Some(Err(_)) | None => drop(subscription.unresolved.insert(topic_id, partition)),
+                let Some(topic) = topic else {
+                    subscription.unresolved.insert(topic_id, partition);
+                    continue;
+                };
+                if let Ok(topic_partition) = fetcher.assignment_mut().assign_uninitialized(topic, partition) {
+                    assigned.push(topic_partition);
+                } else {
+                    subscription.unresolved.insert(topic_id, partition);
                 }
             }
         }

@@ -204,7 +204,8 @@ impl Consumer {
     /// - Any error from an automatic commit (see [`Consumer::commit`]) or from the rebalance listener.
     /// - [`Error::Closed`] if the log is closed.
     pub fn poll(&mut self, timeout: Duration) -> Result<ConsumerRecords> {
-        if !self.wait_for_initial_join()? {
+        let is_ready = self.wait_for_initial_join()?;
+        if !is_ready {
             return Ok(ConsumerRecords::default());
         }
         poll_waiter::poll(self, timeout)
@@ -243,30 +244,48 @@ impl Consumer {
     /// interrupted the wait.
     fn wait_for_initial_join(&mut self) -> Result<bool> {
         let deadline = self.core.now().after(INITIAL_JOIN_TIMEOUT);
-        let mut listener = None;
-        while !self.initial_join_done {
-            listener.get_or_insert_with(|| self.core.fetcher.node().scheduler().listen(self.core.fetcher.signal()));
-            let has_joined = |core: &ConsumerCore| core.session.member_identity().is_ok();
-            let was_member = has_joined(&self.core);
+        if self.initial_join_done {
+            return Ok(true);
+        }
+        let _listener = self.core.fetcher.node().scheduler().listen(self.core.fetcher.signal());
+        loop {
+            let was_member = self.has_joined();
             self.prepare_fetch()?;
-            let has_positions = !self.core.initializer.is_waiting() && !self.core.fetcher.poll_lookups();
+            let has_positions = self.poll_start_positions();
             let membership = self.core.session.membership();
+            // `prepare_fetch` has applied the assignment only if the consumer was already a member before it ran.
             let has_assignment = was_member || membership.is_none();
-            if has_assignment && has_positions || self.core.now() >= deadline {
+            if (has_assignment && has_positions) || self.core.now() >= deadline {
                 break;
             }
             if let Some(membership) = membership {
                 membership.wait_for_responses();
             }
-            if has_joined(&self.core) == was_member {
-                if self.core.fetcher.waker().take_wakeup() {
+            if self.has_joined() == was_member {
+                let was_woken = self.core.fetcher.waker().take_wakeup();
+                if was_woken {
                     return Ok(false);
                 }
-                self.core.fetcher.node().scheduler().wait(self.core.fetcher.signal(), self.next_wakeup(deadline));
+                let wake_at = self.next_wakeup(deadline);
+                self.core.fetcher.node().scheduler().wait(self.core.fetcher.signal(), wake_at);
             }
         }
         self.initial_join_done = true;
         Ok(true)
+    }
+
+    /// Returns `true` if the consumer is a member of its group, or its partitions are assigned manually.
+    fn has_joined(&self) -> bool {
+        self.core.session.member_identity().is_ok()
+    }
+
+    /// Advances the lookups of start positions. Returns `true` if no position is waiting for another node.
+    fn poll_start_positions(&mut self) -> bool {
+        if self.core.initializer.is_waiting() {
+            return false;
+        }
+        let has_pending_lookups = self.core.fetcher.poll_lookups();
+        !has_pending_lookups
     }
 }
 
@@ -286,18 +305,26 @@ impl Pollable for Consumer {
     fn next_wakeup(&self, deadline: MonotonicTime) -> MonotonicTime {
         let now = self.core.now();
         let ConsumerCore { fetcher, session, commits, initializer } = &*self.core;
+        let mut wake_at = deadline;
         // Wake up in time to report a poll to the group, so that waiting does not exceed `max_poll_interval`.
-        let keep_alive = session.max_poll_interval().map(|interval| now.after(interval / 2));
-        let needs_check = commits.has_pending() && fetcher.node().groups().is_standalone();
-        let commit_check = needs_check.then(|| now.after(ASYNC_COMMIT_CHECK_INTERVAL));
-        let auto_commit = commits.next_auto_commit().filter(|due| {
-            *due < deadline
-                && (*due > now.after(MIN_AUTO_COMMIT_WAIT) || fetcher.assignment().has_uncommitted_offsets())
-        });
-        [keep_alive, commit_check, auto_commit, initializer.next_attempt()]
-            .into_iter()
-            .flatten()
-            .fold(deadline, MonotonicTime::min)
+        if let Some(interval) = session.max_poll_interval() {
+            wake_at = wake_at.min(now.after(interval / 2));
+        }
+        if commits.has_pending() && fetcher.node().groups().is_standalone() {
+            wake_at = wake_at.min(now.after(ASYNC_COMMIT_CHECK_INTERVAL));
+        }
+        if let Some(due) = commits.next_auto_commit()
+            && due < deadline
+        {
+            let is_due_soon = due <= now.after(MIN_AUTO_COMMIT_WAIT);
+            if !is_due_soon || fetcher.assignment().has_uncommitted_offsets() {
+                wake_at = wake_at.min(due);
+            }
+        }
+        if let Some(next_attempt) = initializer.next_attempt() {
+            wake_at = wake_at.min(next_attempt);
+        }
+        wake_at
     }
 }
 
@@ -602,7 +629,9 @@ impl Consumer {
         self.core.fetcher.node().check_open()?;
         self.core.session.subscribe(subscription)?;
         // If the consumer has no membership, the next poll joins the group and waits like a first poll.
-        self.initial_join_done &= self.core.session.membership().is_some();
+        if self.core.session.membership().is_none() {
+            self.initial_join_done = false;
+        }
         Ok(())
     }
 
@@ -640,7 +669,9 @@ impl Consumer {
     /// id.
     #[must_use]
     pub fn member_id(&self) -> Option<String> {
-        self.core.session.membership()?.identity().map(|identity| identity.member_id)
+        let membership = self.core.session.membership()?;
+        let identity = membership.identity()?;
+        Some(identity.member_id)
     }
 
     /// Closes the consumer and leaves the group.

@@ -30,14 +30,18 @@ pub(crate) struct MembershipManager {
     /// The number of polls that revoked or lost partitions, or failed. An `Ownership` is valid while this count is
     /// unchanged. It changes only while `member` is locked.
     release_count: AtomicU64,
-    /// The heartbeats awaiting a response, with their sequence numbers.
-    in_flight: Mutex<InFlight>,
+    in_flight: Mutex<VecDeque<InFlightHeartbeat>>,
     /// Wakes the consumer when a response arrives.
     signal: sync::Arc<Signal>,
     id: LocalMemberId,
 }
 
-type InFlight = VecDeque<(u64, Arc<PendingReply<HeartbeatResponse>>)>;
+/// A heartbeat that is awaiting a response.
+#[derive(Debug)]
+struct InFlightHeartbeat {
+    sequence: u64,
+    reply: Arc<PendingReply<HeartbeatResponse>>,
+}
 
 impl MembershipManager {
     /// Creates a member and sends its first heartbeat.
@@ -46,8 +50,10 @@ impl MembershipManager {
         let seed = node.groups().prepare_join(&group)?;
         let now = node.clock().monotonic();
         let member = MemberStateMachine::new(now, settings, Random::seeded(seed));
-        let (member, in_flight) = (Mutex::new(member), Mutex::new(VecDeque::new()));
-        let (node, signal) = (Arc::clone(node), sync::Arc::clone(signal));
+        let member = Mutex::new(member);
+        let in_flight = Mutex::new(VecDeque::new());
+        let node = Arc::clone(node);
+        let signal = sync::Arc::clone(signal);
         let membership = Arc::new_cyclic(|this: &Weak<Self>| Self {
             id: node.groups().members().register(&group, Weak::clone(this) as _),
             node,
@@ -69,7 +75,11 @@ impl MembershipManager {
         self.process_responses(now);
         let mut member = self.member.lock();
         let changes = member.on_poll(now, ready_to_revoke);
-        if !changes.as_ref().is_ok_and(|changes| changes.revoked.is_empty() && changes.lost.is_empty()) {
+        let releases_partitions = match &changes {
+            Ok(changes) => !changes.revoked.is_empty() || !changes.lost.is_empty(),
+            Err(_) => true,
+        };
+        if releases_partitions {
             self.release_count.fetch_add(1, Ordering::Relaxed);
         }
         drop(member);
@@ -121,7 +131,7 @@ impl MembershipManager {
     /// Processes the responses to the heartbeats in flight. In a standalone log, first waits for all those responses.
     /// In a cluster, processes only the responses that have already arrived.
     pub(crate) fn wait_for_responses(&self) {
-        let replies: Vec<_> = self.in_flight.lock().iter().map(|(_, reply)| Arc::clone(reply)).collect();
+        let replies: Vec<_> = self.in_flight.lock().iter().map(|heartbeat| Arc::clone(&heartbeat.reply)).collect();
         for reply in replies {
             reply.drive();
         }
@@ -142,7 +152,10 @@ impl MembershipManager {
 
     /// Leaves the group and waits until the coordinator has committed the change.
     pub(crate) fn close(&self) -> Result<()> {
-        self.close_locally(CloseReason::ConsumerClosed).map_or(Ok(()), |leave| self.node.groups().leave(leave))
+        match self.close_locally(CloseReason::ConsumerClosed) {
+            Some(leave) => self.node.groups().leave(leave),
+            None => Ok(()),
+        }
     }
 
     /// Closes the member and returns the leave request to send, if one is needed.
@@ -157,25 +170,49 @@ impl MembershipManager {
     /// stayed in flight, a retried join could also arrive after a leave request.
     fn abandon_heartbeats_before(&self, sequence: u64) {
         if !self.node.groups().is_standalone() {
-            self.update_in_flight(|in_flight| in_flight.retain(|(other, _)| *other >= sequence));
+            self.update_in_flight(|in_flight| in_flight.retain(|heartbeat| heartbeat.sequence >= sequence));
         }
     }
 
     /// Changes the heartbeats in flight, and tells the node whether to check this member for responses.
-    fn update_in_flight(&self, change: impl FnOnce(&mut InFlight)) {
+    fn update_in_flight(&self, change: impl FnOnce(&mut VecDeque<InFlightHeartbeat>)) {
         let mut in_flight = self.in_flight.lock();
-        let was_empty = in_flight.is_empty();
+        let was_awaiting = !in_flight.is_empty();
         change(&mut in_flight);
-        if in_flight.is_empty() != was_empty {
-            self.node.groups().members().set_awaiting(self.id, was_empty);
+        let is_awaiting = !in_flight.is_empty();
+        if is_awaiting != was_awaiting {
+            self.node.groups().members().set_awaiting(self.id, is_awaiting);
         }
+    }
+
+    /// Removes the completed heartbeats from `in_flight`, and returns their sequence numbers and responses.
+    fn take_responses(&self) -> Vec<(u64, Result<HeartbeatResponse>)> {
+        let mut responses = Vec::new();
+        self.update_in_flight(|in_flight| {
+            let mut index = 0;
+            while let Some(heartbeat) = in_flight.get(index) {
+                if let Some(response) = heartbeat.reply.try_take() {
+                    responses.push((heartbeat.sequence, response));
+                    in_flight.remove(index);
+                } else {
+                    index += 1;
+                }
+            }
+        });
+        responses
     }
 
     /// Reports the member's current deadline to the scheduler.
     fn schedule(&self, now: MonotonicTime) {
         let needs_poll = self.node.groups().is_standalone() && !self.in_flight.lock().is_empty();
-        let next_response_check = needs_poll.then(|| now.after(COMPLETION_POLL_INTERVAL));
-        let deadline = self.member.lock().deadline().into_iter().chain(next_response_check).min();
+        let mut deadline = self.member.lock().deadline();
+        if needs_poll {
+            let next_response_check = now.after(COMPLETION_POLL_INTERVAL);
+            deadline = match deadline {
+                Some(deadline) => Some(deadline.min(next_response_check)),
+                None => Some(next_response_check),
+            };
+        }
         if let Some(deadline) = deadline {
             self.node.groups().members().schedule(self.id, deadline);
         }
@@ -199,7 +236,10 @@ impl LocalMember for MembershipManager {
                 continue;
             }
             match self.node.groups().begin_heartbeat(heartbeat) {
-                Ok(reply) => self.update_in_flight(|in_flight| in_flight.push_back((sequence, Arc::new(reply)))),
+                Ok(reply) => {
+                    let sent = InFlightHeartbeat { sequence, reply: Arc::new(reply) };
+                    self.update_in_flight(|in_flight| in_flight.push_back(sent));
+                }
                 Err(error) => self.member.lock().handle_response(now, sequence, Err(error)),
             }
         }
@@ -208,16 +248,7 @@ impl LocalMember for MembershipManager {
     }
 
     fn process_responses(&self, now: MonotonicTime) {
-        let mut responses = Vec::new();
-        self.update_in_flight(|in_flight| {
-            in_flight.retain(|(sequence, reply)| match reply.try_take() {
-                Some(response) => {
-                    responses.push((*sequence, response));
-                    false
-                }
-                None => true,
-            });
-        });
+        let responses = self.take_responses();
         if responses.is_empty() {
             return;
         }
@@ -261,14 +292,18 @@ impl OffsetsOwner for Ownership {
         loop {
             let membership = self.membership.upgrade()?;
             membership.wait_for_responses();
-            let identity = membership.identity().filter(|identity| identity.member_id == stale.member_id)?;
+            let identity = membership.identity()?;
+            if identity.member_id != stale.member_id {
+                return None;
+            }
             if membership.release_count.load(Ordering::Relaxed) != self.release_count {
                 return None;
             }
             if identity != *stale {
                 return Some(identity);
             }
-            let (node, now) = (&membership.node, membership.now());
+            let node = &membership.node;
+            let now = membership.now();
             if node.groups().is_standalone() || now >= deadline || node.check_open().is_err() {
                 return None;
             }
@@ -313,7 +348,9 @@ mod tests {
     fn scheduled_deadlines_are_never_late() {
         let clock = Arc::new(ManualClock::at(Timestamp(0)));
         let node = Node::with_storage(&MemoryStorage::new(1), Arc::clone(&clock) as _);
-        let (name, id, config) = ("t".to_owned(), node.env().new_topic_id(), TopicConfig::new().partitions(8));
+        let name = "t".to_owned();
+        let id = node.env().new_topic_id();
+        let config = TopicConfig::new().partitions(8);
         node.admin().execute("t", Command::CreateTopic { name, id, config }).unwrap();
         let mut members: Vec<Arc<MembershipManager>> = Vec::new();
         for round in 0..1_000 {

@@ -49,11 +49,19 @@ pub(super) fn poll(client: &mut impl Pollable, timeout: Duration) -> Result<Cons
         client.fetcher().clear_skip_limits();
         match client.poll_once()? {
             FetchOutcome::Records(records) => return Ok(records),
-            FetchOutcome::Retry if client.fetcher().now() >= deadline => return try_poll(client),
-            FetchOutcome::Idle if client.fetcher().now() >= deadline => return Ok(ConsumerRecords::default()),
-            FetchOutcome::Retry => {}
-            FetchOutcome::Idle if client.fetcher().waker().take_wakeup() => return Ok(ConsumerRecords::default()),
+            FetchOutcome::Retry => {
+                if client.fetcher().now() >= deadline {
+                    return try_poll(client);
+                }
+            }
             FetchOutcome::Idle => {
+                if client.fetcher().now() >= deadline {
+                    return Ok(ConsumerRecords::default());
+                }
+                let was_woken = client.fetcher().waker().take_wakeup();
+                if was_woken {
+                    return Ok(ConsumerRecords::default());
+                }
                 let wake_at = client.next_wakeup(deadline);
                 waiter.register_or_wait(client.fetcher(), wake_at);
             }
@@ -91,17 +99,20 @@ impl PollWaiter {
     /// immediately instead, so that the caller fetches again.
     fn register_or_wait(&mut self, fetcher: &Fetcher, deadline: MonotonicTime) {
         let revision = fetcher.assignment().revision();
-        match &self.listeners {
-            Some(listeners) if listeners.revision == revision => {
-                // With `fetch_from_followers`, a partition may be read from a follower on this node. That follower
-                // raises no signal if it stops replicating, so wake up every `max_fetch_wait` to check it.
-                let cluster = fetcher.node().env().cluster().filter(|cluster| cluster.fetch_from_followers);
-                let deadline =
-                    cluster.map_or(deadline, |cluster| deadline.min(fetcher.now().after(cluster.max_fetch_wait)));
-                fetcher.node().scheduler().wait(fetcher.signal(), deadline);
-            }
-            _ => self.listeners = Some(Listeners::register(fetcher)),
+        let is_registered = self.listeners.as_ref().is_some_and(|listeners| listeners.revision == revision);
+        if !is_registered {
+            self.listeners = Some(Listeners::register(fetcher));
+            return;
         }
+        let mut wake_at = deadline;
+        // With `fetch_from_followers`, a partition may be read from a follower on this node. That follower raises no
+        // signal if it stops replicating, so wake up every `max_fetch_wait` to check it.
+        if let Some(cluster) = fetcher.node().env().cluster()
+            && cluster.fetch_from_followers
+        {
+            wake_at = wake_at.min(fetcher.now().after(cluster.max_fetch_wait));
+        }
+        fetcher.node().scheduler().wait(fetcher.signal(), wake_at);
     }
 }
 

@@ -85,10 +85,13 @@ impl FromStr for StartOffset {
         match text {
             "earliest" => Ok(Self::Earliest),
             "latest" => Ok(Self::Latest),
-            _ => text.parse().map(|millis| Self::Time(Timestamp(millis))).map_err(|_| ParseError {
-                input: text.to_owned(),
-                reason: "expected earliest, latest, or milliseconds since the Unix epoch",
-            }),
+            _ => match text.parse() {
+                Ok(millis) => Ok(Self::Time(Timestamp(millis))),
+                Err(_) => Err(ParseError {
+                    input: text.to_owned(),
+                    reason: "expected earliest, latest, or milliseconds since the Unix epoch",
+                }),
+            },
         }
     }
 }
@@ -126,6 +129,12 @@ pub(super) enum FetchPosition {
     /// The leader has been asked for the offset. Occurs only in a cluster.
     AwaitingLookup(OffsetSpec),
     At(Position),
+}
+
+impl FetchPosition {
+    pub(super) const fn is_awaiting_lookup(self) -> bool {
+        matches!(self, Self::AwaitingLookup(_))
+    }
 }
 
 impl StartOffset {

@@ -17,7 +17,7 @@ use super::subscription_state::TopicPartitionState;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, ErrorKind, Result};
 use crate::group::{CommittedOffsets, OffsetCommit};
-use crate::node::{PendingReply, Topic, Topics};
+use crate::node::{PendingReply, Topics};
 use crate::types::{TopicId, TopicPartition};
 
 /// Delay before an incomplete initialization is retried. Kafka: `retry.backoff.ms`.
@@ -31,29 +31,45 @@ pub(super) struct PositionInitializer {
     initial_partition_counts: BTreeMap<TopicId, u32>,
     /// `None` if all positions are initialized, or while `lookup` is in flight.
     next_attempt: Option<MonotonicTime>,
-    /// In a cluster, the partitions whose committed offsets are being fetched, and the request.
-    lookup: Option<(Vec<TopicPartition>, PendingReply<CommittedOffsets>)>,
+    /// In a cluster, the request for committed offsets that is in flight.
+    lookup: Option<OffsetLookup>,
+}
+
+/// A background request for committed offsets.
+#[derive(Debug)]
+struct OffsetLookup {
+    /// The requested partitions, in sorted order.
+    partitions: Vec<TopicPartition>,
+    reply: PendingReply<CommittedOffsets>,
+}
+
+impl OffsetLookup {
+    fn begin(fetcher: &Fetcher, group: &str, partitions: &[TopicPartition]) -> Result<Self> {
+        let reply = fetcher.node().groups().begin_fetch_offsets(group, partitions.to_vec(), fetcher.signal())?;
+        Ok(Self { partitions: partitions.to_vec(), reply })
+    }
 }
 
 impl PositionInitializer {
     /// Records the partition counts of `topics` without retaining any topic or partition handles.
     pub(super) fn new(start_offset: StartOffset, topics: &Topics) -> Self {
-        let count = |topic: &Topic| topic.partition_count();
-        let topics = topics.values().filter(|_| start_offset == StartOffset::Latest);
-        Self {
-            start_offset,
-            initial_partition_counts: topics.map(|topic| (topic.id, count(topic))).collect(),
-            next_attempt: None,
-            lookup: None,
-        }
+        let initial_partition_counts = if start_offset == StartOffset::Latest {
+            topics.values().map(|topic| (topic.id, topic.partition_count())).collect()
+        } else {
+            BTreeMap::new()
+        };
+        Self { start_offset, initial_partition_counts, next_attempt: None, lookup: None }
     }
 
     fn start_offset_for(&self, topic: TopicId, partition: u32) -> StartOffset {
-        let existed_at_open = || self.initial_partition_counts.get(&topic).is_some_and(|count| partition < *count);
-        match self.start_offset {
-            StartOffset::Latest if !existed_at_open() => StartOffset::Earliest,
-            start_offset => start_offset,
+        if self.start_offset == StartOffset::Latest && !self.existed_at_open(topic, partition) {
+            return StartOffset::Earliest;
         }
+        self.start_offset
+    }
+
+    fn existed_at_open(&self, topic: TopicId, partition: u32) -> bool {
+        self.initial_partition_counts.get(&topic).is_some_and(|count| partition < *count)
     }
 
     pub(super) fn next_attempt(&self) -> Option<MonotonicTime> {
@@ -74,13 +90,11 @@ impl PositionInitializer {
     /// Initializes all missing positions except those with a pending transactional commit. Errors of paused partitions
     /// are suppressed. Unless `blocking` is set, does not wait for other nodes.
     pub(super) fn initialize(&mut self, fetcher: &mut Fetcher, group: &str, blocking: bool) -> Result<()> {
-        let needs_position =
-            |state: &&TopicPartitionState| state.fetch_position == FetchPosition::Uninitialized && !state.is_deleted();
         let uninitialized: Vec<_> = fetcher
             .assignment()
             .states()
             .iter()
-            .filter(needs_position)
+            .filter(|state| state.fetch_position == FetchPosition::Uninitialized && !state.is_deleted())
             .map(TopicPartitionState::topic_partition)
             .collect();
         self.next_attempt = None;
@@ -95,13 +109,18 @@ impl PositionInitializer {
         let mut all_initialized = stable.len() == uninitialized.len();
         for partition in stable {
             let result = self.initialize_position(fetcher, &partition, committed.get(&partition));
-            all_initialized &= result.is_ok();
-            if result.is_err() && first_error.is_ok() && !fetcher.assignment().is_paused(&partition) {
+            if result.is_ok() {
+                continue;
+            }
+            all_initialized = false;
+            if first_error.is_ok() && !fetcher.assignment().is_paused(&partition) {
                 fetcher.set_error_partition(partition);
                 first_error = result;
             }
         }
-        self.next_attempt = self.next_attempt.filter(|_| !all_initialized);
+        if all_initialized {
+            self.next_attempt = None;
+        }
         first_error
     }
 
@@ -114,16 +133,21 @@ impl PositionInitializer {
         let Some(index) = fetcher.assignment().index_of(&partition.topic, partition.partition) else {
             return Ok(());
         };
-        let topic_id = fetcher.assignment().states()[index].topic_id();
-        let committed = committed.filter(|committed| committed.applies_to(topic_id));
-        let committed = committed.map(|committed| CommittedOffset::from(committed.value.clone()).position());
         let state = &fetcher.assignment().states()[index];
-        let position = match committed {
-            Some(position) => FetchPosition::At(position),
-            None => fetcher.start_position(index, self.start_offset_for(state.topic_id(), state.partition_index))?,
+        let committed_position = match committed {
+            Some(commit) if commit.applies_to(state.topic_id()) => {
+                Some(CommittedOffset::from(commit.value.clone()).position())
+            }
+            _ => None,
+        };
+        let position = if let Some(position) = committed_position {
+            FetchPosition::At(position)
+        } else {
+            let start_offset = self.start_offset_for(state.topic_id(), state.partition_index);
+            fetcher.start_position(index, start_offset)?
         };
         fetcher.assignment_mut().seek(index, position);
-        fetcher.assignment_mut().state_mut(index).committed = committed;
+        fetcher.assignment_mut().state_mut(index).committed = committed_position;
         Ok(())
     }
 
@@ -140,21 +164,20 @@ impl PositionInitializer {
         let groups = fetcher.node().groups();
         let blocking = blocking || groups.is_standalone();
         while !partitions.is_empty() {
-            let lookup = self.lookup.take();
+            let previous_lookup = self.lookup.take();
             let result = if blocking {
                 groups.fetch_offsets(group, Some(partitions.clone()), /* require_stable */ true)
             } else {
-                let (requested, reply) = match lookup {
+                let lookup = match previous_lookup {
                     Some(lookup) => lookup,
-                    None => {
-                        (partitions.clone(), groups.begin_fetch_offsets(group, partitions.clone(), fetcher.signal())?)
-                    }
+                    None => OffsetLookup::begin(fetcher, group, partitions)?,
                 };
-                let Some(result) = reply.try_take() else {
-                    (self.lookup, self.next_attempt) = (Some((requested, reply)), None);
+                let Some(result) = lookup.reply.try_take() else {
+                    self.lookup = Some(lookup);
+                    self.next_attempt = None;
                     return Ok(None);
                 };
-                partitions.retain(|partition| requested.binary_search(partition).is_ok());
+                partitions.retain(|partition| lookup.partitions.binary_search(partition).is_ok());
                 result
             };
             match result {
@@ -162,7 +185,8 @@ impl PositionInitializer {
                     partitions.retain(|candidate| *candidate != partition);
                 }
                 Err(error) if !blocking && error.kind() == ErrorKind::Retriable => return Ok(None),
-                committed => return Ok(Some(committed?.into_iter().collect())),
+                Err(error) => return Err(error),
+                Ok(committed) => return Ok(Some(committed.into_iter().collect())),
             }
         }
         Ok(Some(BTreeMap::new()))

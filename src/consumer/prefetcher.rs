@@ -56,26 +56,40 @@ pub(super) struct Prefetcher {
     sent_revision: Option<u64>,
 }
 
-/// An offset lookup, with the partition's [`lookup_id`](super::subscription_state::Prefetch::lookup_id).
-type Lookup = (OffsetSpec, u64);
+/// An offset lookup for one partition.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Lookup {
+    spec: OffsetSpec,
+    /// The partition's [`lookup_id`](super::subscription_state::Prefetch::lookup_id).
+    id: u64,
+}
 
 /// A request to one leader. It has a query of type `T` and a result of type `R` for each partition.
 struct InFlight<T, R> {
-    /// Each query and its index in the request.
-    queries: BTreeMap<(TopicId, u32), (PartitionQuery<T>, usize)>,
+    /// The queries, by topic and partition.
+    queries: BTreeMap<(TopicId, u32), SentQuery<T>>,
     task: Task<Vec<Result<R>>>,
     is_long_poll: bool,
 }
 
+struct SentQuery<T> {
+    query: PartitionQuery<T>,
+    /// The index of the query in the request, and of its result in the response.
+    index: usize,
+}
+
 impl<T: Copy + PartialEq, R> InFlight<T, R> {
     fn new(queries: &[PartitionQuery<T>], task: Task<Vec<Result<R>>>, is_long_poll: bool) -> Self {
-        let entries =
-            queries.iter().zip(0..).map(|(query, index)| ((query.topic_id, query.partition), (*query, index)));
-        Self { queries: entries.collect(), task, is_long_poll }
+        let mut by_partition = BTreeMap::new();
+        for (index, &query) in queries.iter().enumerate() {
+            by_partition.insert((query.topic_id, query.partition), SentQuery { query, index });
+        }
+        Self { queries: by_partition, task, is_long_poll }
     }
 
     fn index_of(&self, query: &PartitionQuery<T>) -> Option<usize> {
-        self.queries.get(&(query.topic_id, query.partition)).filter(|(sent, _)| sent == query).map(|(_, index)| *index)
+        let sent = self.queries.get(&(query.topic_id, query.partition))?;
+        if sent.query == *query { Some(sent.index) } else { None }
     }
 
     /// Returns how many of `queries` are part of this request.
@@ -92,11 +106,14 @@ impl<T: Copy + PartialEq, R> InFlight<T, R> {
         accept: impl Fn(&mut TopicPartitionState, Result<R>),
         waker: &Waker,
     ) -> bool {
-        let Poll::Ready(results) = Pin::new(&mut self.task).poll(&mut Context::from_waker(waker)) else { return false };
+        let mut context = Context::from_waker(waker);
+        let Poll::Ready(results) = Pin::new(&mut self.task).poll(&mut context) else { return false };
+        // The results are wrapped in `Option`, so that they can be moved out in any order.
         let mut results: Vec<_> = results.into_iter().map(Some).collect();
         for state in assignment.states_mut() {
-            if let Some(result) = current_query(state).and_then(|query| results.get_mut(self.index_of(&query)?)?.take())
-            {
+            let Some(query) = current_query(state) else { continue };
+            let Some(index) = self.index_of(&query) else { continue };
+            if let Some(result) = results.get_mut(index).and_then(Option::take) {
                 accept(state, result);
             }
         }
@@ -107,8 +124,7 @@ impl<T: Copy + PartialEq, R> InFlight<T, R> {
 /// The requests that the assigned partitions need from one leader.
 #[derive(Default)]
 struct NodeRequests {
-    /// The fetch queries, each paired with its partition's `Prefetch::last_served_round`, by which they are sorted.
-    fetches: Vec<(u64, PartitionQuery<FetchSpec>)>,
+    fetches: Vec<NeededFetch>,
     /// Whether the leader is expected to have a result for one of the fetches already.
     has_backlog: bool,
     /// The size of the records from this leader that no poll has returned yet, or `None` if no results are buffered.
@@ -116,6 +132,24 @@ struct NodeRequests {
     lookups: Vec<PartitionQuery<Lookup>>,
     /// Whether any lookup is a first attempt, in which case the request is sent without the retry backoff.
     has_new_lookup: bool,
+}
+
+/// The fetch that one partition needs.
+struct NeededFetch {
+    query: PartitionQuery<FetchSpec>,
+    /// The partition's `Prefetch::last_served_round`, which determines the order of the queries in a request.
+    last_served_round: u64,
+}
+
+impl NodeRequests {
+    /// Adds the buffered result of a partition to `buffered_bytes`. An error counts as a result of zero bytes.
+    fn count_buffered(&mut self, result: &Result<RawFetch>) {
+        let bytes = match result {
+            Ok(fetched) => fetched.records.len(),
+            Err(_) => 0,
+        };
+        self.buffered_bytes = Some(self.buffered_bytes.unwrap_or(0) + bytes);
+    }
 }
 
 impl Prefetcher {
@@ -150,9 +184,13 @@ impl Prefetcher {
             let accept = |state: &mut _, result| {
                 accept_fetch(state, result, self.limits.isolation, self.receive_round + 1, self.executor.now());
             };
-            !fetch.poll_results(assignment, current_query, accept, &self.waker)
+            let is_complete = fetch.poll_results(assignment, current_query, accept, &self.waker);
+            !is_complete
         });
-        self.lookups.retain(|_, lookup| !lookup.poll_results(assignment, lookup_query, accept_lookup, &self.waker));
+        self.lookups.retain(|_, lookup| {
+            let is_complete = lookup.poll_results(assignment, lookup_query, accept_lookup, &self.waker);
+            !is_complete
+        });
         let any_completed = self.fetches.len() + self.lookups.len() < in_flight_count;
         if any_completed {
             self.receive_round += 1;
@@ -163,9 +201,10 @@ impl Prefetcher {
 
     /// Starts the requests that `assignment` needs and cancels the others. Call [`Self::receive`] before waiting.
     pub(super) fn send(&mut self, assignment: &SubscriptionState) {
-        if self.sent_revision.replace(assignment.revision()) == Some(assignment.revision()) {
+        if self.sent_revision == Some(assignment.revision()) {
             return;
         }
+        self.sent_revision = Some(assignment.revision());
         let requests_by_node = self.requests_by_node(assignment);
         self.fetches.retain(|node, _| requests_by_node.contains_key(node));
         self.lookups.retain(|node, _| requests_by_node.contains_key(node));
@@ -182,21 +221,29 @@ impl Prefetcher {
     fn requests_by_node(&self, assignment: &SubscriptionState) -> BTreeMap<NodeId, NodeRequests> {
         let mut requests_by_node: BTreeMap<_, NodeRequests> = BTreeMap::new();
         for state in assignment.states() {
-            let Some(leader) = state.route().ok().and_then(|route| route.state.leader) else { continue };
+            let Ok(route) = state.route() else { continue };
+            let Some(leader) = route.state.leader else { continue };
             let lookup = lookup_query(state);
             let node = match state.follower() {
                 Some(Target::Remote(follower)) if lookup.is_none() => follower,
                 _ => leader,
             };
-            let (requests, prefetch) = (requests_by_node.entry(node).or_default(), &state.prefetch);
+            let requests = requests_by_node.entry(node).or_default();
+            let prefetch = &state.prefetch;
             if let Some(query) = lookup {
                 requests.lookups.push(query);
-                requests.has_new_lookup |= !prefetch.has_lookup_failed;
+                if !prefetch.has_lookup_failed {
+                    requests.has_new_lookup = true;
+                }
             } else if let Some(query) = fetch_query(state, self.max_partition_bytes) {
-                requests.fetches.push((prefetch.last_served_round, query));
-                requests.has_backlog |= !prefetch.can_long_poll;
-            } else if let Some(Buffered::Ready(result)) = prefetch.buffered.as_ref().filter(|_| !state.paused) {
-                *requests.buffered_bytes.get_or_insert(0) += result.as_ref().map_or(0, |fetched| fetched.records.len());
+                requests.fetches.push(NeededFetch { query, last_served_round: prefetch.last_served_round });
+                if !prefetch.can_long_poll {
+                    requests.has_backlog = true;
+                }
+            } else if !state.paused
+                && let Some(Buffered::Ready(result)) = &prefetch.buffered
+            {
+                requests.count_buffered(result);
             }
         }
         requests_by_node
@@ -204,23 +251,32 @@ impl Prefetcher {
 
     fn send_fetch(&mut self, node: NodeId, mut requests: NodeRequests) {
         // The leader stops at the size limit, so the partitions that have waited longest go first (KIP-74).
-        requests.fetches.sort_by_key(|(last_served_round, _)| *last_served_round);
-        let queries: Vec<_> = requests.fetches.into_iter().map(|(_, query)| query).collect();
+        requests.fetches.sort_by_key(|fetch| fetch.last_served_round);
+        let queries: Vec<_> = requests.fetches.into_iter().map(|fetch| fetch.query).collect();
         // Keep a fetch in flight if it still serves some partition. A long poll is kept only if it serves all of them,
         // because it would delay the others.
         if let Some(fetch) = self.fetches.get(&node) {
             let included_count = fetch.count_included(&queries);
-            if included_count > 0 && (included_count == queries.len() || !fetch.is_long_poll) {
+            let serves_some = included_count > 0;
+            let serves_all = included_count == queries.len();
+            if serves_some && (serves_all || !fetch.is_long_poll) {
                 return;
             }
             self.fetches.remove(&node);
         }
+        if queries.is_empty() {
+            return;
+        }
         let is_long_poll = !requests.has_backlog;
-        if queries.is_empty() || requests.buffered_bytes.is_some_and(|bytes| is_long_poll || bytes >= MAX_FETCH_BYTES) {
+        // A long poll waits until all buffered results are consumed. Any other fetch waits only if the buffer is full.
+        if let Some(buffered_bytes) = requests.buffered_bytes
+            && (is_long_poll || buffered_bytes >= MAX_FETCH_BYTES)
+        {
             return;
         }
         let limits = if is_long_poll { self.limits } else { FetchLimits { max_wait: Duration::ZERO, ..self.limits } };
-        let (client, sent) = (Arc::clone(&self.client), queries.clone());
+        let client = Arc::clone(&self.client);
+        let sent = queries.clone();
         let task = self.executor.spawn(async move { client.fetch_from(node, &sent, limits).await });
         self.fetches.insert(node, InFlight::new(&queries, task, is_long_poll));
     }
@@ -233,13 +289,11 @@ impl Prefetcher {
         if requests.lookups.is_empty() {
             return;
         }
-        let without_id = |&PartitionQuery { topic_id, partition, leader_epoch, spec: (spec, _) }: &PartitionQuery<
-            Lookup,
-        >| PartitionQuery { topic_id, partition, leader_epoch, spec };
-        let queries: Vec<_> = requests.lookups.iter().map(without_id).collect();
+        let queries: Vec<_> = requests.lookups.iter().map(without_lookup_id).collect();
         let delay = if requests.has_new_lookup { Duration::ZERO } else { self.retry_backoff };
-        let (client, executor, isolation) =
-            (Arc::clone(&self.client), Arc::clone(&self.executor), self.limits.isolation);
+        let client = Arc::clone(&self.client);
+        let executor = Arc::clone(&self.executor);
+        let isolation = self.limits.isolation;
         let task = self.executor.spawn(async move {
             executor.sleep(delay).await;
             client.list_offsets_on(node, &queries, isolation).await
@@ -251,17 +305,17 @@ impl Prefetcher {
 /// Returns the fetch that a partition needs from another node, if any.
 fn fetch_query(state: &TopicPartitionState, max_bytes: usize) -> Option<PartitionQuery<FetchSpec>> {
     let is_remote = matches!(state.fetch_target(), Target::Remote(_));
-    let position =
-        state.remote_position().filter(|_| is_remote && !state.paused && state.prefetch.buffered.is_none())?;
-    query(
-        state,
-        FetchSpec {
-            offset: position.offset,
-            last_epoch: position.leader_epoch,
-            max_bytes,
-            from_follower: state.follower().is_some(),
-        },
-    )
+    if !is_remote || state.paused || state.prefetch.buffered.is_some() {
+        return None;
+    }
+    let position = state.remote_position()?;
+    let spec = FetchSpec {
+        offset: position.offset,
+        last_epoch: position.leader_epoch,
+        max_bytes,
+        from_follower: state.follower().is_some(),
+    };
+    query(state, spec)
 }
 
 /// Returns the lookup that a partition needs, if any.
@@ -273,11 +327,22 @@ fn lookup_query(state: &TopicPartitionState) -> Option<PartitionQuery<Lookup>> {
         (None, FetchPosition::AwaitingLookup(spec)) => spec,
         _ => return None,
     };
-    query(state, (spec, state.prefetch.lookup_id))
+    query(state, Lookup { spec, id: state.prefetch.lookup_id })
+}
+
+/// Returns the query to send to the leader. The lookup id is used only to match the result with the partition.
+fn without_lookup_id(query: &PartitionQuery<Lookup>) -> PartitionQuery<OffsetSpec> {
+    PartitionQuery {
+        topic_id: query.topic_id,
+        partition: query.partition,
+        leader_epoch: query.leader_epoch,
+        spec: query.spec.spec,
+    }
 }
 
 fn query<T>(state: &TopicPartitionState, spec: T) -> Option<PartitionQuery<T>> {
-    let leader_epoch = Some(state.route().ok()?.state.leader_epoch);
+    let route = state.route().ok()?;
+    let leader_epoch = Some(route.state.leader_epoch);
     Some(PartitionQuery { topic_id: state.topic_id(), partition: state.partition_index, leader_epoch, spec })
 }
 
@@ -291,15 +356,17 @@ fn accept_fetch(
     state.prefetch.can_long_poll = true;
     match result {
         Ok(fetched) => {
-            state.prefetch.use_leader_until.take_if(|time| *time <= now);
+            if state.prefetch.use_leader_until.is_some_and(|time| time <= now) {
+                state.prefetch.use_leader_until = None;
+            }
             let end = match isolation {
                 IsolationLevel::ReadCommitted => fetched.last_stable_offset,
                 IsolationLevel::ReadUncommitted => fetched.high_watermark,
             };
             let advanced = state.remote_position().is_some_and(|position| fetched.next_offset > position.offset);
             if advanced {
-                (state.prefetch.can_long_poll, state.prefetch.last_served_round) =
-                    (fetched.next_offset >= end, receive_round);
+                state.prefetch.can_long_poll = fetched.next_offset >= end;
+                state.prefetch.last_served_round = receive_round;
             }
             if advanced || state.fetch_position == FetchPosition::Earliest {
                 state.prefetch.buffered = Some(Buffered::Ready(Ok(fetched)));
@@ -313,15 +380,19 @@ fn accept_fetch(
 
 fn accept_lookup(state: &mut TopicPartitionState, result: Result<Offset>) {
     state.prefetch.has_lookup_failed = result.is_err();
-    if result.as_ref().is_err_and(is_routing_error) {
-        return;
-    }
-    match (result, state.prefetch.buffered.take()) {
-        // The log has since grown to include the fetch position, so the error no longer applies.
-        (Ok(end), Some(Buffered::UnconfirmedError(Error::OffsetOutOfRange { requested, .. }))) if requested <= end => {}
-        (Err(error), _) | (Ok(_), Some(Buffered::UnconfirmedError(error))) => {
+    let offset = match result {
+        Ok(offset) => offset,
+        Err(error) if is_routing_error(&error) => return,
+        Err(error) => {
             state.prefetch.buffered = Some(Buffered::Ready(Err(error)));
+            return;
         }
-        (Ok(offset), _) => state.fetch_position = FetchPosition::At(offset.into()),
+    };
+    match state.prefetch.buffered.take() {
+        // The log has since grown to include the fetch position, so the error no longer applies.
+        Some(Buffered::UnconfirmedError(Error::OffsetOutOfRange { requested, .. })) if requested <= offset => {}
+        // The node is still the leader, which confirms the error.
+        Some(Buffered::UnconfirmedError(error)) => state.prefetch.buffered = Some(Buffered::Ready(Err(error))),
+        _ => state.fetch_position = FetchPosition::At(offset.into()),
     }
 }

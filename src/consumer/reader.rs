@@ -138,10 +138,12 @@ impl ReaderBuilder {
         }
         let mut fetcher = Fetcher::new(Arc::clone(&self.node), self.options);
         for name in &self.topics {
-            fetcher.assignment_mut().assign_topic(&*self.node.find_topic(name, None)?);
+            let topic = self.node.find_topic(name, None)?;
+            fetcher.assignment_mut().assign_topic(&topic);
         }
         for (name, partition) in &self.partitions {
-            fetcher.assignment_mut().assign_partition(&*self.node.find_topic(name, Some(*partition))?, *partition)?;
+            let topic = self.node.find_topic(name, Some(*partition))?;
+            fetcher.assignment_mut().assign_partition(&topic, *partition)?;
         }
         fetcher.seek_to(PartitionSelector::All, self.start_offset)?;
         Ok(Reader { fetcher: ProcessLocal::new(fetcher) })

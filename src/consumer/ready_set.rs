@@ -27,10 +27,11 @@ impl ReadySet {
     /// Adds the partitions that may have changed since the last call.
     pub(super) fn refresh(&mut self, assignment: &SubscriptionState, signal: &Signal) {
         let changed = signal.take_tokens();
-        if self.revision.replace(assignment.revision()) == Some(assignment.revision()) {
+        if self.revision == Some(assignment.revision()) {
             // A listener may have reported an index from an earlier revision, which can be out of range by now.
             self.indexes.extend(changed.into_iter().filter(|index| *index < assignment.len()));
         } else {
+            self.revision = Some(assignment.revision());
             self.indexes = (0..assignment.len()).collect();
         }
     }
@@ -41,7 +42,10 @@ impl ReadySet {
 
     /// Returns the first index at or after `start`, wrapping around.
     pub(super) fn next_from(&self, start: usize) -> Option<usize> {
-        self.indexes.range(start..).next().or(self.indexes.first()).copied()
+        match self.indexes.range(start..).next() {
+            Some(&index) => Some(index),
+            None => self.indexes.first().copied(),
+        }
     }
 
     pub(super) fn remove(&mut self, index: usize) {

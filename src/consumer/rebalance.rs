@@ -206,22 +206,28 @@ impl Rebalancer {
     /// Applies any pending assignment changes.
     pub(super) fn rebalance(&mut self, core: &mut ConsumerCore) -> Result<()> {
         let Some(membership) = core.session.ensure_joined(&mut core.fetcher)? else { return Ok(()) };
-        let mut pending = membership.pending_changes();
-        let revoke_result = self.prepare_revocation(core, &pending.revoked).unwrap_or_else(|| {
+        let mut revoked = membership.pending_changes().revoked;
+        let mut revoke_result = Ok(());
+        match self.prepare_revocation(core, &revoked) {
+            Some(result) => revoke_result = result,
             // Commits are still in flight, so leave the revocation to a later poll.
-            pending.revoked = PartitionSet::default();
-            Ok(())
-        });
-        match membership.on_poll(&pending.revoked) {
-            Ok(changes) if is_unchanged(&changes) && !core.session.should_retry_unresolved(&core.fetcher) => {
-                revoke_result
-            }
-            Ok(changes) => revoke_result.and(self.apply_changes(core, &changes, &pending.revoked)),
-            Err(error) => {
-                drop(self.lose_all_partitions(core, &pending.revoked));
-                Err(error)
-            }
+            None => revoked = PartitionSet::default(),
         }
+        let changes = match membership.on_poll(&revoked) {
+            Ok(changes) => changes,
+            Err(error) => {
+                // The membership error takes precedence over any error of the listener.
+                let _ = self.lose_all_partitions(core, &revoked);
+                return Err(error);
+            }
+        };
+        if is_unchanged(&changes) && !core.session.should_retry_unresolved(&core.fetcher) {
+            return revoke_result;
+        }
+        // The changes are applied even if the commit or the listener has failed.
+        let apply_result = self.apply_changes(core, &changes, &revoked);
+        revoke_result?;
+        apply_result
     }
 
     /// Finishes commits and notifies the listener before `revoked` is released. Returns `None` if commits are still in
@@ -235,7 +241,8 @@ impl Rebalancer {
         // Finish all commits first, because a commit that is retried after the release could overwrite the next owner's
         // offsets.
         let commit_result = core.commits.commit_for_revocation(&mut core.fetcher, &core.session)?;
-        Some(commit_result.and(self.notify_listener(core, RebalanceEvent::Revoked, &partitions)))
+        let listener_result = self.notify_listener(core, RebalanceEvent::Revoked, &partitions);
+        if commit_result.is_err() { Some(commit_result) } else { Some(listener_result) }
     }
 
     /// Applies `changes`. The listener already knows about `revoked`, so those partitions are not reported as lost.
@@ -246,15 +253,19 @@ impl Rebalancer {
         revoked: &PartitionSet,
     ) -> Result<()> {
         let lost = core.fetcher.assigned_among(&changes.lost.difference(revoked));
-        let listener_result = self.handle_lost_partitions(core, &lost, |core| core.unassign(&changes.lost));
+        let lost_result = self.handle_lost_partitions(core, &lost, |core| core.unassign(&changes.lost));
         core.unassign(&changes.revoked);
         let assigned = core.session.assign(&mut core.fetcher, &changes.assigned);
         if assigned.is_empty() {
-            return listener_result;
+            return lost_result;
         }
         core.initializer.schedule_now();
         let init_result = core.maybe_initialize_positions();
-        listener_result.and(init_result).and(self.notify_listener(core, RebalanceEvent::Assigned, &assigned))
+        let assigned_result = self.notify_listener(core, RebalanceEvent::Assigned, &assigned);
+        // Every step runs even if an earlier one has failed. The first error is returned.
+        lost_result?;
+        init_result?;
+        assigned_result
     }
 
     /// Unassigns everything after the membership has ended. Partitions in `revoked` are not reported again.
@@ -275,7 +286,10 @@ impl Rebalancer {
     ) -> Result<()> {
         let listener_result = catch_unwind(AssertUnwindSafe(|| self.notify_listener(core, RebalanceEvent::Lost, lost)));
         unassign(core);
-        listener_result.unwrap_or_else(|panic| resume_unwind(panic))
+        match listener_result {
+            Ok(result) => result,
+            Err(panic) => resume_unwind(panic),
+        }
     }
 
     /// Releases all partitions and leaves the group.
@@ -284,13 +298,22 @@ impl Rebalancer {
         let Some(membership) = membership else { return core.auto_commit_now() };
         let is_member = membership.identity().is_some();
         let release_result = if is_member {
-            let commit_result = core.auto_commit_now();
-            let partitions = core.fetcher.assignment().partitions();
-            commit_result.and(self.notify_listener(core, RebalanceEvent::Revoked, &partitions))
+            self.revoke_all_partitions(core)
         } else {
             self.lose_all_partitions(core, &PartitionSet::default())
         };
-        release_result.and(membership.close())
+        let leave_result = membership.close();
+        release_result?;
+        leave_result
+    }
+
+    /// Auto-commits, then reports all partitions to the listener as revoked, even if the commit has failed.
+    fn revoke_all_partitions(&mut self, core: &mut ConsumerCore) -> Result<()> {
+        let commit_result = core.auto_commit_now();
+        let partitions = core.fetcher.assignment().partitions();
+        let listener_result = self.notify_listener(core, RebalanceEvent::Revoked, &partitions);
+        commit_result?;
+        listener_result
     }
 
     fn notify_listener(
@@ -299,7 +322,10 @@ impl Rebalancer {
         event: RebalanceEvent,
         partitions: &[TopicPartition],
     ) -> Result<()> {
-        let Some(listener) = self.listener.as_mut().filter(|_| !partitions.is_empty()) else { return Ok(()) };
+        if partitions.is_empty() {
+            return Ok(());
+        }
+        let Some(listener) = &mut self.listener else { return Ok(()) };
         let mut context = RebalanceContext { core, is_lost: event == RebalanceEvent::Lost };
         match event {
             RebalanceEvent::Assigned => listener.on_partitions_assigned(&mut context, partitions),

@@ -27,7 +27,10 @@ const CONSUMER_SETTERS: &[Setter<ConsumerBuilder>] = &[
         set(&mut builder.details.assignor, parse_enum(Assignor::NAMES, text).map(Some))
     }),
     ("client.id", |builder, text| set(&mut builder.details.client_id, Ok(text.to_owned()))),
-    ("client.rack", |builder, text| set(&mut builder.details.rack, Ok((!text.is_empty()).then(|| text.to_owned())))),
+    ("client.rack", |builder, text| {
+        let rack = if text.is_empty() { None } else { Some(text.to_owned()) };
+        set(&mut builder.details.rack, Ok(rack))
+    }),
     ("session.timeout.ms", |builder, text| set(&mut builder.details.session_timeout, parse_duration(text).map(Some))),
     ("max.poll.interval.ms", |builder, text| set(&mut builder.max_poll_interval, parse_duration(text))),
     ("enable.auto.commit", |builder, text| set(&mut builder.auto_commit, parse_bool(text))),
@@ -80,9 +83,15 @@ const UNSUPPORTED_IN_READERS: &[Unsupported] = &[Unsupported {
 
 /// Applies `auto.offset.reset`, which covers both a missing position and one that is out of range.
 fn set_offset_reset(start: &mut StartOffset, options: &mut FetchOptions, text: &str) -> ParseResult<()> {
-    (*start, options.offset_reset_policy) = match text {
-        "earliest" => (StartOffset::Earliest, OffsetResetPolicy::Earliest),
-        "latest" => (StartOffset::Latest, OffsetResetPolicy::Latest),
+    match text {
+        "earliest" => {
+            *start = StartOffset::Earliest;
+            options.offset_reset_policy = OffsetResetPolicy::Earliest;
+        }
+        "latest" => {
+            *start = StartOffset::Latest;
+            options.offset_reset_policy = OffsetResetPolicy::Latest;
+        }
         "none" => {
             return Err(
                 "\"none\" is not supported: a missing committed offset is not an error; remove the setting to \
@@ -94,7 +103,7 @@ fn set_offset_reset(start: &mut StartOffset, options: &mut FetchOptions, text: &
             return Err("by_duration is not supported; pass StartOffset::Time to start_offset instead".to_owned());
         }
         _ => return Err(format!("expected \"earliest\" or \"latest\", got {text:?}")),
-    };
+    }
     Ok(())
 }
 
@@ -139,8 +148,11 @@ impl ConsumerBuilder {
     /// # Errors
     ///
     /// Returns the first error from `set`.
-    pub fn set_all(self, settings: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>)>) -> Result<Self> {
-        settings.into_iter().try_fold(self, |builder, (key, value)| builder.set(key.as_ref(), value.as_ref()))
+    pub fn set_all(mut self, settings: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>)>) -> Result<Self> {
+        for (key, value) in settings {
+            self = self.set(key.as_ref(), value.as_ref())?;
+        }
+        Ok(self)
     }
 }
 
@@ -163,7 +175,10 @@ impl ReaderBuilder {
     /// # Errors
     ///
     /// Returns the first error from `set`.
-    pub fn set_all(self, settings: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>)>) -> Result<Self> {
-        settings.into_iter().try_fold(self, |builder, (key, value)| builder.set(key.as_ref(), value.as_ref()))
+    pub fn set_all(mut self, settings: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>)>) -> Result<Self> {
+        for (key, value) in settings {
+            self = self.set(key.as_ref(), value.as_ref())?;
+        }
+        Ok(self)
     }
 }

@@ -23,9 +23,9 @@ use crate::group::PartitionSet;
 use crate::mutants;
 use crate::node::{Route, Target, Topic, Topics};
 use crate::partition::{FetchSplitter, ListenerGuard, RawFetch};
-use crate::types::{Offset, TopicId, TopicPartition};
+use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
 
-/// How long a partition is fetched from its leader after a follower has returned an error.
+/// The period for which a partition is fetched from its leader after a follower has returned an error.
 const FOLLOWER_BACKOFF: Duration = Duration::from_secs(1);
 /// Replaces [`FOLLOWER_BACKOFF`] if the follower did not respond. This backoff is longer, because each further attempt
 /// could stall the partition until the request times out.
@@ -120,12 +120,25 @@ impl Prefetch {
         matches!(self.buffered, Some(Buffered::Remainder(_)))
     }
 
+    /// Takes the buffered result if a poll can return it. Leaves an unconfirmed error or a remainder in place.
+    pub(super) fn take_ready(&mut self) -> Option<Result<RawFetch>> {
+        match self.buffered.take() {
+            Some(Buffered::Ready(result)) => Some(result),
+            other => {
+                self.buffered = other;
+                None
+            }
+        }
+    }
+
     /// Redirects fetches to the leader after a fetch from a follower has failed. Only the leader can tell whether the
     /// position is valid.
     pub(super) fn fall_back_to_leader(&mut self, error: &Error, now: MonotonicTime) {
-        let is_unreachable = matches!(error, Error::RequestTimedOut { .. });
-        self.use_leader_until =
-            Some(now.after(if is_unreachable { UNREACHABLE_FOLLOWER_BACKOFF } else { FOLLOWER_BACKOFF }));
+        let backoff = match error {
+            Error::RequestTimedOut { .. } => UNREACHABLE_FOLLOWER_BACKOFF,
+            _ => FOLLOWER_BACKOFF,
+        };
+        self.use_leader_until = Some(now.after(backoff));
         self.can_long_poll = false;
     }
 }
@@ -146,7 +159,8 @@ impl Buffered {
     pub(super) fn error(error: Error) -> Self {
         let is_beyond_log = match &error {
             Error::OffsetOutOfRange { requested, log_end_offset, .. } => requested > log_end_offset,
-            error => matches!(error, Error::LogTruncation { .. }),
+            Error::LogTruncation { .. } => true,
+            _ => false,
         };
         if is_beyond_log && !mutants::is_enabled(mutants::CLUSTER_TRUSTS_STALE_LEADER) {
             Self::UnconfirmedError(error)
@@ -197,23 +211,39 @@ impl TopicPartitionState {
         match &self.source {
             PartitionSource::Open { route, .. } => Ok(route),
             PartitionSource::TopicDeleted { .. } => Err(Error::UnknownTopic { name: self.topic.to_string() }),
-            PartitionSource::PartitionMissing { partitions } => {
-                let (topic, partition, partitions) = (self.topic.to_string(), self.partition_index, *partitions);
-                Err(Error::UnknownPartition { topic, partition, partitions })
-            }
+            PartitionSource::PartitionMissing { partitions } => Err(Error::UnknownPartition {
+                topic: self.topic.to_string(),
+                partition: self.partition_index,
+                partitions: *partitions,
+            }),
         }
     }
 
     /// Returns the follower to fetch from, or `None` to use the leader.
     #[inline]
     pub(super) fn follower(&self) -> Option<Target<'_>> {
-        self.route().ok()?.preferred_follower().filter(|_| self.prefetch.use_leader_until.is_none())
+        let route = self.route().ok()?;
+        if self.prefetch.use_leader_until.is_some() {
+            return None;
+        }
+        route.preferred_follower()
     }
 
     /// Returns the replica to fetch from.
     #[inline]
     pub(super) fn fetch_target(&self) -> Target<'_> {
-        self.follower().unwrap_or_else(|| self.route().map_or(Target::NoLeader, Route::target))
+        if let Some(follower) = self.follower() {
+            return follower;
+        }
+        match self.route() {
+            Ok(route) => route.target(),
+            Err(_) => Target::NoLeader,
+        }
+    }
+
+    /// Returns `true` if the partition has a listener that reports changes under `token`.
+    pub(super) fn has_listener_with_token(&self, token: usize) -> bool {
+        self.listener.as_ref().is_some_and(|listener| listener.token() == token)
     }
 
     pub(super) const fn max_decompressed_bytes(&self) -> usize {
@@ -238,12 +268,11 @@ impl TopicPartitionState {
 
     /// Returns the fetch position if it differs from the committed offset.
     pub(super) fn uncommitted_position(&self) -> Option<Position> {
-        match (&self.source, self.fetch_position) {
-            (PartitionSource::Open { .. }, FetchPosition::At(position)) if self.committed != Some(position) => {
-                Some(position)
-            }
-            _ => None,
+        let FetchPosition::At(position) = self.fetch_position else { return None };
+        if self.is_deleted() || self.committed == Some(position) {
+            return None;
         }
+        Some(position)
     }
 
     pub(super) fn is_in(&self, partitions: &PartitionSet) -> bool {
@@ -253,40 +282,52 @@ impl TopicPartitionState {
     /// Refreshes the route, and detects deletion or recreation of the topic.
     fn apply_metadata(&mut self, topics: &Topics) {
         self.listener = None;
-        let topic = topics.get(&self.topic);
-        let current = topic.and_then(|topic| Some((topic, topic.route(self.partition_index).ok()?)));
-        match (&self.source, topic, current) {
-            (PartitionSource::Open { route: old, .. }, _, Some((topic, route))) if self.topic_id == topic.id => {
-                if old.state.leader_epoch != route.state.leader_epoch {
-                    self.prefetch = Prefetch { lookup_id: self.prefetch.lookup_id, ..Prefetch::default() };
-                }
-                self.source = PartitionSource::open(topic, route);
-            }
-            (PartitionSource::Open { .. }, ..) => {
-                self.source = PartitionSource::TopicDeleted { reported: false };
-                // Discard any remainder, because it would keep a deleted segment on disk.
-                self.prefetch.buffered.take_if(|buffered| matches!(buffered, Buffered::Remainder(_)));
-            }
-            (PartitionSource::TopicDeleted { reported: false }, ..) => {}
-            (
-                PartitionSource::TopicDeleted { .. } | PartitionSource::PartitionMissing { .. },
-                _,
-                Some((topic, route)),
-            ) => {
-                self.topic_id = topic.id;
-                self.source = PartitionSource::open(topic, route);
-                (self.fetch_position, self.has_returned_records) = (FetchPosition::Earliest, false);
-                self.prefetch = Prefetch::default();
-                self.committed = None;
-            }
-            (PartitionSource::TopicDeleted { .. } | PartitionSource::PartitionMissing { .. }, Some(topic), None) => {
-                let partitions = topic.partition_count();
-                self.source = PartitionSource::PartitionMissing { partitions };
-            }
-            (PartitionSource::TopicDeleted { .. } | PartitionSource::PartitionMissing { .. }, None, None) => {
-                self.source = PartitionSource::TopicDeleted { reported: true }
+        let topic = topics.get(&self.topic).map(Arc::as_ref);
+        match &self.source {
+            PartitionSource::Open { route, .. } => self.refresh_route(topic, route.state.leader_epoch),
+            // A poll must report the deletion before the entry can switch to a recreated topic.
+            PartitionSource::TopicDeleted { reported: false } => {}
+            PartitionSource::TopicDeleted { reported: true } | PartitionSource::PartitionMissing { .. } => {
+                self.switch_to_recreated_topic(topic);
             }
         }
+    }
+
+    /// Takes the current route from `topic`, or marks the partition as deleted if its topic no longer exists.
+    fn refresh_route(&mut self, topic: Option<&Topic>, old_leader_epoch: LeaderEpoch) {
+        if let Some(topic) = topic
+            && topic.id == self.topic_id
+            && let Ok(route) = topic.route(self.partition_index)
+        {
+            if route.state.leader_epoch != old_leader_epoch {
+                self.prefetch = Prefetch { lookup_id: self.prefetch.lookup_id, ..Prefetch::default() };
+            }
+            self.source = PartitionSource::open(topic, route);
+        } else {
+            self.source = PartitionSource::TopicDeleted { reported: false };
+            // Discard any remainder, because it would keep a deleted segment on disk.
+            if self.prefetch.has_remainder() {
+                self.prefetch.buffered = None;
+            }
+        }
+    }
+
+    /// Starts over at the log start offset of the recreated `topic`, if it exists and has this partition.
+    fn switch_to_recreated_topic(&mut self, topic: Option<&Topic>) {
+        let Some(topic) = topic else {
+            self.source = PartitionSource::TopicDeleted { reported: true };
+            return;
+        };
+        let Ok(route) = topic.route(self.partition_index) else {
+            self.source = PartitionSource::PartitionMissing { partitions: topic.partition_count() };
+            return;
+        };
+        self.topic_id = topic.id;
+        self.source = PartitionSource::open(topic, route);
+        self.fetch_position = FetchPosition::Earliest;
+        self.has_returned_records = false;
+        self.prefetch = Prefetch::default();
+        self.committed = None;
     }
 }
 
@@ -382,7 +423,7 @@ impl SubscriptionState {
         for (partition, position) in offsets {
             if let Some(index) = self.index_of(&partition.topic, partition.partition) {
                 let position = Position { offset: position.offset, leader_epoch: position.leader_epoch };
-                self.states[index].committed = is_committed.then_some(position);
+                self.states[index].committed = if is_committed { Some(position) } else { None };
             }
         }
     }
@@ -410,7 +451,7 @@ impl SubscriptionState {
     pub(super) fn assign_uninitialized(&mut self, topic: &Topic, partition_index: u32) -> Result<TopicPartition> {
         let route = topic.route(partition_index)?;
         self.retain(|state| state.key() != (&topic.name, partition_index));
-        let index = self.search(&topic.name, partition_index).unwrap_or_else(|index| index);
+        let index = self.states.partition_point(|state| state.key() < (&topic.name, partition_index));
         self.insert(index, topic, partition_index, route, FetchPosition::Uninitialized);
         Ok(self.states[index].topic_partition())
     }
@@ -437,7 +478,9 @@ impl SubscriptionState {
     pub(super) fn apply_metadata(&mut self, version: u64, topics: &Topics) {
         self.metadata_version = version;
         self.bump_revision();
-        self.states.iter_mut().for_each(|state| state.apply_metadata(topics));
+        for state in &mut self.states {
+            state.apply_metadata(topics);
+        }
         self.remove_missing_partitions();
         let assigned_topics: Vec<_> = self.assigned_topics.iter().filter_map(|name| topics.get(name)).collect();
         for topic in assigned_topics {
@@ -460,8 +503,9 @@ impl SubscriptionState {
     fn remove_missing_partitions(&mut self) {
         let assigned_topics = std::mem::take(&mut self.assigned_topics);
         self.retain(|state| {
-            !(matches!(state.source, PartitionSource::PartitionMissing { .. })
-                && assigned_topics.contains(&state.topic))
+            let is_missing = matches!(state.source, PartitionSource::PartitionMissing { .. });
+            let should_remove = is_missing && assigned_topics.contains(&state.topic);
+            !should_remove
         });
         self.assigned_topics = assigned_topics;
     }
@@ -482,12 +526,11 @@ impl SubscriptionState {
         route: &Route,
         fetch_position: FetchPosition,
     ) {
-        let (name, source) = (Arc::clone(&topic.name), PartitionSource::open(topic, route));
         let state = TopicPartitionState {
-            topic: name,
+            topic: Arc::clone(&topic.name),
             partition_index,
             topic_id: topic.id,
-            source,
+            source: PartitionSource::open(topic, route),
             fetch_position,
             has_returned_records: false,
             committed: None,
@@ -498,7 +541,9 @@ impl SubscriptionState {
         self.states.insert(index, state);
         self.bump_revision();
         // Keep pointing at the same partition.
-        self.next_fetch_index += usize::from(index < self.next_fetch_index);
+        if index < self.next_fetch_index {
+            self.next_fetch_index += 1;
+        }
     }
 
     /// Returns the index of the first partition that the next fetch tries. If it equals the number of entries, the

@@ -40,12 +40,14 @@ impl TxnOffsetTracker {
     /// Applies the outcome of the pending transactional commit, if known. Must run before any other update of the
     /// cached committed offsets.
     pub(super) fn apply_outcome(&mut self, assignment: &mut SubscriptionState) {
-        if let Some(pending) = self.pending.take_if(|pending| pending.status.is_committed()) {
+        let Some(pending) = &self.pending else { return };
+        if pending.status.is_committed() {
             assignment.update_committed(&pending.offsets, /* is_committed */ true);
-        }
-        // A transaction that rejected the offsets has to abort. That discards its output for the revoked partition, so
-        // the revocation can be forgotten.
-        if self.pending.take_if(|pending| pending.status.is_rejected()).is_some() {
+            self.pending = None;
+        } else if pending.status.is_rejected() {
+            // A transaction that rejected the offsets has to abort. That discards its output for the revoked partition,
+            // so the revocation can be forgotten.
+            self.pending = None;
             self.revoked_before_commit = None;
         }
     }
@@ -61,13 +63,18 @@ impl TxnOffsetTracker {
         if self.revoked_before_commit.is_some() {
             return;
         }
-        let pending = self.pending.as_ref().filter(|pending| pending.status.is_accepted());
-        let has_uncommitted_records = |state: &&TopicPartitionState| {
-            let position = state.uncommitted_position().filter(|_| state.has_returned_records && is_revoked(state));
-            position.is_some_and(|position| !pending.is_some_and(|pending| pending.covers(state, position)))
-        };
-        self.revoked_before_commit =
-            assignment.states().iter().find(has_uncommitted_records).map(TopicPartitionState::topic_partition);
+        let accepted_offsets = self.pending.as_ref().filter(|pending| pending.status.is_accepted());
+        for state in assignment.states() {
+            let Some(position) = state.uncommitted_position() else { continue };
+            if !state.has_returned_records || !is_revoked(state) {
+                continue;
+            }
+            let is_in_transaction = accepted_offsets.is_some_and(|offsets| offsets.covers(state, position));
+            if !is_in_transaction {
+                self.revoked_before_commit = Some(state.topic_partition());
+                return;
+            }
+        }
     }
 }
 
@@ -83,6 +90,8 @@ impl PendingTxnOffsets {
     fn covers(&self, state: &TopicPartitionState, position: Position) -> bool {
         let search =
             self.offsets.binary_search_by(|(partition, _)| (&*partition.topic, partition.partition).cmp(&state.key()));
-        search.is_ok_and(|index| self.offsets[index].1.offset == position.offset)
+        let Ok(index) = search else { return false };
+        let (_, pending) = &self.offsets[index];
+        pending.offset == position.offset
     }
 }

@@ -93,7 +93,8 @@ fn pending_commits_complete_before_revocation() {
     let events = Events::default();
     let (fixture, mut consumer) = setup(&events);
     let mut other = fixture.consumer().open().unwrap();
-    drop(other.try_poll());
+    // The poll only has to make `other` join the group, so its result does not matter.
+    let _ = other.try_poll();
     // Let the member learn that one partition is being revoked.
     run_heartbeats(&fixture);
     commit_at(&mut consumer, 5, &events);

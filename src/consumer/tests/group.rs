@@ -77,7 +77,8 @@ impl GroupFixture {
 
     /// Removes a member from the group without notifying its consumer.
     pub(super) fn remove_member(&self, member_id: String) {
-        let (group, intent) = ("g".to_owned(), HeartbeatIntent::Leave);
+        let group = "g".to_owned();
+        let intent = HeartbeatIntent::Leave;
         let leave = HeartbeatRequest {
             group,
             member_id,

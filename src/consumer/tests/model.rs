@@ -182,7 +182,9 @@ impl Model {
 
     fn add_partition(&mut self, topic: &'static str, index: u32) {
         let partition = self.fixture.partition(topic, index);
-        let (entries, open_transactions, position) = (Vec::new(), BTreeMap::new(), ExpectedPosition::Earliest);
+        let entries = Vec::new();
+        let open_transactions = BTreeMap::new();
+        let position = ExpectedPosition::Earliest;
         self.partitions.push(PartitionModel {
             topic,
             index,
@@ -241,15 +243,18 @@ impl Model {
     }
 
     fn append(&mut self, partition: u8, records: u8) {
-        let (index, (time, timestamp)) = (self.pick(partition), self.next_timestamp());
+        let index = self.pick(partition);
+        let (time, timestamp) = self.next_timestamp();
         append_at(&self.partitions[index].partition, records.into(), timestamp);
         self.partitions[index].entries.extend((0..records).map(|_| Entry::Record { timestamp: time }));
     }
 
     fn begin_transaction(&mut self, partition: u8, records: u8) {
-        let (index, (time, timestamp)) = (self.pick(partition), self.next_timestamp());
+        let index = self.pick(partition);
+        let (time, timestamp) = self.next_timestamp();
         self.last_producer_id += 1;
-        let (producer, model) = (self.last_producer_id, &mut self.partitions[index]);
+        let producer = self.last_producer_id;
+        let model = &mut self.partitions[index];
         append_transactional(&model.partition, producer, records.into(), timestamp);
         model.open_transactions.insert(producer, model.end());
         model.entries.extend((0..records).map(|_| Entry::Pending { producer, timestamp: time }));
@@ -367,7 +372,8 @@ impl Model {
             }
             Err(Error::OffsetOutOfRange { partition, requested, log_start_offset, log_end_offset }) => {
                 let expects_error = |model: &&PartitionModel| {
-                    let (position, error) = (model.position(), result.as_ref().unwrap_err());
+                    let position = model.position();
+                    let error = result.as_ref().unwrap_err();
                     model.is_out_of_range() && is_out_of_range(error, position, model.start, model.end())
                 };
                 let is_failed_partition =

@@ -41,7 +41,9 @@ fn detects_consumed_records_lost_in_crash() {
     fixture.append("t", 0, 3);
     fixture.partition("t", 0).sync().unwrap();
     let mut reader = fixture.reader().topics(["t"]).offset_reset_policy(OffsetResetPolicy::Earliest).open().unwrap();
-    (0..4).for_each(|_| fixture.append("t", 0, 2));
+    for _ in 0..4 {
+        fixture.append("t", 0, 2);
+    }
     assert_eq!(drain(&mut reader).len(), 11);
 
     let (end, recovered) = (0..50)
@@ -54,7 +56,9 @@ fn detects_consumed_records_lost_in_crash() {
     fixture.node.local_topics().publish(topics);
 
     for append_count in [0, 20] {
-        (0..append_count).for_each(|_| append(&recovered, 1));
+        for _ in 0..append_count {
+            append(&recovered, 1);
+        }
         let error = poll_once(&mut reader).unwrap_err();
         match error {
             Error::LogTruncation { epoch, position, divergent_offset: reported_end, .. } => {
@@ -75,7 +79,9 @@ fn validates_position_against_epoch_history() {
     let partition = fixture.partition("t", 0);
     for epoch in [2, 5] {
         partition.begin_leader_epoch(LeaderEpoch(epoch)).unwrap();
-        (0..2).for_each(|_| append(&partition, 1));
+        for _ in 0..2 {
+            append(&partition, 1);
+        }
     }
     let mut reader = fixture.reader().topics(["t"]).open().unwrap();
     for valid in [

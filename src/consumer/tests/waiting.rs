@@ -107,7 +107,8 @@ fn topic_change_wakes_poll_at_any_point() {
         let (clock, fixture, mut reader) = hooked_fixture();
         clock.set_hook(move |read_count| {
             if read_count == inject_at {
-                let (storage, id) = (&fixture.storage, 1);
+                let storage = &fixture.storage;
+                let id = 1;
                 let mut partitions =
                     fixture.node.local_topics().get("t").unwrap().local_partitions().cloned().collect::<Vec<_>>();
                 partitions.push(fixture.open_partition(storage, id, "t", 3));
@@ -286,7 +287,8 @@ fn idle_poll_times_out_without_spinning() {
     let (clock, fixture, mut reader) = hooked_fixture();
     fixture.append("t", 1, 1);
     assert!(!poll_expecting_wakeup(&mut reader).unwrap().is_empty());
-    let (reads_before, start) = (clock.reads.load(Ordering::Relaxed), SystemClock.monotonic());
+    let reads_before = clock.reads.load(Ordering::Relaxed);
+    let start = SystemClock.monotonic();
     assert!(reader.poll(Duration::from_millis(50)).unwrap().is_empty());
     let elapsed = SystemClock.monotonic().since(start);
     assert!(elapsed >= Duration::from_millis(50) && elapsed < LONG_TIMEOUT, "{elapsed:?}");
