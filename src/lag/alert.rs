@@ -169,7 +169,8 @@ impl fmt::Display for LagAlert {
                 )
             }
             Self::HotPartition { partition, share, rate, .. } => {
-                let (percent, records) = (share * 100.0, rate.records);
+                let percent = share * 100.0;
+                let records = rate.records;
                 write!(f, "{partition} receives {percent:.0}% of its topic's records ({records:.0} records/s)")
             }
             Self::HoldExceeded { group, partition, lost, bytes } => {

@@ -32,6 +32,25 @@ pub(super) enum MarginZone {
     Outside,
 }
 
+impl AlertState {
+    /// Returns the alert that is active for `lag`, or `None` if the partition is healthy.
+    fn next(previous: Option<Self>, lag: &PartitionLag, zone: MarginZone) -> Option<Self> {
+        if lag.lost.is_some() {
+            return Some(Self::UnreadDeleted);
+        }
+        if lag.invalid_offset.is_some() {
+            return Some(Self::InvalidOffset);
+        }
+        let has_committed = lag.committed.is_some();
+        let is_near_limit = match zone {
+            MarginZone::Inside => true,
+            MarginZone::Hysteresis => previous == Some(Self::NearLimit),
+            MarginZone::Outside => false,
+        };
+        if has_committed && is_near_limit { Some(Self::NearLimit) } else { None }
+    }
+}
+
 type GroupPartition = (String, TopicPartition);
 
 /// The active alerts. Healthy partitions have no entry.
@@ -48,34 +67,33 @@ impl AlertTracker {
     pub(super) fn update(&mut self, group: &str, lag: &PartitionLag, zone: MarginZone) -> Option<LagAlert> {
         let key = (group.to_owned(), lag.partition.clone());
         let previous = self.states.get(&key).copied();
-        let state = match &lag.lost {
-            Some(_) => Some(AlertState::UnreadDeleted),
-            None if lag.invalid_offset.is_some() => Some(AlertState::InvalidOffset),
-            None if lag.committed.is_none() => None,
-            None => match zone {
-                MarginZone::Inside => Some(AlertState::NearLimit),
-                MarginZone::Hysteresis => previous.filter(|previous| *previous == AlertState::NearLimit),
-                MarginZone::Outside => None,
-            },
+        let Some(state) = AlertState::next(previous, lag, zone) else {
+            self.states.remove(&key);
+            return None;
         };
+        self.states.insert(key, state);
+        if previous == Some(state) {
+            return None;
+        }
+
+        let group = group.to_owned();
+        let partition = lag.partition.clone();
         match state {
-            Some(state) => self.states.insert(key, state),
-            None => self.states.remove(&key),
-        };
-        let (group, partition) = (group.to_owned(), lag.partition.clone());
-        match (state, previous) {
-            (Some(AlertState::NearLimit), None) => {
-                let (time_to_deletion, lag) = (lag.time_to_deletion.unwrap_or_default(), Box::new(lag.clone()));
-                Some(LagAlert::NearRetentionLimit { group, partition, time_to_deletion, lag })
+            // The group is recovering from a more serious alert.
+            AlertState::NearLimit if previous.is_some() => None,
+            AlertState::NearLimit => {
+                let time_to_deletion = lag.time_to_deletion.unwrap_or_default();
+                Some(LagAlert::NearRetentionLimit { group, partition, time_to_deletion, lag: Box::new(lag.clone()) })
             }
-            (Some(AlertState::UnreadDeleted), None | Some(AlertState::NearLimit | AlertState::InvalidOffset)) => {
-                lag.lost.clone().map(|lost| LagAlert::UnreadRecordsDeleted { group, partition, lost })
+            AlertState::UnreadDeleted => {
+                let lost = lag.lost.clone()?;
+                Some(LagAlert::UnreadRecordsDeleted { group, partition, lost })
             }
-            (Some(AlertState::InvalidOffset), None | Some(AlertState::NearLimit | AlertState::UnreadDeleted)) => {
-                let (committed, reason) = lag.committed.zip(lag.invalid_offset)?;
+            AlertState::InvalidOffset => {
+                let committed = lag.committed?;
+                let reason = lag.invalid_offset?;
                 Some(LagAlert::InvalidOffset { group, partition, committed, reason })
             }
-            _ => None,
         }
     }
 

@@ -46,6 +46,20 @@ struct PartitionEntry {
     result: Option<(PartitionLag, RetentionHeadroom)>,
 }
 
+/// One group's committed offsets.
+struct GroupOffsets {
+    committed: CommittedOffsets,
+    /// An entry for each offset that its partition's leader could locate.
+    entries: Vec<PartitionEntry>,
+}
+
+impl GroupOffsets {
+    /// Returns the results that [`LagCheck::sample`] has computed.
+    fn results(&self) -> impl Iterator<Item = &(PartitionLag, RetentionHeadroom)> {
+        self.entries.iter().filter_map(|entry| entry.result.as_ref())
+    }
+}
+
 /// The data gathered during one check.
 pub(super) struct LagCheck {
     settings: Arc<MonitorSettings>,
@@ -55,15 +69,47 @@ pub(super) struct LagCheck {
     partitions: BTreeMap<TopicPartition, LeaderStats>,
     /// Produce rates of each topic, indexed by partition.
     rates: BTreeMap<Arc<str>, Vec<Option<Rate>>>,
-    /// Each group's committed offsets, and an entry for each offset that its partition's leader could locate. Omits
-    /// groups whose offsets could not be fetched.
-    offsets: BTreeMap<String, (CommittedOffsets, Vec<PartitionEntry>)>,
+    /// The offsets of each group. Omits groups whose offsets could not be fetched.
+    offsets: BTreeMap<String, GroupOffsets>,
     /// The monitored groups, or `None` if they could not be listed.
     groups: Option<BTreeSet<String>>,
 }
 
 fn user_topics(topics: &Topics) -> impl Iterator<Item = &Arc<Topic>> {
     topics.values().filter(|topic| !is_internal(&topic.name))
+}
+
+/// Returns the configured groups, or else all groups. Returns `None` if they cannot be listed.
+async fn monitored_groups(node: &Node, settings: &MonitorSettings) -> Option<BTreeSet<String>> {
+    if let Some(groups) = &settings.groups {
+        return Some(groups.clone());
+    }
+    let deadline = node.partitions().deadline(RetryPolicy::BestEffort);
+    let listings = node.groups().list_async(deadline).await.ok()?;
+    Some(listings.into_iter().map(|listing| listing.group).collect())
+}
+
+/// Fetches the committed offsets of each group, omitting the groups that are unavailable.
+async fn fetch_committed(node: &Node, groups: &BTreeSet<String>) -> BTreeMap<String, CommittedOffsets> {
+    let mut committed = BTreeMap::new();
+    for (group, offsets) in fetch_offsets(node, groups).await {
+        let offsets = offsets.into_iter().map(|(partition, commit)| (partition, commit.value)).collect();
+        committed.insert(group, offsets);
+    }
+    committed
+}
+
+/// Returns a target for each committed offset whose partition exists.
+fn lag_targets<'a>(topics: &'a Topics, committed: &'a BTreeMap<String, CommittedOffsets>) -> Vec<LagTarget<'a>> {
+    let mut targets = Vec::new();
+    for (group, offsets) in committed {
+        for (partition, commit) in offsets {
+            if let Some(target) = LagTarget::new(topics, group, partition, Some(commit)) {
+                targets.push(target);
+            }
+        }
+    }
+    targets
 }
 
 impl LagCheck {
@@ -75,23 +121,13 @@ impl LagCheck {
         cache: CheckCache,
     ) -> (Self, CheckCache) {
         let topics = node.local_topics().snapshot();
-        let mut groups = settings.groups.clone();
-        if groups.is_none() {
-            let listings = node.groups().list_async(node.partitions().deadline(RetryPolicy::BestEffort)).await;
-            groups = listings.ok().map(|listings| listings.into_iter().map(|listing| listing.group).collect());
-        }
+        let groups = monitored_groups(&node, &settings).await;
         let mut next_cache = CheckCache { groups: groups.clone().unwrap_or(cache.groups), ..CheckCache::default() };
-        let mut committed: BTreeMap<String, CommittedOffsets> = BTreeMap::new();
-        for (group, offsets) in fetch_offsets(&node, &next_cache.groups).await {
-            committed.insert(group, offsets.into_iter().map(|(partition, commit)| (partition, commit.value)).collect());
-        }
-        let mut targets = Vec::new();
-        for (group, offsets) in &committed {
-            targets
-                .extend(offsets.iter().filter_map(|(name, commit)| LagTarget::new(&topics, group, name, Some(commit))));
-        }
+        let committed = fetch_committed(&node, &next_cache.groups).await;
+        let targets = lag_targets(&topics, &committed);
         let holds = fetch_holds(&node, &targets).await;
 
+        // There is one query for each target, followed by one for each partition. The responses have the same order.
         let mut queries: Vec<_> = targets.iter().map(|target| target.query(&cache.timestamps)).collect();
         let mut user_partitions = Vec::new();
         for topic in user_topics(&topics) {
@@ -108,21 +144,22 @@ impl LagCheck {
             let Ok(response) = response else { continue };
             let inputs = target.inputs(&response, &holds, &cache.timestamps);
             target.cache_timestamp(&inputs, &mut next_cache.timestamps);
-            entries.entry(target.group.to_owned()).or_default().push(PartitionEntry { inputs, result: None });
+            let group_entries = entries.entry(target.group.to_owned()).or_default();
+            group_entries.push(PartitionEntry { inputs, result: None });
         }
-        let partitions = user_partitions
-            .into_iter()
-            .zip(responses)
-            .filter_map(|(name, response)| Some((name, response.ok()?)))
-            .collect();
-        let offsets = committed.into_iter().map(|(group, offsets)| {
+        let mut partitions = BTreeMap::new();
+        for (partition, response) in user_partitions.into_iter().zip(responses) {
+            if let Ok(stats) = response {
+                partitions.insert(partition, stats);
+            }
+        }
+        let mut offsets = BTreeMap::new();
+        for (group, committed) in committed {
             let entries = entries.remove(&group).unwrap_or_default();
-            (group, (offsets, entries))
-        });
-        (
-            Self { settings, now, topics, partitions, rates: BTreeMap::new(), offsets: offsets.collect(), groups },
-            next_cache,
-        )
+            offsets.insert(group, GroupOffsets { committed, entries });
+        }
+        let check = Self { settings, now, topics, partitions, rates: BTreeMap::new(), offsets, groups };
+        (check, next_cache)
     }
 
     /// Adds the [retention losses](MonitorState::seen_losses) that the partition leaders reported to `queue`, from
@@ -133,7 +170,8 @@ impl LagCheck {
         state.seen_losses.retain(|(topic_id, ..), _| topic_ids.contains(topic_id));
         for (partition, stats) in &self.partitions {
             for recent in stats.losses.iter().filter(|recent| recent.age <= monitor_age) {
-                let key = (self.topics[partition.topic.as_str()].id, partition.partition, recent.group.clone());
+                let topic_id = self.topics[partition.topic.as_str()].id;
+                let key = (topic_id, partition.partition, recent.group.clone());
                 let seen_end = state.seen_losses.entry(key).or_default();
                 if *seen_end < recent.loss.offsets.end {
                     *seen_end = recent.loss.offsets.end;
@@ -152,8 +190,8 @@ impl LagCheck {
             }
             samples.record_produced(now, partition, stats.appended);
         }
-        for (group, (_, entries)) in &mut self.offsets {
-            for PartitionEntry { inputs, result } in entries {
+        for (group, offsets) in &mut self.offsets {
+            for PartitionEntry { inputs, result } in &mut offsets.entries {
                 let appended = self.partitions.get(&inputs.partition).map(|stats| stats.appended).unwrap_or_default();
                 let committed = inputs.committed.unwrap_or(Offset::ZERO);
                 samples.record_consumed(now, group, &inputs.partition, committed, inputs.location.lag_bytes, appended);
@@ -161,11 +199,15 @@ impl LagCheck {
                 *result = Some(compute_partition_lag(inputs, throughput, self.now.wall));
             }
         }
-        let rates = user_topics(&self.topics).map(|topic| {
-            let rate_of = |index: u32| samples.produce_rate(&(&*topic.name, index).into(), now);
-            (Arc::clone(&topic.name), (0..topic.partition_count()).map(rate_of).collect())
-        });
-        self.rates = rates.collect();
+        self.rates.clear();
+        for topic in user_topics(&self.topics) {
+            let mut rates = Vec::new();
+            for index in 0..topic.partition_count() {
+                let partition = TopicPartition::from((&*topic.name, index));
+                rates.push(samples.produce_rate(&partition, now));
+            }
+            self.rates.insert(Arc::clone(&topic.name), rates);
+        }
         samples.prune(now);
     }
 
@@ -175,36 +217,46 @@ impl LagCheck {
         state: &mut MonitorState,
         losses: BTreeMap<(TopicPartition, String), RetentionLoss>,
     ) -> Vec<LagAlert> {
+        let mut alerts = self.lag_alerts(&mut state.alerts);
+        alerts.extend(self.hot_partition_alerts(&mut state.hot_partitions));
+        for ((partition, group), loss) in losses {
+            if self.settings.monitors_group(&group) {
+                alerts.push(LagAlert::HoldExceeded { group, partition, lost: loss.offsets, bytes: loss.bytes });
+            }
+        }
+        alerts
+    }
+
+    /// Updates `tracker` with the lag of each group, and returns the new alerts.
+    fn lag_alerts(&self, tracker: &mut AlertTracker) -> Vec<LagAlert> {
         let mut alerts = Vec::new();
-        for (group, (offsets, entries)) in &self.offsets {
-            state.alerts.retain_partitions(group, &offsets.keys().cloned().collect());
-            for (lag, headroom) in entries.iter().filter_map(|entry| entry.result.as_ref()) {
-                alerts.extend(state.alerts.update(group, lag, headroom.zone(self.settings.margin)));
+        for (group, offsets) in &self.offsets {
+            let partitions = offsets.committed.keys().cloned().collect();
+            tracker.retain_partitions(group, &partitions);
+            for (lag, headroom) in offsets.results() {
+                let zone = headroom.zone(self.settings.margin);
+                if let Some(alert) = tracker.update(group, lag, zone) {
+                    alerts.push(alert);
+                }
             }
         }
         if let Some(groups) = &self.groups {
-            state.alerts.retain_groups(groups);
+            tracker.retain_groups(groups);
         }
-        if let Some(threshold) = self.settings.hot_partition_threshold {
-            state.hot_partitions.retain_topics(|topic| self.rates.contains_key(topic));
-            for (topic, rates) in self.rates.iter().filter(|(_, rates)| rates.len() > 1) {
-                alerts.extend(state.hot_partitions.update(
-                    topic,
-                    rates,
-                    threshold,
-                    self.settings.window,
-                    self.now.monotonic,
-                ));
+        alerts
+    }
+
+    /// Updates `detector` with the produce rates, and returns the new alerts.
+    fn hot_partition_alerts(&self, detector: &mut HotPartitionDetector) -> Vec<LagAlert> {
+        let Some(threshold) = self.settings.hot_partition_threshold else { return Vec::new() };
+        detector.retain_topics(|topic| self.rates.contains_key(topic));
+        let mut alerts = Vec::new();
+        for (topic, rates) in &self.rates {
+            if rates.len() > 1 {
+                let topic_alerts = detector.update(topic, rates, threshold, self.settings.window, self.now.monotonic);
+                alerts.extend(topic_alerts);
             }
         }
-        let is_monitored = |group: &str| self.settings.groups.as_ref().is_none_or(|groups| groups.contains(group));
-        let losses = losses.into_iter().filter(|((_, group), _)| is_monitored(group));
-        alerts.extend(losses.map(|((partition, group), RetentionLoss { offsets, bytes })| LagAlert::HoldExceeded {
-            group,
-            partition,
-            lost: offsets,
-            bytes,
-        }));
         alerts
     }
 
@@ -212,12 +264,14 @@ impl LagCheck {
         if !metrics::ENABLED {
             return;
         }
-        if let Some(groups) = self.groups.as_ref().filter(|_| self.settings.groups.is_none()) {
+        let monitors_all_groups = self.settings.groups.is_none();
+        if monitors_all_groups && let Some(groups) = &self.groups {
             metrics::GROUPS.set(&[], metrics::to_f64(groups.len() as u64));
         }
-        for (group, (_, entries)) in &self.offsets {
-            let results = entries.iter().filter_map(|entry| entry.result.as_ref());
-            results.for_each(|(lag, _)| gauges.publish(group, lag));
+        for (group, offsets) in &self.offsets {
+            for (lag, _) in offsets.results() {
+                gauges.publish(group, lag);
+            }
         }
         gauges.reset_deleted(|group, partition| self.is_deleted(group, partition));
     }
@@ -227,10 +281,15 @@ impl LagCheck {
     fn is_deleted(&self, group: &str, partition: &TopicPartition) -> bool {
         let partition_exists =
             self.topics.get(partition.topic.as_str()).is_some_and(|topic| topic.route(partition.partition).is_ok());
-        let has_offset = match self.offsets.get(group) {
-            Some((offsets, _)) => offsets.contains_key(partition),
-            None => self.groups.as_ref().is_none_or(|groups| groups.contains(group)),
-        };
-        !partition_exists || !has_offset
+        if !partition_exists {
+            return true;
+        }
+        if let Some(offsets) = self.offsets.get(group) {
+            return !offsets.committed.contains_key(partition);
+        }
+        match &self.groups {
+            Some(groups) => !groups.contains(group),
+            None => false,
+        }
     }
 }

@@ -18,7 +18,13 @@ use crate::types::{Offset, Timestamp, TopicId, TopicPartition};
 
 /// Caches each group's resume offset and the timestamp of its next unread record, so that the record is not read again
 /// on every check. The keys are the group, topic and partition.
-pub(super) type TimestampCache = BTreeMap<(String, TopicId, u32), (Offset, Timestamp)>;
+pub(super) type TimestampCache = BTreeMap<(String, TopicId, u32), CachedTimestamp>;
+
+#[derive(Debug)]
+pub(super) struct CachedTimestamp {
+    resume_offset: Offset,
+    timestamp: Timestamp,
+}
 
 pub(super) type CommittedOffsets = BTreeMap<TopicPartition, OffsetAndMetadata>;
 
@@ -38,8 +44,9 @@ impl<'a> LagTarget<'a> {
         partition: &'a TopicPartition,
         committed: Option<&'a OffsetAndMetadata>,
     ) -> Option<Self> {
-        let topic = topics.get(partition.topic.as_str()).filter(|topic| topic.route(partition.partition).is_ok())?;
-        Some(Self { group, topic, partition, committed })
+        let topic = topics.get(partition.topic.as_str())?;
+        let partition_exists = topic.route(partition.partition).is_ok();
+        if partition_exists { Some(Self { group, topic, partition, committed }) } else { None }
     }
 
     /// Builds the query that asks the leader to locate the committed offset. The result is `LeaderStats::location`.
@@ -47,7 +54,7 @@ impl<'a> LagTarget<'a> {
         let spec = LocateSpec {
             offset: self.committed.map_or(Offset::ZERO, |commit| commit.offset),
             last_epoch: self.committed.and_then(|commit| commit.leader_epoch),
-            cached_offset: cache.get(&self.cache_key()).map(|(offset, _)| *offset),
+            cached_offset: cache.get(&self.cache_key()).map(|cached| cached.resume_offset),
         };
         PartitionQuery::new(self.topic.id, self.partition.partition, Some(spec))
     }
@@ -55,10 +62,13 @@ impl<'a> LagTarget<'a> {
     /// Builds the lag inputs from the leader's response to [`Self::query`].
     /// `holds` has the committed offsets of the groups with a retention hold.
     pub(super) fn inputs(&self, response: &LeaderStats, holds: &HeldGroupOffsets, cache: &TimestampCache) -> LagInputs {
-        let (committed, location) = (self.committed.map(|commit| commit.offset), response.location);
+        let committed = self.committed.map(|commit| commit.offset);
+        let location = response.location;
         let position = resume_offset(committed, &location);
-        let cached = cache.get(&self.cache_key()).filter(|(offset, _)| *offset == position);
-        let next_timestamp = cached.map(|(_, timestamp)| *timestamp).or(response.next_timestamp);
+        let next_timestamp = match cache.get(&self.cache_key()) {
+            Some(cached) if cached.resume_offset == position => Some(cached.timestamp),
+            _ => response.next_timestamp,
+        };
         let limits = self.retention_limits(holds, position);
         LagInputs { partition: self.partition.clone(), committed, location, next_timestamp, limits }
     }
@@ -66,7 +76,8 @@ impl<'a> LagTarget<'a> {
     /// Caches the timestamp in `inputs`. An absent timestamp is not cached, because a record may be appended later.
     pub(super) fn cache_timestamp(&self, inputs: &LagInputs, cache: &mut TimestampCache) {
         if let Some(timestamp) = inputs.next_timestamp {
-            cache.insert(self.cache_key(), (resume_offset(inputs.committed, &inputs.location), timestamp));
+            let resume_offset = resume_offset(inputs.committed, &inputs.location);
+            cache.insert(self.cache_key(), CachedTimestamp { resume_offset, timestamp });
         }
     }
 
@@ -76,24 +87,37 @@ impl<'a> LagTarget<'a> {
 
     /// Returns the retention limits that apply at `position`.
     fn retention_limits(&self, holds: &HeldGroupOffsets, position: Offset) -> RetentionLimits {
-        let hold = holds.min_committed(self.topic, self.partition);
-        // The hold protects the record at `position` if a group listed in the hold has not consumed the record yet.
-        // `min_offset` is the lowest committed offset of those groups. It is `None` if any of their offsets is unknown,
-        // in which case all records are protected.
-        let is_held = hold.is_some_and(|hold| hold.min_offset.is_none_or(|offset| offset <= position));
-        RetentionLimits::new(&self.topic.config, self.group, is_held)
+        RetentionLimits::new(&self.topic.config, self.group, self.is_held(holds, position))
+    }
+
+    /// Returns `true` if a hold protects the record at `position`, because a group listed in the hold has not consumed
+    /// the record yet.
+    fn is_held(&self, holds: &HeldGroupOffsets, position: Offset) -> bool {
+        let Some(hold) = holds.min_committed(self.topic, self.partition) else { return false };
+        match hold.min_offset {
+            Some(lowest_committed) => lowest_committed <= position,
+            // The offset of one of the groups is unknown, so all records are protected.
+            None => true,
+        }
     }
 }
 
 /// Returns the inputs of each target whose topic still exists. Waits for unavailable leaders.
 pub(super) async fn collect(node: &Node, targets: &[LagTarget<'_>]) -> Result<Vec<LagInputs>> {
-    let (holds, cache) = (fetch_holds(node, targets).await, TimestampCache::new());
+    let holds = fetch_holds(node, targets).await;
+    let cache = TimestampCache::new();
     let queries: Vec<_> = targets.iter().map(|target| target.query(&cache)).collect();
-    let responses = targets.iter().zip(node.partitions().stats(&queries, RetryPolicy::UntilApiTimeout).await);
-    let existing = responses.filter(|(target, response)| {
-        !matches!(response, Err(Error::UnknownTopicId { .. })) || node.local_topics().get_by_id(target.topic.id).is_ok()
-    });
-    existing.map(|(target, response)| Ok(target.inputs(&response?, &holds, &cache))).collect()
+    let responses = node.partitions().stats(&queries, RetryPolicy::UntilApiTimeout).await;
+    let mut inputs = Vec::new();
+    for (target, response) in targets.iter().zip(responses) {
+        match response {
+            Ok(stats) => inputs.push(target.inputs(&stats, &holds, &cache)),
+            // The topic was deleted during the query.
+            Err(Error::UnknownTopicId { .. }) if node.local_topics().get_by_id(target.topic.id).is_err() => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(inputs)
 }
 
 /// Fetches the offsets of the groups that have a retention hold on the targets' topics.
@@ -114,5 +138,11 @@ pub(super) async fn fetch_offsets(
         .map(|group| node.groups().fetch_offsets_async(group, None, /* require_stable */ false, deadline))
         .collect();
     let results = join_all(fetches).await;
-    groups.iter().zip(results).filter_map(|(group, offsets)| Some((group.clone(), offsets.ok()?))).collect()
+    let mut available = Vec::new();
+    for (group, result) in groups.iter().zip(results) {
+        if let Ok(offsets) = result {
+            available.push((group.clone(), offsets));
+        }
+    }
+    available
 }

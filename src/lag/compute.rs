@@ -44,7 +44,8 @@ impl RetentionLimits {
             return Self::default();
         }
         let retention = &config.retention;
-        let max_held_bytes = (is_held || retention.held_groups.contains(group)).then_some(retention.max_held_bytes);
+        let is_covered = is_held || retention.held_groups.contains(group);
+        let max_held_bytes = if is_covered { Some(retention.max_held_bytes) } else { None };
         Self { age: retention.age, bytes: retention.bytes, max_held_bytes }
     }
 }
@@ -60,6 +61,37 @@ struct Headroom {
 }
 
 impl Headroom {
+    /// Returns the distance to the age limit, or `None` if the segment has no timestamp.
+    fn for_age_limit(location: &OffsetLocation, max_age: Duration, now: Timestamp) -> Option<Self> {
+        let max_timestamp = location.segment_max_timestamp?;
+        let max_age_ms = i64::try_from(max_age.as_millis()).unwrap_or(i64::MAX);
+        let expires_at = Timestamp(max_timestamp.0.saturating_add(max_age_ms));
+        let remaining = millis_between(now, expires_at);
+        Some(Self {
+            remaining,
+            limit: max_age_ms.unsigned_abs(),
+            time_to_limit: Some(Duration::from_millis(remaining)),
+        })
+    }
+
+    fn for_size_limit(location: &OffsetLocation, max_bytes: u64, bytes_per_second: f64) -> Self {
+        let remaining = max_bytes.saturating_sub(location.bytes_after_segment);
+        let time_to_limit =
+            if remaining == 0 { Some(Duration::ZERO) } else { time_at_rate(to_f64(remaining), bytes_per_second) };
+        Self { remaining, limit: max_bytes, time_to_limit }
+    }
+
+    fn for_hold_limit(location: &OffsetLocation, max_bytes: u64, bytes_per_second: f64) -> Self {
+        let held_bytes = location.segment_bytes.saturating_add(location.bytes_after_segment);
+        let remaining = max_bytes.saturating_sub(held_bytes);
+        let time_to_limit = if held_bytes > max_bytes {
+            Some(Duration::ZERO)
+        } else {
+            time_at_rate(to_f64(remaining), bytes_per_second)
+        };
+        Self { remaining, limit: max_bytes, time_to_limit }
+    }
+
     /// Returns whether at most `fraction` of the limit is left, and the limit will be reached at the current rate.
     fn is_within(self, fraction: crate::config::Ratio) -> bool {
         self.time_to_limit.is_some() && !fraction.is_exceeded_by(self.remaining, self.limit)
@@ -82,49 +114,38 @@ impl RetentionHeadroom {
         produce_rate: Option<Rate>,
         now: Timestamp,
     ) -> Self {
-        let time_to_grow = |bytes: u64| time_at_rate(to_f64(bytes), produce_rate.map_or(0.0, |rate| rate.bytes));
-        let age = limits.age.zip(location.segment_max_timestamp).map(|(age, max_timestamp)| {
-            let age = i64::try_from(age.as_millis()).unwrap_or(i64::MAX);
-            let remaining = max_timestamp.0.saturating_add(age).saturating_sub(now.0).max(0).unsigned_abs();
-            Headroom { remaining, limit: age.unsigned_abs(), time_to_limit: Some(Duration::from_millis(remaining)) }
-        });
-        let size = limits.bytes.map(|max_bytes| {
-            let remaining = max_bytes.saturating_sub(location.bytes_after_segment);
-            Headroom {
-                remaining,
-                limit: max_bytes,
-                time_to_limit: if remaining == 0 { Some(Duration::ZERO) } else { time_to_grow(remaining) },
-            }
-        });
-        let hold = limits.max_held_bytes.map(|max_bytes| {
-            let held_bytes = location.segment_bytes.saturating_add(location.bytes_after_segment);
-            let remaining = max_bytes.saturating_sub(held_bytes);
-            Headroom {
-                remaining,
-                limit: max_bytes,
-                time_to_limit: if held_bytes > max_bytes { Some(Duration::ZERO) } else { time_to_grow(remaining) },
-            }
-        });
-        Self { age, size, hold }
+        let bytes_per_second = produce_rate.unwrap_or_default().bytes;
+        Self {
+            age: limits.age.and_then(|max_age| Headroom::for_age_limit(location, max_age, now)),
+            size: limits.bytes.map(|max_bytes| Headroom::for_size_limit(location, max_bytes, bytes_per_second)),
+            hold: limits
+                .max_held_bytes
+                .map(|max_bytes| Headroom::for_hold_limit(location, max_bytes, bytes_per_second)),
+        }
+    }
+
+    /// Returns the distances to the age limit and the size limit, omitting a limit that does not apply.
+    fn age_and_size(&self) -> impl Iterator<Item = Headroom> {
+        [self.age, self.size].into_iter().flatten()
     }
 
     /// Returns the time until the age or size limit is reached, whichever comes first. If a hold covers the record and
     /// reaches its byte limit later than that, returns the time until then instead. Returns `None` if the record is
     /// never deleted at the current produce rate.
     pub(super) fn time_to_deletion(&self) -> Option<Duration> {
-        let retention_time =
-            [self.age, self.size].into_iter().flatten().filter_map(|headroom| headroom.time_to_limit).min()?;
-        match self.hold {
-            None => Some(retention_time),
-            Some(hold) => hold.time_to_limit.map(|hold_time| hold_time.max(retention_time)),
-        }
+        let retention_time = self.age_and_size().filter_map(|headroom| headroom.time_to_limit).min()?;
+        let Some(hold) = self.hold else { return Some(retention_time) };
+        let hold_time = hold.time_to_limit?;
+        Some(hold_time.max(retention_time))
     }
 
     pub(super) fn zone(&self, margin: RetentionMargin) -> MarginZone {
-        match margin {
-            margin if self.is_within(margin) => MarginZone::Inside,
-            margin if self.is_within(margin.with_hysteresis()) => MarginZone::Hysteresis,
-            _ => MarginZone::Outside,
+        if self.is_within(margin) {
+            MarginZone::Inside
+        } else if self.is_within(margin.with_hysteresis()) {
+            MarginZone::Hysteresis
+        } else {
+            MarginZone::Outside
         }
     }
 
@@ -132,9 +153,11 @@ impl RetentionHeadroom {
         match margin {
             RetentionMargin::Duration(margin) => self.time_to_deletion().is_some_and(|remaining| remaining <= margin),
             RetentionMargin::Fraction(fraction) => {
-                let mut headrooms = [self.age, self.size].into_iter().flatten();
-                headrooms.any(|headroom| headroom.is_within(fraction))
-                    && self.hold.is_none_or(|hold| hold.is_within(fraction))
+                let is_near_retention_limit = self.age_and_size().any(|headroom| headroom.is_within(fraction));
+                match self.hold {
+                    Some(hold) => is_near_retention_limit && hold.is_within(fraction),
+                    None => is_near_retention_limit,
+                }
             }
         }
     }
@@ -151,16 +174,19 @@ pub(super) fn compute_partition_lag(
     let position = resume_offset(inputs.committed, location);
     let invalid_offset = detect_invalid_offset(inputs.committed, location);
     let records = location.last_stable_offset.0.saturating_sub(position.0);
-    let lost = inputs
-        .committed
-        .filter(|committed| *committed < location.log_start_offset)
-        .map(|committed| committed..location.log_start_offset);
+    let lost = match inputs.committed {
+        Some(committed) if committed < location.log_start_offset => Some(committed..location.log_start_offset),
+        _ => None,
+    };
     let headroom = if records == 0 {
         RetentionHeadroom::default()
     } else {
         RetentionHeadroom::new(location, inputs.limits, produce_rate, now)
     };
-    let age = |timestamp: Timestamp| Duration::from_millis(now.0.saturating_sub(timestamp.0).max(0).unsigned_abs());
+    let time = match inputs.next_timestamp {
+        Some(timestamp) if records > 0 => Some(Duration::from_millis(millis_between(timestamp, now))),
+        _ => None,
+    };
     let lag = PartitionLag {
         partition: inputs.partition.clone(),
         committed: inputs.committed,
@@ -169,7 +195,7 @@ pub(super) fn compute_partition_lag(
         high_watermark: location.high_watermark,
         records,
         bytes: location.lag_bytes,
-        time: inputs.next_timestamp.map(age).filter(|_| records > 0),
+        time,
         produce_rate,
         consume_rate,
         time_to_catch_up: if invalid_offset.is_some() { None } else { estimate_catch_up(records, throughput) },
@@ -182,16 +208,26 @@ pub(super) fn compute_partition_lag(
 
 /// Returns the offset from which the group can resume, accounting for truncated and deleted records.
 pub(super) fn resume_offset(committed: Option<Offset>, location: &OffsetLocation) -> Offset {
-    location.truncated_at.or(committed).unwrap_or(location.log_start_offset).max(location.log_start_offset)
+    match location.truncated_at.or(committed) {
+        Some(offset) => offset.max(location.log_start_offset),
+        None => location.log_start_offset,
+    }
 }
 
 fn detect_invalid_offset(committed: Option<Offset>, location: &OffsetLocation) -> Option<InvalidOffset> {
     let committed = committed?;
-    match location.truncated_at {
-        Some(end) => Some(InvalidOffset::Truncated { end }),
-        None => (committed > location.log_end_offset)
-            .then_some(InvalidOffset::BeyondLogEnd { end: location.log_end_offset }),
+    if let Some(end) = location.truncated_at {
+        return Some(InvalidOffset::Truncated { end });
     }
+    if committed > location.log_end_offset {
+        return Some(InvalidOffset::BeyondLogEnd { end: location.log_end_offset });
+    }
+    None
+}
+
+/// Returns the milliseconds from `start` to `end`, or zero if `end` is earlier.
+fn millis_between(start: Timestamp, end: Timestamp) -> u64 {
+    end.0.saturating_sub(start.0).max(0).unsigned_abs()
 }
 
 /// Estimates the time to consume the backlog. Returns zero if all of it was produced recently, which is normal for a
@@ -200,7 +236,9 @@ fn estimate_catch_up(records: u64, throughput: Throughput) -> Option<Duration> {
     if records <= throughput.recent_records {
         return Some(Duration::ZERO);
     }
-    time_at_rate(to_f64(records), throughput.consume_rate?.records - throughput.produce_rate?.records)
+    let consume_rate = throughput.consume_rate?;
+    let produce_rate = throughput.produce_rate?;
+    time_at_rate(to_f64(records), consume_rate.records - produce_rate.records)
 }
 
 /// Returns the time needed for `amount` at `rate` per second, or `None` if it never completes.
@@ -210,20 +248,25 @@ fn time_at_rate(amount: f64, rate: f64) -> Option<Duration> {
 
 /// Aggregates the lag of a group's partitions.
 pub(super) fn aggregate_group_lag(group: &str, partitions: Vec<PartitionLag>) -> GroupLag {
-    let sum = |rate: fn(&PartitionLag) -> Option<Rate>| partitions.iter().filter_map(rate).reduce(Rate::plus);
-    let time_to_catch_up =
-        partitions.iter().map(|lag| lag.time_to_catch_up).reduce(|a, b| a.zip(b).map(|(a, b)| a.max(b))).flatten();
     let lost = partitions.iter().filter_map(|lag| lag.lost.as_ref());
     let total = TotalLag {
         records: partitions.iter().map(|lag| lag.records).fold(0, u64::saturating_add),
         bytes: partitions.iter().map(|lag| lag.bytes).fold(0, u64::saturating_add),
         time: partitions.iter().filter_map(|lag| lag.time).max(),
-        produce_rate: sum(|lag| lag.produce_rate),
-        consume_rate: sum(|lag| lag.consume_rate),
-        time_to_catch_up,
+        produce_rate: partitions.iter().filter_map(|lag| lag.produce_rate).reduce(Rate::plus),
+        consume_rate: partitions.iter().filter_map(|lag| lag.consume_rate).reduce(Rate::plus),
+        time_to_catch_up: longest_time_to_catch_up(&partitions),
         time_to_deletion: partitions.iter().filter_map(|lag| lag.time_to_deletion).min(),
         lost: lost.map(|lost| lost.end.0 - lost.start.0).fold(0, u64::saturating_add),
         invalid_offsets: partitions.iter().filter(|lag| lag.invalid_offset.is_some()).count(),
     };
     GroupLag { group: group.to_owned(), partitions, total }
+}
+
+/// Returns `None` if there are no partitions, or if any of them has no estimate.
+fn longest_time_to_catch_up(partitions: &[PartitionLag]) -> Option<Duration> {
+    if partitions.iter().any(|lag| lag.time_to_catch_up.is_none()) {
+        return None;
+    }
+    partitions.iter().filter_map(|lag| lag.time_to_catch_up).max()
 }

@@ -14,15 +14,17 @@ pub(super) struct LagGauges {
 
 impl LagGauges {
     pub(super) fn publish(&mut self, group: &str, lag: &PartitionLag) {
-        let (age, remaining) = (
-            lag.time.unwrap_or_default(),
-            lag.time_to_deletion.map_or(f64::INFINITY, |remaining| remaining.as_secs_f64()),
-        );
-        set_gauges(
-            group,
-            &lag.partition,
-            [metrics::to_f64(lag.records), metrics::to_f64(lag.bytes), age.as_secs_f64(), remaining],
-        );
+        let seconds_to_deletion = match lag.time_to_deletion {
+            Some(remaining) => remaining.as_secs_f64(),
+            None => f64::INFINITY,
+        };
+        let values = GaugeValues {
+            lag_records: metrics::to_f64(lag.records),
+            lag_bytes: metrics::to_f64(lag.bytes),
+            lag_seconds: lag.time.unwrap_or_default().as_secs_f64(),
+            seconds_to_deletion,
+        };
+        set_gauges(group, &lag.partition, &values);
         self.published.insert((group.to_owned(), lag.partition.clone()));
     }
 
@@ -32,18 +34,31 @@ impl LagGauges {
         self.published.retain(|(group, partition)| {
             let is_deleted = is_deleted(group, partition);
             if is_deleted {
-                set_gauges(group, partition, [0.0, 0.0, 0.0, f64::INFINITY]);
+                set_gauges(group, partition, &GaugeValues::NO_LAG);
             }
             !is_deleted
         });
     }
 }
 
-fn set_gauges(group: &str, topic_partition: &TopicPartition, [records, bytes, age, seconds_to_deletion]: [f64; 4]) {
+/// The values of the gauges for one group and partition.
+struct GaugeValues {
+    lag_records: f64,
+    lag_bytes: f64,
+    lag_seconds: f64,
+    seconds_to_deletion: f64,
+}
+
+impl GaugeValues {
+    const NO_LAG: Self =
+        Self { lag_records: 0.0, lag_bytes: 0.0, lag_seconds: 0.0, seconds_to_deletion: f64::INFINITY };
+}
+
+fn set_gauges(group: &str, topic_partition: &TopicPartition, values: &GaugeValues) {
     let partition = topic_partition.partition.to_string();
     let labels = [group, topic_partition.topic.as_str(), partition.as_str()];
-    metrics::GROUP_LAG_RECORDS.set(&labels, records);
-    metrics::GROUP_LAG_BYTES.set(&labels, bytes);
-    metrics::GROUP_LAG_SECONDS.set(&labels, age);
-    metrics::GROUP_TIME_TO_DELETION_SECONDS.set(&labels, seconds_to_deletion);
+    metrics::GROUP_LAG_RECORDS.set(&labels, values.lag_records);
+    metrics::GROUP_LAG_BYTES.set(&labels, values.lag_bytes);
+    metrics::GROUP_LAG_SECONDS.set(&labels, values.lag_seconds);
+    metrics::GROUP_TIME_TO_DELETION_SECONDS.set(&labels, values.seconds_to_deletion);
 }

@@ -43,9 +43,12 @@ impl HotPartitionDetector {
         let mut alerts = Vec::new();
         for (index, rate) in (0..).zip(rates) {
             let partition = TopicPartition { topic: topic.to_owned(), partition: index };
-            let Some(rate) = rate.filter(|rate| is_busy && rate.records > threshold * mean) else {
-                self.states.remove(&partition);
-                continue;
+            let rate = match *rate {
+                Some(rate) if is_busy && rate.records > threshold * mean => rate,
+                _ => {
+                    self.states.remove(&partition);
+                    continue;
+                }
             };
             let state = self.states.entry(partition.clone()).or_insert(HotState { since: now, is_reported: false });
             if !state.is_reported && now >= state.since.after(window) {

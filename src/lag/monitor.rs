@@ -123,7 +123,8 @@ impl LagMonitorBuilder {
     pub fn start(self) -> Result<LagMonitor> {
         self.settings.validate()?;
         self.node.check_open()?;
-        let (signal, scheduler) = (sync::Arc::new(Signal::new()), Arc::downgrade(self.node.scheduler()));
+        let signal = sync::Arc::new(Signal::new());
+        let scheduler = Arc::downgrade(self.node.scheduler());
         let started_at = self.node.clock().monotonic();
         let task = Arc::new(MonitorTask {
             losses: self.node.retention().subscribe_to_losses(),
@@ -181,7 +182,7 @@ impl Drop for LagMonitor {
         // Drop the callback and the values that it captured now. Use `try_lock`, because the callback itself may be
         // dropping the monitor.
         if let Some(mut callback) = self.task.callback.try_lock() {
-            callback.take();
+            *callback = None;
         }
     }
 }
@@ -237,13 +238,30 @@ impl fmt::Debug for MonitorTask {
 impl MonitorTask {
     /// Starts a check if one is due.
     fn start_check(&self, now: MonotonicTime) -> Option<PendingCheck> {
-        let deadline = Some(self.next_check.load(Ordering::Acquire)).filter(|deadline| *deadline <= now.0)?;
+        let deadline = self.next_check.load(Ordering::Acquire);
+        if deadline > now.0 {
+            return None;
+        }
         // A very long interval must not saturate to `NEVER`, which marks the monitor as stopped.
         let next = now.after(self.settings.interval).0.min(NEVER - 1);
-        // The exchange fails if the monitor was stopped concurrently.
-        self.next_check.compare_exchange(deadline, next, Ordering::AcqRel, Ordering::Acquire).ok()?;
+        let exchange = self.next_check.compare_exchange(deadline, next, Ordering::AcqRel, Ordering::Acquire);
+        if exchange.is_err() {
+            // The monitor was stopped concurrently.
+            return None;
+        }
         let cache = std::mem::take(&mut self.state.lock().cache);
         Some(Box::pin(LagCheck::collect(Arc::clone(&self.node), Arc::clone(&self.settings), cache)))
+    }
+
+    /// Finishes the check if its inputs have arrived, and otherwise keeps it for a later run.
+    fn poll_check(&self, mut pending_check: PendingCheck, now: MonotonicTime) {
+        self.waker.is_woken.swap(false, Ordering::AcqRel);
+        let waker = Waker::from(Arc::clone(&self.waker));
+        let mut context = Context::from_waker(&waker);
+        match pending_check.as_mut().poll(&mut context) {
+            Poll::Ready((check, cache)) => self.finish_check(check, cache, now),
+            Poll::Pending => *self.pending_check.lock() = Some(pending_check),
+        }
     }
 
     /// Samples rates, computes lag, updates gauges and delivers alerts.
@@ -269,7 +287,8 @@ impl MonitorTask {
         }
         let mut guard = self.callback.lock();
         let Some(callback) = guard.as_mut() else { return };
-        if catch_unwind(AssertUnwindSafe(|| callback(alert))).is_err() {
+        let has_panicked = catch_unwind(AssertUnwindSafe(|| callback(alert))).is_err();
+        if has_panicked {
             let error = Error::Internal("lag monitor callback panicked and will not be called again");
             self.node.env().background_errors().report("deliver an alert", &error);
             *guard = None;
@@ -281,26 +300,29 @@ impl ScheduledTask for MonitorTask {
     fn deadline(&self) -> Option<MonotonicTime> {
         let deadline = self.next_check.load(Ordering::Acquire);
         if deadline == NEVER || self.running.load(Ordering::Acquire) {
-            None
-        } else if self.pending_check.lock().is_some() {
-            self.waker.is_woken.load(Ordering::Acquire).then(MonotonicTime::default)
-        } else {
-            Some(MonotonicTime(deadline))
+            return None;
         }
+        let has_pending_check = self.pending_check.lock().is_some();
+        if !has_pending_check {
+            return Some(MonotonicTime(deadline));
+        }
+        // A pending check continues as soon as a response arrives.
+        let is_woken = self.waker.is_woken.load(Ordering::Acquire);
+        if is_woken { Some(MonotonicTime::default()) } else { None }
     }
 
     fn run(&self, now: ClockReading) {
-        if self.running.swap(true, Ordering::AcqRel) {
+        let was_running = self.running.swap(true, Ordering::AcqRel);
+        if was_running {
             return;
         }
-        let waiting = self.pending_check.lock().take();
-        if self.node.check_open().is_ok()
-            && let Some(mut pending_check) = waiting.or_else(|| self.start_check(now.monotonic))
-        {
-            self.waker.is_woken.swap(false, Ordering::AcqRel);
-            match pending_check.as_mut().poll(&mut Context::from_waker(&Waker::from(Arc::clone(&self.waker)))) {
-                Poll::Ready((check, cache)) => self.finish_check(check, cache, now.monotonic),
-                Poll::Pending => *self.pending_check.lock() = Some(pending_check),
+        let mut pending_check = self.pending_check.lock().take();
+        if self.node.check_open().is_ok() {
+            if pending_check.is_none() {
+                pending_check = self.start_check(now.monotonic);
+            }
+            if let Some(pending_check) = pending_check {
+                self.poll_check(pending_check, now.monotonic);
             }
         }
         self.running.store(false, Ordering::Release);

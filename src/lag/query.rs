@@ -32,12 +32,17 @@ pub(crate) fn group_lag(node: &Node, monitors: &MonitorRegistry, group: &str) ->
         Err(error) => return Err(error),
     };
     let partitions: BTreeSet<_> = offsets.keys().chain(&assigned).collect();
-    let target = |partition| LagTarget::new(&topics, group, partition, offsets.get(partition));
-    let targets: Vec<_> = partitions.into_iter().filter_map(target).collect();
-    let inputs = node.scheduler().block_on(collect(node, &targets))??;
+    let targets: Vec<_> = partitions
+        .into_iter()
+        .filter_map(|partition| LagTarget::new(&topics, group, partition, offsets.get(partition)))
+        .collect();
+    let all_inputs = node.scheduler().block_on(collect(node, &targets))??;
     let now = node.clock().now();
-    let lags = inputs.iter().map(|inputs| {
-        compute_partition_lag(inputs, monitors.throughput(group, &inputs.partition, now.monotonic), now.wall).0
-    });
-    Ok(aggregate_group_lag(group, lags.collect()))
+    let mut lags = Vec::with_capacity(all_inputs.len());
+    for inputs in &all_inputs {
+        let throughput = monitors.throughput(group, &inputs.partition, now.monotonic);
+        let (lag, _headroom) = compute_partition_lag(inputs, throughput, now.wall);
+        lags.push(lag);
+    }
+    Ok(aggregate_group_lag(group, lags))
 }

@@ -49,14 +49,11 @@ impl StoredLag {
         progress: Vec<StoredProgress>,
         now: ClockReading,
     ) -> Result<GroupLag> {
-        let find_topic = |name: &TopicPartition| {
-            topics.get(&name.topic).filter(|topic| topic.partitions.binary_search(&name.partition).is_ok())
-        };
-        self.partitions.retain(|(name, id), _| find_topic(name).is_some_and(|topic| topic.id == *id));
+        self.partitions.retain(|(name, id), _| find_topic(topics, name).is_some_and(|topic| topic.id == *id));
         self.sampler.prune(now.monotonic);
         let mut lags = Vec::new();
         for StoredProgress { partition, committed, leader_epoch, held_from } in progress {
-            let Some(topic) = find_topic(&partition) else { continue };
+            let Some(topic) = find_topic(topics, &partition) else { continue };
             let reader = match self.partitions.entry((partition.clone(), topic.id)) {
                 Entry::Occupied(entry) => entry.into_mut(),
                 Entry::Vacant(entry) => entry.insert(log.partition(topic, partition.partition)?),
@@ -71,8 +68,16 @@ impl StoredLag {
             let limits = RetentionLimits::new(&topic.config, group, is_held);
             let throughput = self.sampler.throughput(group, &partition, now.monotonic);
             let inputs = LagInputs { partition, committed, location, next_timestamp, limits };
-            lags.push(compute_partition_lag(&inputs, throughput, now.wall).0);
+            let (lag, _headroom) = compute_partition_lag(&inputs, throughput, now.wall);
+            lags.push(lag);
         }
         Ok(aggregate_group_lag(group, lags))
     }
+}
+
+/// Returns the topic of `partition`, or `None` if that partition is not in the log directory.
+fn find_topic<'a>(topics: &'a BTreeMap<String, StoredTopic>, partition: &TopicPartition) -> Option<&'a StoredTopic> {
+    let topic = topics.get(&partition.topic)?;
+    let is_stored = topic.partitions.binary_search(&partition.partition).is_ok();
+    if is_stored { Some(topic) } else { None }
 }

@@ -54,7 +54,8 @@ impl RateSampler {
 
     /// Discards a partition's samples from other leader epochs, because each leader has its own counters.
     pub(super) fn set_leader_epoch(&mut self, partition: &TopicPartition, epoch: LeaderEpoch) {
-        if self.leader_epochs.insert(partition.clone(), epoch) != Some(epoch) {
+        let previous_epoch = self.leader_epochs.insert(partition.clone(), epoch);
+        if previous_epoch != Some(epoch) {
             self.produced.remove(partition);
             for consumed in self.consumed.values_mut() {
                 consumed.series.remove(partition);
@@ -64,8 +65,7 @@ impl RateSampler {
 
     /// Records the total number of records and bytes appended to a partition so far.
     pub(super) fn record_produced(&mut self, time: MonotonicTime, partition: &TopicPartition, volume: AppendTotals) {
-        let bytes = i64::try_from(volume.bytes).unwrap_or(i64::MAX);
-        let sample = Sample { time, records: volume.records, bytes };
+        let sample = Sample { time, records: volume.records, bytes: to_signed(volume.bytes) };
         self.produced.entry(partition.clone()).or_default().push(sample, self.window);
     }
 
@@ -79,9 +79,8 @@ impl RateSampler {
         lag_bytes: u64,
         appended: AppendTotals,
     ) {
-        let signed = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
-        let sample =
-            Sample { time, records: committed.0, bytes: signed(appended.bytes).saturating_sub(signed(lag_bytes)) };
+        let consumed_bytes = to_signed(appended.bytes).saturating_sub(to_signed(lag_bytes));
+        let sample = Sample { time, records: committed.0, bytes: consumed_bytes };
         let consumed = self.consumed.entry(group.to_owned()).or_default();
         consumed.series.entry(partition.clone()).or_default().push(sample, self.window);
     }
@@ -90,28 +89,37 @@ impl RateSampler {
         self.produced.get(partition)?.rate(now, self.window)
     }
 
+    fn consume_rate(&self, group: &str, partition: &TopicPartition, now: MonotonicTime) -> Option<Rate> {
+        let consumed = self.consumed.get(group)?;
+        consumed.series.get(partition)?.rate(now, self.window)
+    }
+
     pub(super) fn total_produce_rate(&self, now: MonotonicTime) -> Option<Rate> {
         self.produced.values().filter_map(|series| series.rate(now, self.window)).reduce(Rate::plus)
     }
 
     pub(super) fn throughput(&self, group: &str, partition: &TopicPartition, now: MonotonicTime) -> Throughput {
-        let rate = |series: &Series| series.rate(now, self.window);
-        let (produced, consumed) = (self.produced.get(partition), self.consumed.get(group));
-        let produce_rate = produced.and_then(rate);
-        let consume_rate = consumed.and_then(|consumed| consumed.series.get(partition)).and_then(rate);
-        let recent_records = produced.filter(|_| produce_rate.is_some()).map_or(0, Series::recent_records);
+        let produce_rate = self.produce_rate(partition, now);
+        let consume_rate = self.consume_rate(group, partition, now);
+        let recent_records = match self.produced.get(partition) {
+            Some(series) if produce_rate.is_some() => series.recent_records(),
+            _ => 0,
+        };
         Throughput { produce_rate, consume_rate, recent_records }
     }
 
     /// Drops every series that has no sample within the window.
     pub(super) fn prune(&mut self, now: MonotonicTime) {
         let window = self.window;
-        let is_fresh = |series: &Series| series.is_fresh(now, window);
-        self.produced.retain(|_, series| is_fresh(series));
+        self.produced.retain(|_, series| series.is_fresh(now, window));
         self.leader_epochs.retain(|partition, _| self.produced.contains_key(partition));
         for consumed in self.consumed.values_mut() {
-            consumed.series.retain(|_, series| is_fresh(series));
+            consumed.series.retain(|_, series| series.is_fresh(now, window));
         }
         self.consumed.retain(|_, consumed| !consumed.series.is_empty());
     }
+}
+
+fn to_signed(bytes: u64) -> i64 {
+    i64::try_from(bytes).unwrap_or(i64::MAX)
 }

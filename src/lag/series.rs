@@ -36,8 +36,9 @@ impl Series {
             self.samples.clear();
         }
         // Keep replacing the newest sample until a full sampling period has passed since its predecessor.
-        let previous = self.samples.len().checked_sub(2).and_then(|index| self.samples.get(index));
-        if previous.is_some_and(|previous| sample.time < previous.time.after(window / SAMPLES_PER_WINDOW)) {
+        let sampling_period = window / SAMPLES_PER_WINDOW;
+        let predecessor = self.samples.iter().nth_back(1);
+        if predecessor.is_some_and(|predecessor| sample.time < predecessor.time.after(sampling_period)) {
             self.samples.pop_back();
         }
         self.samples.push_back(sample);
@@ -48,7 +49,8 @@ impl Series {
 
     /// Returns the average rate, or `None` if the samples span no time or are all older than `window`.
     pub(super) fn rate(&self, now: MonotonicTime, window: Duration) -> Option<Rate> {
-        let (first, last) = (self.samples.front()?, self.samples.back()?);
+        let first = self.samples.front()?;
+        let last = self.samples.back()?;
         let seconds = last.time.since(first.time).as_secs_f64();
         if seconds <= 0.0 || last.time.after(window) < now {
             return None;
@@ -61,9 +63,10 @@ impl Series {
     /// Returns the growth of the record count over the last two sampling periods, or since the first sample if the
     /// series is shorter than that.
     pub(super) fn recent_records(&self) -> u64 {
-        let baseline =
-            self.samples.len().checked_sub(3).and_then(|index| self.samples.get(index)).or(self.samples.front());
-        self.samples.back().zip(baseline).map_or(0, |(last, baseline)| last.records - baseline.records)
+        let Some(last) = self.samples.back() else { return 0 };
+        // The third newest sample, or the first one if there are fewer.
+        let baseline = self.samples[self.samples.len().saturating_sub(3)];
+        last.records - baseline.records
     }
 
     /// Returns whether the newest sample is within `window` of `now`.

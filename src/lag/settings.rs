@@ -21,17 +21,33 @@ pub(super) struct MonitorSettings {
 
 impl MonitorSettings {
     pub(super) fn validate(&self) -> Result<()> {
-        let invalid = |setting, reason: &str| Err(Error::InvalidConfig { setting, reason: reason.to_owned() });
-        match () {
-            () if self.interval.is_zero() => invalid("interval", "must be greater than zero"),
-            () if self.window < self.interval => invalid("window", "must be at least as long as the interval"),
-            () if self.hot_partition_threshold.is_some_and(|multiple| multiple.is_nan() || multiple < 1.0) => {
-                invalid("hot_partition_threshold", "must be at least 1")
-            }
-            () if matches!(self.margin, RetentionMargin::Fraction(fraction) if !fraction.is_valid()) => {
-                invalid("margin", "the fraction must be between 0 and 1")
-            }
-            () => Ok(()),
+        if self.interval.is_zero() {
+            return Err(invalid_setting("interval", "must be greater than zero"));
+        }
+        if self.window < self.interval {
+            return Err(invalid_setting("window", "must be at least as long as the interval"));
+        }
+        if let Some(multiple) = self.hot_partition_threshold
+            && (multiple.is_nan() || multiple < 1.0)
+        {
+            return Err(invalid_setting("hot_partition_threshold", "must be at least 1"));
+        }
+        if let RetentionMargin::Fraction(fraction) = self.margin
+            && !fraction.is_valid()
+        {
+            return Err(invalid_setting("margin", "the fraction must be between 0 and 1"));
+        }
+        Ok(())
+    }
+
+    pub(super) fn monitors_group(&self, group: &str) -> bool {
+        match &self.groups {
+            Some(groups) => groups.contains(group),
+            None => true,
         }
     }
+}
+
+fn invalid_setting(setting: &'static str, reason: &str) -> Error {
+    Error::InvalidConfig { setting, reason: reason.to_owned() }
 }

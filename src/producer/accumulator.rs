@@ -2,13 +2,12 @@
 //!
 //! The accumulator is a [`ScheduledTask`]. The scheduler runs it to append batches whose linger time has expired.
 
-use std::sync::Arc;
 #[cfg(feature = "async")]
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 
 use super::buffer_pool::{Buffer, Reservation};
 use super::builder::BufferFullPolicy;
-use super::cluster_sender::ClusterSender;
 use super::context::ProducerContext;
 use super::linger_queue::LingerQueue;
 use super::partition_queue::PartitionQueue;
@@ -36,7 +35,9 @@ impl RecordAccumulator {
             #[cfg(feature = "async")]
             is_reclaim_queued: AtomicBool::new(false),
         });
-        context.linger_task.get_or_init(|| Arc::downgrade(&accumulator) as _);
+        let linger_task: Weak<Self> = Arc::downgrade(&accumulator);
+        // The context is new, so it has no task yet.
+        let _ = context.linger_task.set(linger_task);
         accumulator
     }
 
@@ -76,16 +77,22 @@ impl RecordAccumulator {
         reservation: Option<Reservation>,
     ) -> Result<Buffer> {
         let limit = self.context.buffer_pool.limit();
-        let too_large =
-            Error::RecordTooLarge { size: bytes, limit: limit as u64, container: "the producer's `buffer_memory`" };
-        let bytes = usize::try_from(bytes).ok().filter(|bytes| *bytes <= limit).ok_or(too_large)?;
-        let exhausted = Error::BufferExhausted { limit };
-        match (self.context.buffer_pool.try_allocate_from(reservation, bytes, batch_size), policy) {
-            (Some(buffer), _) => Ok(buffer),
-            (None, BufferFullPolicy::Fail) => Err(exhausted),
-            (None, BufferFullPolicy::Block(timeout)) => {
+        let bytes = match usize::try_from(bytes) {
+            Ok(bytes) if bytes <= limit => bytes,
+            _ => {
+                let container = "the producer's `buffer_memory`";
+                return Err(Error::RecordTooLarge { size: bytes, limit: limit as u64, container });
+            }
+        };
+        if let Some(buffer) = self.context.buffer_pool.try_allocate_from(reservation, bytes, batch_size) {
+            return Ok(buffer);
+        }
+        match policy {
+            BufferFullPolicy::Fail => Err(Error::BufferExhausted { limit }),
+            BufferFullPolicy::Block(timeout) => {
                 let deadline = self.context.node.clock().monotonic().after(timeout);
-                self.wait_for_buffer(bytes, batch_size, deadline)?.ok_or(exhausted)
+                let buffer = self.wait_for_buffer(bytes, batch_size, deadline)?;
+                buffer.ok_or(Error::BufferExhausted { limit })
             }
         }
     }
@@ -93,6 +100,7 @@ impl RecordAccumulator {
     /// Reclaims or waits for memory until the allocation succeeds. Returns `None` if `deadline` passes first.
     fn wait_for_buffer(&self, bytes: usize, batch_size: usize, deadline: MonotonicTime) -> Result<Option<Buffer>> {
         let signal = sync::Arc::new(Signal::new());
+        // Until these guards are dropped, both the pool and the scheduler raise the signal.
         let _listeners = (self.context.buffer_pool.listen(&signal), self.context.node.scheduler().listen(&signal));
         loop {
             self.check_open()?;
@@ -101,7 +109,8 @@ impl RecordAccumulator {
             if let Some(buffer) = self.reclaim_buffer(bytes, batch_size) {
                 return Ok(Some(buffer));
             }
-            if !self.context.node.scheduler().wait(&signal, deadline) {
+            let timed_out = !self.context.node.scheduler().wait(&signal, deadline);
+            if timed_out {
                 return Ok(self.reclaim_buffer(bytes, batch_size));
             }
         }
@@ -112,18 +121,28 @@ impl RecordAccumulator {
     #[cfg(feature = "async")]
     pub(super) async fn reserve_memory(self: &Arc<Self>, bytes: usize) -> Reservation {
         let bytes = bytes.max(self.context.config.batch_size);
-        let queue_reclaim = || {
-            if self.is_reclaim_queued.swap(true, Ordering::AcqRel) {
-                return;
-            }
-            let accumulator = Arc::clone(self);
-            self.context.run_blocking(move || {
-                accumulator.is_reclaim_queued.swap(false, Ordering::AcqRel);
-                let pool = &accumulator.context.buffer_pool;
-                accumulator.reclaim_until(|| (bytes <= pool.limit() - pool.used()).then(|| pool.notify()));
+        self.context.buffer_pool.reserve(bytes, || self.queue_reclaim(bytes)).await
+    }
+
+    /// Makes the producer's thread flush batches until `bytes` are available, unless such a job is already queued.
+    #[cfg(feature = "async")]
+    fn queue_reclaim(self: &Arc<Self>, bytes: usize) {
+        let was_queued = self.is_reclaim_queued.swap(true, Ordering::AcqRel);
+        if was_queued {
+            return;
+        }
+        let accumulator = Arc::clone(self);
+        self.context.run_blocking(move || {
+            accumulator.is_reclaim_queued.swap(false, Ordering::AcqRel);
+            let pool = &accumulator.context.buffer_pool;
+            let reclaimed = accumulator.reclaim_until(|| {
+                let available = pool.limit() - pool.used();
+                if available >= bytes { Some(available) } else { None }
             });
-        };
-        self.context.buffer_pool.reserve(bytes, queue_reclaim).await
+            if reclaimed.is_some() {
+                pool.notify();
+            }
+        });
     }
 
     fn reclaim_buffer(&self, bytes: usize, batch_size: usize) -> Option<Buffer> {
@@ -139,7 +158,7 @@ impl RecordAccumulator {
             }
             let (batch_id, queue) = self.linger_queue.oldest(last_tried)?;
             // A failure is reported through the batch's deliveries.
-            drop(queue.try_flush_batch(batch_id));
+            let _ = queue.try_flush_batch(batch_id);
             last_tried = Some(batch_id);
         }
     }
@@ -148,7 +167,7 @@ impl RecordAccumulator {
     pub(super) fn flush_open_batches(&self) {
         for queue in self.linger_queue.open_queues() {
             // A failure is reported through the batch's deliveries and the next `flush`.
-            drop(queue.flush_batch(None));
+            let _ = queue.flush_batch(None);
         }
     }
 
@@ -158,8 +177,10 @@ impl RecordAccumulator {
         let mut completions = Vec::new();
         for queue in self.linger_queue.incomplete_queues() {
             // A failure is reported through the batch's deliveries and the next `flush`.
-            drop(queue.flush_batch(None));
-            completions.extend(queue.cluster_sender().map(ClusterSender::completion));
+            let _ = queue.flush_batch(None);
+            if let Some(sender) = queue.cluster_sender() {
+                completions.push(sender.completion());
+            }
         }
         async move {
             for completion in completions {
@@ -179,7 +200,8 @@ impl RecordAccumulator {
     /// fails every batch that is not acknowledged yet.
     pub(super) fn fail_unacknowledged(&self, error: &Error) {
         for queue in self.linger_queue.incomplete_queues() {
-            drop(queue.flush_batch(None));
+            // A failure is reported through the batch's deliveries and the next `flush`.
+            let _ = queue.flush_batch(None);
             if let Some(sender) = queue.cluster_sender() {
                 sender.fail_all(error);
             }
@@ -192,7 +214,9 @@ impl RecordAccumulator {
         let queues = self.linger_queue.close();
         self.context.buffer_pool.notify();
         for queue in queues {
-            log_if_failed(&queue, &queue.flush_batch(None));
+            if let Err(error) = queue.flush_batch(None) {
+                queue.log_failure(&error);
+            }
         }
         self.linger_queue.refresh_deadline();
     }
@@ -211,10 +235,14 @@ impl ScheduledTask for RecordAccumulator {
         for (batch_id, queue) in self.linger_queue.expired(now.monotonic) {
             // An async producer appends on its own thread, because the timer thread must stay free to time out sends
             // that wait for memory. Mark the batch now, so that it does not expire again meanwhile.
-            if self.context.append_thread().is_some() {
+            if self.context.is_async() {
                 self.linger_queue.mark_in_flight(batch_id);
             }
-            self.context.run_blocking(move || log_if_failed(&queue, &queue.flush_expired(batch_id)));
+            self.context.run_blocking(move || {
+                if let Err(error) = queue.flush_expired(batch_id) {
+                    queue.log_failure(&error);
+                }
+            });
         }
         self.linger_queue.refresh_deadline();
     }
@@ -231,11 +259,5 @@ impl ScheduledTask for RecordAccumulator {
     fn fail(&self, error: &Error) {
         self.close();
         self.fail_unacknowledged(error);
-    }
-}
-
-fn log_if_failed(queue: &PartitionQueue, result: &Result<()>) {
-    if let Err(error) = result {
-        queue.log_failure(error);
     }
 }

@@ -88,25 +88,33 @@ impl AsyncProducer {
     /// The record is accepted by the poll that returns `Ok`. If the future is dropped earlier, the record is not sent.
     pub async fn send(&self, topic: &str, record: Record<'_>) -> Result<DeliveryFuture> {
         let context = &self.producer.context;
-        let (mut has_latest_metadata, mut deadline) = (!self.producer.is_in_cluster(), None);
+        let mut has_latest_metadata = !self.producer.is_in_cluster();
+        let mut memory_deadline = None;
         let mut reservation = None;
         loop {
-            let error = match self.producer.send_with_policy(topic, &record, BufferFullPolicy::Fail, reservation.take())
-            {
+            let result = self.producer.send_with_policy(topic, &record, BufferFullPolicy::Fail, reservation.take());
+            let error = match result {
                 Ok(delivery) => return Ok(DeliveryFuture::new(delivery)),
                 Err(error) => error,
             };
-            match (&error, context.config.buffer_full_policy) {
-                (Error::UnknownTopic { .. } | Error::UnknownPartition { .. }, _) if !has_latest_metadata => {
-                    drop(context.node.scheduler().run_for_client(context.node.sync_metadata_async()).await?);
+            match &error {
+                Error::UnknownTopic { .. } | Error::UnknownPartition { .. } if !has_latest_metadata => {
+                    let metadata_sync = context.node.sync_metadata_async();
+                    // If the sync fails, the next attempt uses the metadata that the node already has.
+                    let _ = context.node.scheduler().run_for_client(metadata_sync).await?;
                     has_latest_metadata = true;
                 }
-                (Error::BufferExhausted { .. }, BufferFullPolicy::Block(timeout)) => {
+                Error::BufferExhausted { .. } => {
+                    let BufferFullPolicy::Block(timeout) = context.config.buffer_full_policy else { return Err(error) };
                     let now = context.node.clock().monotonic();
-                    if deadline.is_some_and(|deadline| deadline <= now) {
-                        return Err(error);
-                    }
-                    reservation = self.reserve_memory(&record, *deadline.get_or_insert(now.after(timeout))).await?;
+                    // The timeout starts with the first wait for memory.
+                    let deadline = match memory_deadline {
+                        Some(deadline) if deadline <= now => return Err(error),
+                        Some(deadline) => deadline,
+                        None => now.after(timeout),
+                    };
+                    memory_deadline = Some(deadline);
+                    reservation = self.reserve_memory(&record, deadline).await?;
                 }
                 _ => return Err(error),
             }
@@ -126,7 +134,8 @@ impl AsyncProducer {
     /// Reserves memory for a batch with `record`. Returns `None` if `deadline` passes first.
     async fn reserve_memory(&self, record: &Record<'_>, deadline: MonotonicTime) -> Result<Option<Reservation>> {
         let scheduler = self.producer.context.node.scheduler();
-        let (accumulator, executor) = (Arc::clone(&self.producer.accumulator), Arc::clone(scheduler.executor()));
+        let accumulator = Arc::clone(&self.producer.accumulator);
+        let executor = Arc::clone(scheduler.executor());
         let bytes = usize::try_from(record.batch_size_bytes()).unwrap_or(usize::MAX);
         let wait = async move { executor.timeout_at(deadline, accumulator.reserve_memory(bytes)).await };
         scheduler.run_for_client(wait).await
@@ -142,22 +151,28 @@ impl AsyncProducer {
     ///
     /// If the future is dropped, the records are still written, and the next flush reports any failure.
     pub async fn flush(&self) -> Result<()> {
-        let (context, producer) = (&self.producer.context, self.producer.clone());
+        let context = &self.producer.context;
+        let producer = self.producer.clone();
         let already_reported = context.reported_failure_count();
         let result = if producer.is_in_cluster() {
             let completion = self.thread.call(move |()| Ok(producer.accumulator.send_all())).await?;
             context.node.scheduler().run_for_client(completion).await
         } else {
-            // Record any failure for the next flush, because this future may be dropped before the job finishes.
             let flush = move |(): &mut ()| {
-                producer.append_and_sync().inspect_err(|error| producer.context.record_failure(error))
+                let result = producer.append_and_sync();
+                // Record any failure for the next flush, because this future may be dropped before the job finishes.
+                if let Err(error) = &result {
+                    producer.context.record_failure(error);
+                }
+                result
             };
             self.thread.call(flush).await
         };
         // Wait for the jobs that were queued meanwhile, because they may fail the batches of a deleted topic, which
         // this flush must report.
         self.thread.call(|()| Ok(())).await?;
-        context.report_failures(already_reported).and(result)
+        context.report_failures(already_reported)?;
+        result
     }
 
     /// Flushes the producer and drops this handle. Other clones remain usable.

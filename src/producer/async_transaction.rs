@@ -37,8 +37,13 @@ impl TransactionalProducerBuilder {
         let node = Arc::clone(&self.node);
         let producer_thread = Producer::start_thread(&node)?;
         let thread = ClientThread::open(node.scheduler(), "taffrail-txn", || self.open()).await?;
-        let (producer, txn_manager) =
-            thread.call(|opened| Ok((opened.producer.clone(), Arc::clone(&opened.txn_manager)))).await?;
+        let (producer, txn_manager) = thread
+            .call(|opened| {
+                let producer = opened.producer.clone();
+                let txn_manager = Arc::clone(&opened.txn_manager);
+                Ok((producer, txn_manager))
+            })
+            .await?;
         Ok(AsyncTransactionalProducer { producer: AsyncProducer::new(producer, producer_thread), txn_manager, thread })
     }
 }
@@ -88,9 +93,14 @@ impl AsyncTransactionalProducer {
     /// If the future is dropped, no transaction is left open. If the call was retrying a commit whose result was
     /// unknown, that result is not reported.
     pub async fn begin(&mut self) -> Result<AsyncTransaction<'_>> {
-        // Forget the blocking `Transaction`, because dropping it would abort. If this future is dropped, nothing needs
-        // to be aborted, because the coordinator learns of a transaction only through its first write.
-        self.thread.call(|producer| producer.begin().map(std::mem::forget)).await?;
+        let begin = |producer: &mut TransactionalProducer| {
+            let transaction = producer.begin()?;
+            // Forget the blocking `Transaction`, because dropping it would abort. If this future is dropped, nothing
+            // needs to be aborted, because the coordinator learns of a transaction only through its first write.
+            std::mem::forget(transaction);
+            Ok(())
+        };
+        self.thread.call(begin).await?;
         Ok(AsyncTransaction { producer: self })
     }
 }
@@ -116,7 +126,11 @@ impl AsyncTransaction<'_> {
     pub async fn send(&self, topic: &str, record: Record<'_>) -> Result<DeliveryFuture> {
         let AsyncTransactionalProducer { producer, txn_manager, .. } = &*self.producer;
         txn_manager.check_not_failed()?;
-        producer.send(topic, record).await.inspect_err(|error| txn_manager.record_failure(error))
+        let result = producer.send(topic, record).await;
+        if let Err(error) = &result {
+            txn_manager.record_failure(error);
+        }
+        result
     }
 
     /// Adds a consumer's offsets to the transaction, like [`Transaction::send_offsets`].
@@ -129,7 +143,12 @@ impl AsyncTransaction<'_> {
     ///
     /// Once polled, the call continues if the future is dropped. A later commit includes the offsets, or fails.
     pub async fn send_offsets(&self, offsets: TransactionOffsets) -> Result<()> {
-        self.producer.thread.call(|producer| ManuallyDrop::new(producer.open_transaction()).send_offsets(offsets)).await
+        let send_offsets = |producer: &mut TransactionalProducer| {
+            // Dropping the blocking `Transaction` would abort it.
+            let transaction = ManuallyDrop::new(producer.open_transaction());
+            transaction.send_offsets(offsets)
+        };
+        self.producer.thread.call(send_offsets).await
     }
 
     /// Commits the transaction, like [`Transaction::commit`].
@@ -162,14 +181,20 @@ impl AsyncTransaction<'_> {
     }
 
     fn end(self, end: fn(&mut TransactionalProducer) -> Result<()>) -> Reply<()> {
-        ManuallyDrop::new(self).producer.thread.call(end)
+        // `end` ends the transaction, so `drop` must not abort it.
+        let transaction = ManuallyDrop::new(self);
+        transaction.producer.thread.call(end)
     }
 }
 
 impl Drop for AsyncTransaction<'_> {
     fn drop(&mut self) {
         if !self.producer.thread.is_inherited() {
-            self.producer.thread.submit(|producer| drop(producer.open_transaction()));
+            self.producer.thread.submit(|producer| {
+                // Dropping the blocking `Transaction` aborts it.
+                let transaction = producer.open_transaction();
+                drop(transaction);
+            });
         }
     }
 }

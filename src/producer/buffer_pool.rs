@@ -93,18 +93,24 @@ impl BufferPool {
         batch_size: usize,
     ) -> Option<Buffer> {
         let capacity = bytes.max(batch_size);
-        let (pooled, evicted) = {
-            let mut state = self.state.lock();
-            match &mut reservation {
-                Some(reservation) => state.used -= std::mem::take(&mut reservation.bytes),
-                None if !state.waiters.is_empty() => return None,
-                None => {}
-            }
-            state.used = state.used.checked_add(capacity).filter(|used| *used <= self.limit)?;
-            let pooled = state.take_pooled(capacity);
-            (pooled, state.evict(self.limit))
-        };
+        let mut state = self.state.lock();
+        if let Some(reservation) = &mut reservation {
+            // Release the reserved memory under this lock, so that no other allocation can take it.
+            state.used -= reservation.bytes;
+            reservation.bytes = 0;
+        } else if !state.waiters.is_empty() {
+            return None;
+        }
+        let used = state.used.checked_add(capacity)?;
+        if used > self.limit {
+            return None;
+        }
+        state.used = used;
+        let pooled = state.take_pooled(capacity);
+        let evicted = state.evict(self.limit);
+        drop(state);
         drop(evicted);
+
         let builder = pooled.unwrap_or_else(|| BatchBuilder::with_capacity(capacity));
         Some(Buffer {
             builder,
@@ -123,7 +129,8 @@ impl BufferPool {
         let poll = |context: &mut Context<'_>| {
             let mut state = self.state.lock();
             state.waiters.insert(waiter.key, context.waker().clone());
-            if state.waiters.keys().next() != Some(&waiter.key) {
+            let is_first_in_line = state.waiters.keys().next() == Some(&waiter.key);
+            if !is_first_in_line {
                 return Poll::Pending;
             }
             if bytes > self.limit - state.used {
@@ -171,7 +178,10 @@ struct Waiter<'a> {
 impl<'a> Waiter<'a> {
     fn join(pool: &'a BufferPool) -> Self {
         let mut state = pool.state.lock();
-        let key = state.waiters.keys().next_back().map_or(0, |last| last + 1);
+        let key = match state.waiters.last_key_value() {
+            Some((last_key, _)) => last_key + 1,
+            None => 0,
+        };
         state.waiters.insert(key, Waker::noop().clone());
         Self { key, pool }
     }
@@ -187,7 +197,8 @@ impl Drop for Waiter<'_> {
 
 impl State {
     fn take_pooled(&mut self, capacity: usize) -> Option<BatchBuilder> {
-        let builder = self.free_lists.get_mut(&capacity).and_then(Vec::pop)?;
+        let free_list = self.free_lists.get_mut(&capacity)?;
+        let builder = free_list.pop()?;
         self.pooled -= capacity;
         Some(builder)
     }
@@ -199,12 +210,11 @@ impl State {
         while self.used + self.pooled > limit {
             let Some(mut free_list) = self.free_lists.first_entry() else { break };
             let capacity = *free_list.key();
-            match free_list.get_mut().pop() {
-                Some(builder) => {
-                    evicted.push(builder);
-                    self.pooled -= capacity;
-                }
-                None => drop(free_list.remove()),
+            if let Some(builder) = free_list.get_mut().pop() {
+                evicted.push(builder);
+                self.pooled -= capacity;
+            } else {
+                free_list.remove();
             }
         }
         evicted
@@ -242,7 +252,7 @@ impl Drop for Buffer {
         let mut compression_buffer = builder.take_compression_buffer();
         let mut state = pool.state.lock();
         state.used -= self.capacity;
-        let mut unused = None;
+        let mut unpooled_builder = None;
         if self.is_poolable {
             state.free_lists.entry(self.capacity).or_default().push(builder);
             state.pooled += self.capacity;
@@ -253,10 +263,12 @@ impl Drop for Buffer {
                 state.compression_buffers.push(std::mem::take(&mut compression_buffer));
             }
         } else {
-            unused = Some(builder);
+            unpooled_builder = Some(builder);
         }
+        // Whatever was not pooled is freed outside the lock.
         drop(state);
-        drop((unused, compression_buffer));
+        drop(unpooled_builder);
+        drop(compression_buffer);
         pool.notify();
     }
 }
@@ -290,7 +302,8 @@ mod tests {
     #[test]
     fn allocations_respect_limit_and_are_released() {
         let pool = BufferPool::new(100);
-        let (first, second) = (pool.try_allocate(1, 40), pool.try_allocate(40, 40));
+        let first = pool.try_allocate(1, 40);
+        let second = pool.try_allocate(40, 40);
         assert!(
             first.is_some() && second.is_some() && pool.try_allocate(1, 40).is_none(),
             "only two buffers should fit"
@@ -348,9 +361,11 @@ mod tests {
     fn memory_is_reserved_in_order_of_arrival() {
         use std::task::{Context, Poll, Waker};
 
-        let (pool, mut context) = (BufferPool::new(100), Context::from_waker(Waker::noop()));
+        let pool = BufferPool::new(100);
+        let mut context = Context::from_waker(Waker::noop());
         let held = pool.try_allocate(50, 10);
-        let (mut large, mut small) = (Box::pin(pool.reserve(90, || {})), Box::pin(pool.reserve(20, || {})));
+        let mut large = Box::pin(pool.reserve(90, || {}));
+        let mut small = Box::pin(pool.reserve(20, || {}));
         assert!(large.as_mut().poll(&mut context).is_pending() && small.as_mut().poll(&mut context).is_pending());
         drop(held);
         assert!(pool.try_allocate(1, 10).is_none() && small.as_mut().poll(&mut context).is_pending());

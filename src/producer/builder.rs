@@ -208,7 +208,7 @@ impl ProducerBuilder {
     /// - Any error from the metadata log or the controller while allocating an id for an idempotent producer.
     pub fn open(self) -> Result<Producer> {
         let (node, config) = self.into_validated()?;
-        let producer_id = config.idempotent.then(|| node.producer_ids().allocate()).transpose()?;
+        let producer_id = if config.idempotent { Some(node.producer_ids().allocate()?) } else { None };
         Ok(Producer::new(node, config, producer_id, None))
     }
 
@@ -222,21 +222,23 @@ impl ProducerBuilder {
 
 impl ProducerConfig {
     fn validate(&self) -> Result<()> {
-        let invalid = |setting, reason: String| Err(Error::InvalidConfig { setting, reason });
-        let (batch_size, buffer_memory) = (self.batch_size, self.buffer_memory);
+        let Self { batch_size, buffer_memory, .. } = *self;
         if batch_size == 0 || batch_size > MAX_BATCH_SIZE {
-            return invalid("batch_size", format!("must be between 1 and 2^31 - 1 bytes, got {batch_size}"));
+            let reason = format!("must be between 1 and 2^31 - 1 bytes, got {batch_size}");
+            return Err(Error::InvalidConfig { setting: "batch_size", reason });
         }
         if batch_size > buffer_memory {
-            return invalid(
-                "buffer_memory",
-                format!("must be at least batch_size ({batch_size} bytes), got {buffer_memory}"),
-            );
+            let reason = format!("must be at least batch_size ({batch_size} bytes), got {buffer_memory}");
+            return Err(Error::InvalidConfig { setting: "buffer_memory", reason });
         }
         if self.delivery_timeout.is_zero() {
-            return invalid("delivery_timeout", "must be greater than zero".to_owned());
+            let reason = "must be greater than zero".to_owned();
+            return Err(Error::InvalidConfig { setting: "delivery_timeout", reason });
         }
-        self.compression.map_or(Ok(()), Compression::check_enabled)
+        if let Some(compression) = self.compression {
+            compression.check_enabled()?;
+        }
+        Ok(())
     }
 }
 

@@ -45,13 +45,15 @@ impl ClusterSender {
         let previous_deadline = window.deadline();
         window.push(buffer, deadline, on_complete);
         self.poll_window(window, task_waker.as_ref().unwrap_or(Waker::noop()));
-        match task_waker {
-            Some(waker) if window.deadline() != previous_deadline => waker.wake_by_ref(),
-            None if window.deadline().is_some() => {
-                *task_waker = Some(Waker::noop().clone());
-                self.context.node.scheduler().executor().spawn(Arc::clone(self).run()).detach();
+        if let Some(waker) = task_waker {
+            // The task must reset its timer.
+            if window.deadline() != previous_deadline {
+                waker.wake_by_ref();
             }
-            _ => {}
+        } else if window.deadline().is_some() {
+            *task_waker = Some(Waker::noop().clone());
+            let task = Arc::clone(self).run();
+            self.context.node.scheduler().executor().spawn(task).detach();
         }
     }
 
@@ -59,7 +61,9 @@ impl ClusterSender {
     pub(super) fn fail_all(&self, error: &Error) {
         let mut state = self.state.lock();
         state.window.fail_all(error);
-        state.task_waker.iter().for_each(Waker::wake_by_ref);
+        if let Some(waker) = &state.task_waker {
+            waker.wake_by_ref();
+        }
         self.progressed.notify();
     }
 
@@ -78,8 +82,13 @@ impl ClusterSender {
 
     /// Returns a future that waits until the batches sent before this call are complete.
     pub(super) fn completion(self: &Arc<Self>) -> impl Future<Output = ()> + use<> {
-        let (sender, pushed_count) = (Arc::clone(self), self.state.lock().window.pushed_count());
-        async move { sender.until(|| sender.state.lock().window.completed_count() >= pushed_count).await }
+        let sender = Arc::clone(self);
+        let pushed_count = self.state.lock().window.pushed_count();
+        async move { sender.until(|| sender.completed_count() >= pushed_count).await }
+    }
+
+    fn completed_count(&self) -> u64 {
+        self.state.lock().window.completed_count()
     }
 
     /// The background task. Polls the window until it has no batches left.
@@ -96,7 +105,10 @@ impl ClusterSender {
                 state.task_waker = None;
                 return Poll::Ready(());
             };
-            if Pin::new(timer.insert(node.scheduler().executor().sleep_until(deadline))).poll(cx).is_ready() {
+            // The timer is stored outside the closure, because it must outlive this poll to wake the task.
+            let sleep = timer.insert(node.scheduler().executor().sleep_until(deadline));
+            let is_deadline_reached = Pin::new(sleep).poll(cx).is_ready();
+            if is_deadline_reached {
                 cx.waker().wake_by_ref();
             }
             Poll::Pending
@@ -105,9 +117,10 @@ impl ClusterSender {
     }
 
     fn poll_window(&self, window: &mut SendWindow, waker: &Waker) {
-        let before = (window.completed_count(), window.has_backlog());
+        let completed_before = window.completed_count();
+        let had_backlog = window.has_backlog();
         window.poll(&mut Context::from_waker(waker));
-        if before != (window.completed_count(), window.has_backlog()) {
+        if window.completed_count() != completed_before || window.has_backlog() != had_backlog {
             self.progressed.notify();
         }
     }

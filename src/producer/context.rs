@@ -54,8 +54,9 @@ impl ProducerContext {
         producer_id: Option<ProducerId>,
         txn_manager: Option<Arc<TransactionManager>>,
     ) -> Arc<Self> {
+        let transactional_id = txn_manager.as_ref().map(|manager| manager.id.as_str());
         Arc::new(Self {
-            client: node.produce_client(config.acks, txn_manager.as_ref().map(|manager| &*manager.id)),
+            client: node.produce_client(config.acks, transactional_id),
             node,
             txn_manager,
             buffer_pool: BufferPool::new(config.buffer_memory),
@@ -70,7 +71,14 @@ impl ProducerContext {
     /// Returns the thread that appends an async producer's batches, or `None` if the producer is not async.
     #[inline]
     pub(super) fn append_thread(&self) -> Option<&ClientThread<()>> {
-        self.thread.get().filter(|thread| thread.appends_batches).map(|thread| &thread.jobs)
+        let thread = self.thread.get()?;
+        if thread.appends_batches { Some(&thread.jobs) } else { None }
+    }
+
+    /// Returns `true` if the producer's own thread appends its batches, because the callers are async tasks.
+    #[inline]
+    pub(super) fn is_async(&self) -> bool {
+        self.append_thread().is_some()
     }
 
     /// Runs `work` on the calling thread, or queues it for the producer's thread if the producer is async.
@@ -118,9 +126,13 @@ impl ProducerContext {
     pub(super) fn report_failures(&self, already_reported: u64) -> Result<()> {
         let mut failures = self.failures.lock();
         failures.reported = failures.count;
-        match &failures.last {
-            Some(last) if failures.count > already_reported && self.config.acks != Acks::None => Err(last.clone()),
-            _ => Ok(()),
+        let has_new_failures = failures.count > already_reported;
+        if has_new_failures
+            && self.config.acks != Acks::None
+            && let Some(last) = &failures.last
+        {
+            return Err(last.clone());
         }
+        Ok(())
     }
 }

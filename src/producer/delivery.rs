@@ -84,10 +84,11 @@ impl Delivery {
             Ok(appended) => *appended,
             Err(error) => return Some(Err(error.clone())),
         };
-        if let Some((sender, ticket)) = self.required_sync(appended)
-            && let Err(error) = sender.try_wait_durable(ticket)?
-        {
-            return Some(Err(error));
+        if let Some((sender, ticket)) = self.required_sync(appended) {
+            let durable = sender.try_wait_durable(ticket)?;
+            if let Err(error) = durable {
+                return Some(Err(error));
+            }
         }
         Some(Ok(self.metadata(appended)))
     }
@@ -109,7 +110,12 @@ impl Delivery {
     /// sync.
     fn required_sync(&self, appended: BatchMetadata) -> Option<(&StandaloneSender, AppendTicket)> {
         let queue = &self.batch.queue;
-        queue.standalone_sender().zip(appended.ticket).filter(|_| queue.acks() == Acks::All)
+        if queue.acks() != Acks::All {
+            return None;
+        }
+        let sender = queue.standalone_sender()?;
+        let ticket = appended.ticket?;
+        Some((sender, ticket))
     }
 
     fn metadata(&self, appended: BatchMetadata) -> RecordMetadata {
@@ -122,8 +128,10 @@ impl Delivery {
 
     /// Returns the error if the record's batch was rejected as too large.
     pub(super) fn size_error(&self) -> Option<Error> {
-        let result = self.batch.result()?;
-        result.as_ref().err().filter(|error| is_too_large(error)).cloned()
+        match self.batch.result() {
+            Some(Err(error)) if is_too_large(error) => Some(error.clone()),
+            _ => None,
+        }
     }
 }
 

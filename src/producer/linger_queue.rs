@@ -12,6 +12,7 @@
 //!   [`LingerQueue::refresh_deadline`] runs, because removing a batch does not notify the scheduler.
 
 use std::collections::BTreeMap;
+use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -21,7 +22,10 @@ use crate::sync::Mutex;
 
 /// Identifies a batch by its creation time, with a counter to break ties.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct BatchId(MonotonicTime, u64);
+pub(super) struct BatchId {
+    opened_at: MonotonicTime,
+    counter: u64,
+}
 
 /// Maps each incomplete batch to the partition queue `Q` that holds it.
 #[derive(Debug)]
@@ -44,9 +48,13 @@ struct State<Q> {
 
 impl<Q> LingerQueue<Q> {
     pub(super) fn new(linger: Duration) -> Self {
-        let (deadline, is_closed) = (AtomicU64::new(NO_DEADLINE), AtomicBool::new(false));
-        let state = Mutex::new(State { open: BTreeMap::new(), in_flight: BTreeMap::new(), next_id: 0 });
-        Self { linger, deadline, is_closed, state }
+        let state = State { open: BTreeMap::new(), in_flight: BTreeMap::new(), next_id: 0 };
+        Self {
+            linger,
+            deadline: AtomicU64::new(NO_DEADLINE),
+            is_closed: AtomicBool::new(false),
+            state: Mutex::new(state),
+        }
     }
 
     #[inline]
@@ -62,15 +70,20 @@ impl<Q> LingerQueue<Q> {
         if self.is_closed() {
             return None;
         }
-        let batch_id = BatchId(now, state.next_id);
+        let batch_id = BatchId { opened_at: now, counter: state.next_id };
         state.next_id += 1;
         state.open.insert(batch_id, Arc::clone(queue));
-        let deadline = now.after(self.linger).0;
+        let deadline = self.expiry(batch_id).0;
         let is_earlier = deadline < self.deadline.load(Ordering::Relaxed);
         if is_earlier {
             self.deadline.store(deadline, Ordering::Release);
         }
         Some((batch_id, is_earlier))
+    }
+
+    /// Returns the time at which a batch's linger time expires.
+    fn expiry(&self, batch_id: BatchId) -> MonotonicTime {
+        batch_id.opened_at.after(self.linger)
     }
 
     /// Stops the linger timer of a batch.
@@ -84,7 +97,11 @@ impl<Q> LingerQueue<Q> {
     /// Removes a batch that has completed or stayed empty.
     pub(super) fn remove(&self, batch_id: BatchId) {
         let mut state = self.state.lock();
-        let removed = state.in_flight.remove(&batch_id).or_else(|| state.open.remove(&batch_id));
+        let mut removed = state.in_flight.remove(&batch_id);
+        if removed.is_none() {
+            removed = state.open.remove(&batch_id);
+        }
+        // This may be the last reference to the partition queue, so drop it outside the lock.
         drop(state);
         drop(removed);
     }
@@ -92,14 +109,18 @@ impl<Q> LingerQueue<Q> {
     /// Returns the oldest open batch, skipping those up to and including `after`.
     pub(super) fn oldest(&self, after: Option<BatchId>) -> Option<(BatchId, Arc<Q>)> {
         let state = self.state.lock();
-        let mut open = state.open.range(after.map_or(BatchId(MonotonicTime(0), 0), BatchId::next)..);
-        open.next().map(|(batch_id, queue)| (*batch_id, Arc::clone(queue)))
+        let start = match after {
+            Some(after) => Bound::Excluded(after),
+            None => Bound::Unbounded,
+        };
+        let (batch_id, queue) = state.open.range((start, Bound::Unbounded)).next()?;
+        Some((*batch_id, Arc::clone(queue)))
     }
 
     /// Returns the batches whose linger time has expired, oldest first.
     pub(super) fn expired(&self, now: MonotonicTime) -> Vec<(BatchId, Arc<Q>)> {
         let state = self.state.lock();
-        let expired = state.open.iter().take_while(|(batch_id, _)| batch_id.0.after(self.linger) <= now);
+        let expired = state.open.iter().take_while(|(batch_id, _)| self.expiry(**batch_id) <= now);
         expired.map(|(batch_id, queue)| (*batch_id, Arc::clone(queue))).collect()
     }
 
@@ -110,14 +131,19 @@ impl<Q> LingerQueue<Q> {
 
     /// Returns the next time to check for expired batches.
     pub(super) fn deadline(&self) -> Option<MonotonicTime> {
-        let deadline = self.deadline.load(Ordering::Acquire);
-        (deadline != NO_DEADLINE).then_some(MonotonicTime(deadline))
+        match self.deadline.load(Ordering::Acquire) {
+            NO_DEADLINE => None,
+            deadline => Some(MonotonicTime(deadline)),
+        }
     }
 
     /// Recomputes the deadline from the oldest open batch.
     pub(super) fn refresh_deadline(&self) {
         let state = self.state.lock();
-        let deadline = state.open.keys().next().map_or(NO_DEADLINE, |batch_id| batch_id.0.after(self.linger).0);
+        let deadline = match state.open.first_key_value() {
+            Some((oldest, _)) => self.expiry(*oldest).0,
+            None => NO_DEADLINE,
+        };
         self.deadline.store(deadline, Ordering::Release);
     }
 
@@ -138,14 +164,10 @@ impl<Q> LingerQueue<Q> {
 
 impl BatchId {
     pub(super) const fn opened_at(self) -> MonotonicTime {
-        self.0
+        self.opened_at
     }
 
     pub(super) const fn is_newer_than(self, other: Self) -> bool {
-        self.1 > other.1
-    }
-
-    fn next(self) -> Self {
-        Self(self.0, self.1 + 1)
+        self.counter > other.counter
     }
 }

@@ -47,6 +47,14 @@ pub(super) struct TopicRoute {
     pub(super) compression: Compression,
 }
 
+/// The partition chosen for a record.
+#[derive(Clone, Copy)]
+pub(super) struct PartitionChoice {
+    pub(super) partition: u32,
+    /// Whether the partitioner chose the sticky partition.
+    pub(super) is_sticky: bool,
+}
+
 impl ProducerMetadata {
     pub(super) fn new(accumulator: &Arc<RecordAccumulator>) -> Self {
         let eviction_version = AtomicU64::new(accumulator.context.node.local_topics().version());
@@ -57,7 +65,10 @@ impl ProducerMetadata {
     pub(super) fn route(&self, name: &str) -> Result<Arc<TopicRoute>> {
         let version = self.accumulator.context.node.local_topics().version();
         let cached = self.routes.read().get(name).filter(|route| route.version == version).cloned();
-        cached.map_or_else(|| self.refresh(name, version), Ok)
+        match cached {
+            Some(route) => Ok(route),
+            None => self.refresh(name, version),
+        }
     }
 
     /// Evicts deleted topics and returns the queues of all others.
@@ -85,8 +96,11 @@ impl ProducerMetadata {
             }
         };
         let previous = routes.get(name).cloned();
-        if let Some(newer) = previous.as_ref().filter(|previous| previous.version >= version) {
-            return Ok(Arc::clone(newer));
+        if let Some(cached) = &previous
+            && cached.version >= version
+        {
+            // Another thread has refreshed the route meanwhile.
+            return Ok(Arc::clone(cached));
         }
         let same_topic = previous.as_deref().filter(|previous| previous.topic.id == topic.id);
         let route = Arc::new(TopicRoute::new(&self.accumulator, topic, version, same_topic));
@@ -95,7 +109,10 @@ impl ProducerMetadata {
         self.eviction_version.fetch_min(version, Ordering::AcqRel);
         drop(routes);
         self.evict_deleted();
-        if let Some(previous) = previous.filter(|previous| previous.topic.id != route.topic.id) {
+        // A different id means that the topic was deleted and recreated.
+        if let Some(previous) = previous
+            && previous.topic.id != route.topic.id
+        {
             self.fail_pending(previous);
         }
         Ok(route)
@@ -126,7 +143,11 @@ impl ProducerMetadata {
 
     /// Fails the pending batches of a deleted topic.
     fn fail_pending(&self, route: Arc<TopicRoute>) {
-        self.accumulator.context.run_blocking(move || route.queues.iter().for_each(|queue| queue.fail_pending()));
+        self.accumulator.context.run_blocking(move || {
+            for queue in &route.queues {
+                queue.fail_pending();
+            }
+        });
     }
 }
 
@@ -134,29 +155,37 @@ impl TopicRoute {
     /// Creates a route, reusing the queues and sticky partition of the same topic's `previous` route.
     fn new(accumulator: &RecordAccumulator, topic: Arc<Topic>, version: u64, previous: Option<&Self>) -> Self {
         let context = &accumulator.context;
-        let previous = previous.filter(|_| !mutants::is_enabled(REORDERED_BATCHES) || context.txn_manager.is_some());
-        let mut queues = previous.map_or_else(Vec::new, |previous| previous.queues.clone());
+        let forgets_previous = mutants::is_enabled(REORDERED_BATCHES) && context.txn_manager.is_none();
+        let previous = if forgets_previous { None } else { previous };
+
         let config = topic.config.partition_config();
-        let limits = previous.map_or_else(|| BatchLimits::new(&config), |previous| previous.limits.clone());
+        let limits = match previous {
+            Some(previous) => previous.limits.clone(),
+            None => BatchLimits::new(&config),
+        };
         limits.update(&config);
-        let added = partition_count(&queues)..topic.partition_count();
-        queues.extend(added.map(|index| accumulator.new_queue(&topic, index, &limits)));
-        let count = partition_count(&queues);
-        let sticky = previous.map_or_else(
-            || {
-                let seed = context.config.seed ^ u64::from(murmur2(topic.name.as_bytes()));
-                Arc::new(StickyPartition::new(Random::seeded(seed), count))
-            },
-            |previous| Arc::clone(&previous.sticky),
-        );
+
+        let mut queues = match previous {
+            Some(previous) => previous.queues.clone(),
+            None => Vec::new(),
+        };
+        let new_partitions = partition_count(&queues)..topic.partition_count();
+        queues.extend(new_partitions.map(|index| accumulator.new_queue(&topic, index, &limits)));
+
+        let sticky = if let Some(previous) = previous {
+            Arc::clone(&previous.sticky)
+        } else {
+            let seed = context.config.seed ^ u64::from(murmur2(topic.name.as_bytes()));
+            Arc::new(StickyPartition::new(Random::seeded(seed), partition_count(&queues)))
+        };
         let compression = context.config.compression.or(topic.config.compression).unwrap_or_default();
         Self { topic, version, queues, limits, sticky, compression }
     }
 
-    /// Returns the partition for a record, and whether the partitioner chose the sticky partition.
-    pub(super) fn choose_partition(&self, config: &ProducerConfig, record: &Record<'_>) -> (u32, bool) {
+    /// Returns the record's own partition if it has one, and otherwise asks the partitioner.
+    pub(super) fn choose_partition(&self, config: &ProducerConfig, record: &Record<'_>) -> PartitionChoice {
         if let Some(partition) = record.partition {
-            return (partition, false);
+            return PartitionChoice { partition, is_sticky: false };
         }
         let sticky_partition = self.sticky.current();
         let context = PartitionerContext {
@@ -166,8 +195,8 @@ impl TopicRoute {
             partitions: partition_count(&self.queues),
             sticky_partition,
         };
-        let index = config.partitioner.partition(&context);
-        (index, index == sticky_partition)
+        let partition = config.partitioner.partition(&context);
+        PartitionChoice { partition, is_sticky: partition == sticky_partition }
     }
 
     pub(super) fn queue(&self, index: u32) -> Result<&Arc<PartitionQueue>> {
@@ -189,14 +218,19 @@ impl TopicRoute {
         is_batch_ready: bool,
     ) -> bool {
         let partitions = partition_count(&self.queues);
-        partitions > 1 && self.sticky.update(index, bytes, is_batch_ready, config.batch_size, partitions)
+        if partitions <= 1 {
+            return false;
+        }
+        self.sticky.update(index, bytes, is_batch_ready, config.batch_size, partitions)
     }
 }
 
 impl ScheduledTask for ProducerMetadata {
     fn deadline(&self) -> Option<MonotonicTime> {
-        (self.eviction_version.load(Ordering::Acquire) < self.accumulator.context.node.local_topics().version())
-            .then_some(MonotonicTime(0))
+        let eviction_version = self.eviction_version.load(Ordering::Acquire);
+        let current_version = self.accumulator.context.node.local_topics().version();
+        let is_eviction_due = eviction_version < current_version;
+        if is_eviction_due { Some(MonotonicTime(0)) } else { None }
     }
 
     fn activates_itself(&self) -> bool {

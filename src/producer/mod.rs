@@ -59,7 +59,8 @@ use std::fmt;
 use std::sync::{Arc, Weak};
 
 use crate::error::{Error, Result};
-use crate::node::{ClientThread, Node, ScheduledTask};
+use crate::node::executor::Task;
+use crate::node::{ClientThread, Node};
 use crate::record::builder::Record;
 use crate::sync::ProcessLocal;
 use crate::types::{ProducerId, Timestamp};
@@ -76,9 +77,8 @@ pub use transaction::{Transaction, TransactionalProducer, TransactionalProducerB
 use accumulator::RecordAccumulator;
 use builder::ProducerConfig;
 use context::{ProducerContext, ProducerThread};
-use metadata::{ProducerMetadata, TopicRoute};
+use metadata::{PartitionChoice, ProducerMetadata, TopicRoute};
 use partition_queue::{AcceptedRecord, PushResult};
-use standalone_sender::StandaloneSender;
 use transaction_manager::TransactionManager;
 
 /// Sends records to topics.
@@ -136,11 +136,10 @@ impl Producer {
         let context = ProducerContext::new(node, config, producer_id, txn_manager);
         let accumulator = RecordAccumulator::new(&context);
         let metadata = Arc::new(ProducerMetadata::new(&accumulator));
-        let (linger_task, metadata_task) = (Arc::downgrade(&accumulator), Arc::downgrade(&metadata));
-        let tasks: [Weak<dyn ScheduledTask>; 2] = [linger_task, metadata_task];
-        for task in tasks {
-            context.node.scheduler().register(task);
-        }
+        let linger_task: Weak<RecordAccumulator> = Arc::downgrade(&accumulator);
+        let metadata_task: Weak<ProducerMetadata> = Arc::downgrade(&metadata);
+        context.node.scheduler().register(linger_task);
+        context.node.scheduler().register(metadata_task);
         let close_guard = Arc::new(ProcessLocal::new(CloseGuard(Arc::clone(&accumulator))));
         Self { context, accumulator, metadata: ProcessLocal::new(metadata), _close_guard: close_guard }
     }
@@ -151,15 +150,23 @@ impl Producer {
 
     /// Makes `jobs` the producer's thread, unless it already has one.
     fn attach_thread(&self, jobs: ClientThread<()>, appends_batches: bool) -> &ProducerThread {
-        self.context.thread.get_or_init(|| {
-            let (node, accumulator) = (Arc::clone(&self.context.node), Arc::downgrade(&self.accumulator));
-            let watch = self.context.node.scheduler().executor().spawn(async move {
-                node.env().failed().await;
-                if let (Some(accumulator), Err(error)) = (accumulator.upgrade(), node.check_open()) {
-                    accumulator.fail_unacknowledged(&error);
-                }
-            });
-            ProducerThread { jobs, appends_batches, _failure_watch: watch }
+        self.context.thread.get_or_init(|| ProducerThread {
+            jobs,
+            appends_batches,
+            _failure_watch: self.spawn_failure_watch(),
+        })
+    }
+
+    /// Spawns a task that fails the unacknowledged batches if the node fails.
+    fn spawn_failure_watch(&self) -> Task<()> {
+        let node = Arc::clone(&self.context.node);
+        let accumulator = Arc::downgrade(&self.accumulator);
+        self.context.node.scheduler().executor().spawn(async move {
+            node.env().failed().await;
+            let Some(accumulator) = accumulator.upgrade() else { return };
+            if let Err(error) = node.check_open() {
+                accumulator.fail_unacknowledged(&error);
+            }
         })
     }
 
@@ -191,7 +198,8 @@ impl Producer {
     /// the whole batch fails. This can happen if its timestamp grows too old, or if the topic is reconfigured to
     /// require keys.
     pub fn send<'r>(&self, topic: &str, record: impl Borrow<Record<'r>>) -> Result<Delivery> {
-        let (record, policy) = (record.borrow(), self.context.config.buffer_full_policy);
+        let record = record.borrow();
+        let policy = self.context.config.buffer_full_policy;
         match self.send_with_policy(topic, record, policy, None) {
             Err(Error::UnknownTopic { .. } | Error::UnknownPartition { .. }) if self.is_in_cluster() => {
                 self.context.node.sync_metadata();
@@ -251,16 +259,19 @@ impl Producer {
         record: impl Borrow<Record<'r>>,
         callback: impl FnOnce(Result<RecordMetadata>) + Send + 'static,
     ) -> Result<()> {
-        let ProducerThread { jobs, .. } = match self.context.thread.get() {
-            Some(thread) => thread,
-            None => self.attach_thread(Self::start_thread(&self.context.node)?, /* appends_batches */ false),
+        let ProducerThread { jobs, .. } = if let Some(thread) = self.context.thread.get() {
+            thread
+        } else {
+            let jobs = Self::start_thread(&self.context.node)?;
+            self.attach_thread(jobs, /* appends_batches */ false)
         };
         jobs.check_running()?;
         if jobs.queued_jobs() >= MAX_QUEUED_CALLBACK_JOBS {
             jobs.wait_for_jobs();
         }
         let scheduler = Arc::clone(self.context.node.scheduler());
-        self.send(topic, record)?.on_complete(move |delivery| {
+        let delivery = self.send(topic, record)?;
+        delivery.on_complete(move |delivery| {
             // The callback must run even if the sync panics.
             let result = scheduler.fail_on_panic(|| delivery.wait());
             callback(result);
@@ -285,14 +296,16 @@ impl Producer {
         let already_reported = self.context.reported_failure_count();
         let result = if self.is_in_cluster() {
             let scheduler = self.context.node.scheduler();
-            scheduler.block_on(scheduler.executor().call_then_poll_tasks(|| self.accumulator.send_all()))
+            let completion = scheduler.executor().call_then_poll_tasks(|| self.accumulator.send_all());
+            scheduler.block_on(completion)
         } else {
             self.append_and_sync()
         };
         if let Some(thread) = self.context.thread.get() {
             thread.jobs.wait_for_jobs();
         }
-        self.context.report_failures(already_reported).and(result)
+        self.context.report_failures(already_reported)?;
+        result
     }
 
     /// In a standalone log, appends all batches and waits until they are durable. Returns only sync errors. Append
@@ -302,10 +315,17 @@ impl Producer {
         let queues = self.metadata.queues();
         for queue in &queues {
             // This also waits for appends on other threads. The context records any failure.
-            drop(queue.flush_batch(None));
+            let _ = queue.flush_batch(None);
         }
-        let senders = queues.iter().filter_map(|queue| queue.standalone_sender());
-        senders.map(StandaloneSender::wait_all_durable).fold(Ok(()), Result::and)
+        // Wait for every partition, even after an error, and return the first error.
+        let mut result = Ok(());
+        for sender in queues.iter().filter_map(|queue| queue.standalone_sender()) {
+            let durable = sender.wait_all_durable();
+            if result.is_ok() {
+                result = durable;
+            }
+        }
+        result
     }
 
     /// Flushes the producer, and closes it unless it has other clones. Existing deliveries remain valid.
@@ -333,33 +353,38 @@ impl Producer {
         let route = self.metadata.route(topic)?;
         let timestamp = record.timestamp.unwrap_or_else(|| context.node.clock().wall());
         let mut buffer = None;
-        let (mut partition, mut is_sticky) = route.choose_partition(&context.config, record);
+        let mut choice = route.choose_partition(&context.config, record);
         loop {
-            let queue = route.queue(partition)?;
+            let queue = route.queue(choice.partition)?;
             queue.validate_record(record, route.compression)?;
-            let push_result = queue.push(record, timestamp, route.compression, &mut buffer)?;
-            if let PushResult::Accepted(accepted) = push_result {
-                return self.finish_send(&route, partition, is_sticky, timestamp, accepted);
-            }
+            let full_batch = match queue.push(record, timestamp, route.compression, &mut buffer)? {
+                PushResult::Accepted(accepted) => return self.finish_send(&route, choice, timestamp, accepted),
+                PushResult::BatchFull(batch_id) => Some(batch_id),
+                PushResult::NeedsBuffer => None,
+            };
+
             // No open batch can take the record, so the sticky partition may switch.
-            if is_sticky
-                && route.update_sticky(&context.config, partition, /* bytes */ 0, /* is_batch_ready */ true)
-            {
-                (partition, is_sticky) = route.choose_partition(&context.config, record);
-                continue;
-            }
-            match push_result {
-                PushResult::NeedsBuffer => {
-                    let batch_size = queue.batch_size(route.compression);
-                    buffer = Some(accumulator.allocate_buffer(
-                        record.batch_size_bytes(),
-                        batch_size,
-                        policy,
-                        reservation.take(),
-                    )?);
+            if choice.is_sticky {
+                let has_switched = route.update_sticky(
+                    &context.config,
+                    choice.partition,
+                    /* bytes */ 0,
+                    /* is_batch_ready */ true,
+                );
+                if has_switched {
+                    choice = route.choose_partition(&context.config, record);
+                    continue;
                 }
-                PushResult::BatchFull(batch_id) => queue.flush_full_batch(batch_id),
-                PushResult::Accepted(_) => {}
+            }
+
+            if let Some(batch_id) = full_batch {
+                queue.flush_full_batch(batch_id);
+            } else {
+                // The partition has no open batch. The next push opens one with this buffer.
+                let batch_size = queue.batch_size(route.compression);
+                let bytes = record.batch_size_bytes();
+                let new_buffer = accumulator.allocate_buffer(bytes, batch_size, policy, reservation.take())?;
+                buffer = Some(new_buffer);
             }
         }
     }
@@ -369,19 +394,21 @@ impl Producer {
     fn finish_send(
         &self,
         route: &TopicRoute,
-        partition: u32,
-        is_sticky: bool,
+        choice: PartitionChoice,
         timestamp: Timestamp,
         accepted: AcceptedRecord,
     ) -> Result<Delivery> {
         let AcceptedRecord { batch, index, bytes, full_batch } = accepted;
         let delivery = Delivery::new(batch, index, timestamp);
-        if is_sticky {
-            route.update_sticky(&self.context.config, partition, bytes, full_batch.is_some());
+        if choice.is_sticky {
+            route.update_sticky(&self.context.config, choice.partition, bytes, full_batch.is_some());
         }
         if let Some(batch_id) = full_batch {
-            route.queue(partition)?.flush_full_batch(batch_id);
-            if let Some(error) = delivery.size_error().filter(|_| self.context.append_thread().is_none()) {
+            route.queue(choice.partition)?.flush_full_batch(batch_id);
+            // An async producer flushes in the background, so it reports a size error only through the delivery.
+            if !self.context.is_async()
+                && let Some(error) = delivery.size_error()
+            {
                 return Err(error);
             }
         }

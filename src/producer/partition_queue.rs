@@ -41,7 +41,7 @@ use crate::record::builder::{BatchBuilder, Record};
 use crate::state_machine::ProducerIdentity;
 use crate::sync::Mutex;
 use crate::trace;
-use crate::types::{Acks, Compression, Timestamp};
+use crate::types::{Acks, Compression, Timestamp, TopicPartition};
 
 /// A producer's state for one partition.
 pub(super) struct PartitionQueue {
@@ -110,11 +110,17 @@ impl PartitionQueue {
         index: u32,
         topic_limits: &BatchLimits,
     ) -> Arc<Self> {
-        let (limits, sender) = if let Some(leader) = topic.route(index).ok().and_then(StandaloneLeader::of) {
-            (leader.limits(), Sender::Standalone(StandaloneSender::new(context, topic, index, leader)))
+        let standalone_leader = topic.route(index).ok().and_then(StandaloneLeader::of);
+        let limits = match &standalone_leader {
+            Some(leader) => leader.limits(),
+            None => topic_limits.clone(),
+        };
+        let sender = if let Some(leader) = standalone_leader {
+            Sender::Standalone(StandaloneSender::new(context, topic, index, leader))
         } else {
-            let sender = ClusterSender::new(context, topic.id, (&*topic.name, index).into());
-            (topic_limits.clone(), Sender::Cluster { sender, send_lock: Mutex::new(None) })
+            let partition = TopicPartition::from((&*topic.name, index));
+            let sender = ClusterSender::new(context, topic.id, partition);
+            Sender::Cluster { sender, send_lock: Mutex::new(None) }
         };
         Arc::new(Self {
             context: Arc::clone(context),
@@ -138,9 +144,12 @@ impl PartitionQueue {
     /// Returns the size at which a batch is full. Not cached, because the topic configuration can change.
     #[inline]
     pub(super) fn batch_size(&self, compression: Compression) -> usize {
-        let limit = self.limits.max_batch_bytes();
-        let limit = if compression == Compression::None { limit } else { limit.min(self.max_compressible_bytes()) };
-        self.context.config.batch_size.min(usize::try_from(limit).unwrap_or(usize::MAX))
+        let mut limit = self.limits.max_batch_bytes();
+        if compression != Compression::None {
+            limit = limit.min(self.max_compressible_bytes());
+        }
+        let limit = usize::try_from(limit).unwrap_or(usize::MAX);
+        self.context.config.batch_size.min(limit)
     }
 
     /// Returns the uncompressed size of the largest batch that readers will decompress.
@@ -156,15 +165,17 @@ impl PartitionQueue {
             self.limits.check_record(record.key.is_some(), record.timestamp, &**self.context.node.clock())?;
         }
         let limit = self.limits.max_batch_bytes();
-        if record.max_encoded_size() + HEADER_BYTES > limit {
-            let size = record.batch_size_bytes();
-            if size > limit && compression == Compression::None {
-                return Err(Error::BatchTooLarge { size, limit });
-            }
-            if size > limit.max(self.max_compressible_bytes()) {
-                let limit = self.limits.max_decompressed_bytes();
-                return Err(Error::DecompressedSizeExceeded { codec: compression.name(), limit });
-            }
+        // The upper bound is cheaper to compute than the exact size, and suffices for most records.
+        if record.max_encoded_size() + HEADER_BYTES <= limit {
+            return Ok(());
+        }
+        let size = record.batch_size_bytes();
+        if size > limit && compression == Compression::None {
+            return Err(Error::BatchTooLarge { size, limit });
+        }
+        if size > limit.max(self.max_compressible_bytes()) {
+            let limit = self.limits.max_decompressed_bytes();
+            return Err(Error::DecompressedSizeExceeded { codec: compression.name(), limit });
         }
         Ok(())
     }
@@ -177,29 +188,29 @@ impl PartitionQueue {
         compression: Compression,
         buffer: &mut Option<Buffer>,
     ) -> Result<PushResult> {
-        let open_batch = &mut self.batches.lock().open;
-        let batch = match &mut *open_batch {
-            Some(batch) if !self.has_room(batch, record, timestamp) => {
+        let mut batches = self.batches.lock();
+        let batch = if let Some(batch) = &mut batches.open {
+            if !self.has_room(batch, record, timestamp) {
                 return Ok(PushResult::BatchFull(batch.completion.id));
             }
-            Some(batch) => batch,
-            slot => {
-                let Some(buffer) = buffer.take() else { return Ok(PushResult::NeedsBuffer) };
-                slot.insert(self.new_batch(buffer, compression)?)
-            }
+            batch
+        } else {
+            let Some(buffer) = buffer.take() else { return Ok(PushResult::NeedsBuffer) };
+            let new_batch = self.new_batch(buffer, compression)?;
+            batches.open.insert(new_batch)
         };
         let size_before = batch.buffer.builder.size_bytes();
         let index = match batch.push(record, timestamp) {
             Ok(index) => index,
             Err(error) => {
-                self.discard_if_empty(open_batch);
+                self.discard_if_empty(&mut batches.open);
                 return Err(error);
             }
         };
         let size = batch.buffer.builder.size_bytes();
-        let full_batch = (size >= self.fill_limit(batch)).then(|| batch.completion.id);
-        batch.filled_by_one_record =
-            full_batch.is_some() && batch.buffer.builder.len() == 1 && self.context.append_thread().is_none();
+        let is_full = size >= self.fill_limit(batch);
+        let full_batch = if is_full { Some(batch.completion.id) } else { None };
+        batch.filled_by_one_record = is_full && batch.buffer.builder.len() == 1 && !self.context.is_async();
         Ok(PushResult::Accepted(AcceptedRecord {
             batch: Arc::clone(&batch.completion),
             index,
@@ -210,9 +221,11 @@ impl PartitionQueue {
 
     #[inline]
     fn has_room(&self, batch: &ProducerBatch, record: &Record<'_>, timestamp: Timestamp) -> bool {
-        let (builder, limit) = (&batch.buffer.builder, self.fill_limit(batch) as u64);
-        builder.size_bytes() as u64 + record.max_encoded_size() <= limit
-            || builder.size_after_push(record, timestamp) <= limit
+        let builder = &batch.buffer.builder;
+        let limit = self.fill_limit(batch) as u64;
+        // The upper bound is cheaper to compute than the exact size, so try it first.
+        let max_size_after_push = builder.size_bytes() as u64 + record.max_encoded_size();
+        max_size_after_push <= limit || builder.size_after_push(record, timestamp) <= limit
     }
 
     /// Returns the size limit for `batch`: the current batch size, capped by the capacity of its buffer.
@@ -225,8 +238,9 @@ impl PartitionQueue {
     fn new_batch(self: &Arc<Self>, mut buffer: Buffer, compression: Compression) -> Result<ProducerBatch> {
         buffer.builder = std::mem::take(&mut buffer.builder).compression(compression);
         let now = self.context.node.clock().monotonic();
-        let (id, is_earliest_deadline) =
-            self.linger_queue.insert(now, self).ok_or_else(|| self.context.closed_error())?;
+        let Some((id, is_earliest_deadline)) = self.linger_queue.insert(now, self) else {
+            return Err(self.context.closed_error());
+        };
         if is_earliest_deadline && let Some(task) = self.context.linger_task.get() {
             self.context.node.scheduler().activate(task);
         }
@@ -243,7 +257,8 @@ impl PartitionQueue {
     /// Discards a batch whose first record was rejected.
     #[cold]
     fn discard_if_empty(&self, open_batch: &mut Option<ProducerBatch>) {
-        if let Some(batch) = open_batch.take_if(|batch| batch.buffer.builder.is_empty()) {
+        let empty_batch = open_batch.take_if(|batch| batch.buffer.builder.is_empty());
+        if let Some(batch) = empty_batch {
             self.linger_queue.remove(batch.completion.id);
         }
     }
@@ -251,14 +266,23 @@ impl PartitionQueue {
     /// Flushes a batch that `send` found full. An async producer's thread does so in the background.
     #[inline]
     pub(super) fn flush_full_batch(self: &Arc<Self>, batch_id: BatchId) {
-        // A failure is reported through the batch's deliveries.
-        let Some(thread) = self.context.append_thread() else { return drop(self.flush_batch(Some(batch_id))) };
+        let Some(thread) = self.context.append_thread() else {
+            // A failure is reported through the batch's deliveries.
+            let _ = self.flush_batch(Some(batch_id));
+            return;
+        };
         let mut batches = self.batches.lock();
-        let Some(batch) = batches.open.take_if(|batch| batch.completion.id == batch_id) else { return };
+        let Some(batch) = batches.open.take_if(|batch| batch.completion.id == batch_id) else {
+            // Another thread has already taken the batch.
+            return;
+        };
         batches.full.push_back(batch);
         drop(batches);
         let queue = Arc::clone(self);
-        thread.submit(move |()| drop(queue.flush_batch(Some(batch_id))));
+        thread.submit(move |()| {
+            // A failure is reported through the batch's deliveries.
+            let _ = queue.flush_batch(Some(batch_id));
+        });
     }
 
     /// Waits for the send lock, then sends the unsent batches. If `batch_id` is given, later batches are not sent.
@@ -267,8 +291,14 @@ impl PartitionQueue {
     /// errors occur after it has returned.
     pub(super) fn flush_batch(&self, batch_id: Option<BatchId>) -> Result<()> {
         let result = match &self.sender {
-            Sender::Standalone(sender) => self.append_batches(sender, &mut sender.send_state.lock(), batch_id),
-            Sender::Cluster { sender, send_lock } => self.send_batches(sender, &mut send_lock.lock(), batch_id),
+            Sender::Standalone(sender) => {
+                let mut send_state = sender.send_state.lock();
+                self.append_batches(sender, &mut send_state, batch_id)
+            }
+            Sender::Cluster { sender, send_lock } => {
+                let mut deferred_flush = send_lock.lock();
+                self.send_batches(sender, &mut deferred_flush, batch_id)
+            }
         };
         self.notify_unlocked();
         result
@@ -277,11 +307,18 @@ impl PartitionQueue {
     /// Like [`Self::flush_batch`], but returns `None` if another batch is in flight. A caller that needs memory can
     /// wait for that batch instead.
     pub(super) fn try_flush_batch(&self, batch_id: BatchId) -> Option<Result<()>> {
-        let batch_id = Some(batch_id);
         let result = match &self.sender {
-            Sender::Standalone(sender) => self.append_batches(sender, &mut *sender.send_state.try_lock()?, batch_id),
-            Sender::Cluster { sender, .. } if !sender.is_idle() => return None,
-            Sender::Cluster { sender, send_lock } => self.send_batches(sender, &mut *send_lock.try_lock()?, batch_id),
+            Sender::Standalone(sender) => {
+                let mut send_state = sender.send_state.try_lock()?;
+                self.append_batches(sender, &mut send_state, Some(batch_id))
+            }
+            Sender::Cluster { sender, send_lock } => {
+                if !sender.is_idle() {
+                    return None;
+                }
+                let mut deferred_flush = send_lock.try_lock()?;
+                self.send_batches(sender, &mut deferred_flush, Some(batch_id))
+            }
         };
         self.notify_unlocked();
         Some(result)
@@ -292,14 +329,10 @@ impl PartitionQueue {
     pub(super) fn flush_expired(self: &Arc<Self>, batch_id: BatchId) -> Result<()> {
         let Sender::Cluster { sender, send_lock } = &self.sender else { return self.flush_batch(Some(batch_id)) };
         let mut deferred_flush = send_lock.lock();
-        let result = if sender.has_backlog() && self.batches.lock().is_only_open_batch(batch_id) {
+        let should_defer = sender.has_backlog() && self.batches.lock().is_only_open_batch(batch_id);
+        let result = if should_defer {
             self.linger_queue.mark_in_flight(batch_id);
-            let (queue, sender) = (Arc::clone(self), Arc::clone(sender));
-            *deferred_flush = Some(self.context.node.scheduler().executor().spawn(async move {
-                sender.until(|| !sender.has_backlog()).await;
-                // A failure is reported through the batch's deliveries.
-                drop(queue.flush_batch(Some(batch_id)));
-            }));
+            *deferred_flush = Some(self.spawn_deferred_flush(sender, batch_id));
             Ok(())
         } else {
             self.send_batches(sender, &mut deferred_flush, Some(batch_id))
@@ -307,6 +340,17 @@ impl PartitionQueue {
         drop(deferred_flush);
         self.notify_unlocked();
         result
+    }
+
+    /// Spawns a task that flushes a batch once no earlier batch is waiting to be sent.
+    fn spawn_deferred_flush(self: &Arc<Self>, sender: &Arc<ClusterSender>, batch_id: BatchId) -> Task<()> {
+        let queue = Arc::clone(self);
+        let sender = Arc::clone(sender);
+        self.context.node.scheduler().executor().spawn(async move {
+            sender.until(|| !sender.has_backlog()).await;
+            // A failure is reported through the batch's deliveries.
+            let _ = queue.flush_batch(Some(batch_id));
+        })
     }
 
     /// Wakes threads waiting for memory, which may have skipped this queue while its send lock was held.
@@ -321,11 +365,18 @@ impl PartitionQueue {
         let mut result = Ok(());
         loop {
             let mut batches = self.batches.lock();
-            last = last.or_else(|| batches.newest());
-            let Some(batch) = last.and_then(|last| batches.pop_oldest(last)) else { return result };
+            if last.is_none() {
+                last = batches.newest();
+            }
+            let Some(last_id) = last else { return result };
+            let Some(batch) = batches.pop_oldest(last_id) else { return result };
             drop(batches);
-            let is_last = last == Some(batch.completion.id);
-            result = result.and(send(batch));
+
+            let is_last = batch.completion.id == last_id;
+            let send_result = send(batch);
+            if result.is_ok() {
+                result = send_result;
+            }
             if is_last {
                 return result;
             }
@@ -353,15 +404,19 @@ impl PartitionQueue {
         self.linger_queue.mark_in_flight(batch.completion.id);
         let mut in_flight =
             InFlightBatch { batch, result: Err(Error::Internal("a thread panicked while appending the batch")) };
-        let ProducerBatch { buffer, compression, .. } = &mut in_flight.batch;
-        let compression = *compression;
+        let compression = in_flight.batch.compression;
+        let buffer = &mut in_flight.batch.buffer;
         if compression != Compression::None {
             buffer.attach_compression_buffer();
         }
         let appended =
             self.with_uncompressed_retry(&mut buffer.builder, compression, |builder| sender.append(state, builder));
         in_flight.result = appended.map(|appended| batch_metadata(&appended));
-        let result = in_flight.result.as_ref().map(drop).map_err(Clone::clone);
+        let result = match &in_flight.result {
+            Ok(_) => Ok(()),
+            Err(error) => Err(error.clone()),
+        };
+        // This completes the batch.
         drop(in_flight);
         result
     }
@@ -372,28 +427,21 @@ impl PartitionQueue {
         self.linger_queue.mark_in_flight(completion.id);
         if compression != Compression::None {
             buffer.attach_compression_buffer();
-            self.with_uncompressed_retry(&mut buffer.builder, compression, |builder| self.limits.check_size(builder))
-                .inspect_err(|error| completion.complete(Err(error.clone()), filled_by_one_record))?;
+            let size_check = self
+                .with_uncompressed_retry(&mut buffer.builder, compression, |builder| self.limits.check_size(builder));
+            if let Err(error) = size_check {
+                completion.complete(Err(error.clone()), filled_by_one_record);
+                return Err(error);
+            }
             buffer.detach_compression_buffer();
         }
         let ProducerContext { node, config, txn_manager, .. } = &*self.context;
         buffer.builder.transactional(txn_manager.is_some());
         // The delivery timeout starts now, or when the linger time expired if that was earlier.
-        let ready_at = completion.id.opened_at().after(config.linger).min(node.clock().monotonic());
-        let on_complete = move |result: Result<Acknowledgement>| {
-            // Only the first failure is logged, because an outage fails many batches at once.
-            if let Err(error) = &result
-                && !completion.queue.context.has_unreported_failures()
-                && !matches!(error, Error::TransactionAborted)
-            {
-                completion.queue.log_failure(error);
-            }
-            completion.complete(
-                result.map(|position| BatchMetadata { position, ticket: None }),
-                /* send_returns_size_error */ false,
-            );
-        };
-        sender.send(buffer, ready_at.after(config.delivery_timeout), Box::new(on_complete));
+        let linger_expiry = completion.id.opened_at().after(config.linger);
+        let ready_at = linger_expiry.min(node.clock().monotonic());
+        let deadline = ready_at.after(config.delivery_timeout);
+        sender.send(buffer, deadline, Box::new(move |result| completion.complete_in_cluster(result)));
         Ok(())
     }
 
@@ -435,14 +483,19 @@ impl PartitionQueue {
 
     /// Returns the partition if it has an unsent batch, and the producer has yet to add it to the transaction.
     pub(super) fn pending_txn_partition(&self, producer: ProducerIdentity) -> Option<TxnPartition> {
-        let sender = self.standalone_sender().filter(|sender| !sender.is_in_transaction(producer))?;
-        self.batches.lock().newest().map(|_| sender.txn_partition())
+        let sender = self.standalone_sender()?;
+        if sender.is_in_transaction(producer) {
+            return None;
+        }
+        let batches = self.batches.lock();
+        let has_unsent_batch = batches.newest().is_some();
+        if has_unsent_batch { Some(sender.txn_partition()) } else { None }
     }
 
     /// Fails all batches that are not acknowledged. Called after the topic is deleted.
     pub(super) fn fail_pending(&self) {
         // A failure is reported through the batch's deliveries and the next `flush`.
-        drop(self.flush_batch(None));
+        let _ = self.flush_batch(None);
         // Only a standalone sender must be told. A cluster sender notices the deletion itself.
         if let Some(sender) = self.standalone_sender() {
             sender.fail_pending();
@@ -464,7 +517,8 @@ impl fmt::Debug for PartitionQueue {
 
 impl UnsentBatches {
     fn newest(&self) -> Option<BatchId> {
-        self.open.as_ref().or(self.full.back()).map(|batch| batch.completion.id)
+        let batch = self.open.as_ref().or(self.full.back())?;
+        Some(batch.completion.id)
     }
 
     fn is_only_open_batch(&self, batch_id: BatchId) -> bool {
@@ -538,16 +592,31 @@ impl BatchCompletion {
     /// Sets the result, and records a failure for the next flush to report. If `send_returns_size_error` is set, a size
     /// error is not recorded, because `send` returns it directly.
     fn complete(self: &Arc<Self>, result: Result<BatchMetadata>, send_returns_size_error: bool) {
-        if let Err(error) = &result
-            && !(send_returns_size_error && is_too_large(error))
-        {
-            self.queue.context.record_failure(error);
+        if let Err(error) = &result {
+            let is_returned_by_send = send_returns_size_error && is_too_large(error);
+            if !is_returned_by_send {
+                self.queue.context.record_failure(error);
+            }
         }
-        drop(self.result.set(result));
+        // If the batch already has a result, that result is kept.
+        let _ = self.result.set(result);
         if self.queue.context.thread.get().is_some() && !self.callbacks.lock().is_empty() {
             self.submit_callbacks();
         }
         self.queue.linger_queue.remove(self.id);
+    }
+
+    /// Completes the batch with the final result from the cluster sender.
+    fn complete_in_cluster(self: &Arc<Self>, result: Result<Acknowledgement>) {
+        // Only the first failure is logged, because an outage fails many batches at once.
+        if let Err(error) = &result
+            && !self.queue.context.has_unreported_failures()
+            && !matches!(error, Error::TransactionAborted)
+        {
+            self.queue.log_failure(error);
+        }
+        let result = result.map(|position| BatchMetadata { position, ticket: None });
+        self.complete(result, /* send_returns_size_error */ false);
     }
 
     /// Runs `callback` on the producer's thread, which must have been started, once the result is set.
@@ -561,15 +630,19 @@ impl BatchCompletion {
     }
 
     fn submit_callbacks(self: &Arc<Self>) {
-        let (Some(thread), batch) = (self.queue.context.thread.get(), Arc::clone(self)) else { return };
-        thread.jobs.submit(move |()| {
-            let callbacks = std::mem::take(&mut *batch.callbacks.lock());
-            for callback in callbacks {
-                if catch_unwind(AssertUnwindSafe(callback)).is_err() {
-                    trace::warn(batch.queue.context.node.directory(), || "a delivery callback panicked");
-                }
+        let Some(thread) = self.queue.context.thread.get() else { return };
+        let batch = Arc::clone(self);
+        thread.jobs.submit(move |()| batch.run_callbacks());
+    }
+
+    fn run_callbacks(&self) {
+        let callbacks = std::mem::take(&mut *self.callbacks.lock());
+        for callback in callbacks {
+            let outcome = catch_unwind(AssertUnwindSafe(callback));
+            if outcome.is_err() {
+                trace::warn(self.queue.context.node.directory(), || "a delivery callback panicked");
             }
-        });
+        }
     }
 
     /// Makes an async producer's thread flush the batch as if its linger time had expired.
@@ -577,28 +650,40 @@ impl BatchCompletion {
     pub(super) fn request_flush(&self) -> Result<()> {
         let Some(thread) = self.queue.context.append_thread() else { return Ok(()) };
         thread.check_running()?;
-        if self.result.get().is_none() && !self.is_flush_requested.swap(true, Ordering::Relaxed) {
-            let (queue, id) = (Arc::clone(&self.queue), self.id);
-            // A failure is stored in `self.result`.
-            thread.submit(move |()| drop(queue.flush_expired(id)));
+        if self.result.get().is_some() {
+            return Ok(());
         }
+        let was_requested = self.is_flush_requested.swap(true, Ordering::Relaxed);
+        if was_requested {
+            return Ok(());
+        }
+        let queue = Arc::clone(&self.queue);
+        let id = self.id;
+        thread.submit(move |()| {
+            // A failure is stored in `self.result`.
+            let _ = queue.flush_expired(id);
+        });
         Ok(())
     }
 
     /// Waits for the result, flushing the batch first if it is still open.
     pub(super) fn wait(&self) -> Result<BatchMetadata> {
         if self.result.get().is_none() {
-            // A failure is stored in `self.result`.
-            let flush = || drop(self.queue.flush_batch(Some(self.id)));
             if let Some(sender) = self.queue.cluster_sender() {
                 let scheduler = self.queue.context.node.scheduler();
-                scheduler.executor().call_then_poll_tasks(flush);
+                scheduler.executor().call_then_poll_tasks(|| self.flush());
                 scheduler.block_on(sender.until(|| self.result.get().is_some()))?;
             } else {
-                flush();
+                self.flush();
             }
         }
-        self.result.get_or_init(|| Err(Error::Internal("the batch was flushed but has no result"))).clone()
+        let result = self.result.get_or_init(|| Err(Error::Internal("the batch was flushed but has no result")));
+        result.clone()
+    }
+
+    fn flush(&self) {
+        // A failure is stored in `self.result`.
+        let _ = self.queue.flush_batch(Some(self.id));
     }
 }
 

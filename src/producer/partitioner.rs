@@ -137,6 +137,13 @@ impl KeySpreadPartitioner {
         self
     }
 
+    fn spreads_key(&self, key: &[u8]) -> bool {
+        match &self.keys {
+            Some(keys) => keys.contains(key),
+            None => true,
+        }
+    }
+
     /// Increments the key's round-robin counter and returns its previous value.
     fn next_count(&self, topic: &str, key: &[u8]) -> u32 {
         // The low bits of the hash select the partition, so use the high bits for the counter.
@@ -149,15 +156,16 @@ impl KeySpreadPartitioner {
 impl Partitioner for KeySpreadPartitioner {
     fn partition(&self, context: &PartitionerContext<'_>) -> u32 {
         let base = context.default_partition();
-        match context.key {
-            Some(key) if self.keys.as_ref().is_none_or(|keys| keys.contains(key)) => {
-                let width = self.partitions_per_key.min(context.partitions).max(1);
-                let index = u64::from(base) + u64::from(self.next_count(context.topic, key) % width);
-                // The remainder is below the partition count, so it fits in a `u32`.
-                u32::try_from(index % u64::from(context.partitions.max(1))).unwrap_or(base)
-            }
-            _ => base,
+        let Some(key) = context.key else { return base };
+        if !self.spreads_key(key) {
+            return base;
         }
+        let partitions = context.partitions.max(1);
+        let width = self.partitions_per_key.min(partitions);
+        let distance = self.next_count(context.topic, key) % width;
+        let index = (u64::from(base) + u64::from(distance)) % u64::from(partitions);
+        // The index is below the partition count, so it fits in a `u32`.
+        u32::try_from(index).unwrap_or(base)
     }
 }
 
@@ -185,11 +193,14 @@ pub fn murmur2(bytes: &[u8]) -> u32 {
         hash = hash.wrapping_mul(M) ^ word.wrapping_mul(M);
     }
     if !tail.is_empty() {
-        let bits = tail.iter().rev().fold(0, |bits, byte| bits << 8 | u32::from(*byte));
-        hash = (hash ^ bits).wrapping_mul(M);
+        let mut last_word = [0; 4];
+        last_word[..tail.len()].copy_from_slice(tail);
+        hash ^= u32::from_le_bytes(last_word);
+        hash = hash.wrapping_mul(M);
     }
-    hash = (hash ^ hash >> 13).wrapping_mul(M);
-    hash ^ hash >> 15
+    hash ^= hash >> 13;
+    hash = hash.wrapping_mul(M);
+    hash ^ (hash >> 15)
 }
 
 #[cfg(test)]

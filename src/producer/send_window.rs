@@ -46,13 +46,13 @@ pub(super) struct SendWindow {
     batches: VecDeque<Batch>,
     completed_count: u64,
     /// The current identity and its next sequence. `None` without idempotence, or while a new producer id is needed.
-    next_sequence: Option<(ProducerIdentity, Sequence)>,
+    next_sequence: Option<NextSequence>,
     /// The pending allocation of a new producer id.
     new_producer_id: Option<BoxFuture<'static, Result<ProducerId>>>,
-    leader: Option<(NodeId, LeaderEpoch)>,
+    leader: Option<LeaderAndEpoch>,
     /// The leader epoch and producer identity of the latest acknowledged batch. Batches are pipelined only while these
     /// are current. Cleared when the head fails.
-    last_acknowledged: Option<(LeaderEpoch, ProducerIdentity)>,
+    last_acknowledged: Option<LastAcknowledged>,
     /// The outstanding request of an expired batch that a new producer epoch cannot fence. It must finish before the
     /// next batch is sent, or the two could be reordered.
     expired_attempt: Option<Attempt>,
@@ -60,6 +60,25 @@ pub(super) struct SendWindow {
     retry_at: Option<MonotonicTime>,
     /// The latest reason for a retry, until a batch is acknowledged or the leader changes.
     last_error: Option<Error>,
+}
+
+/// The producer id, epoch and base sequence for the next batch that needs a sequence.
+#[derive(Clone, Copy)]
+struct NextSequence {
+    producer: ProducerIdentity,
+    sequence: Sequence,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct LeaderAndEpoch {
+    node: NodeId,
+    epoch: LeaderEpoch,
+}
+
+#[derive(Clone, Copy)]
+struct LastAcknowledged {
+    leader_epoch: LeaderEpoch,
+    producer: ProducerIdentity,
 }
 
 struct Batch {
@@ -94,7 +113,7 @@ impl SendWindow {
             partition,
             batches: VecDeque::new(),
             completed_count: 0,
-            next_sequence: context.producer_id.map(first_sequence),
+            next_sequence: context.producer_id.map(NextSequence::for_new_id),
             new_producer_id: None,
             leader: None,
             last_acknowledged: None,
@@ -128,26 +147,39 @@ impl SendWindow {
     /// Returns the time at which [`Self::poll`] must next be called, or `None` if there are no batches.
     pub(super) fn deadline(&self) -> Option<MonotonicTime> {
         let expiry = self.batches.front()?.deadline;
-        Some(self.retry_at.map_or(expiry, |retry_at| retry_at.min(expiry)))
+        match self.retry_at {
+            Some(retry_at) => Some(retry_at.min(expiry)),
+            None => Some(expiry),
+        }
     }
 
     /// Makes all progress that is possible now. It must also be called when the metadata changes.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) {
         let now = self.context.node.clock().monotonic();
-        self.batches.iter_mut().take(MAX_IN_FLIGHT).for_each(|batch| batch.poll(cx));
-        while self.process_head(now) {}
+        for batch in self.batches.iter_mut().take(MAX_IN_FLIGHT) {
+            batch.poll(cx);
+        }
+        self.process_ready_batches(now);
+
         let leader = match self.find_leader() {
             Ok(leader) => leader,
-            Err(error) => return self.fail_all(&error),
+            Err(error) => {
+                self.fail_all(&error);
+                return;
+            }
         };
-        self.set_leader(leader.as_ref().map(|leader| (leader.node, leader.epoch)));
-        self.retry_at.take_if(|retry_at| *retry_at <= now);
+        self.set_leader(leader.as_ref().map(|leader| LeaderAndEpoch { node: leader.node, epoch: leader.epoch }));
+        if self.retry_at.is_some_and(|retry_at| retry_at <= now) {
+            self.retry_at = None;
+        }
+
         for _ in 0..MAX_ROUNDS_PER_POLL {
-            while self.process_head(now) {}
+            self.process_ready_batches(now);
             if let Some(leader) = &leader {
                 self.send_queued(leader, cx);
             }
-            if !self.process_head(now) {
+            let made_progress = self.process_head(now);
+            if !made_progress {
                 return;
             }
         }
@@ -175,14 +207,15 @@ impl SendWindow {
 
     /// Records the current leader, and abandons the attempts sent to a previous one. Those batches are then in doubt.
     /// Abandoning the attempts is safe, because they carry an outdated leader epoch, which the new leader rejects.
-    fn set_leader(&mut self, leader: Option<(NodeId, LeaderEpoch)>) {
+    fn set_leader(&mut self, leader: Option<LeaderAndEpoch>) {
         let previous = std::mem::replace(&mut self.leader, leader);
         if previous == leader {
             return;
         }
         self.reset_retries();
         self.expired_attempt = None;
-        if previous.map(|(node, _)| node) == leader.map(|(node, _)| node) {
+        let is_same_node = previous.map(|previous| previous.node) == leader.map(|leader| leader.node);
+        if is_same_node {
             return;
         }
         for batch in self.batches.iter_mut().take(MAX_IN_FLIGHT) {
@@ -199,63 +232,85 @@ impl SendWindow {
         }
     }
 
+    /// Processes one head after another, for as long as the head has a result or has expired.
+    fn process_ready_batches(&mut self, now: MonotonicTime) {
+        while self.process_head(now) {}
+    }
+
     /// Handles the result or the expiry of the head. Returns `false` if there is neither.
     fn process_head(&mut self, now: MonotonicTime) -> bool {
         let Some(head) = self.batches.front_mut() else { return false };
-        match std::mem::replace(&mut head.progress, Progress::Queued) {
-            Progress::Acknowledged(acknowledgement, epoch) => {
-                self.last_acknowledged = head.producer.map(|producer| (epoch, producer));
+        // The head is queued again unless one of the cases below completes it or restores its progress.
+        let progress = std::mem::replace(&mut head.progress, Progress::Queued);
+        match progress {
+            Progress::Acknowledged(acknowledgement, leader_epoch) => {
+                self.last_acknowledged = head.producer.map(|producer| LastAcknowledged { leader_epoch, producer });
                 self.reset_retries();
                 self.complete_head(Ok(acknowledgement));
             }
             Progress::Rejected(error) => self.on_rejection(error, now),
             Progress::AwaitingHead => {}
-            progress if now < head.deadline => {
-                head.progress = progress;
-                return false;
-            }
-            progress => {
+            Progress::Queued | Progress::InFlight { .. } => {
+                if now < head.deadline {
+                    head.progress = progress;
+                    return false;
+                }
                 if let Progress::InFlight { attempt, .. } = progress {
                     head.is_in_doubt = true;
-                    // A new epoch cannot fence the batch if it has no producer id, or if the epochs of that id are
-                    // exhausted.
-                    if head.producer.is_none_or(|producer| producer.epoch.0 == i16::MAX) {
+                    if !head.can_be_fenced() {
                         self.expired_attempt = Some(attempt);
                     }
                 }
                 let is_outcome_unknown = head.is_in_doubt;
-                self.fail_head(self.timeout_error(is_outcome_unknown));
+                let error = self.timeout_error(is_outcome_unknown);
+                self.fail_head(error);
             }
         }
         true
     }
 
     fn timeout_error(&self, is_outcome_unknown: bool) -> Error {
-        let cause = self.last_error.clone().unwrap_or_else(|| match self.leader {
-            Some((node, _)) if node == self.context.node.env().node_id() => Error::TimedOut,
-            Some((node, _)) => Error::RequestTimedOut { node },
-            None => Error::LeaderNotAvailable { partition: self.partition.clone() },
-        });
+        let cause = self.timeout_cause();
         Error::DeliveryTimedOut { partition: self.partition.clone(), is_outcome_unknown, cause: Arc::new(cause) }
+    }
+
+    fn timeout_cause(&self) -> Error {
+        if let Some(error) = &self.last_error {
+            return error.clone();
+        }
+        match self.leader {
+            Some(leader) if leader.node == self.context.node.env().node_id() => Error::TimedOut,
+            Some(leader) => Error::RequestTimedOut { node: leader.node },
+            None => Error::LeaderNotAvailable { partition: self.partition.clone() },
+        }
     }
 
     /// Handles a failed attempt of the head, by either scheduling a retry or failing the batch.
     fn on_rejection(&mut self, error: Error, now: MonotonicTime) {
         let Some(&Batch { producer, is_in_doubt, .. }) = self.batches.front() else { return };
         let can_renumber = self.context.producer_id.is_some() && !is_in_doubt;
+        // A retry cannot duplicate a batch that has a sequence, or that was never written.
+        let is_retry_safe = producer.is_some() || !is_in_doubt;
         match error {
-            Error::OutOfOrderSequence { .. } if can_renumber => self.bump_epoch_if_current(producer),
-            // Another writer is using the producer id, so allocate a new id before the retry.
-            Error::ProducerFenced { .. } | Error::InvalidTransactionState(_) if can_renumber => {
-                self.next_sequence = None;
+            Error::OutOfOrderSequence { .. } if can_renumber => {
+                self.bump_epoch_if_current(producer);
+                self.schedule_retry(error, now);
             }
-            _ if is_retriable(&error) && (producer.is_some() || !is_in_doubt) => {}
+            Error::ProducerFenced { .. } | Error::InvalidTransactionState(_) if can_renumber => {
+                // Another writer is using the producer id, so allocate a new id before the retry.
+                self.next_sequence = None;
+                self.schedule_retry(error, now);
+            }
+            _ if is_retriable(&error) && is_retry_safe => self.schedule_retry(error, now),
             _ if is_in_doubt && !ends_transaction(&self.context, &error) => {
                 let partition = self.partition.clone();
-                return self.fail_head(Error::DeliveryUnknown { partition, cause: Arc::new(error) });
+                self.fail_head(Error::DeliveryUnknown { partition, cause: Arc::new(error) });
             }
-            _ => return self.fail_head(error),
+            _ => self.fail_head(error),
         }
+    }
+
+    fn schedule_retry(&mut self, error: Error, now: MonotonicTime) {
         self.last_acknowledged = None;
         self.retry_at = Some(now.after(self.backoff.next_delay()));
         self.last_error = Some(error);
@@ -263,22 +318,24 @@ impl SendWindow {
 
     fn reset_retries(&mut self) {
         self.backoff.reset();
-        (self.retry_at, self.last_error) = (None, None);
+        self.retry_at = None;
+        self.last_error = None;
     }
 
     fn fail_head(&mut self, error: Error) {
         self.last_acknowledged = None;
-        self.bump_epoch_if_current(self.batches.front().and_then(|head| head.producer));
+        let producer = self.batches.front().and_then(|head| head.producer);
+        self.bump_epoch_if_current(producer);
         self.complete_head(Err(error));
     }
 
     fn complete_head(&mut self, result: Result<Acknowledgement>) {
         let Some(Batch { buffer, on_complete, .. }) = self.batches.pop_front() else { return };
         self.completed_count += 1;
-        for batch in
-            self.batches.iter_mut().take(MAX_IN_FLIGHT).filter(|batch| matches!(batch.progress, Progress::AwaitingHead))
-        {
-            batch.progress = Progress::Queued;
+        for batch in self.batches.iter_mut().take(MAX_IN_FLIGHT) {
+            if matches!(batch.progress, Progress::AwaitingHead) {
+                batch.progress = Progress::Queued;
+            }
         }
         drop(buffer);
         on_complete(result);
@@ -287,42 +344,73 @@ impl SendWindow {
     /// Bumps the producer epoch if `used` is still the current identity. A transactional producer gets its new epoch
     /// from the abort instead.
     fn bump_epoch_if_current(&mut self, used: Option<ProducerIdentity>) {
-        if let Some((current, _)) = self.next_sequence
-            && used == Some(current)
-            && self.context.txn_manager.is_none()
-        {
-            let epoch = current.epoch.0.checked_add(1).map(ProducerEpoch);
-            self.next_sequence = epoch.map(|epoch| (ProducerIdentity { epoch, ..current }, Sequence(0)));
+        let Some(NextSequence { producer: current, .. }) = self.next_sequence else { return };
+        if used != Some(current) || self.context.txn_manager.is_some() {
+            return;
+        }
+        if let Some(next_epoch) = current.epoch.0.checked_add(1) {
+            let producer = ProducerIdentity { id: current.id, epoch: ProducerEpoch(next_epoch) };
+            self.next_sequence = Some(NextSequence::first(producer));
+        } else {
+            // The epochs are exhausted, so a new producer id is needed.
+            self.next_sequence = None;
         }
     }
 
+    /// Sends the head if it is queued, and then as many of the following batches as can be pipelined.
     fn send_queued(&mut self, leader: &Leader, cx: &mut Context<'_>) {
-        self.expired_attempt.take_if(|attempt| attempt.as_mut().poll(cx).is_ready());
+        self.poll_expired_attempt(cx);
         if self.retry_at.is_some() || self.expired_attempt.is_some() {
             return;
         }
-        let acknowledged_producer =
-            self.last_acknowledged.filter(|(epoch, _)| *epoch == leader.epoch).map(|(_, producer)| producer);
+        let acknowledged_producer = match self.last_acknowledged {
+            Some(last) if last.leader_epoch == leader.epoch => Some(last.producer),
+            _ => None,
+        };
         for index in 0..self.batches.len().min(MAX_IN_FLIGHT) {
-            if matches!(self.batches[index].progress, Progress::Queued) {
-                match self.poll_identity(self.batches[index].deadline, cx) {
-                    Poll::Ready(Ok(())) => self.batches[index].assign_sequence(&mut self.next_sequence),
-                    Poll::Ready(Err(error)) if index == 0 => self.batches[0].progress = Progress::Rejected(error),
-                    _ => return,
+            let is_head = index == 0;
+            if self.batches[index].is_queued() {
+                let deadline = self.batches[index].deadline;
+                match self.poll_identity(deadline, cx) {
+                    Poll::Ready(Ok(())) => {
+                        if let Some(next_sequence) = &mut self.next_sequence {
+                            self.batches[index].assign_sequence(next_sequence);
+                        }
+                    }
+                    Poll::Ready(Err(error)) if is_head => self.batches[index].progress = Progress::Rejected(error),
+                    Poll::Ready(Err(_)) | Poll::Pending => return,
                 }
             }
-            let (batch, is_pipelined) = (&mut self.batches[index], index > 0);
+
+            let batch = &mut self.batches[index];
             let can_pipeline = acknowledged_producer.is_some() && batch.producer == acknowledged_producer;
-            if matches!(batch.progress, Progress::Queued) && (can_pipeline || !is_pipelined) {
-                let (topic_id, partition) = (self.topic_id, self.partition.partition);
-                let to = Destination { topic_id, partition, leader, is_pipelined, is_retry: batch.is_in_doubt };
-                let attempt = self.context.client.send(to, &mut batch.buffer.builder);
+            if batch.is_queued() && (is_head || can_pipeline) {
+                let is_pipelined = !is_head;
+                let destination = Destination {
+                    topic_id: self.topic_id,
+                    partition: self.partition.partition,
+                    leader,
+                    is_pipelined,
+                    is_retry: batch.is_in_doubt,
+                };
+                let attempt = self.context.client.send(destination, &mut batch.buffer.builder);
                 batch.progress = Progress::InFlight { attempt, epoch: leader.epoch, is_pipelined };
                 batch.poll(cx);
             }
-            if !can_pipeline || !matches!(batch.progress, Progress::InFlight { .. } | Progress::Acknowledged(..)) {
+
+            let is_sent = matches!(batch.progress, Progress::InFlight { .. } | Progress::Acknowledged(..));
+            if !can_pipeline || !is_sent {
                 return;
             }
+        }
+    }
+
+    /// Clears `self.expired_attempt` once it has finished. Its result is ignored, because its batch has already failed.
+    fn poll_expired_attempt(&mut self, cx: &mut Context<'_>) {
+        let Some(attempt) = &mut self.expired_attempt else { return };
+        let is_finished = attempt.as_mut().poll(cx).is_ready();
+        if is_finished {
+            self.expired_attempt = None;
         }
     }
 
@@ -330,49 +418,83 @@ impl SendWindow {
     fn poll_identity(&mut self, deadline: MonotonicTime, cx: &mut Context<'_>) -> Poll<Result<()>> {
         if let Some(txn_manager) = &self.context.txn_manager {
             let producer = txn_manager.prepare_implicit_add()?;
-            self.next_sequence =
-                self.next_sequence.filter(|(current, _)| *current == producer).or(Some((producer, Sequence(0))));
+            let is_current = self.next_sequence.is_some_and(|next| next.producer == producer);
+            if !is_current {
+                self.next_sequence = Some(NextSequence::first(producer));
+            }
         } else if self.context.producer_id.is_some() && self.next_sequence.is_none() {
-            let ids = Arc::clone(self.context.node.producer_ids());
-            let executor = self.context.node.scheduler().executor();
-            let allocate = || Box::pin(executor.spawn(async move { ids.allocate_async(deadline).await })) as _;
-            let id = ready!(self.new_producer_id.get_or_insert_with(allocate).as_mut().poll(cx));
-            self.new_producer_id = None;
-            self.next_sequence = Some(first_sequence(id?));
+            let id = ready!(self.poll_new_producer_id(deadline, cx))?;
+            self.next_sequence = Some(NextSequence::for_new_id(id));
         }
         Poll::Ready(Ok(()))
+    }
+
+    /// Polls the allocation of a new producer id, and starts it first if none is pending.
+    fn poll_new_producer_id(&mut self, deadline: MonotonicTime, cx: &mut Context<'_>) -> Poll<Result<ProducerId>> {
+        let node = &self.context.node;
+        let allocation = self.new_producer_id.get_or_insert_with(|| {
+            let ids = Arc::clone(node.producer_ids());
+            let task = node.scheduler().executor().spawn(async move { ids.allocate_async(deadline).await });
+            Box::pin(task)
+        });
+        let result = ready!(allocation.as_mut().poll(cx));
+        self.new_producer_id = None;
+        Poll::Ready(result)
     }
 }
 
 impl Batch {
-    /// Numbers the batch from `next_sequence`. A batch keeps its existing sequence if it is in doubt, or if the
-    /// producer id and epoch have not changed.
-    fn assign_sequence(&mut self, next_sequence: &mut Option<(ProducerIdentity, Sequence)>) {
-        let Some((producer, sequence)) = next_sequence else { return };
-        let keeps_sequence = self.is_in_doubt || self.producer == Some(*producer);
-        if !keeps_sequence || (self.is_in_doubt && mutants::is_enabled(CLUSTER_RETRY_WITH_NEW_SEQUENCE)) {
-            self.producer = Some(*producer);
-            self.buffer.builder.producer(producer.id, producer.epoch, *sequence);
-            // A batch has fewer than 2^31 records.
-            *sequence = sequence.plus(u32::try_from(self.buffer.builder.len()).unwrap_or(u32::MAX));
+    const fn is_queued(&self) -> bool {
+        matches!(self.progress, Progress::Queued)
+    }
+
+    /// Returns `true` if a new producer epoch would fence this batch. That requires a producer id whose epochs are not
+    /// exhausted.
+    fn can_be_fenced(&self) -> bool {
+        self.producer.is_some_and(|producer| producer.epoch.0 < i16::MAX)
+    }
+
+    /// Numbers the batch from `next`. A batch keeps its existing sequence if it is in doubt, or if the producer id and
+    /// epoch have not changed.
+    fn assign_sequence(&mut self, next: &mut NextSequence) {
+        let keeps_sequence = if self.is_in_doubt {
+            !mutants::is_enabled(CLUSTER_RETRY_WITH_NEW_SEQUENCE)
+        } else {
+            self.producer == Some(next.producer)
+        };
+        if keeps_sequence {
+            return;
         }
+        self.producer = Some(next.producer);
+        self.buffer.builder.producer(next.producer.id, next.producer.epoch, next.sequence);
+        // A batch has fewer than 2^31 records.
+        let record_count = u32::try_from(self.buffer.builder.len()).unwrap_or(u32::MAX);
+        next.sequence = next.sequence.plus(record_count);
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) {
         let Progress::InFlight { attempt, epoch, is_pipelined } = &mut self.progress else { return };
-        self.progress = match attempt.as_mut().poll(cx) {
-            Poll::Pending => return,
-            Poll::Ready(Ok(acknowledgement)) => Progress::Acknowledged(acknowledgement, *epoch),
-            Poll::Ready(Err(error)) => {
-                self.is_in_doubt |= may_have_been_written(&error);
-                if *is_pipelined { Progress::AwaitingHead } else { Progress::Rejected(error) }
+        let Poll::Ready(result) = attempt.as_mut().poll(cx) else { return };
+        match result {
+            Ok(acknowledgement) => self.progress = Progress::Acknowledged(acknowledgement, *epoch),
+            Err(error) => {
+                if may_have_been_written(&error) {
+                    self.is_in_doubt = true;
+                }
+                self.progress = if *is_pipelined { Progress::AwaitingHead } else { Progress::Rejected(error) };
             }
-        };
+        }
     }
 }
 
-const fn first_sequence(id: ProducerId) -> (ProducerIdentity, Sequence) {
-    (ProducerIdentity { id, epoch: ProducerEpoch(0) }, Sequence(0))
+impl NextSequence {
+    const fn first(producer: ProducerIdentity) -> Self {
+        Self { producer, sequence: Sequence(0) }
+    }
+
+    const fn for_new_id(id: ProducerId) -> Self {
+        Self::first(ProducerIdentity { id, epoch: ProducerEpoch(0) })
+    }
 }
 
 /// Returns `true` if a retry may succeed. A replica that is poisoned, closed or cannot write loses its leadership, so

@@ -58,13 +58,16 @@ impl Sequencer {
         let base_sequence = self.assign_sequence(builder);
         let appended = match append(builder) {
             Err(error) if is_producer_state_mismatch(&error) => {
-                *self = Self::new(node.producer_ids().allocate()?, node, leader)?;
+                let new_producer_id = node.producer_ids().allocate()?;
+                *self = Self::new(new_producer_id, node, leader)?;
                 return self.append(node, leader, builder, append);
             }
             Ok(appended) if appended.duplicate => Err(Error::InvalidRecord(UNEXPECTED_DUPLICATE)),
             other => other,
         };
-        if appended.as_ref().is_err_and(leaves_log_unchanged) {
+        if let Err(error) = &appended
+            && leaves_log_unchanged(error)
+        {
             self.next_sequence = base_sequence;
         }
         appended
@@ -76,7 +79,8 @@ impl Sequencer {
         let base_sequence = self.next_sequence;
         builder.producer(self.producer_id, EPOCH, base_sequence);
         // A batch has fewer than 2^31 records.
-        self.next_sequence = base_sequence.plus(u32::try_from(builder.len()).unwrap_or(u32::MAX));
+        let record_count = u32::try_from(builder.len()).unwrap_or(u32::MAX);
+        self.next_sequence = base_sequence.plus(record_count);
         base_sequence
     }
 }

@@ -113,7 +113,11 @@ impl ProducerBuilder {
     ///
     /// Returns the first error from `set`.
     pub fn set_all(self, settings: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>)>) -> Result<Self> {
-        settings.into_iter().try_fold(self, |builder, (key, value)| builder.set(key.as_ref(), value.as_ref()))
+        let mut builder = self;
+        for (key, value) in settings {
+            builder = builder.set(key.as_ref(), value.as_ref())?;
+        }
+        Ok(builder)
     }
 }
 
@@ -140,6 +144,10 @@ impl TransactionalProducerBuilder {
     ///
     /// Returns the first error from `set`.
     pub fn set_all(self, settings: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>)>) -> Result<Self> {
-        settings.into_iter().try_fold(self, |builder, (key, value)| builder.set(key.as_ref(), value.as_ref()))
+        let mut builder = self;
+        for (key, value) in settings {
+            builder = builder.set(key.as_ref(), value.as_ref())?;
+        }
+        Ok(builder)
     }
 }

@@ -37,10 +37,17 @@ pub(super) struct SendState {
     last_ticket: Option<AppendTicket>,
     /// Appends that preceded a reopen or truncation and are not yet known to be durable or lost.
     stale_tickets: Vec<AppendTicket>,
-    /// The producer id and epoch under which this partition last joined a transaction, and the next sequence number.
-    txn_sequence: Option<(ProducerIdentity, Sequence)>,
+    /// `None` until this partition first joins a transaction.
+    txn_sequence: Option<TxnSequence>,
     /// Created for the first batch of an idempotent producer.
     sequencer: Option<Sequencer>,
+}
+
+/// The producer id and epoch under which a partition last joined a transaction, and the next sequence number.
+#[derive(Clone, Copy)]
+struct TxnSequence {
+    producer: ProducerIdentity,
+    next_sequence: Sequence,
 }
 
 impl StandaloneSender {
@@ -70,12 +77,9 @@ impl StandaloneSender {
     /// Records `ticket` as the latest append. Once that append is durable, so are all earlier ones, except those from
     /// before a reopen or truncation. Such appends are kept in `stale_tickets` until their outcome is known.
     fn track_ticket(&self, state: &mut SendState, ticket: AppendTicket) {
-        let Some(previous) =
-            state.last_ticket.replace(ticket).filter(|previous| previous.has_different_generation(ticket))
-        else {
-            return;
-        };
-        if self.context.config.acks != Acks::All {
+        let previous = state.last_ticket.replace(ticket);
+        let Some(previous) = previous else { return };
+        if !previous.has_different_generation(ticket) || self.context.config.acks != Acks::All {
             return;
         }
         match self.try_wait_durable(previous) {
@@ -92,39 +96,36 @@ impl StandaloneSender {
 
     /// Appends a batch, with the next sequence number if the producer is idempotent or transactional.
     fn append_sequenced(&self, state: &mut SendState, builder: &mut BatchBuilder) -> Result<AppendInfo<'_>> {
-        let append = |builder: &mut BatchBuilder| self.leader.append(builder);
         if self.context.txn_manager.is_some() {
-            return self.append_in_transaction(state, builder, append);
+            return self.append_in_transaction(state, builder);
         }
-        let Some(id) = self.context.producer_id else { return append(builder) };
+        let Some(id) = self.context.producer_id else { return self.leader.append(builder) };
         let node = &self.context.node;
-        let sequencer = match &mut state.sequencer {
-            Some(sequencer) => sequencer,
-            slot => slot.insert(Sequencer::new(id, node, &self.leader)?),
+        let sequencer = if let Some(sequencer) = &mut state.sequencer {
+            sequencer
+        } else {
+            let sequencer = Sequencer::new(id, node, &self.leader)?;
+            state.sequencer.insert(sequencer)
         };
-        sequencer.append(node, &self.leader, builder, append)
+        sequencer.append(node, &self.leader, builder, |builder| self.leader.append(builder))
     }
 
     /// Appends a batch as part of the open transaction.
-    fn append_in_transaction<'l>(
-        &'l self,
-        state: &mut SendState,
-        builder: &mut BatchBuilder,
-        append: impl Fn(&mut BatchBuilder) -> Result<AppendInfo<'l>>,
-    ) -> Result<AppendInfo<'l>> {
+    fn append_in_transaction(&self, state: &mut SendState, builder: &mut BatchBuilder) -> Result<AppendInfo<'_>> {
         let record_count = u32::try_from(builder.len()).unwrap_or(u32::MAX);
         self.join_transaction(state, builder)?;
-        let appended = match append(builder) {
+        let appended = match self.leader.append(builder) {
+            Ok(appended) => appended,
             // The batch would start a transaction in the partition, but the partition has no record that the
             // coordinator verified that transaction. Verify it now and try again.
             Err(Error::TransactionAborted) => {
                 self.verify_transaction(state)?;
-                append(builder)?
+                self.leader.append(builder)?
             }
-            other => other?,
+            Err(error) => return Err(error),
         };
-        if let Some((_, next_sequence)) = &mut state.txn_sequence {
-            *next_sequence = next_sequence.plus(record_count);
+        if let Some(txn_sequence) = &mut state.txn_sequence {
+            txn_sequence.next_sequence = txn_sequence.next_sequence.plus(record_count);
         }
         Ok(appended)
     }
@@ -132,10 +133,8 @@ impl StandaloneSender {
     /// Checks with the coordinator that a transaction unknown to the partition is still ongoing.
     #[cold]
     fn verify_transaction(&self, state: &SendState) -> Result<()> {
-        let (Some(txn_manager), Some((producer, next_sequence))) = (&self.context.txn_manager, state.txn_sequence)
-        else {
-            return Ok(());
-        };
+        let Some(txn_manager) = &self.context.txn_manager else { return Ok(()) };
+        let Some(TxnSequence { producer, next_sequence }) = state.txn_sequence else { return Ok(()) };
         txn_manager.add_partitions(&self.context.node, producer, &[self.txn_partition()])?;
         if next_sequence != Sequence(0) {
             // The transaction has already written to this partition, yet the partition does not know it. Those earlier
@@ -148,19 +147,20 @@ impl StandaloneSender {
     /// Adds the partition to the open transaction if necessary, and sets the batch's producer id, epoch and sequence.
     fn join_transaction(&self, state: &mut SendState, builder: &mut BatchBuilder) -> Result<()> {
         let Some(txn_manager) = &self.context.txn_manager else { return Ok(()) };
-        let last_added_by = state.txn_sequence.map(|(producer, _)| producer);
+        let last_added_by = state.txn_sequence.map(|current| current.producer);
         let producer = txn_manager.maybe_add_partition(&self.context.node, last_added_by, || self.txn_partition())?;
-        let (_, next_sequence) = *match &mut state.txn_sequence {
-            Some(current) if current.0 == producer => current,
-            other => other.insert((producer, Sequence(0))),
+        let next_sequence = match state.txn_sequence {
+            Some(current) if current.producer == producer => current.next_sequence,
+            _ => Sequence(0),
         };
+        state.txn_sequence = Some(TxnSequence { producer, next_sequence });
         builder.producer(producer.id, producer.epoch, next_sequence);
         builder.transactional(true);
         Ok(())
     }
 
     pub(super) fn is_in_transaction(&self, producer: ProducerIdentity) -> bool {
-        self.send_state.lock().txn_sequence.is_some_and(|(current, _)| current == producer)
+        self.send_state.lock().txn_sequence.is_some_and(|current| current.producer == producer)
     }
 
     pub(super) fn txn_partition(&self) -> TxnPartition {
@@ -181,7 +181,12 @@ impl StandaloneSender {
     }
 
     fn is_topic_deleted(&self) -> bool {
-        self.context.node.local_topics().snapshot().get(&self.topic).is_none_or(|topic| topic.id != self.topic_id)
+        let topics = self.context.node.local_topics().snapshot();
+        match topics.get(&self.topic) {
+            // A different id means that the topic was recreated.
+            Some(topic) => topic.id != self.topic_id,
+            None => true,
+        }
     }
 
     /// Maps `Closed` to `UnknownTopic` if the partition was closed because its topic was deleted.
@@ -199,7 +204,8 @@ impl StandaloneSender {
 
     /// Returns the result of [`Self::wait_durable`] if it is available without blocking.
     pub(super) fn try_wait_durable(&self, ticket: AppendTicket) -> Option<Result<()>> {
-        self.leader.poll_durable(ticket).map(|durable| durable.map_err(|error| self.translate_error(error)))
+        let durable = self.leader.poll_durable(ticket)?;
+        Some(durable.map_err(|error| self.translate_error(error)))
     }
 
     /// Blocks until all appends are durable, if `acks` requires it.
@@ -207,34 +213,62 @@ impl StandaloneSender {
     /// A permanent failure is returned once. After a transient one, such as a full disk, the next call waits for the
     /// same append again.
     pub(super) fn wait_all_durable(&self) -> Result<()> {
-        let tickets: Vec<AppendTicket> = {
-            let state = self.send_state.lock();
-            state.stale_tickets.iter().copied().chain(state.last_ticket).collect()
-        };
+        let tickets = self.send_state.lock().tickets();
+        if self.context.config.acks != Acks::All {
+            return Ok(());
+        }
         let mut result = Ok(());
-        for ticket in tickets.into_iter().filter(|_| self.context.config.acks == Acks::All) {
+        for ticket in tickets {
             let durable = self.wait_durable(ticket);
-            if durable.is_ok() || self.try_wait_durable(ticket).is_some() {
-                let mut state = self.send_state.lock();
-                state.stale_tickets.retain(|stale| *stale != ticket);
-                state.last_ticket.take_if(|last| *last == ticket);
+            let is_final = durable.is_ok() || self.try_wait_durable(ticket).is_some();
+            if is_final {
+                self.send_state.lock().remove_ticket(ticket);
             }
-            result = result.and(durable);
+            // Keep the first error.
+            if result.is_ok() {
+                result = durable;
+            }
         }
         result
     }
 
     /// Fails all appends that are not yet durable. Called after the topic is deleted.
     pub(super) fn fail_pending(&self) {
-        let tickets: Vec<AppendTicket> = {
-            let mut state = self.send_state.lock();
-            let last = state.last_ticket.take();
-            std::mem::take(&mut state.stale_tickets).into_iter().chain(last).collect()
-        };
-        for ticket in tickets.into_iter().filter(|_| self.context.config.acks == Acks::All) {
+        let tickets = self.send_state.lock().take_tickets();
+        if self.context.config.acks != Acks::All {
+            return;
+        }
+        for ticket in tickets {
             if let Some(Err(error)) = self.try_wait_durable(ticket) {
                 self.context.record_failure(&error);
             }
+        }
+    }
+}
+
+impl SendState {
+    /// Returns the tickets of the appends whose outcome is not known yet, oldest first.
+    fn tickets(&self) -> Vec<AppendTicket> {
+        let mut tickets = self.stale_tickets.clone();
+        if let Some(last) = self.last_ticket {
+            tickets.push(last);
+        }
+        tickets
+    }
+
+    /// Removes and returns all tickets, oldest first.
+    fn take_tickets(&mut self) -> Vec<AppendTicket> {
+        let mut tickets = std::mem::take(&mut self.stale_tickets);
+        if let Some(last) = self.last_ticket.take() {
+            tickets.push(last);
+        }
+        tickets
+    }
+
+    fn remove_ticket(&mut self, ticket: AppendTicket) {
+        self.stale_tickets.retain(|stale| *stale != ticket);
+        if self.last_ticket == Some(ticket) {
+            self.last_ticket = None;
         }
     }
 }

@@ -53,7 +53,8 @@ impl StickyPartition {
             return false;
         }
         state.produced_bytes = 0;
-        self.current.store(random_partition(&mut state.random, partitions), Ordering::Relaxed);
+        let next_partition = random_partition(&mut state.random, partitions);
+        self.current.store(next_partition, Ordering::Relaxed);
         true
     }
 }

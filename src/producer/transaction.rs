@@ -288,13 +288,13 @@ impl TransactionalProducer {
     }
 
     fn request_end(&self, outcome: TransactionResult) -> Result<ProducerIdentity> {
-        let (id, producer) = (&self.txn_manager.id, self.txn_manager.producer());
-        self.node().txn_client().end_transaction(id, producer, outcome)
+        let producer = self.txn_manager.producer();
+        self.node().txn_client().end_transaction(&self.txn_manager.id, producer, outcome)
     }
 
     fn reinitialize(&mut self) -> Result<ProducerIdentity> {
-        let (id, producer) = (&self.txn_manager.id, self.txn_manager.producer());
-        let result = self.node().txn_client().reinitialize(id, self.timeout, producer);
+        let producer = self.txn_manager.producer();
+        let result = self.node().txn_client().reinitialize(&self.txn_manager.id, self.timeout, producer);
         if let Err(error @ Error::ProducerFenced { .. }) = &result {
             self.state = SessionState::Fenced(error.clone());
         }
@@ -305,19 +305,25 @@ impl TransactionalProducer {
     ///
     /// A partition cannot distinguish fencing from a timeout, so the coordinator is asked for the actual reason.
     fn handle_commit_failure(&mut self, cause: Error) -> Error {
-        let has_txn_ended = |cause: &Error| match cause {
+        let has_txn_ended = match &cause {
             Error::TransactionAbortable { cause } => is_fenced_or_aborted(cause),
             other => is_fenced_or_aborted(other),
         };
-        let error = if has_txn_ended(&cause) { self.verify_identity().err().unwrap_or(cause) } else { cause };
+        let mut error = cause;
+        if has_txn_ended && let Err(actual_reason) = self.verify_identity() {
+            error = actual_reason;
+        }
         match &error {
-            Error::TransactionTimedOut { .. } | Error::TransactionAborted => self.state = SessionState::NeedsReinit,
+            Error::TransactionTimedOut { .. } | Error::TransactionAborted => {
+                self.state = SessionState::NeedsReinit;
+                error
+            }
             Error::ProducerFenced { .. } | Error::InvalidProducerIdMapping { .. } => {
                 self.state = SessionState::Fenced(error.clone());
+                error
             }
-            _ => return abortable_error(&error),
+            _ => abortable_error(&error),
         }
-        error
     }
 
     /// Checks that the coordinator still accepts this producer id and epoch, by adding an empty list of partitions.
@@ -338,11 +344,17 @@ impl TransactionalProducer {
         self.txn_manager.add_partitions(self.node(), identity, &partitions)
     }
 
+    /// Writes the transaction's remaining records, and waits until all of them are durable.
+    fn flush(&self) -> Result<()> {
+        self.add_pending_partitions()?;
+        self.producer.flush()
+    }
+
     fn commit(&mut self) -> Result<()> {
         if let Some(cause) = self.txn_manager.failure() {
             return Err(self.handle_commit_failure(cause));
         }
-        if let Err(error) = self.add_pending_partitions().and_then(|()| self.producer.flush()) {
+        if let Err(error) = self.flush() {
             self.txn_manager.record_failure(&error);
             return Err(self.handle_commit_failure(error));
         }
@@ -357,6 +369,7 @@ impl TransactionalProducer {
     }
 
     fn send_offsets(&self, txn_offsets: TransactionOffsets) -> Result<()> {
+        self.txn_manager.check_not_failed()?;
         let TransactionOffsets { group, mut member, offsets, topic_ids, auto_commit, revoked_before_commit, .. } =
             txn_offsets;
         if auto_commit {
@@ -369,28 +382,48 @@ impl TransactionalProducer {
         if offsets.is_empty() {
             return Ok(());
         }
-        let identity = if self.node().env().cluster().is_some() {
-            // The group coordinator adds its partition to the transaction.
-            self.txn_manager.prepare_implicit_add()?
-        } else {
-            let (topic_id, name) = self.node().groups().offsets_partition_for(&group)?;
-            self.txn_manager.maybe_add_partition(self.node(), None, || TxnPartition { topic_id, name, leader: None })?
+        let identity = self.add_offsets_partition(&group)?;
+        let groups = self.node().groups();
+        let transactional_id = &self.txn_manager.id;
+        let deadline = self.node().env().api_deadline();
+        let result = loop {
+            // Passing the topic ids rejects offsets that were read from another log, or before the topic was recreated.
+            let result = groups.commit_txn_offsets(
+                transactional_id,
+                identity,
+                &group,
+                member.clone(),
+                (offsets.clone(), &topic_ids),
+            );
+            // A rebalance advances the member epoch. If the member has kept its partitions, retry with the new epoch.
+            if matches!(result, Err(Error::StaleMemberEpoch { .. }))
+                && let Some(owner) = &txn_offsets.owner
+                && let Some(stale) = &member
+                && let Some(current) = owner.next_identity(stale, deadline)
+            {
+                member = Some(current);
+            } else {
+                break result;
+            }
         };
-        let (groups, id, deadline) = (self.node().groups(), &self.txn_manager.id, self.node().env().api_deadline());
-        // Passing the topic ids rejects offsets that were read from another log, or before the topic was recreated.
-        let commit = |member| groups.commit_txn_offsets(id, identity, &group, member, (offsets.clone(), &topic_ids));
-        let mut result = commit(member.clone());
-        while let (Err(Error::StaleMemberEpoch { .. }), Some(owner), Some(stale)) =
-            (&result, &txn_offsets.owner, &member)
-            && let Some(current) = owner.next_identity(stale, deadline)
+        // The coordinator does not say why it removed the member, so prefer the consumer's own error.
+        if matches!(result, Err(Error::UnknownMemberId { .. }))
+            && let Some(error @ Error::UnknownMemberId { .. }) = txn_offsets.membership_error
         {
-            member = Some(current);
-            result = commit(member.clone());
+            return Err(error);
         }
-        match (result, txn_offsets.membership_error) {
-            (Err(Error::UnknownMemberId { .. }), Some(error @ Error::UnknownMemberId { .. })) => Err(error),
-            (result, _) => result,
+        result
+    }
+
+    /// Makes the group's partition of the offsets topic part of the transaction. Returns the transaction's producer id
+    /// and epoch.
+    fn add_offsets_partition(&self, group: &str) -> Result<ProducerIdentity> {
+        if self.node().env().cluster().is_some() {
+            // The group coordinator adds its partition to the transaction.
+            return self.txn_manager.prepare_implicit_add();
         }
+        let (topic_id, name) = self.node().groups().offsets_partition_for(group)?;
+        self.txn_manager.maybe_add_partition(self.node(), None, || TxnPartition { topic_id, name, leader: None })
     }
 
     /// Discards the unwritten records. Returns `true` if the coordinator has to abort the transaction.
@@ -400,7 +433,7 @@ impl TransactionalProducer {
         // Check only now, because an append that was running on another thread may have added its partition.
         let may_be_registered = self.txn_manager.may_be_registered();
         self.producer.context.discard_failures();
-        if let (false, _) | (true, SessionState::Fenced(_)) = (may_be_registered, &self.state) {
+        if !may_be_registered || matches!(self.state, SessionState::Fenced(_)) {
             return Ok(false);
         }
         if let SessionState::EndInDoubt(TransactionResult::Committed) = self.state {
@@ -417,7 +450,8 @@ impl TransactionalProducer {
         if self.node().env().cluster().is_none() {
             return self.abort();
         }
-        if self.prepare_abort()? {
+        let needs_abort = self.prepare_abort()?;
+        if needs_abort {
             self.state = SessionState::NeedsReinit;
             self.node().txn_client().abort_in_background(self.txn_manager.id.clone(), self.txn_manager.producer());
         }
@@ -425,7 +459,8 @@ impl TransactionalProducer {
     }
 
     fn abort(&mut self) -> Result<()> {
-        if !self.prepare_abort()? {
+        let needs_abort = self.prepare_abort()?;
+        if !needs_abort {
             return Ok(());
         }
         let result = match self.end_transaction(TransactionResult::Aborted) {
@@ -433,9 +468,10 @@ impl TransactionalProducer {
             other => other,
         };
         let identity = match result {
+            Ok(identity) => identity,
             // The new owner of the transactional id has already aborted the transaction.
             Err(Error::ProducerFenced { .. } | Error::InvalidProducerIdMapping { .. }) => return Ok(()),
-            other => other?,
+            Err(error) => return Err(error),
         };
         self.state = SessionState::Ready;
         self.txn_manager.set_producer(identity);
@@ -472,7 +508,11 @@ impl Transaction<'_> {
     pub fn send<'r>(&self, topic: &str, record: impl Borrow<Record<'r>>) -> Result<Delivery> {
         let TransactionalProducer { producer, txn_manager, .. } = &*self.producer;
         txn_manager.check_not_failed()?;
-        producer.send(topic, record).inspect_err(|error| txn_manager.record_failure(error))
+        let result = producer.send(topic, record);
+        if let Err(error) = &result {
+            txn_manager.record_failure(error);
+        }
+        result
     }
 
     /// Sends a record as part of the transaction, like [`Producer::send_with_callback`].
@@ -491,7 +531,11 @@ impl Transaction<'_> {
     ) -> Result<()> {
         let TransactionalProducer { producer, txn_manager, .. } = &*self.producer;
         txn_manager.check_not_failed()?;
-        producer.send_with_callback(topic, record, callback).inspect_err(|error| txn_manager.record_failure(error))
+        let result = producer.send_with_callback(topic, record, callback);
+        if let Err(error) = &result {
+            txn_manager.record_failure(error);
+        }
+        result
     }
 
     /// Adds a consumer's offsets to the transaction, like Kafka's `sendOffsetsToTransaction`.
@@ -540,8 +584,7 @@ impl Transaction<'_> {
     #[doc(alias = "sendOffsetsToTransaction")]
     pub fn send_offsets(&self, txn_offsets: TransactionOffsets) -> Result<()> {
         let status = txn_offsets.status.clone();
-        let result =
-            self.producer.txn_manager.check_not_failed().and_then(|()| self.producer.send_offsets(txn_offsets));
+        let result = self.producer.send_offsets(txn_offsets);
         match &result {
             Ok(()) => {
                 status.mark_accepted();
@@ -583,13 +626,13 @@ impl Transaction<'_> {
     /// [`Error::Io`], in a standalone log. The next [`begin`](TransactionalProducer::begin) retries the commit.
     #[doc(alias = "commitTransaction")]
     pub fn commit(mut self) -> Result<()> {
-        let result = self.producer.commit();
-        // If the commit failed, `drop` cleans up.
-        self.is_ended = result.is_ok();
-        if self.is_ended {
-            self.producer.offset_statuses.lock().iter().for_each(TxnOffsetsStatus::mark_committed);
+        // If the commit fails, `drop` cleans up.
+        self.producer.commit()?;
+        self.is_ended = true;
+        for status in self.producer.offset_statuses.lock().iter() {
+            status.mark_committed();
         }
-        result
+        Ok(())
     }
 
     /// Aborts the transaction. Read-committed consumers never see its records, and deliveries of unwritten records fail

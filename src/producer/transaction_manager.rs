@@ -64,15 +64,7 @@ enum Phase {
 
 impl TransactionManager {
     pub(super) fn new(id: String, producer: ProducerIdentity) -> Arc<Self> {
-        let state = State {
-            producer,
-            phase: Phase::Idle,
-            partitions: BTreeSet::new(),
-            has_unconfirmed_partitions: false,
-            has_implicit_add: false,
-            failure: None,
-        };
-        Arc::new(Self { id, state: Mutex::new(state) })
+        Arc::new(Self { id, state: Mutex::new(State::new(producer, Phase::Idle)) })
     }
 
     pub(super) fn producer(&self) -> ProducerIdentity {
@@ -86,14 +78,7 @@ impl TransactionManager {
 
     /// Opens a transaction with the given producer id and epoch.
     pub(super) fn begin(&self, producer: ProducerIdentity) {
-        *self.state.lock() = State {
-            producer,
-            phase: Phase::Open,
-            partitions: BTreeSet::new(),
-            has_unconfirmed_partitions: false,
-            has_implicit_add: false,
-            failure: None,
-        };
+        *self.state.lock() = State::new(producer, Phase::Open);
     }
 
     /// Rejects further batches.
@@ -118,14 +103,16 @@ impl TransactionManager {
     /// and epoch for that request.
     pub(super) fn prepare_implicit_add(&self) -> Result<ProducerIdentity> {
         let mut state = self.state.lock();
-        state.check_open().inspect(|_| state.has_implicit_add = true)
+        let producer = state.check_open()?;
+        state.has_implicit_add = true;
+        Ok(producer)
     }
 
     /// Marks the open transaction as failed. Only the first error is kept.
     pub(super) fn record_failure(&self, error: &Error) {
         let mut state = self.state.lock();
-        if state.phase == Phase::Open {
-            state.failure.get_or_insert_with(|| error.clone());
+        if state.phase == Phase::Open && state.failure.is_none() {
+            state.failure = Some(error.clone());
         }
     }
 
@@ -136,7 +123,10 @@ impl TransactionManager {
 
     /// Returns [`Error::TransactionAbortable`] if the transaction has failed.
     pub(super) fn check_not_failed(&self) -> Result<()> {
-        self.failure().map_or(Ok(()), |failure| Err(abortable_error(&failure)))
+        match self.failure() {
+            Some(failure) => Err(abortable_error(&failure)),
+            None => Ok(()),
+        }
     }
 
     /// Adds a partition to the open transaction if necessary, and returns the transaction's producer id and epoch.
@@ -172,27 +162,38 @@ impl TransactionManager {
         let add = || node.txn_client().add_partitions(&self.id, producer, &partitions);
         let result = StandaloneLeader::verify(leaders, producer, add);
         let mut state = self.state.lock();
-        match result {
+        match &result {
             Ok(()) => state.partitions.extend(entries.iter().map(TxnPartition::key)),
-            Err(error) => {
-                // A failed request may still have added the partitions. The only exception is `ConcurrentTransactions`
-                // in a standalone log. In a cluster, even that error can follow an earlier attempt that succeeded.
-                state.has_unconfirmed_partitions |=
-                    node.env().cluster().is_some() || !matches!(error, Error::ConcurrentTransactions);
-                return Err(error);
-            }
+            // A failed request may still have added the partitions. The only exception is `ConcurrentTransactions` in a
+            // standalone log. In a cluster, even that error can follow an earlier attempt that succeeded.
+            Err(Error::ConcurrentTransactions) if node.env().cluster().is_none() => {}
+            Err(_) => state.has_unconfirmed_partitions = true,
         }
-        Ok(())
+        result
     }
 }
 
 impl State {
-    fn check_open(&self) -> Result<ProducerIdentity> {
-        match (&self.failure, self.phase) {
-            (_, Phase::Idle) => Err(Error::TransactionAborted),
-            (Some(failure), Phase::Open) => Err(abortable_error(failure)),
-            (None, Phase::Open) => Ok(self.producer),
+    fn new(producer: ProducerIdentity, phase: Phase) -> Self {
+        Self {
+            producer,
+            phase,
+            partitions: BTreeSet::new(),
+            has_unconfirmed_partitions: false,
+            has_implicit_add: false,
+            failure: None,
         }
+    }
+
+    /// Returns the producer id and epoch if a transaction is open and has not failed.
+    fn check_open(&self) -> Result<ProducerIdentity> {
+        if self.phase == Phase::Idle {
+            return Err(Error::TransactionAborted);
+        }
+        if let Some(failure) = &self.failure {
+            return Err(abortable_error(failure));
+        }
+        Ok(self.producer)
     }
 }
 

@@ -78,7 +78,8 @@ fn alerts_again_after_recovery_and_on_deletion() {
     fixture.commit("audit", "t", 0, 3);
     fixture.advance(30 * SECOND, SECOND);
     let alerts = fixture.alerts.lock().clone();
-    let (group, lost) = ("billing".to_owned(), Offset(2)..Offset(3));
+    let group = "billing".to_owned();
+    let lost = Offset(2)..Offset(3);
     assert_eq!(
         alerts,
         [LagAlert::UnreadRecordsDeleted { group, partition: topic_partition("t", 0), lost: lost.clone() }]
@@ -244,7 +245,9 @@ fn callback_can_use_log_and_is_disabled_after_panic() {
     fixture.append("t", 1, 1);
     fixture.commit("billing", "t", 0, 0);
     fixture.commit("billing", "t", 1, 0);
-    let (node, clock, alerts) = (fixture.node.clone(), fixture.clock.clone(), fixture.alerts.clone());
+    let node = fixture.node.clone();
+    let clock = fixture.clock.clone();
+    let alerts = fixture.alerts.clone();
     let builder = fixture.monitor_builder().on_alert(move |alert| {
         // The callback holds no node lock, and checks do not nest. The first tick deletes records, which a nested check
         // would report during the second tick.
@@ -270,7 +273,8 @@ fn dropping_monitor_in_callback_stops_alerts() {
         fixture.commit("billing", "t", partition, 0);
     }
     let monitor: Arc<Mutex<Option<LagMonitor>>> = Arc::default();
-    let (shared_monitor, alerts) = (Arc::clone(&monitor), fixture.alerts.clone());
+    let shared_monitor = Arc::clone(&monitor);
+    let alerts = fixture.alerts.clone();
     let builder = fixture.monitor_builder().on_alert(move |alert| {
         drop(shared_monitor.lock().take());
         alerts.lock().push(alert.clone());

@@ -318,14 +318,13 @@ fn alert_kinds(steps: &[(PartitionLag, MarginZone)]) -> Vec<Option<&'static str>
 
 #[test]
 fn alerts_once_per_state_change() {
-    let (healthy, near, deleted) = (
-        (lag_with(Some(9), /* lost */ false), OUTSIDE),
-        (lag_with(Some(5), /* lost */ false), INSIDE),
-        (lag_with(Some(0), /* lost */ true), OUTSIDE),
-    );
+    let healthy = (lag_with(Some(9), /* lost */ false), OUTSIDE);
+    let near = (lag_with(Some(5), /* lost */ false), INSIDE);
+    let deleted = (lag_with(Some(0), /* lost */ true), OUTSIDE);
     let steps = [&healthy, &near, &near, &healthy, &near, &deleted, &deleted, &healthy, &deleted];
     let kinds = alert_kinds(&steps.map(Clone::clone));
-    let (near_alert, deleted_alert) = (Some("near_retention_limit"), Some("unread_records_deleted"));
+    let near_alert = Some("near_retention_limit");
+    let deleted_alert = Some("unread_records_deleted");
     assert_eq!(kinds, [None, near_alert, None, None, near_alert, deleted_alert, None, None, deleted_alert]);
     // The hysteresis zone neither clears nor raises an alert.
     let hysteresis = (lag_with(Some(6), /* lost */ false), MarginZone::Hysteresis);
@@ -338,20 +337,17 @@ fn alerts_once_per_state_change() {
 
 #[test]
 fn invalid_offset_alert_repeats_only_after_recovery() {
-    let (healthy, near, deleted) = (
-        (lag_with(Some(9), /* lost */ false), OUTSIDE),
-        (lag_with(Some(5), /* lost */ false), INSIDE),
-        (lag_with(Some(0), /* lost */ true), OUTSIDE),
-    );
+    let healthy = (lag_with(Some(9), /* lost */ false), OUTSIDE);
+    let near = (lag_with(Some(5), /* lost */ false), INSIDE);
+    let deleted = (lag_with(Some(0), /* lost */ true), OUTSIDE);
     let invalid_offset = |invalid_offset| {
         (PartitionLag { invalid_offset: Some(invalid_offset), ..lag_with(None, /* lost */ false) }, INSIDE)
     };
-    let (truncated, beyond_end) = (
-        invalid_offset(InvalidOffset::Truncated { end: Offset(7) }),
-        invalid_offset(InvalidOffset::BeyondLogEnd { end: Offset(7) }),
-    );
-    let (near_alert, deleted_alert, invalid_alert) =
-        (Some("near_retention_limit"), Some("unread_records_deleted"), Some("invalid_offset"));
+    let truncated = invalid_offset(InvalidOffset::Truncated { end: Offset(7) });
+    let beyond_end = invalid_offset(InvalidOffset::BeyondLogEnd { end: Offset(7) });
+    let near_alert = Some("near_retention_limit");
+    let deleted_alert = Some("unread_records_deleted");
+    let invalid_alert = Some("invalid_offset");
     let kinds = alert_kinds(
         &[&healthy, &truncated, &truncated, &beyond_end, &healthy, &beyond_end, &near, &healthy, &near, &truncated]
             .map(Clone::clone),
@@ -364,7 +360,8 @@ fn invalid_offset_alert_repeats_only_after_recovery() {
         first_alert(beyond_end.clone()).to_string(),
         format!("group {group} committed offset {committed} for orders-2, beyond the log end offset 7")
     );
-    let (committed, reason) = (Offset(4_000), InvalidOffset::BeyondLogEnd { end: Offset(7) });
+    let committed = Offset(4_000);
+    let reason = InvalidOffset::BeyondLogEnd { end: Offset(7) };
     assert_eq!(first_alert(beyond_end), LagAlert::InvalidOffset { group, partition: partition(), committed, reason });
 }
 
@@ -384,7 +381,8 @@ fn hysteresis_widens_margin_by_a_quarter() {
 fn alert_identifies_group_and_partition() {
     let mut tracker = AlertTracker::default();
     let near = lag_with(Some(5), /* lost */ false);
-    let (group, time_to_deletion) = ("billing".to_owned(), Duration::from_millis(5));
+    let group = "billing".to_owned();
+    let time_to_deletion = Duration::from_millis(5);
     let expected =
         LagAlert::NearRetentionLimit { group, partition: partition(), time_to_deletion, lag: Box::new(near.clone()) };
     assert_eq!(tracker.update("billing", &near, INSIDE), Some(expected));
@@ -393,7 +391,8 @@ fn alert_identifies_group_and_partition() {
         matches!(other, Some(LagAlert::NearRetentionLimit { group, .. }) if group == "audit"),
         "groups are tracked separately"
     );
-    let (group, lost) = ("billing".to_owned(), Offset(400)..Offset(1_000));
+    let group = "billing".to_owned();
+    let lost = Offset(400)..Offset(1_000);
     let expected = LagAlert::UnreadRecordsDeleted { group, partition: partition(), lost };
     assert_eq!(tracker.update("billing", &lag_with(None, /* lost */ true), OUTSIDE), Some(expected.clone()));
     assert_eq!(expected.to_string(), "offsets 400..1000 of orders-2 were deleted before group billing read them");

@@ -81,7 +81,8 @@ fn rates_require_running_monitor() {
         fixture.node.scheduler().tick();
     }
     let lag = fixture.lag("billing").unwrap().partitions.remove(0);
-    let (produce_rate, consume_rate) = (lag.produce_rate.unwrap(), lag.consume_rate.unwrap());
+    let produce_rate = lag.produce_rate.unwrap();
+    let consume_rate = lag.consume_rate.unwrap();
     assert_eq!((lag.records, produce_rate.records, consume_rate.records), (200, 20.0, 30.0));
     assert!((produce_rate.bytes - 20.0 * to_f64(BATCH_BYTES)).abs() < 1e-6, "{produce_rate:?}");
     assert!((consume_rate.bytes / (30.0 * to_f64(BATCH_BYTES)) - 1.0).abs() < 0.05, "{consume_rate:?}");

@@ -55,7 +55,8 @@ fn hold_keeps_unread_records_up_to_limit() {
     fixture.advance(2 * SECOND, SECOND);
     assert_eq!(log_start_offset(&fixture), 3, "the sixth segment exceeds the limit");
     let alerts = fixture.alerts.lock().clone();
-    let (group, partition) = ("billing".to_owned(), super::topic_partition("t", 0));
+    let group = "billing".to_owned();
+    let partition = super::topic_partition("t", 0);
     let lost = Offset(2)..Offset(3);
     let exceeded = LagAlert::HoldExceeded {
         group: group.clone(),
@@ -74,7 +75,9 @@ fn hold_keeps_unread_records_up_to_limit() {
     assert_eq!(log_start_offset(&fixture), 5, "two more segments are deleted");
     let alerts = fixture.alerts.lock().clone();
     let audit = alerts.iter().find(|alert| matches!(alert, LagAlert::HoldExceeded { group, .. } if group == "audit"));
-    let (group, partition, lost) = ("audit".to_owned(), super::topic_partition("t", 0), Offset(3)..Offset(5));
+    let group = "audit".to_owned();
+    let partition = super::topic_partition("t", 0);
+    let lost = Offset(3)..Offset(5);
     assert_eq!(
         audit,
         Some(&LagAlert::HoldExceeded { group, partition, lost, bytes: 2 * BATCH_BYTES }),

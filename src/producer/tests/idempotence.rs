@@ -30,7 +30,8 @@ fn send_batch(producer: &Producer, records: u32, value: &str) -> Result<(), Erro
 #[test]
 fn sequences_are_per_producer_and_partition() {
     let fixture = Fixture::unsynced(2);
-    let (first, second) = (fixture.lingering_producer(), fixture.lingering_producer());
+    let first = fixture.lingering_producer();
+    let second = fixture.lingering_producer();
     let plain = fixture.builder().idempotent(false).linger(HOUR).open().unwrap();
     send_batch(&first, 2, "a").unwrap();
     send_batch(&second, 1, "b").unwrap();

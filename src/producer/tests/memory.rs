@@ -85,7 +85,8 @@ fn block_policy_waits_for_in_flight_append() {
     };
     let stall = StallGuard(Arc::new(AtomicBool::new(true)));
     let write_started = Arc::new(AtomicBool::new(false));
-    let (hook_stalled, hook_write_started) = (Arc::clone(&stall.0), Arc::clone(&write_started));
+    let hook_stalled = Arc::clone(&stall.0);
+    let hook_write_started = Arc::clone(&write_started);
     fixture.storage.fail_when(move |operation| {
         while operation.kind == OperationKind::Write && hook_stalled.load(Ordering::Acquire) {
             hook_write_started.store(true, Ordering::Release);

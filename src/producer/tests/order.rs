@@ -29,7 +29,8 @@ fn assert_send_order(compression: Compression) {
     std::thread::scope(|scope| {
         let senders: Vec<_> = (0..THREADS)
             .map(|thread| {
-                let (producer, counters) = (&producer, &counters);
+                let producer = &producer;
+                let counters = &counters;
                 scope.spawn(move || {
                     for round in 0..RECORDS_PER_THREAD {
                         send_next(producer, counters, thread, round);
@@ -59,7 +60,8 @@ fn send_next(producer: &crate::producer::Producer, counters: &[Mutex<u64>], thre
     let key = (thread + usize::try_from(round).unwrap()) % KEYS;
     let delivery = {
         let mut counter = counters[key].lock();
-        let (name, value) = (key.to_string(), counter.to_string());
+        let name = key.to_string();
+        let value = counter.to_string();
         *counter += 1;
         producer.send("orders", Record::new(&value).key(&name)).unwrap()
     };

@@ -109,7 +109,8 @@ fn wait_succeeds_during_partition_close() {
         let fixture = Fixture::new(1, &PartitionConfig::new());
         let producer = fixture.lingering_producer();
         let send = |value| producer.send("orders", Record::new(value)).unwrap();
-        let (first, second) = (send("a"), send("b"));
+        let first = send("a");
+        let second = send("b");
         drop(producer);
         std::thread::scope(|scope| {
             let thread = scope.spawn(|| first.wait());
