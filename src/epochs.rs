@@ -76,7 +76,9 @@ impl LeaderEpochCache {
     #[must_use]
     pub fn epoch_for_offset(&self, offset: Offset) -> Option<LeaderEpoch> {
         let next_index = self.entries.partition_point(|(_, start)| *start <= offset);
-        Some(self.entries.get(next_index.checked_sub(1)?)?.0)
+        let index = next_index.checked_sub(1)?;
+        let (epoch, _) = self.entries.get(index)?;
+        Some(*epoch)
     }
 
     /// Records that `epoch` starts at `start`. Returns `true` if the cache changed.
@@ -107,10 +109,11 @@ impl LeaderEpochCache {
     /// `true` if the cache changed.
     pub fn truncate_from_start(&mut self, start: Offset) -> bool {
         let next_index = self.entries.partition_point(|(_, epoch_start)| *epoch_start <= start);
-        let Some(last) = next_index.checked_sub(1) else { return false };
-        let changed = last > 0 || self.entries[last].1 < start;
-        self.entries.drain(..last);
-        self.entries[0].1 = start;
+        let Some(index) = next_index.checked_sub(1) else { return false };
+        let (epoch, previous_start) = self.entries[index];
+        let changed = index > 0 || previous_start < start;
+        self.entries[index] = (epoch, start);
+        self.entries.drain(..index);
         changed
     }
 
@@ -138,10 +141,12 @@ pub(crate) fn end_offset_for(
         return Some((requested, log_end));
     }
     let next_index = entries.partition_point(|(epoch, _)| *epoch <= requested);
-    let end = entries.get(next_index)?.1;
-    let floor_epoch =
-        next_index.checked_sub(1).and_then(|index| entries.get(index)).map_or(requested, |(epoch, _)| *epoch);
-    Some((floor_epoch, end))
+    let &(_, next_start) = entries.get(next_index)?;
+    if next_index == 0 {
+        return Some((requested, next_start));
+    }
+    let (floor_epoch, _) = entries[next_index - 1];
+    Some((floor_epoch, next_start))
 }
 
 /// If the log was truncated below a reader's `position`, returns the first offset at which the log differs from what
@@ -152,9 +157,14 @@ pub(crate) fn divergent_offset(
     position: Offset,
     epoch: LeaderEpoch,
 ) -> Option<Offset> {
-    match end_offset_for(entries, epoch, log_end) {
-        _ if entries.is_empty() => None,
-        Some((found_epoch, end)) if found_epoch == epoch && end >= position => None,
-        epoch_end => Some(epoch_end.map_or(log_end, |(_, end)| end).min(position)),
+    if entries.is_empty() {
+        return None;
     }
+    let Some((found_epoch, epoch_end)) = end_offset_for(entries, epoch, log_end) else {
+        return Some(log_end.min(position));
+    };
+    if found_epoch == epoch && epoch_end >= position {
+        return None;
+    }
+    Some(epoch_end.min(position))
 }

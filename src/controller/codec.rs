@@ -108,13 +108,18 @@ const HAS_REASSIGNMENT: u32 = 1 << 31;
 /// of the partitions is being reassigned.
 pub(super) fn partitions_changed_bytes(partitions: u32, replication_factor: u32) -> u64 {
     // The header has 26 bytes: length, version, kind, topic id and count. See the module docs for the other sizes.
-    26 + u64::from(partitions) * (24 + 5 * u64::from(replication_factor))
+    let bytes_per_partition = 24 + 5 * u64::from(replication_factor);
+    26 + u64::from(partitions) * bytes_per_partition
 }
 
 /// Returns the size of one partition in an [`Event::PartitionsChanged`].
 pub(super) fn partition_bytes(partition: &PartitionImage) -> u64 {
-    let size = |reassignment: &Reassignment| 16 + 4 * reassignment.target.len() + 12 * reassignment.added.len();
-    (24 + 5 * partition.state.replicas.len() + partition.reassignment.as_deref().map_or(0, size)) as u64
+    // See the module docs for the sizes.
+    let mut bytes = 24 + 5 * partition.state.replicas.len();
+    if let Some(reassignment) = &partition.reassignment {
+        bytes += 16 + 4 * reassignment.target.len() + 12 * reassignment.added.len();
+    }
+    bytes as u64
 }
 
 pub(super) fn encode(event: &Event, into: &mut Vec<u8>) {
@@ -177,10 +182,9 @@ pub(super) fn encode(event: &Event, into: &mut Vec<u8>) {
             let kind = if report.detected_epoch.is_some() { LOSS_DETECTED } else { LOSS_REPORT_CHANGED };
             put_kind_and_id(kind, *id, into);
             into.extend_from_slice(&index.to_be_bytes());
-            into.extend_from_slice(&report.acknowledged_epoch.map_or(-1, |epoch| epoch.0).to_be_bytes());
-            for offset in [report.first_offset, report.end_offset] {
-                into.extend_from_slice(&offset.map_or(-1, Offset::to_i64).to_be_bytes());
-            }
+            put_optional_epoch(report.acknowledged_epoch, into);
+            put_optional_offset(report.first_offset, into);
+            put_optional_offset(report.end_offset, into);
             if let Some(epoch) = report.detected_epoch {
                 into.extend_from_slice(&epoch.0.to_be_bytes());
             }
@@ -198,12 +202,13 @@ pub(super) fn encode(event: &Event, into: &mut Vec<u8>) {
 
 pub(super) fn decode(bytes: &[u8]) -> DecodeResult<Event> {
     let mut reader = FieldReader::new(bytes);
-    match reader.u8("the version")? {
-        VERSION => {}
-        other => return Err(format!("unsupported event version {other}: expected {VERSION}")),
+    let version = reader.u8("the version")?;
+    if version != VERSION {
+        return Err(format!("unsupported event version {version}: expected {VERSION}"));
     }
     let event = decode_body(&mut reader)?;
-    reader.finish().map(|()| event)
+    reader.finish()?;
+    Ok(event)
 }
 
 fn decode_body(reader: &mut FieldReader<'_>) -> DecodeResult<Event> {
@@ -237,7 +242,8 @@ fn decode_body(reader: &mut FieldReader<'_>) -> DecodeResult<Event> {
         }),
         NODE_STATUS_CHANGED => {
             let node = NodeId(reader.u32("the node id")?);
-            Ok(Event::NodeStatusChanged { node, status: decode_node_status(reader.u8("the node status")?)? })
+            let status = decode_node_status(reader.u8("the node status")?)?;
+            Ok(Event::NodeStatusChanged { node, status })
         }
         kind @ (LOSS_REPORT_CHANGED | LOSS_DETECTED) => Ok(Event::LossReportChanged {
             id: read_topic_id(reader)?,
@@ -246,12 +252,16 @@ fn decode_body(reader: &mut FieldReader<'_>) -> DecodeResult<Event> {
         }),
         PARTITIONS_CHANGED => Ok(Event::PartitionsChanged {
             id: read_topic_id(reader)?,
-            partitions: read_array(reader, "the partition count", |reader| {
-                Ok((reader.u32("the partition index")?, read_partition(reader)?))
-            })?,
+            partitions: read_array(reader, "the partition count", read_indexed_partition)?,
         }),
         other => Err(format!("unknown event kind {other}")),
     }
+}
+
+fn read_indexed_partition(reader: &mut FieldReader<'_>) -> DecodeResult<(u32, PartitionImage)> {
+    let index = reader.u32("the partition index")?;
+    let partition = read_partition(reader)?;
+    Ok((index, partition))
 }
 
 fn read_loss_report(reader: &mut FieldReader<'_>, kind: u8) -> DecodeResult<LossReport> {
@@ -272,11 +282,22 @@ fn put_kind_and_id(kind: u8, id: TopicId, into: &mut Vec<u8>) {
     into.extend_from_slice(&id.0);
 }
 
+fn put_optional_epoch(epoch: Option<LeaderEpoch>, into: &mut Vec<u8>) {
+    let value = epoch.map_or(-1, |epoch| epoch.0);
+    into.extend_from_slice(&value.to_be_bytes());
+}
+
+fn put_optional_offset(offset: Option<Offset>, into: &mut Vec<u8>) {
+    let value = offset.map_or(-1, Offset::to_i64);
+    into.extend_from_slice(&value.to_be_bytes());
+}
+
 pub(super) fn put_config(config: &TopicConfig, into: &mut Vec<u8>) {
     let settings = config.settings();
     into.extend_from_slice(&config.partitions.to_be_bytes());
     into.extend_from_slice(&config.replication_factor.unwrap_or(0).to_be_bytes());
-    into.extend_from_slice(&u16::try_from(settings.len()).unwrap_or(u16::MAX).to_be_bytes());
+    let setting_count = u16::try_from(settings.len()).unwrap_or(u16::MAX);
+    into.extend_from_slice(&setting_count.to_be_bytes());
     for (name, value) in settings {
         put_string(name, into);
         put_string(&value, into);
@@ -284,50 +305,54 @@ pub(super) fn put_config(config: &TopicConfig, into: &mut Vec<u8>) {
 }
 
 pub(super) fn read_config(reader: &mut FieldReader<'_>) -> DecodeResult<TopicConfig> {
-    let mut config = TopicConfig::new().partitions(reader.u32("the partition count")?);
-    config.replication_factor = Some(reader.u32("the replication factor")?).filter(|factor| *factor > 0);
-    for _ in 0..reader.u16("the setting count")? {
+    let partitions = reader.u32("the partition count")?;
+    let mut config = TopicConfig::new().partitions(partitions);
+    let replication_factor = reader.u32("the replication factor")?;
+    config.replication_factor = if replication_factor == 0 { None } else { Some(replication_factor) };
+    let setting_count = reader.u16("the setting count")?;
+    for _ in 0..setting_count {
         let name = reader.string("the setting name")?;
-        config.apply(name, reader.string("the setting value")?).map_err(|error| error.to_string())?;
+        let value = reader.string("the setting value")?;
+        config.apply(name, value).map_err(|error| error.to_string())?;
     }
-    match config.validate_counts() {
-        Ok(()) => Ok(config),
-        Err((setting, reason)) => Err(format!("setting {setting}: {reason}")),
-    }
+    check_counts(&config)?;
+    Ok(config)
 }
 
 pub(super) fn read_partition_count(reader: &mut FieldReader<'_>) -> DecodeResult<u32> {
     let partitions = reader.u32("the partition count")?;
-    match TopicConfig::new().partitions(partitions).validate_counts() {
-        Ok(()) => Ok(partitions),
-        Err((setting, reason)) => Err(format!("setting {setting}: {reason}")),
-    }
+    check_counts(&TopicConfig::new().partitions(partitions))?;
+    Ok(partitions)
+}
+
+fn check_counts(config: &TopicConfig) -> DecodeResult<()> {
+    config.validate_counts().map_err(|(setting, reason)| format!("setting {setting}: {reason}"))
 }
 
 pub(super) fn read_cluster_id(reader: &mut FieldReader<'_>) -> DecodeResult<String> {
     let cluster_id = reader.string("the cluster id")?;
-    check_cluster_id(cluster_id)
-        .map(|()| cluster_id.to_owned())
-        .map_err(|reason| format!("invalid cluster id {cluster_id:?}: {reason}"))
+    check_cluster_id(cluster_id).map_err(|reason| format!("invalid cluster id {cluster_id:?}: {reason}"))?;
+    Ok(cluster_id.to_owned())
 }
 
 pub(super) fn read_topic_name(reader: &mut FieldReader<'_>) -> DecodeResult<String> {
     let name = reader.string("the topic name")?;
-    check_allowed_topic_name(name)
-        .map(|()| name.to_owned())
-        .map_err(|reason| format!("invalid topic name {name:?}: {reason}"))
+    check_allowed_topic_name(name).map_err(|reason| format!("invalid topic name {name:?}: {reason}"))?;
+    Ok(name.to_owned())
 }
 
 pub(super) fn read_topic_id(reader: &mut FieldReader<'_>) -> DecodeResult<TopicId> {
-    let id = reader.array("the topic id").map(TopicId)?;
-    check_topic_id(id).map(|()| id).map_err(str::to_owned)
+    let id = TopicId(reader.array("the topic id")?);
+    check_topic_id(id).map_err(str::to_owned)?;
+    Ok(id)
 }
 
 pub(super) fn read_producer_id(reader: &mut FieldReader<'_>) -> DecodeResult<ProducerId> {
-    match reader.i64("the next producer id")? {
-        id @ 0.. => Ok(ProducerId(id)),
-        other => Err(format!("invalid next producer id {other}")),
+    let id = reader.i64("the next producer id")?;
+    if id < 0 {
+        return Err(format!("invalid next producer id {id}"));
     }
+    Ok(ProducerId(id))
 }
 
 pub(super) fn put_count(count: usize, into: &mut Vec<u8>) {
@@ -352,11 +377,16 @@ pub(super) fn put_registration(registration: &Registration, into: &mut Vec<u8>) 
     if let Some(rack) = &registration.rack {
         put_string(rack, into);
     }
-    let flag = |is_set, bit| if is_set { bit } else { 0 };
-    into.push(
-        flag(registration.client_only, CLIENT_ONLY) | flag(registration.client_address.is_some(), HAS_CLIENT_ADDRESS),
-    );
-    into.extend_from_slice(&u64::try_from(registration.session_timeout.as_nanos()).unwrap_or(u64::MAX).to_be_bytes());
+    let mut flags = 0;
+    if registration.client_only {
+        flags |= CLIENT_ONLY;
+    }
+    if registration.client_address.is_some() {
+        flags |= HAS_CLIENT_ADDRESS;
+    }
+    into.push(flags);
+    let timeout_nanos = u64::try_from(registration.session_timeout.as_nanos()).unwrap_or(u64::MAX);
+    into.extend_from_slice(&timeout_nanos.to_be_bytes());
     if let Some((host, port)) = &registration.client_address {
         put_string(host, into);
         into.extend_from_slice(&port.to_be_bytes());
@@ -365,72 +395,113 @@ pub(super) fn put_registration(registration: &Registration, into: &mut Vec<u8>) 
 
 pub(super) fn read_registration(reader: &mut FieldReader<'_>) -> DecodeResult<Registration> {
     let id = NodeId(reader.u32("the node id")?);
-    let (incarnation_id, directory_id) = (reader.array("the incarnation id")?, reader.array("the directory id")?);
-    let rack = reader.flag("the rack flag")?.then(|| reader.string("the rack").map(str::to_owned)).transpose()?;
+    let incarnation_id = reader.array("the incarnation id")?;
+    let directory_id = reader.array("the directory id")?;
+    let has_rack = reader.flag("the rack flag")?;
+    let rack = if has_rack { Some(reader.string("the rack")?.to_owned()) } else { None };
     let flags = reader.u8("the registration flags")?;
     if flags & !(CLIENT_ONLY | HAS_CLIENT_ADDRESS) != 0 {
         return Err(format!("unknown registration flags {flags}"));
     }
     let session_timeout = Duration::from_nanos(reader.u64("the session timeout")?);
-    let client_address = match flags & HAS_CLIENT_ADDRESS {
-        0 => None,
-        _ => Some((reader.string("the host")?.to_owned(), reader.u16("the port")?)),
+    let has_client_address = flags & HAS_CLIENT_ADDRESS != 0;
+    let client_address = if has_client_address {
+        let host = reader.string("the host")?.to_owned();
+        let port = reader.u16("the port")?;
+        Some((host, port))
+    } else {
+        None
     };
     let client_only = flags & CLIENT_ONLY != 0;
     Ok(Registration { id, incarnation_id, directory_id, rack, client_only, session_timeout, client_address })
 }
 
 pub(super) fn decode_node_status(code: u8) -> DecodeResult<NodeStatus> {
-    let mut statuses = [NodeStatus::Fenced, NodeStatus::Active, NodeStatus::ShutDown].into_iter();
-    statuses.find(|status| *status as u8 == code).ok_or_else(|| format!("unknown node status {code}"))
+    for status in [NodeStatus::Fenced, NodeStatus::Active, NodeStatus::ShutDown] {
+        if status as u8 == code {
+            return Ok(status);
+        }
+    }
+    Err(format!("unknown node status {code}"))
 }
 
 pub(super) fn put_partition(partition: &PartitionImage, into: &mut Vec<u8>) {
     let state = &partition.state;
     into.extend_from_slice(&state.leader_epoch.0.to_be_bytes());
     into.extend_from_slice(&state.partition_epoch.to_be_bytes());
-    into.extend_from_slice(&partition.unclean_leader_epoch.map_or(-1, |epoch| epoch.0).to_be_bytes());
+    put_optional_epoch(partition.unclean_leader_epoch, into);
     into.extend_from_slice(&partition.last_known_leader.0.to_be_bytes());
     let flag = if partition.reassignment.is_some() { HAS_REASSIGNMENT } else { 0 };
     put_count(state.replicas.len() | flag as usize, into);
-    let sets = [(IN_SYNC, &state.isr), (ELIGIBLE, &state.eligible_leaders), (OFFLINE, &partition.offline_replicas)];
     for node in &state.replicas {
         into.extend_from_slice(&node.0.to_be_bytes());
-        let mut code = sets.iter().find(|(_, members)| members.contains(node)).map_or(OUT_OF_SYNC, |(code, _)| *code);
-        if partition.untrusted_replicas.contains(node) {
-            code |= UNTRUSTED;
-        }
-        if partition.suspect_replicas.contains(node) {
-            code |= SUSPECT;
-        }
-        into.push(code);
+        into.push(encode_replica_state(partition, *node));
     }
-    if let Some(Reassignment { target, added, throttle }) = partition.reassignment.as_deref() {
-        into.extend_from_slice(&throttle.map_or(0, NonZeroU64::get).to_be_bytes());
-        put_count(target.len(), into);
-        into.extend(target.iter().flat_map(|node| node.0.to_be_bytes()));
-        put_count(added.len(), into);
-        for (node, version) in added {
-            into.extend_from_slice(&node.0.to_be_bytes());
-            into.extend_from_slice(&version.to_be_bytes());
-        }
+    if let Some(reassignment) = &partition.reassignment {
+        put_reassignment(reassignment, into);
+    }
+}
+
+fn encode_replica_state(partition: &PartitionImage, node: NodeId) -> u8 {
+    let mut code = if partition.state.isr.contains(&node) {
+        IN_SYNC
+    } else if partition.state.eligible_leaders.contains(&node) {
+        ELIGIBLE
+    } else if partition.offline_replicas.contains(&node) {
+        OFFLINE
+    } else {
+        OUT_OF_SYNC
+    };
+    if partition.untrusted_replicas.contains(&node) {
+        code |= UNTRUSTED;
+    }
+    if partition.suspect_replicas.contains(&node) {
+        code |= SUSPECT;
+    }
+    code
+}
+
+fn put_reassignment(reassignment: &Reassignment, into: &mut Vec<u8>) {
+    let throttle = reassignment.throttle.map_or(0, NonZeroU64::get);
+    into.extend_from_slice(&throttle.to_be_bytes());
+    put_count(reassignment.target.len(), into);
+    for node in &reassignment.target {
+        into.extend_from_slice(&node.0.to_be_bytes());
+    }
+    put_count(reassignment.added.len(), into);
+    for (node, version) in &reassignment.added {
+        into.extend_from_slice(&node.0.to_be_bytes());
+        into.extend_from_slice(&version.to_be_bytes());
     }
 }
 
 fn read_reassignment(reader: &mut FieldReader<'_>, replicas: &[NodeId]) -> DecodeResult<Arc<Reassignment>> {
     let throttle = NonZeroU64::new(reader.u64("the throttle")?);
-    let target = read_array(reader, "the target replica count", |reader| reader.u32("the replica id").map(NodeId))?;
-    let added = BTreeMap::from_iter(read_array(reader, "the added replica count", |reader| {
-        Ok((NodeId(reader.u32("the replica id")?), reader.u64("the image version")?))
-    })?);
-    let mut unused: BTreeSet<_> = replicas.iter().collect();
-    if target.is_empty() || !target.iter().all(|node| unused.remove(node)) {
+    let target = read_array(reader, "the target replica count", read_replica_id)?;
+    let mut added = BTreeMap::new();
+    let added_count = reader.u32("the added replica count")?;
+    for _ in 0..added_count {
+        let node = read_replica_id(reader)?;
+        let version = reader.u64("the image version")?;
+        added.insert(node, version);
+    }
+
+    let distinct_targets: BTreeSet<_> = target.iter().collect();
+    let all_replicas: BTreeSet<_> = replicas.iter().collect();
+    let has_duplicates = distinct_targets.len() < target.len();
+    if target.is_empty() || has_duplicates || !distinct_targets.is_subset(&all_replicas) {
         return Err("the target of a reassignment must be a non-empty subset of the replicas".to_owned());
     }
-    if added.len() >= replicas.len() || !added.keys().eq(replicas.iter().skip(replicas.len() - added.len())) {
+    let original_count = replicas.len().saturating_sub(added.len());
+    let after_originals = replicas.iter().skip(original_count);
+    if original_count == 0 || !added.keys().eq(after_originals) {
         return Err("the added replicas must follow the original ones".to_owned());
     }
     Ok(Arc::new(Reassignment { target, added, throttle }))
+}
+
+fn read_replica_id(reader: &mut FieldReader<'_>) -> DecodeResult<NodeId> {
+    reader.u32("the replica id").map(NodeId)
 }
 
 pub(super) fn read_partition(reader: &mut FieldReader<'_>) -> DecodeResult<PartitionImage> {
@@ -438,29 +509,42 @@ pub(super) fn read_partition(reader: &mut FieldReader<'_>) -> DecodeResult<Parti
     let partition_epoch = reader.u32("the partition epoch")?;
     let unclean_leader_epoch = LeaderEpoch::from_i32(reader.i32("the unclean leader epoch")?);
     let last_known_leader = NodeId(reader.u32("the last known leader")?);
-    let [mut replicas, mut isr, mut eligible_leaders, mut offline_replicas] = [const { Vec::new() }; 4];
+    let count_and_flag = reader.u32("the replica count")?;
+    let replica_count = count_and_flag & !HAS_REASSIGNMENT;
+    let has_reassignment = count_and_flag & HAS_REASSIGNMENT != 0;
+
+    let mut replicas = Vec::new();
+    let mut isr = Vec::new();
+    let mut eligible_leaders = Vec::new();
+    let mut offline_replicas = Vec::new();
     let mut untrusted_replicas = Vec::new();
     let mut suspect_replicas = Vec::new();
     let mut seen = BTreeSet::new();
-    let count = reader.u32("the replica count")?;
-    for _ in 0..count & !HAS_REASSIGNMENT {
-        let node = NodeId(reader.u32("the replica id")?);
-        if !seen.insert(node) {
+    for _ in 0..replica_count {
+        let node = read_replica_id(reader)?;
+        let is_first_occurrence = seen.insert(node);
+        if !is_first_occurrence {
             return Err(format!("duplicate replica {node}"));
         }
         replicas.push(node);
+
         let code = reader.u8("the replica state")?;
-        match (code & !(UNTRUSTED | SUSPECT), code & UNTRUSTED != 0, code & SUSPECT != 0) {
-            (IN_SYNC, false, false) => isr.push(node),
-            (ELIGIBLE, false, false) => eligible_leaders.push(node),
-            (OUT_OF_SYNC, false, false) | (OUT_OF_SYNC, true, _) => {}
-            (OFFLINE, false, false) | (OFFLINE, true, _) => offline_replicas.push(node),
+        let is_untrusted = code & UNTRUSTED != 0;
+        let is_suspect = code & SUSPECT != 0;
+        if is_suspect && !is_untrusted {
+            return Err(format!("unknown replica state {code}"));
+        }
+        match code & !(UNTRUSTED | SUSPECT) {
+            IN_SYNC if !is_untrusted => isr.push(node),
+            ELIGIBLE if !is_untrusted => eligible_leaders.push(node),
+            OUT_OF_SYNC => {}
+            OFFLINE => offline_replicas.push(node),
             _ => return Err(format!("unknown replica state {code}")),
         }
-        if code & UNTRUSTED != 0 {
+        if is_untrusted {
             untrusted_replicas.push(node);
         }
-        if code & SUSPECT != 0 {
+        if is_suspect {
             suspect_replicas.push(node);
         }
     }
@@ -469,11 +553,12 @@ pub(super) fn read_partition(reader: &mut FieldReader<'_>) -> DecodeResult<Parti
         untrusted_replicas.push(last_known_leader);
         suspect_replicas.push(last_known_leader);
     }
-    let (leader, candidates) = if isr.is_empty() { (None, &replicas) } else { (Some(last_known_leader), &isr) };
-    if !candidates.contains(&last_known_leader) {
+    let possible_leaders = if isr.is_empty() { &replicas } else { &isr };
+    if !possible_leaders.contains(&last_known_leader) {
         return Err(format!("invalid last known leader {last_known_leader}"));
     }
-    let reassignment = (count & HAS_REASSIGNMENT != 0).then(|| read_reassignment(reader, &replicas)).transpose()?;
+    let leader = if isr.is_empty() { None } else { Some(last_known_leader) };
+    let reassignment = if has_reassignment { Some(read_reassignment(reader, &replicas)?) } else { None };
     let state = PartitionState { replicas, isr, eligible_leaders, leader, leader_epoch, partition_epoch };
     Ok(PartitionImage {
         state,

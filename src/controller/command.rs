@@ -134,13 +134,13 @@ pub(crate) struct Registration {
     pub(crate) rack: Option<String>,
     /// Whether the node acts only as a client, and is therefore never assigned replicas.
     pub(crate) client_only: bool,
-    /// How long the node may go without a heartbeat before it is fenced.
+    /// The time without a heartbeat after which the node is fenced.
     pub(crate) session_timeout: Duration,
     /// The host and port at which Kafka clients reach the node.
     pub(crate) client_address: Option<(String, u16)>,
 }
 
-/// What a node's directory says about the last run that used it.
+/// The information in a node's directory about the last run that used it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PreviousRun {
     /// The node epoch of that run, if it stopped cleanly (KIP-966).
@@ -210,7 +210,8 @@ impl IsrRejection {
     /// Converts the rejection of `change` to an error. `topic` is the topic's name, if it exists.
     pub(crate) fn into_error(self, topic: Option<&str>, change: &IsrChange) -> Error {
         let Some(topic) = topic else { return Error::UnknownTopicId { id: change.topic_id } };
-        let (partition, epoch) = (TopicPartition::from((topic, change.partition)), change.leader_epoch);
+        let partition = TopicPartition::from((topic, change.partition));
+        let epoch = change.leader_epoch;
         match self {
             Self::UnknownPartition => Error::UnknownTopicId { id: change.topic_id },
             Self::FencedLeaderEpoch { current } => Error::FencedLeaderEpoch { partition, epoch, current },
@@ -249,7 +250,7 @@ pub(crate) enum ReplicaCondition {
     Unwritable,
 }
 
-/// What a node reports in a heartbeat.
+/// The state that a node reports in a heartbeat.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Heartbeat {
     pub(crate) node: NodeId,

@@ -19,7 +19,8 @@ pub(super) fn decide(image: &mut MetadataImage, now: MonotonicTime, command: Com
         Command::ConvertToCluster { cluster_id, log_id, node, leader_epoch, min_producer_id } => {
             check_cluster_id(&cluster_id).map_err(|reason| Error::InvalidName { name: cluster_id.clone(), reason })?;
             let (mut events, reply) = replicated_topics::enable_cluster(image, log_id, node, leader_epoch)?;
-            events.extend([Event::Formatted { cluster_id }, Event::ProducerIdsAllocated { next: min_producer_id }]);
+            events.push(Event::Formatted { cluster_id });
+            events.push(Event::ProducerIdsAllocated { next: min_producer_id });
             Ok((events, reply))
         }
         // A topic with the same name and id was created by an earlier attempt of this command.
@@ -42,22 +43,21 @@ pub(super) fn decide(image: &mut MetadataImage, now: MonotonicTime, command: Com
             None => create_topic(image, name, id, config),
         },
         Command::DeleteTopic { name } => delete_topic(existing_topic(image, &name)?),
-        Command::DeleteTopicById { id } => image.topic_by_id(id).map_or(Ok((Vec::new(), Reply::Done)), delete_topic),
-        Command::AddPartitions { name, total } => {
-            let topic = existing_topic(image, &name)?;
-            reject_internal(&name)?;
-            add_partitions(image, topic, total)
-        }
-        Command::SetTopicConfig { name, config } => set_topic_config(image, existing_topic(image, &name)?, config),
-        Command::UpdateTopicConfig { name, fingerprint, config } => match existing_topic(image, &name)? {
-            topic if topic.config.fingerprint() == fingerprint => set_topic_config(image, topic, config),
-            _ => Ok((Vec::new(), Reply::Conflict)),
+        Command::DeleteTopicById { id } => match image.topic_by_id(id) {
+            Some(topic) => delete_topic(topic),
+            None => Ok((Vec::new(), Reply::Done)),
         },
-        Command::ImportTopic { name, id, partitions } => import_topic(image, name, id, partitions),
-        Command::CompleteDeletion { id } => {
-            let event = image.pending_deletions().contains_key(&id).then_some(Event::DeletionCompleted { id });
-            Ok((event.into_iter().collect(), Reply::Done))
+        Command::AddPartitions { name, total } => add_partitions(image, existing_topic(image, &name)?, total),
+        Command::SetTopicConfig { name, config } => set_topic_config(image, existing_topic(image, &name)?, config),
+        Command::UpdateTopicConfig { name, fingerprint, config } => {
+            let topic = existing_topic(image, &name)?;
+            if topic.config.fingerprint() != fingerprint {
+                return Ok((Vec::new(), Reply::Conflict));
+            }
+            set_topic_config(image, topic, config)
         }
+        Command::ImportTopic { name, id, partitions } => import_topic(image, name, id, partitions),
+        Command::CompleteDeletion { id } => Ok((complete_deletion(image, id), Reply::Done)),
         Command::AllocateProducerIds { min_id } => allocate_producer_ids(image, min_id),
         Command::CountPartitions { name } => {
             let count = image.topic(&name).map_or(0, |topic| topic.config.partitions);
@@ -82,13 +82,13 @@ pub(super) fn decide(image: &mut MetadataImage, now: MonotonicTime, command: Com
         }
         Command::ReportDivergence { partition, follower, leader_epoch, offsets } => {
             let events = loss::report_divergence(image, partition, follower, leader_epoch, &offsets);
-            Ok((events.unwrap_or_default(), Reply::Done))
+            Ok((events, Reply::Done))
         }
         Command::ReportLoss { partition, epoch, first_offset, end_offset } => {
-            Ok((Vec::from_iter(loss::report_loss(image, partition, epoch, first_offset, end_offset)), Reply::Done))
+            Ok((loss::report_loss(image, partition, epoch, first_offset, end_offset), Reply::Done))
         }
         Command::AcknowledgeLoss { partition, epoch } => {
-            Ok((Vec::from_iter(loss::acknowledge_loss(image, partition, epoch)), Reply::Done))
+            Ok((loss::acknowledge_loss(image, partition, epoch), Reply::Done))
         }
         Command::ElectPreferredLeaders => Ok(leadership::elect_preferred_leaders(image, |_, _| true)),
         Command::ElectPreferredLeadersOf { partitions } => {
@@ -101,7 +101,8 @@ pub(super) fn decide(image: &mut MetadataImage, now: MonotonicTime, command: Com
 
 fn allocate_producer_ids(image: &MetadataImage, min_id: ProducerId) -> ControllerResult {
     let first = image.next_producer_id().max(min_id);
-    let next = first.0.checked_add(PRODUCER_ID_BLOCK_SIZE).map(ProducerId).ok_or(Error::ProducerIdsExhausted)?;
+    let block_end = first.0.checked_add(PRODUCER_ID_BLOCK_SIZE).ok_or(Error::ProducerIdsExhausted)?;
+    let next = ProducerId(block_end);
     Ok((vec![Event::ProducerIdsAllocated { next }], Reply::ProducerIds { first }))
 }
 
@@ -125,9 +126,11 @@ fn create_topic(image: &MetadataImage, name: String, id: TopicId, config: TopicC
         check_single_replica(&config)?;
         config
     };
-    let partitions = replicated_topics::create_partitions(image, id, &config, 0..config.partitions)?;
+    let partitions_event = replicated_topics::create_partitions(image, id, &config, 0..config.partitions)?;
     let mut events = vec![Event::TopicCreated { name, id, config, imported: false }];
-    events.extend(partitions);
+    if let Some(event) = partitions_event {
+        events.push(event);
+    }
     Ok((events, Reply::Created { id }))
 }
 
@@ -136,21 +139,28 @@ fn delete_topic(topic: &TopicImage) -> ControllerResult {
     Ok((vec![Event::TopicDeleted { id: topic.id }], Reply::Done))
 }
 
+fn complete_deletion(image: &MetadataImage, id: TopicId) -> Vec<Event> {
+    if image.pending_deletions().contains_key(&id) { vec![Event::DeletionCompleted { id }] } else { Vec::new() }
+}
+
 fn reject_internal(name: &str) -> Result<()> {
-    let reason = "internal topics cannot be created, deleted or resized by the application";
-    if is_internal(name) { Err(Error::InvalidName { name: name.to_owned(), reason }) } else { Ok(()) }
+    if is_internal(name) {
+        let reason = "internal topics cannot be created, deleted or resized by the application";
+        return Err(Error::InvalidName { name: name.to_owned(), reason });
+    }
+    Ok(())
 }
 
 /// Rejects settings that need more than one replica, which a single node cannot provide.
 fn check_single_replica(config: &TopicConfig) -> Result<()> {
     let settings =
         [("replication_factor", config.replication_factor), ("min_insync_replicas", config.min_insync_replicas)];
-    match settings.into_iter().find(|(_, replicas)| replicas.is_some_and(|replicas| replicas > 1)) {
-        Some((setting, _)) => {
-            Err(Error::InvalidConfig { setting, reason: "must be 1 on a single-node log".to_owned() })
+    for (setting, replicas) in settings {
+        if replicas.is_some_and(|replicas| replicas > 1) {
+            return Err(Error::InvalidConfig { setting, reason: "must be 1 on a single-node log".to_owned() });
         }
-        None => Ok(()),
     }
+    Ok(())
 }
 
 /// Adds a topic that was found on disk but is missing from the metadata. Unlike a new topic's name, its name is allowed
@@ -176,13 +186,16 @@ fn compare_with_existing(image: &MetadataImage, topic: &TopicImage, config: Topi
 }
 
 fn add_partitions(image: &MetadataImage, topic: &TopicImage, total: u32) -> ControllerResult {
+    reject_internal(&topic.name)?;
     if total <= topic.config.partitions {
         return Err(invalid_partitions(topic, total));
     }
     topic.config.clone().partitions(total).validate()?;
     let previous_count = topic.config.partitions;
     let mut events = vec![Event::PartitionsAdded { id: topic.id, total }];
-    events.extend(replicated_topics::create_partitions(image, topic.id, &topic.config, previous_count..total)?);
+    if let Some(event) = replicated_topics::create_partitions(image, topic.id, &topic.config, previous_count..total)? {
+        events.push(event);
+    }
     Ok((events, Reply::PartitionsAdded { previous_count }))
 }
 
@@ -204,9 +217,14 @@ fn set_topic_config(image: &MetadataImage, topic: &TopicImage, config: TopicConf
     if config == topic.config && !topic.imported {
         return Ok((Vec::new(), Reply::Done));
     }
-    let new_min_isr = config.min_insync_replicas.filter(|min_isr| *min_isr != topic.min_insync_replicas());
+    let new_min_isr = config.min_insync_replicas;
     let mut events = vec![Event::ConfigChanged { id: topic.id, config }];
-    events.extend(new_min_isr.and_then(|min_isr| leadership::change_min_isr(image, topic, min_isr)));
+    if let Some(min_isr) = new_min_isr
+        && min_isr != topic.min_insync_replicas()
+        && let Some(event) = leadership::change_min_isr(image, topic, min_isr)
+    {
+        events.push(event);
+    }
     Ok((events, Reply::Done))
 }
 

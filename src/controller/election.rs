@@ -58,9 +58,11 @@ fn choose(
     }
     // A log does not change while there is no leader, but it can when its node restarts.
     let mut logs = Vec::new();
-    for replica in image.available_replicas(partition) {
-        let log = comparison.logs.iter().find(|log| (log.node, log.node_epoch) == replica);
-        logs.extend(log.copied());
+    for (node, node_epoch) in image.available_replicas(partition) {
+        let log = comparison.logs.iter().find(|log| log.node == node && log.node_epoch == node_epoch);
+        if let Some(log) = log {
+            logs.push(*log);
+        }
     }
 
     // A high watermark from before the latest known loss may refer to records that were given up.
@@ -81,7 +83,8 @@ fn choose(
         if reports.iter().any(|log| !log.is_corrupt && !shows_loss(log)) {
             reports.retain(|log| !log.is_corrupt);
         }
-        return Some(Winner { log: best_log(&reports, committed_offset)?, is_unclean: false });
+        let log = best_log(&reports, committed_offset)?;
+        return Some(Winner { log, is_unclean: false });
     }
 
     // No candidate is known to be intact, so the other replicas are considered too.
@@ -102,5 +105,6 @@ fn best_log(logs: &[ReplicaLog], committed_offset: Offset) -> Option<ReplicaLog>
         let reaches_committed_offset = log.end_offset >= committed_offset;
         (reaches_committed_offset, log.caught_up_epoch, log.end_offset, !log.is_corrupt)
     };
+    // `max_by_key` returns the last of several equal elements, so search in reverse.
     logs.iter().copied().rev().max_by_key(rank)
 }

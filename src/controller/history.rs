@@ -38,6 +38,7 @@ impl History {
 
     /// Returns the incarnation id of the latest registration up to `version`, if it is remembered.
     pub(super) fn incarnation_at(&self, version: u64) -> Option<[u8; 16]> {
-        self.0.iter().rfind(|position| position.version <= version).map(|position| position.incarnation_id)
+        let latest = self.0.iter().rfind(|position| position.version <= version)?;
+        Some(latest.incarnation_id)
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::history::{History, MetadataPosition};
 use super::node::Sessions;
-use super::{Event, LossReport, NodeImage, NodeStatus, PartitionImage};
+use super::{Event, LossReport, NodeImage, NodeStatus, PartitionImage, Registration};
 use crate::clock::MonotonicTime;
 use crate::config::{Durability, TopicConfig};
 use crate::error::Error;
@@ -84,8 +84,13 @@ impl TopicImage {
     /// the operator has acknowledged it.
     pub(crate) fn unacknowledged_loss(&self, index: u32) -> Option<(LeaderEpoch, LossReport)> {
         let report = self.loss_report(index);
-        let epoch = self.partitions.get(index as usize)?.unclean_leader_epoch.max(report.detected_epoch)?;
-        (Some(epoch) > report.acknowledged_epoch).then_some((epoch, report))
+        let partition = self.partitions.get(index as usize)?;
+        let latest_epoch = partition.unclean_leader_epoch.max(report.detected_epoch)?;
+        let is_acknowledged = report.acknowledged_epoch.is_some_and(|acknowledged| latest_epoch <= acknowledged);
+        if is_acknowledged {
+            return None;
+        }
+        Some((latest_epoch, report))
     }
 
     /// Returns the leader epoch of the latest unclean election or acknowledged loss. Records that were committed before
@@ -114,8 +119,11 @@ impl TopicImage {
     fn set_partition(&mut self, index: u32, partition: PartitionImage) {
         // `Durability::Auto` stops syncing as soon as a reassignment to more than one replica starts. The replication
         // factor changes only when that reassignment is complete, so check the target replicas instead.
-        self.always_synced &=
+        let keeps_syncing =
             partition.target_replicas().len() == 1 || self.config.effective_durability() == Durability::Sync;
+        if !keeps_syncing {
+            self.always_synced = false;
+        }
         if let Some(existing) = self.partitions.get_mut(index as usize) {
             *existing = partition;
         } else if index as usize == self.partitions.len() && index < self.config.partitions {
@@ -151,8 +159,14 @@ impl MetadataImage {
     /// Returns `false` if this image lacks events that led to `position`, because the image is older or the metadata
     /// log was rolled back.
     pub(crate) fn includes(&self, position: MetadataPosition) -> bool {
-        position.version <= self.version
-            && self.history.incarnation_at(position.version).is_none_or(|id| id == position.incarnation_id)
+        if position.version > self.version {
+            return false;
+        }
+        match self.history.incarnation_at(position.version) {
+            Some(incarnation_id) => incarnation_id == position.incarnation_id,
+            // Without a registration to compare, a rollback cannot be detected.
+            None => true,
+        }
     }
 
     /// Returns the version that the image will have once `events` are applied.
@@ -203,7 +217,8 @@ impl MetadataImage {
     pub(super) fn node_events(&self) -> impl Iterator<Item = Event> {
         let unregistered =
             self.unregistered_nodes.iter().map(|(&node, &directory_id)| Event::NodeUnregistered { node, directory_id });
-        unregistered.chain(self.cordoned_nodes.iter().map(|&node| Event::NodeCordoned { node, is_cordoned: true }))
+        let cordoned = self.cordoned_nodes.iter().map(|&node| Event::NodeCordoned { node, is_cordoned: true });
+        unregistered.chain(cordoned)
     }
 
     /// Returns the number of partitions that are being reassigned.
@@ -213,13 +228,17 @@ impl MetadataImage {
 
     /// Returns a node's epoch (Kafka's broker epoch) if the node is active, that is, neither fenced nor shut down.
     pub(crate) fn active_node_epoch(&self, id: NodeId) -> Option<u64> {
-        self.node(id).filter(|node| node.is_active()).map(|node| node.epoch)
+        let node = self.node(id)?;
+        if node.is_active() { Some(node.epoch) } else { None }
     }
 
     /// Returns the usable replicas of `partition` that are on active nodes, with their node epochs.
     pub(crate) fn available_replicas(&self, partition: &PartitionImage) -> impl Iterator<Item = (NodeId, u64)> {
         let usable = partition.state.replicas.iter().filter(|node| !partition.offline_replicas.contains(node));
-        usable.filter_map(|&node| Some((node, self.active_node_epoch(node)?)))
+        usable.filter_map(|&node| {
+            let node_epoch = self.active_node_epoch(node)?;
+            Some((node, node_epoch))
+        })
     }
 
     /// Returns the ids of the active nodes in ascending order.
@@ -229,7 +248,10 @@ impl MetadataImage {
 
     /// Returns a registered node, or `StaleNodeEpoch` if `epoch` is not its current node epoch.
     pub(super) fn node_in_epoch(&self, id: NodeId, epoch: u64) -> Result<&NodeImage, Error> {
-        self.node(id).filter(|node| node.epoch == epoch).ok_or(Error::StaleNodeEpoch { node: id })
+        match self.node(id) {
+            Some(node) if node.epoch == epoch => Ok(node),
+            _ => Err(Error::StaleNodeEpoch { node: id }),
+        }
     }
 
     /// Starts a session with the full timeout for every active node, because a new controller does not know the time of
@@ -248,7 +270,8 @@ impl MetadataImage {
     pub(crate) fn shorten_session(&mut self, id: NodeId, silence: Duration, now: MonotonicTime) {
         if let Some(node) = self.nodes.get(&id) {
             let timeout = node.registration.session_timeout;
-            self.sessions.expire_by(id, now.after(timeout.saturating_sub(silence).max(timeout / 2)));
+            let remaining = timeout.saturating_sub(silence).max(timeout / 2);
+            self.sessions.expire_by(id, now.after(remaining));
         }
     }
 
@@ -291,18 +314,26 @@ impl MetadataImage {
 
     /// Returns the name of a topic, even if it is pending deletion.
     pub(crate) fn topic_name(&self, id: TopicId) -> Option<&str> {
-        let deleted_name = || self.pending_deletions.get(&id).map(|deletion| deletion.name.as_str());
-        self.topics.get(&id).map(|topic| topic.name.as_str()).or_else(deleted_name)
+        if let Some(topic) = self.topics.get(&id) {
+            return Some(&topic.name);
+        }
+        let deletion = self.pending_deletions.get(&id)?;
+        Some(&deletion.name)
     }
 
     /// Returns the metadata of a standalone log with the same cluster id, topics and producer ids.
     pub(crate) fn to_standalone(&self) -> Self {
-        let (cluster_id, version, next_producer_id) = (self.cluster_id.clone(), self.version, self.next_producer_id);
-        let mut image = Self { cluster_id, next_producer_id, version, ..Self::default() };
+        let mut image = Self {
+            cluster_id: self.cluster_id.clone(),
+            next_producer_id: self.next_producer_id,
+            version: self.version,
+            ..Self::default()
+        };
         for topic in self.topics() {
             let mut config = topic.config.clone();
             if self.is_cluster() {
-                (config.replication_factor, config.min_insync_replicas) = (None, None);
+                config.replication_factor = None;
+                config.min_insync_replicas = None;
             }
             image.insert(TopicImage::new(topic.name.clone(), topic.id, config, topic.imported));
         }
@@ -323,24 +354,25 @@ impl MetadataImage {
             Event::ConfigChanged { id, config } => self.update(*id, |topic| {
                 topic.config = config.clone();
                 topic.imported = false;
-                topic.always_synced &= topic.syncs_before_commit();
+                if !topic.syncs_before_commit() {
+                    topic.always_synced = false;
+                }
             }),
             Event::TopicDeleted { id } => self.delete(*id),
-            Event::DeletionCompleted { id } => drop(self.pending_deletions.remove(id)),
+            Event::DeletionCompleted { id } => {
+                self.pending_deletions.remove(id);
+            }
             // Never move backwards, because lower ids may be in use.
             Event::ProducerIdsAllocated { next } => self.next_producer_id = self.next_producer_id.max(next.0),
             Event::ClusterEnabled { log_id } => self.enable_cluster(*log_id),
-            Event::NodeRegistered { registration, epoch } => {
-                let stored_epoch = self.node(registration.id).map_or(0, |node| node.stored_epoch);
-                let status = NodeStatus::Fenced;
-                let node = NodeImage { registration: registration.clone(), epoch: *epoch, stored_epoch, status };
-                self.nodes.insert(registration.id, node);
-                self.unregistered_nodes.remove(&registration.id);
-                let incarnation_id = registration.incarnation_id;
-                self.history.push(MetadataPosition { version: self.version, incarnation_id });
+            Event::NodeRegistered { registration, epoch } => self.register(registration, *epoch),
+            Event::NodeCordoned { node, is_cordoned } => {
+                if *is_cordoned {
+                    self.cordoned_nodes.insert(*node);
+                } else {
+                    self.cordoned_nodes.remove(node);
+                }
             }
-            Event::NodeCordoned { node, is_cordoned: true } => _ = self.cordoned_nodes.insert(*node),
-            Event::NodeCordoned { node, is_cordoned: false } => _ = self.cordoned_nodes.remove(node),
             Event::NodeUnregistered { node, directory_id } => self.unregister(*node, *directory_id),
             Event::NodeStatusChanged { node, status } => self.set_node_status(*node, *status),
             Event::RegistrationStored { node } => self.mark_registration_stored(*node),
@@ -372,6 +404,14 @@ impl MetadataImage {
         }
     }
 
+    fn register(&mut self, registration: &Registration, epoch: u64) {
+        let stored_epoch = self.node(registration.id).map_or(0, |previous| previous.stored_epoch);
+        let node = NodeImage { registration: registration.clone(), epoch, stored_epoch, status: NodeStatus::Fenced };
+        self.nodes.insert(registration.id, node);
+        self.unregistered_nodes.remove(&registration.id);
+        self.history.push(MetadataPosition { version: self.version, incarnation_id: registration.incarnation_id });
+    }
+
     fn set_node_status(&mut self, id: NodeId, status: NodeStatus) {
         if let Some(node) = self.nodes.get_mut(&id) {
             node.status = status;
@@ -395,12 +435,12 @@ impl MetadataImage {
 
     /// Adds a topic. Returns `false` and changes nothing if its name or id is in use.
     fn insert(&mut self, topic: TopicImage) -> bool {
-        let is_available = self.topic_name(topic.id).is_none() && !self.topic_ids.contains_key(&topic.name);
-        if is_available {
-            self.topic_ids.insert(topic.name.clone(), topic.id);
-            self.topics.insert(topic.id, Arc::new(topic));
+        if self.topic_name(topic.id).is_some() || self.topic_ids.contains_key(&topic.name) {
+            return false;
         }
-        is_available
+        self.topic_ids.insert(topic.name.clone(), topic.id);
+        self.topics.insert(topic.id, Arc::new(topic));
+        true
     }
 
     fn update(&mut self, id: TopicId, update: impl FnOnce(&mut TopicImage)) {
@@ -433,13 +473,16 @@ impl MetadataImage {
     ) -> Result<Self, String> {
         let mut image = Self { cluster_id, version, next_producer_id: next_producer_id.0, ..Self::default() };
         for (id, deletion) in pending_deletions {
-            if image.pending_deletions.insert(id, deletion).is_some() {
+            let duplicate = image.pending_deletions.insert(id, deletion);
+            if duplicate.is_some() {
                 return Err(format!("duplicate topic id {id} among pending deletions"));
             }
         }
         for topic in topics {
-            let (name, id) = (topic.name.clone(), topic.id);
-            if !image.insert(topic) {
+            let name = topic.name.clone();
+            let id = topic.id;
+            let is_inserted = image.insert(topic);
+            if !is_inserted {
                 return Err(format!("duplicate topic name {name:?} or id {id}"));
             }
         }
@@ -456,7 +499,8 @@ impl MetadataImage {
         self.log_id = Some(log_id);
         self.recently_deleted = recently_deleted.into();
         for node in nodes {
-            if let Some(duplicate) = self.nodes.insert(node.registration.id, node) {
+            let duplicate = self.nodes.insert(node.registration.id, node);
+            if let Some(duplicate) = duplicate {
                 return Err(format!("duplicate node id {}", duplicate.registration.id));
             }
         }

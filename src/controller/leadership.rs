@@ -24,13 +24,19 @@ impl<'a> Changes<'a> {
     }
 
     fn get(&self, id: TopicId, index: u32) -> Option<&PartitionImage> {
-        self.topics.get(&id).and_then(|partitions| partitions.get(&index)).or_else(|| self.image.partition(id, index))
+        if let Some(changed) = self.topics.get(&id)
+            && let Some(partition) = changed.get(&index)
+        {
+            return Some(partition);
+        }
+        self.image.partition(id, index)
     }
 
     /// Changes a partition and returns its new state, or `None` if it does not exist.
     fn change(&mut self, id: TopicId, index: u32, edit: &dyn Fn(&mut PartitionChange<'_>)) -> Option<PartitionState> {
         let min_isr = self.image.topic_by_id(id)?.min_insync_replicas();
-        let mut change = PartitionChange::new(self.get(id, index)?, min_isr, &self.active_nodes);
+        let current = self.get(id, index)?;
+        let mut change = PartitionChange::new(current, min_isr, &self.active_nodes);
         edit(&mut change);
         let partition = change.finish();
         let state = partition.state.clone();
@@ -39,8 +45,11 @@ impl<'a> Changes<'a> {
     }
 
     fn into_events(self) -> Vec<Event> {
-        let topics = self.topics.into_iter();
-        topics.map(|(id, changed)| Event::PartitionsChanged { id, partitions: changed.into_iter().collect() }).collect()
+        let mut events = Vec::new();
+        for (id, changed) in self.topics {
+            events.push(Event::PartitionsChanged { id, partitions: changed.into_iter().collect() });
+        }
+        events
     }
 }
 
@@ -52,19 +61,24 @@ pub(super) fn alter_partition(
 ) -> ControllerResult {
     image.node_in_epoch(node, node_epoch)?;
     let mut changes = Changes::new(image);
-    let alter = |request: &IsrChange| {
-        let partition = changes.get(request.topic_id, request.partition).ok_or(IsrRejection::UnknownPartition)?;
-        check_isr_change(image, node, partition, request)?;
-        let state = changes.change(request.topic_id, request.partition, &|change| {
-            change.set_isr(|replica| request.isr.iter().any(|(member, _)| member == replica));
-            // Bump the partition epoch even if the ISR is unchanged, so that delayed requests with the old partition
-            // epoch are rejected.
-            change.bump_partition_epoch();
-        });
-        state.ok_or(IsrRejection::UnknownPartition)
-    };
-    let results = requests.iter().map(alter).collect();
+    let mut results = Vec::with_capacity(requests.len());
+    for request in requests {
+        results.push(alter_isr(&mut changes, node, request));
+    }
     Ok((changes.into_events(), Reply::PartitionsAltered { results }))
+}
+
+/// Validates one ISR change, adds it to `changes`, and returns the partition's new state.
+fn alter_isr(changes: &mut Changes<'_>, sender: NodeId, request: &IsrChange) -> Result<PartitionState, IsrRejection> {
+    let partition = changes.get(request.topic_id, request.partition).ok_or(IsrRejection::UnknownPartition)?;
+    check_isr_change(changes.image, sender, partition, request)?;
+    let state = changes.change(request.topic_id, request.partition, &|change| {
+        change.set_isr(|replica| is_proposed(request, *replica));
+        // Bump the partition epoch even if the ISR is unchanged, so that delayed requests with the old partition epoch
+        // are rejected.
+        change.bump_partition_epoch();
+    });
+    state.ok_or(IsrRejection::UnknownPartition)
 }
 
 /// Validates an ISR change. The leader epoch and the partition epoch are checked before the members, so
@@ -75,28 +89,55 @@ fn check_isr_change(
     partition: &PartitionImage,
     request: &IsrChange,
 ) -> Result<(), IsrRejection> {
-    let state = &partition.state;
-    let is_member = |node: NodeId| request.isr.iter().any(|(member, _)| *member == node);
-    let is_set_of_replicas = || state.replicas.iter().filter(|node| is_member(**node)).count() == request.isr.len();
-    // A member without a node epoch is accepted only if it is already in the ISR.
-    let is_eligible = |(node, epoch): &(NodeId, Option<u64>)| match epoch {
-        Some(_) => image.active_node_epoch(*node) == *epoch && !partition.offline_replicas.contains(node),
-        None => state.isr.contains(node),
-    };
-    let current = state.leader_epoch;
-    match () {
-        () if mutants::is_enabled(mutants::CLUSTER_STALE_ISR_CHANGE) && request.isr.iter().all(is_eligible) => Ok(()),
-        () if request.leader_epoch < current => Err(IsrRejection::FencedLeaderEpoch { current }),
-        () if request.leader_epoch > current => Err(IsrRejection::UnknownLeaderEpoch { current }),
-        () if request.partition_epoch != state.partition_epoch => Err(IsrRejection::InvalidUpdateVersion),
-        () if state.leader != Some(sender) || !is_member(sender) || !is_set_of_replicas() => {
-            Err(IsrRejection::InvalidRequest)
-        }
-        () => match request.isr.iter().find(|member| !is_eligible(member)) {
-            Some((node, _)) => Err(IsrRejection::IneligibleReplica(*node)),
-            None => Ok(()),
-        },
+    if mutants::is_enabled(mutants::CLUSTER_STALE_ISR_CHANGE)
+        && find_ineligible_member(image, partition, request).is_none()
+    {
+        return Ok(());
     }
+
+    let state = &partition.state;
+    let current = state.leader_epoch;
+    if request.leader_epoch < current {
+        return Err(IsrRejection::FencedLeaderEpoch { current });
+    }
+    if request.leader_epoch > current {
+        return Err(IsrRejection::UnknownLeaderEpoch { current });
+    }
+    if request.partition_epoch != state.partition_epoch {
+        return Err(IsrRejection::InvalidUpdateVersion);
+    }
+    if state.leader != Some(sender) || !is_proposed(request, sender) {
+        return Err(IsrRejection::InvalidRequest);
+    }
+    // The counts differ if a member is listed twice or is not a replica.
+    let proposed_replica_count = state.replicas.iter().filter(|node| is_proposed(request, **node)).count();
+    if proposed_replica_count != request.isr.len() {
+        return Err(IsrRejection::InvalidRequest);
+    }
+    if let Some(node) = find_ineligible_member(image, partition, request) {
+        return Err(IsrRejection::IneligibleReplica(node));
+    }
+    Ok(())
+}
+
+/// Returns `true` if `node` is a member of the proposed ISR.
+fn is_proposed(request: &IsrChange, node: NodeId) -> bool {
+    request.isr.iter().any(|(member, _)| *member == node)
+}
+
+/// Returns the first member of the proposed ISR that is not allowed to be in the ISR.
+fn find_ineligible_member(image: &MetadataImage, partition: &PartitionImage, request: &IsrChange) -> Option<NodeId> {
+    for &(node, node_epoch) in &request.isr {
+        let is_eligible = match node_epoch {
+            Some(epoch) => image.active_node_epoch(node) == Some(epoch) && !partition.offline_replicas.contains(&node),
+            // A member without a node epoch is accepted only if it is already in the ISR.
+            None => partition.state.isr.contains(&node),
+        };
+        if !is_eligible {
+            return Some(node);
+        }
+    }
+    None
 }
 
 /// Handles a node's reports of replicas that may have lost data. [`ReplicaCondition`] describes the effect of each.
@@ -109,19 +150,9 @@ pub(super) fn report_replicas(
     image.node_in_epoch(node, node_epoch)?;
     let mut changes = Changes::new(image);
     for &ReplicaReport { topic_id, partition, condition } in reports {
-        if image.partition(topic_id, partition).is_some_and(|partition| partition.state.replicas.contains(&node)) {
-            changes.change(topic_id, partition, &|change| {
-                match condition {
-                    ReplicaCondition::Corrupt => return change.hand_over_leadership(node),
-                    ReplicaCondition::Unwritable => return change.remove_unwritable(node),
-                    ReplicaCondition::Offline | ReplicaCondition::Incomplete => change.disqualify(node),
-                }
-                change.set_offline(node, condition == ReplicaCondition::Offline);
-                // A fetch from before the failure must not bring the replica back into the ISR. After a restart, the
-                // new node epoch invalidates such a fetch. A report leaves the node epoch unchanged, so start a new
-                // leader epoch instead.
-                change.bump_leader_epoch();
-            });
+        let Some(current) = image.partition(topic_id, partition) else { continue };
+        if current.state.replicas.contains(&node) {
+            changes.change(topic_id, partition, &|change| apply_condition(change, node, condition));
         }
     }
     let events = changes.into_events();
@@ -129,21 +160,37 @@ pub(super) fn report_replicas(
     Ok((events, Reply::ReplicasReported { metadata_version }))
 }
 
+fn apply_condition(change: &mut PartitionChange<'_>, node: NodeId, condition: ReplicaCondition) {
+    match condition {
+        ReplicaCondition::Corrupt => change.hand_over_leadership(node),
+        ReplicaCondition::Unwritable => change.remove_unwritable(node),
+        ReplicaCondition::Offline | ReplicaCondition::Incomplete => {
+            change.disqualify(node);
+            change.set_offline(node, condition == ReplicaCondition::Offline);
+            // A fetch from before the failure must not bring the replica back into the ISR. After a restart, the new
+            // node epoch invalidates such a fetch. A report leaves the node epoch unchanged, so start a new leader
+            // epoch instead.
+            change.bump_leader_epoch();
+        }
+    }
+}
+
 pub(super) fn elect_preferred_leaders(
     image: &MetadataImage,
     is_selected: impl Fn(&str, u32) -> bool,
 ) -> (Vec<Event>, Reply) {
-    let mut events = change_partitions(image, &image.active_nodes(), &|_, change| change.elect_preferred());
-    events.retain_mut(|event| {
-        let Event::PartitionsChanged { id, partitions } = event else { return true };
-        partitions.retain(|(index, _)| image.topic_name(*id).is_some_and(|name| is_selected(name, *index)));
-        !partitions.is_empty()
-    });
-    let counts = events.iter().map(|event| match event {
-        Event::PartitionsChanged { partitions, .. } => partitions.len(),
-        _ => 0,
-    });
-    let count = counts.sum();
+    let active_nodes = image.active_nodes();
+    let mut events = Vec::new();
+    let mut count = 0;
+    for topic in image.topics() {
+        let min_isr = topic.min_insync_replicas();
+        let mut partitions = change_topic(topic, min_isr, &active_nodes, &|_, change| change.elect_preferred());
+        partitions.retain(|(index, _)| is_selected(&topic.name, *index));
+        if !partitions.is_empty() {
+            count += partitions.len();
+            events.push(Event::PartitionsChanged { id: topic.id, partitions });
+        }
+    }
     (events, Reply::LeadersElected { count })
 }
 
@@ -156,23 +203,42 @@ pub(super) fn elect_preferred_leaders(
 /// Otherwise, a leader that has not seen a raised minimum yet could shrink the ISR below it. The controller would put
 /// the removed replica in the ELR, while the leader kept committing records without that replica.
 pub(super) fn change_min_isr(image: &MetadataImage, topic: &TopicImage, min_isr: u32) -> Option<Event> {
-    change_topic(topic, min_isr, &image.active_nodes(), &|_, change| change.bump_partition_epoch())
+    let partitions = change_topic(topic, min_isr, &image.active_nodes(), &|_, change| change.bump_partition_epoch());
+    if partitions.is_empty() {
+        return None;
+    }
+    Some(Event::PartitionsChanged { id: topic.id, partitions })
 }
 
 type Edit<'a> = &'a dyn Fn(&TopicImage, &mut PartitionChange<'_>);
 
 /// Applies `edit` to every partition, and adapts the ISRs and leaders to `active_nodes`.
 pub(super) fn change_partitions(image: &MetadataImage, active_nodes: &[NodeId], edit: Edit<'_>) -> Vec<Event> {
-    image.topics().filter_map(|topic| change_topic(topic, topic.min_insync_replicas(), active_nodes, edit)).collect()
+    let mut events = Vec::new();
+    for topic in image.topics() {
+        let partitions = change_topic(topic, topic.min_insync_replicas(), active_nodes, edit);
+        if !partitions.is_empty() {
+            events.push(Event::PartitionsChanged { id: topic.id, partitions });
+        }
+    }
+    events
 }
 
-fn change_topic(topic: &TopicImage, min_isr: u32, active_nodes: &[NodeId], edit: Edit<'_>) -> Option<Event> {
-    let changed = (0..).zip(&topic.partitions).filter_map(|(index, current)| {
+/// Applies `edit` to each partition of `topic`, and returns the index and the new state of those that changed.
+fn change_topic(
+    topic: &TopicImage,
+    min_isr: u32,
+    active_nodes: &[NodeId],
+    edit: Edit<'_>,
+) -> Vec<(u32, PartitionImage)> {
+    let mut changed = Vec::new();
+    for (index, current) in (0..).zip(&topic.partitions) {
         let mut change = PartitionChange::new(current, min_isr, active_nodes);
         edit(topic, &mut change);
         let next = change.finish();
-        (next != *current).then_some((index, next))
-    });
-    let partitions: Vec<_> = changed.collect();
-    (!partitions.is_empty()).then_some(Event::PartitionsChanged { id: topic.id, partitions })
+        if next != *current {
+            changed.push((index, next));
+        }
+    }
+    changed
 }

@@ -13,30 +13,31 @@ pub(super) fn report_loss(
     election_epoch: LeaderEpoch,
     first_offset: Offset,
     end_offset: Option<Offset>,
-) -> Option<Event> {
-    let (_, current) = image.topic_by_id(id)?.unacknowledged_loss(index)?;
+) -> Vec<Event> {
+    let Some(topic) = image.topic_by_id(id) else { return Vec::new() };
+    let Some((_, current)) = topic.unacknowledged_loss(index) else { return Vec::new() };
     let report = current.including(first_offset, end_offset);
-    (report != current && Some(election_epoch) > current.acknowledged_epoch).then_some(Event::LossReportChanged {
-        id,
-        index,
-        report,
-    })
+    let is_acknowledged = current.acknowledged_epoch.is_some_and(|acknowledged| election_epoch <= acknowledged);
+    if report == current || is_acknowledged {
+        return Vec::new();
+    }
+    vec![Event::LossReportChanged { id, index, report }]
 }
 
 /// Records that the leader of `leader_epoch` lacks committed `offsets`, which the replica on `follower` has and refuses
-/// to truncate. Returns `None` if the report is outdated.
+/// to truncate. Does nothing if the report is outdated.
 pub(super) fn report_divergence(
     image: &MetadataImage,
     (id, index): (TopicId, u32),
     follower: NodeId,
     leader_epoch: LeaderEpoch,
     offsets: &Range<Offset>,
-) -> Option<Vec<Event>> {
-    let topic = image.topic_by_id(id)?;
-    let current = image.partition(id, index)?;
+) -> Vec<Event> {
+    let Some(topic) = image.topic_by_id(id) else { return Vec::new() };
+    let Some(current) = image.partition(id, index) else { return Vec::new() };
     let is_follower = current.state.replicas.contains(&follower) && current.state.leader != Some(follower);
     if !is_follower || current.state.leader_epoch != leader_epoch {
-        return None;
+        return Vec::new();
     }
     let previous_report = topic.loss_report(index);
     let mut report = previous_report.including(offsets.start, Some(offsets.end));
@@ -59,16 +60,16 @@ pub(super) fn report_divergence(
     if partition != *current {
         events.push(Event::PartitionsChanged { id, partitions: vec![(index, partition)] });
     }
-    Some(events)
+    events
 }
 
 /// Clears a partition's loss report, unless there was another loss after `epoch`.
-pub(super) fn acknowledge_loss(
-    image: &MetadataImage,
-    (id, index): (TopicId, u32),
-    epoch: LeaderEpoch,
-) -> Option<Event> {
-    let (latest, _) = image.topic_by_id(id)?.unacknowledged_loss(index)?;
+pub(super) fn acknowledge_loss(image: &MetadataImage, (id, index): (TopicId, u32), epoch: LeaderEpoch) -> Vec<Event> {
+    let Some(topic) = image.topic_by_id(id) else { return Vec::new() };
+    let Some((latest_epoch, _)) = topic.unacknowledged_loss(index) else { return Vec::new() };
+    if latest_epoch != epoch {
+        return Vec::new();
+    }
     let report = LossReport { acknowledged_epoch: Some(epoch), ..LossReport::default() };
-    (latest == epoch).then_some(Event::LossReportChanged { id, index, report })
+    vec![Event::LossReportChanged { id, index, report }]
 }

@@ -19,7 +19,10 @@ pub(crate) struct LossReport {
 impl LossReport {
     /// Returns this report, widened to include the given offsets.
     pub(crate) fn including(self, first_offset: Offset, end_offset: Option<Offset>) -> Self {
-        let first_offset = Some(self.first_offset.map_or(first_offset, |known| known.min(first_offset)));
-        Self { first_offset, end_offset: self.end_offset.max(end_offset), ..self }
+        let lowest_offset = match self.first_offset {
+            Some(known) => known.min(first_offset),
+            None => first_offset,
+        };
+        Self { first_offset: Some(lowest_offset), end_offset: self.end_offset.max(end_offset), ..self }
     }
 }

@@ -17,7 +17,9 @@ use std::time::Duration;
 
 use super::leadership::change_partitions;
 use super::reassignment::grow_internal_topics;
-use super::{ControllerResult, Event, Heartbeat, MetadataImage, NodeStatus, PreviousRun, Registration, Reply};
+use super::{
+    ControllerResult, Event, Heartbeat, MetadataImage, NodeImage, NodeStatus, PreviousRun, Registration, Reply,
+};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
 use crate::mutants;
@@ -41,14 +43,19 @@ pub(super) fn register(
     let node = registration.id;
     let previous = image.node(node);
     // An identical registration is a retry.
-    if let Some(previous) = previous.filter(|previous| previous.registration == registration) {
+    if let Some(previous) = previous
+        && previous.registration == registration
+    {
         return Ok((Vec::new(), Reply::Registered { node_epoch: previous.epoch }));
     }
     let is_new_directory = previous.is_some_and(|node| node.registration.directory_id != registration.directory_id);
     let is_old_copy = previous.is_some_and(|node| previous_run.metadata_version < node.stored_epoch);
-    let mut is_trusted = previous.is_none_or(|node| previous_run.clean_node_epoch == Some(node.epoch));
-    if mutants::is_enabled(mutants::CLUSTER_TRUSTS_STALE_EPOCH) {
-        is_trusted |= previous_run.clean_node_epoch.is_some();
+    let mut is_trusted = match previous {
+        Some(previous) => previous_run.clean_node_epoch == Some(previous.epoch),
+        None => true,
+    };
+    if mutants::is_enabled(mutants::CLUSTER_TRUSTS_STALE_EPOCH) && previous_run.clean_node_epoch.is_some() {
+        is_trusted = true;
     }
     let has_other_directory = is_new_directory || (is_old_copy && !is_trusted);
     // Detect a second process that uses the same node id. Such a process must have a different directory: a directory
@@ -58,8 +65,10 @@ pub(super) fn register(
         // `DuplicateNodeId` makes the new node stop if the error persists, so return it only if the previous
         // incarnation has contacted this controller. Otherwise the previous incarnation is only presumed to be running,
         // so the new node should retry.
-        let is_presumed = image.sessions.is_presumed(node);
-        return Err(if is_presumed { Error::NodeUnavailable { node } } else { Error::DuplicateNodeId { node } });
+        if image.sessions.is_presumed(node) {
+            return Err(Error::NodeUnavailable { node });
+        }
+        return Err(Error::DuplicateNodeId { node });
     }
     image.sessions.renew(&registration, now);
 
@@ -67,7 +76,7 @@ pub(super) fn register(
     let mut active_nodes = image.active_nodes();
     active_nodes.retain(|other| *other != node);
     let mut events = vec![Event::NodeRegistered { registration, epoch: node_epoch }];
-    events.extend(change_partitions(image, &active_nodes, &|topic, change| {
+    let partition_events = change_partitions(image, &active_nodes, &|topic, change| {
         change.set_offline(node, /* is_offline */ false);
         let may_have_lost_records = previous_run.may_have_lost_unsynced_writes && !topic.always_synced;
         if has_other_directory || may_have_lost_records {
@@ -75,45 +84,53 @@ pub(super) fn register(
         } else if !is_trusted {
             change.distrust(node);
         }
-    }));
+    });
+    events.extend(partition_events);
     Ok((events, Reply::Registered { node_epoch }))
 }
 
 fn check_registration(image: &MetadataImage, registration: &Registration) -> Result<()> {
     let id = registration.id;
+    if !image.is_cluster() {
+        let reason = "nodes cannot join a standalone log".to_owned();
+        return Err(Error::InvalidConfig { setting: "cluster", reason });
+    }
+    if image.node(id).is_none() && image.nodes().count() >= MAX_NODES {
+        let reason = format!("the cluster already has the maximum of {MAX_NODES} nodes");
+        return Err(Error::InvalidConfig { setting: "node_id", reason });
+    }
+    if image.unregistered_nodes().get(&id) == Some(&registration.directory_id) {
+        let reason = format!("node {id} was unregistered; give it a new directory to add it to the cluster again");
+        return Err(Error::InvalidConfig { setting: "node_id", reason });
+    }
+    if registration.rack.as_ref().is_some_and(|rack| rack.len() > MAX_RACK_BYTES) {
+        let reason = format!("must be at most {MAX_RACK_BYTES} bytes long");
+        return Err(Error::InvalidConfig { setting: "rack", reason });
+    }
+    if registration.client_address.as_ref().is_some_and(|(host, _)| host.len() > MAX_HOST_BYTES) {
+        let reason = format!("the host must be at most {MAX_HOST_BYTES} bytes long");
+        return Err(Error::InvalidConfig { setting: "advertised_address", reason });
+    }
+    if registration.session_timeout.is_zero() {
+        let reason = "must not be zero".to_owned();
+        return Err(Error::InvalidConfig { setting: "session_timeout", reason });
+    }
+    if registration.client_only && holds_replicas(image, id) {
+        let reason = format!("node {id} holds replicas");
+        return Err(Error::InvalidConfig { setting: "client_only", reason });
+    }
+    Ok(())
+}
+
+fn holds_replicas(image: &MetadataImage, node: NodeId) -> bool {
     let mut partitions = image.topics().flat_map(|topic| &topic.partitions);
-    let (setting, reason) = match () {
-        () if !image.is_cluster() => ("cluster", "nodes cannot join a standalone log".to_owned()),
-        () if image.node(id).is_none() && image.nodes().count() >= MAX_NODES => {
-            ("node_id", format!("the cluster already has the maximum of {MAX_NODES} nodes"))
-        }
-        () if image.unregistered_nodes().get(&id) == Some(&registration.directory_id) => {
-            ("node_id", format!("node {id} was unregistered; give it a new directory to add it to the cluster again"))
-        }
-        () if registration.rack.as_ref().is_some_and(|rack| rack.len() > MAX_RACK_BYTES) => {
-            ("rack", format!("must be at most {MAX_RACK_BYTES} bytes long"))
-        }
-        () if registration.client_address.as_ref().is_some_and(|(host, _)| host.len() > MAX_HOST_BYTES) => {
-            ("advertised_address", format!("the host must be at most {MAX_HOST_BYTES} bytes long"))
-        }
-        () if registration.session_timeout.is_zero() => ("session_timeout", "must not be zero".to_owned()),
-        () if registration.client_only && partitions.any(|partition| partition.state.replicas.contains(&id)) => {
-            ("client_only", format!("node {id} holds replicas"))
-        }
-        () => return Ok(()),
-    };
-    Err(Error::InvalidConfig { setting, reason })
+    partitions.any(|partition| partition.state.replicas.contains(&node))
 }
 
 pub(super) fn heartbeat(image: &mut MetadataImage, now: MonotonicTime, heartbeat: Heartbeat) -> ControllerResult {
-    let Heartbeat { node: id, node_epoch, metadata_version, stored_version, shutting_down, wants_fence } = heartbeat;
-    let node = image.node_in_epoch(id, node_epoch)?.clone();
-    let status = match node.status {
-        _ if shutting_down => NodeStatus::ShutDown,
-        NodeStatus::Active | NodeStatus::Fenced if wants_fence => NodeStatus::Fenced,
-        NodeStatus::Fenced if metadata_version >= node.epoch => NodeStatus::Active,
-        unchanged => unchanged,
-    };
+    let id = heartbeat.node;
+    let node = image.node_in_epoch(id, heartbeat.node_epoch)?.clone();
+    let status = status_after_heartbeat(&node, &heartbeat);
     if status == NodeStatus::ShutDown {
         image.sessions.end(id);
     } else {
@@ -122,11 +139,22 @@ pub(super) fn heartbeat(image: &mut MetadataImage, now: MonotonicTime, heartbeat
     // A heartbeat that does not change the status serves as a periodic trigger for adding replicas to the internal
     // topics.
     let mut events = if status == node.status { grow_internal_topics(image) } else { set_status(image, &[id], status) };
-    if stored_version >= node.epoch && node.stored_epoch != node.epoch {
+    if heartbeat.stored_version >= node.epoch && node.stored_epoch != node.epoch {
         events.push(Event::RegistrationStored { node: id });
     }
     let metadata_version = image.version_after(&events);
     Ok((events, Reply::Heartbeat { is_fenced: status != NodeStatus::Active, metadata_version }))
+}
+
+fn status_after_heartbeat(node: &NodeImage, heartbeat: &Heartbeat) -> NodeStatus {
+    if heartbeat.shutting_down || node.status == NodeStatus::ShutDown {
+        return NodeStatus::ShutDown;
+    }
+    if heartbeat.wants_fence {
+        return NodeStatus::Fenced;
+    }
+    let has_caught_up = heartbeat.metadata_version >= node.epoch;
+    if has_caught_up { NodeStatus::Active } else { node.status }
 }
 
 /// Fences all expired nodes in one step, so that none of them is elected to replace another.
@@ -145,6 +173,8 @@ fn set_status(image: &MetadataImage, nodes: &[NodeId], status: NodeStatus) -> Ve
         active_nodes.extend(nodes);
         active_nodes.sort_unstable();
     }
-    let events = nodes.iter().map(|&node| Event::NodeStatusChanged { node, status });
-    events.chain(change_partitions(image, &active_nodes, &|_, _| {})).collect()
+    let mut events: Vec<_> = nodes.iter().map(|&node| Event::NodeStatusChanged { node, status }).collect();
+    // The partitions need no edit beyond adapting them to the active nodes.
+    events.extend(change_partitions(image, &active_nodes, &|_, _| {}));
+    events
 }

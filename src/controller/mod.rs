@@ -175,12 +175,11 @@ impl StateMachine for MetadataImage {
     }
 
     fn actions(&self, _now: ClockReading) -> Vec<Action> {
-        let action = |(id, deletion): (&TopicId, &PendingDeletion)| Action::DeleteTopicDirs {
-            name: deletion.name.clone(),
-            id: *id,
-            partitions: deletion.partitions,
-        };
-        self.pending_deletions().iter().map(action).collect()
+        let mut actions = Vec::new();
+        for (&id, deletion) in self.pending_deletions() {
+            actions.push(Action::DeleteTopicDirs { name: deletion.name.clone(), id, partitions: deletion.partitions });
+        }
+        actions
     }
 
     fn deadline(&self) -> Option<MonotonicTime> {

@@ -11,14 +11,16 @@ const RESERVED_PREFIXES: &[&str] = &["__taffrail_", "__cluster_metadata"];
 /// Validates a cluster id. Kafka generates UUIDs, but accepts any text that fits on one line of `meta.properties`.
 pub(crate) fn check_cluster_id(cluster_id: &str) -> std::result::Result<(), &'static str> {
     const MAX_LENGTH: usize = 255;
-    match cluster_id {
-        "" => Err("cluster id must not be empty"),
-        _ if cluster_id.len() > MAX_LENGTH => Err("cluster id must be at most 255 characters long"),
-        _ if !cluster_id.bytes().all(|byte| byte.is_ascii_graphic()) => {
-            Err("cluster id must be printable ASCII without spaces")
-        }
-        _ => Ok(()),
+    if cluster_id.is_empty() {
+        return Err("cluster id must not be empty");
     }
+    if cluster_id.len() > MAX_LENGTH {
+        return Err("cluster id must be at most 255 characters long");
+    }
+    if !cluster_id.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return Err("cluster id must be printable ASCII without spaces");
+    }
+    Ok(())
 }
 
 /// Returns `true` if `name` is one of the coordinators' state topics.

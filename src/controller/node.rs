@@ -56,7 +56,9 @@ impl Sessions {
 
     /// Makes the node's session, if it has one, expire no later than `latest`.
     pub(super) fn expire_by(&mut self, node: NodeId, latest: MonotonicTime) {
-        self.deadlines.entry(node).and_modify(|deadline| *deadline = latest.min(*deadline));
+        if let Some(deadline) = self.deadlines.get_mut(&node) {
+            *deadline = latest.min(*deadline);
+        }
     }
 
     pub(super) fn is_presumed(&self, node: NodeId) -> bool {

@@ -53,7 +53,9 @@ pub(crate) struct Reassignment {
 impl PartitionImage {
     /// Creates a partition whose replicas are all in sync.
     pub(super) fn new(leader: NodeId, followers: &[NodeId], leader_epoch: LeaderEpoch) -> Self {
-        let state = PartitionState { leader_epoch, ..PartitionState::new([&[leader], followers].concat()) };
+        let mut replicas = vec![leader];
+        replicas.extend_from_slice(followers);
+        let state = PartitionState { leader_epoch, ..PartitionState::new(replicas) };
         Self {
             state,
             last_known_leader: leader,
@@ -67,18 +69,24 @@ impl PartitionImage {
 
     /// Returns the replicas, except for those that a running reassignment has added.
     pub(crate) fn assigned_replicas(&self) -> &[NodeId] {
-        let added = self.reassignment.as_ref().map_or(0, |reassignment| reassignment.added.len());
-        &self.state.replicas[..self.state.replicas.len().saturating_sub(added)]
+        let replicas = &self.state.replicas;
+        let Some(reassignment) = &self.reassignment else { return replicas };
+        let original_count = replicas.len().saturating_sub(reassignment.added.len());
+        &replicas[..original_count]
     }
 
     /// Returns the replicas that the partition has once any running reassignment is complete.
     pub(crate) fn target_replicas(&self) -> &[NodeId] {
-        self.reassignment.as_ref().map_or(&self.state.replicas, |reassignment| &reassignment.target)
+        match &self.reassignment {
+            Some(reassignment) => &reassignment.target,
+            None => &self.state.replicas,
+        }
     }
 
     /// Returns `true` if a running reassignment added the replica on `node` after the image with `version`.
     pub(crate) fn was_added_after(&self, node: NodeId, version: u64) -> bool {
-        self.reassignment.as_ref().is_some_and(|reassignment| reassignment.added.get(&node) > Some(&version))
+        let Some(reassignment) = &self.reassignment else { return false };
+        reassignment.added.get(&node).is_some_and(|added_version| *added_version > version)
     }
 
     /// Returns `true` if `node` is in the ISR or the ELR, or is an untrusted replica.
@@ -109,6 +117,21 @@ impl PartitionImage {
     fn filter_replicas(&self, predicate: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
         self.state.replicas.iter().copied().filter(predicate).collect()
     }
+
+    /// Returns the replicas that are in `subset` or equal to `added`, in assignment order.
+    fn subset_with(&self, subset: &[NodeId], added: NodeId) -> Vec<NodeId> {
+        self.filter_replicas(|node| *node == added || subset.contains(node))
+    }
+
+    /// Returns the replicas that are in `subset`, except for `removed`, in assignment order.
+    fn subset_without(&self, subset: &[NodeId], removed: NodeId) -> Vec<NodeId> {
+        self.filter_replicas(|node| *node != removed && subset.contains(node))
+    }
+
+    /// Returns the number of `nodes` that are in the ISR.
+    fn count_in_sync(&self, nodes: &[NodeId]) -> usize {
+        nodes.iter().filter(|node| self.state.isr.contains(node)).count()
+    }
 }
 
 /// Computes the next state of a partition, like Kafka's `PartitionChangeBuilder`.
@@ -128,64 +151,88 @@ impl<'a> PartitionChange<'a> {
     /// Replaces the ISR, and updates the ELR and the untrusted replicas to match.
     pub(super) fn set_isr(&mut self, is_member: impl Fn(&NodeId) -> bool) {
         let isr = self.next.filter_replicas(is_member);
-        let state = &self.next.state;
-        let has_committed_records = |node: &NodeId| state.isr.contains(node) || state.eligible_leaders.contains(node);
-        self.next.state.eligible_leaders = self
-            .next
-            .filter_replicas(|node| isr.len() < self.min_isr && has_committed_records(node) && !isr.contains(node));
-        let can_commit = isr.len() >= self.min_isr;
-        self.next.untrusted_replicas.retain(|node| !can_commit && !isr.contains(node));
-        self.next.suspect_replicas.retain(|node| !can_commit && !isr.contains(node));
+        if isr.len() >= self.min_isr {
+            // Records can be committed without the other replicas, so none of them stays electable.
+            self.next.state.eligible_leaders.clear();
+            self.next.untrusted_replicas.clear();
+            self.next.suspect_replicas.clear();
+        } else {
+            self.next.state.eligible_leaders =
+                self.next.filter_replicas(|node| self.next.is_trusted(*node) && !isr.contains(node));
+            self.next.untrusted_replicas.retain(|node| !isr.contains(node));
+            self.next.suspect_replicas.retain(|node| !isr.contains(node));
+        }
         self.next.state.isr = isr;
     }
 
     /// Starts a reassignment, or changes the running one. `version` is that of the next metadata image.
     pub(super) fn reassign(&mut self, target: &[NodeId], throttle: Option<NonZeroU64>, version: u64) {
-        let (original, state) = (self.current.assigned_replicas(), &self.current.state);
-        let mut added = self.next.reassignment.take().map_or_else(BTreeMap::new, |running| running.added.clone());
+        let mut added = match &self.next.reassignment {
+            Some(running) => running.added.clone(),
+            None => BTreeMap::new(),
+        };
         // Drop the added replicas that only the previous target needed. As an exception, electable replicas stay until
         // the reassignment is complete, because they may have to become the leader.
         added.retain(|node, _| target.contains(node) || self.current.is_electable(*node));
-        added.extend(target.iter().filter(|node| !state.replicas.contains(node)).map(|node| (*node, version)));
-        self.set_replicas(original.iter().chain(added.keys()).copied().collect());
+        for &node in target {
+            if !self.current.state.replicas.contains(&node) {
+                added.insert(node, version);
+            }
+        }
+        let mut replicas = self.current.assigned_replicas().to_vec();
+        replicas.extend(added.keys());
+        self.set_replicas(replicas);
         self.next.reassignment = Some(Arc::new(Reassignment { target: target.to_vec(), added, throttle }));
     }
 
     /// Restores the original replicas. Returns `false` and changes nothing if removing the added replicas is unsafe.
     pub(super) fn cancel_reassignment(&mut self) -> bool {
         let original = self.current.assigned_replicas();
-        let is_safe = self.can_keep_only(original);
-        if is_safe {
-            self.next.reassignment = None;
-            self.set_replicas(original.to_vec());
+        if !self.can_keep_only(original) {
+            return false;
         }
-        is_safe
+        self.next.reassignment = None;
+        self.set_replicas(original.to_vec());
+        true
     }
 
     /// Switches to the target replicas and their preferred leader, once the added replicas in the target are in sync
     /// and the other replicas can be removed safely.
     fn try_complete_reassignment(&mut self) {
         let Some(reassignment) = self.next.reassignment.clone() else { return };
-        let (Reassignment { target, added, .. }, isr) = (&*reassignment, &self.next.state.isr);
-        let count_in_sync = |nodes: &[NodeId]| nodes.iter().filter(|node| isr.contains(node)).count();
-        let is_ready = target.iter().all(|node| isr.contains(node) || !added.contains_key(node))
-            // As in Kafka, a lower replication factor must not remove an in-sync replica and keep one that lags.
-            && count_in_sync(target) >= count_in_sync(self.next.assigned_replicas()).min(target.len())
-            && self.can_keep_only(target);
+        let is_ready = self.can_complete(&reassignment);
         if is_ready || mutants::is_enabled(mutants::CLUSTER_REPLICA_DROPPED_EARLY) {
             self.next.reassignment = None;
-            self.set_replicas(target.clone());
+            self.set_replicas(reassignment.target.clone());
             self.elect_preferred();
             self.update_leader();
         }
+    }
+
+    fn can_complete(&self, reassignment: &Reassignment) -> bool {
+        let target = &reassignment.target;
+        let mut new_replicas = target.iter().filter(|node| reassignment.added.contains_key(node));
+        if !new_replicas.all(|node| self.next.state.isr.contains(node)) {
+            return false;
+        }
+        // As in Kafka, a lower replication factor must not remove an in-sync replica and keep one that lags.
+        let originally_in_sync = self.next.count_in_sync(self.next.assigned_replicas());
+        if self.next.count_in_sync(target) < originally_in_sync.min(target.len()) {
+            return false;
+        }
+        self.can_keep_only(target)
     }
 
     /// Returns `true` if it is safe to remove the replicas outside `kept`: either `min_isr` in-sync replicas remain, or
     /// none of the removed replicas is electable.
     fn can_keep_only(&self, kept: &[NodeId]) -> bool {
         let state = &self.next.state;
-        state.isr.iter().filter(|node| kept.contains(node)).count() >= self.min_isr
-            || state.replicas.iter().all(|node| kept.contains(node) || !self.next.is_electable(*node))
+        let kept_in_sync = state.isr.iter().filter(|node| kept.contains(node)).count();
+        if kept_in_sync >= self.min_isr {
+            return true;
+        }
+        let mut removed = state.replicas.iter().filter(|node| !kept.contains(node));
+        !removed.any(|node| self.next.is_electable(*node))
     }
 
     /// Replaces the replicas. Any change bumps the leader epoch, so each leader epoch has a fixed set of replicas.
@@ -193,17 +240,22 @@ impl<'a> PartitionChange<'a> {
         if replicas == self.next.state.replicas {
             return;
         }
-        let PartitionImage { state, untrusted_replicas, suspect_replicas, offline_replicas, last_known_leader, .. } =
-            &mut self.next;
-        let subsets =
-            [&mut state.isr, &mut state.eligible_leaders, untrusted_replicas, suspect_replicas, offline_replicas];
-        for subset in subsets {
-            *subset = replicas.iter().copied().filter(|node| subset.contains(node)).collect();
+        let next = &mut self.next;
+        next.state.replicas = replicas;
+        // Each subset loses the removed replicas, and takes on the new assignment order.
+        next.state.isr = next.filter_replicas(|node| next.state.isr.contains(node));
+        next.state.eligible_leaders = next.filter_replicas(|node| next.state.eligible_leaders.contains(node));
+        next.untrusted_replicas = next.filter_replicas(|node| next.untrusted_replicas.contains(node));
+        next.suspect_replicas = next.filter_replicas(|node| next.suspect_replicas.contains(node));
+        next.offline_replicas = next.filter_replicas(|node| next.offline_replicas.contains(node));
+
+        if !next.state.replicas.contains(&next.last_known_leader) {
+            if let Some(&in_sync) = next.state.isr.first() {
+                next.last_known_leader = in_sync;
+            } else if let Some(&replica) = next.state.replicas.first() {
+                next.last_known_leader = replica;
+            }
         }
-        if !replicas.contains(last_known_leader) {
-            *last_known_leader = *state.isr.first().or(replicas.first()).unwrap_or(last_known_leader);
-        }
-        state.replicas = replicas;
         self.bump_leader_epoch();
     }
 
@@ -214,16 +266,14 @@ impl<'a> PartitionChange<'a> {
         }
         self.next.state.isr.retain(|member| *member != node);
         self.next.state.eligible_leaders.retain(|member| *member != node);
-        let untrusted = &self.next.untrusted_replicas;
-        self.next.untrusted_replicas = self.next.filter_replicas(|other| *other == node || untrusted.contains(other));
+        self.next.untrusted_replicas = self.next.subset_with(&self.next.untrusted_replicas, node);
     }
 
     /// Like [`Self::distrust`], for a replica that shows signs of a loss.
     pub(super) fn disqualify(&mut self, node: NodeId) {
         self.distrust(node);
         if self.next.untrusted_replicas.contains(&node) {
-            let suspects = &self.next.suspect_replicas;
-            self.next.suspect_replicas = self.next.filter_replicas(|other| *other == node || suspects.contains(other));
+            self.next.suspect_replicas = self.next.subset_with(&self.next.suspect_replicas, node);
         }
     }
 
@@ -231,18 +281,19 @@ impl<'a> PartitionChange<'a> {
     pub(super) fn trust(&mut self, node: NodeId) {
         self.next.untrusted_replicas.retain(|other| *other != node);
         self.next.suspect_replicas.retain(|other| *other != node);
-        let eligible = &self.next.state.eligible_leaders;
-        self.next.state.eligible_leaders =
-            self.next.filter_replicas(|other| *other == node || eligible.contains(other));
+        self.next.state.eligible_leaders = self.next.subset_with(&self.next.state.eligible_leaders, node);
     }
 
     /// Moves the leadership from `node` to an available member of the ISR or the ELR. Does nothing if `node` is not the
     /// leader or has no such successor.
     pub(super) fn hand_over_leadership(&mut self, node: NodeId) {
         let state = &self.next.state;
+        if state.leader != Some(node) {
+            return;
+        }
         let mut candidates = state.isr.iter().chain(&state.eligible_leaders).copied();
         let successor = candidates.find(|other| *other != node && self.is_available(*other));
-        let Some(successor) = successor.filter(|_| state.leader == Some(node)) else { return };
+        let Some(successor) = successor else { return };
         if !state.isr.contains(&successor) {
             self.set_isr(|replica| *replica == successor);
         }
@@ -253,7 +304,7 @@ impl<'a> PartitionChange<'a> {
     /// Otherwise the replica stays, because no write could succeed either way, whereas the high watermark of a new
     /// leader could not reach the committed records. This also ends the elections when every replica is full.
     pub(super) fn remove_unwritable(&mut self, node: NodeId) {
-        let others = self.next.filter_replicas(|other| *other != node && self.next.state.isr.contains(other));
+        let others = self.next.subset_without(&self.next.state.isr, node);
         if others.len() >= self.min_isr.max(1) {
             self.set_isr(|replica| others.contains(replica));
             // The leader must forget the replica's earlier fetches, or it would keep waiting for the replica.
@@ -264,13 +315,17 @@ impl<'a> PartitionChange<'a> {
     pub(super) fn set_offline(&mut self, node: NodeId, is_offline: bool) {
         let offline = &self.next.offline_replicas;
         self.next.offline_replicas =
-            self.next.filter_replicas(|replica| if *replica == node { is_offline } else { offline.contains(replica) });
+            if is_offline { self.next.subset_with(offline, node) } else { self.next.subset_without(offline, node) };
     }
 
     /// Makes the first replica the leader if it is in sync.
     pub(super) fn elect_preferred(&mut self) {
         let state = &mut self.next.state;
-        state.leader = state.replicas.first().copied().filter(|node| state.isr.contains(node)).or(state.leader);
+        if let Some(&preferred) = state.replicas.first()
+            && state.isr.contains(&preferred)
+        {
+            state.leader = Some(preferred);
+        }
     }
 
     /// Makes [`Self::finish`] elect `node` in a partition without a leader, although it may lack committed records. The
@@ -312,9 +367,13 @@ impl<'a> PartitionChange<'a> {
         let isr = self.next.filter_replicas(|node| self.next.state.isr.contains(node) && self.is_available(*node));
         self.set_isr(|node| isr.contains(node));
         self.restore_sole_replica();
-        let leader = self.next.state.leader.filter(|leader| isr.contains(leader)).or_else(|| self.elect());
-        self.next.state.leader = leader;
-        self.next.last_known_leader = leader.unwrap_or(self.next.last_known_leader);
+        let has_leader_in_isr = self.next.state.leader.is_some_and(|leader| isr.contains(&leader));
+        if !has_leader_in_isr {
+            self.next.state.leader = self.elect();
+        }
+        if let Some(leader) = self.next.state.leader {
+            self.next.last_known_leader = leader;
+        }
     }
 
     /// Makes an untrusted replica eligible again if it is the only replica, because there is no log to compare it with.

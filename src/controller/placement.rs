@@ -34,41 +34,68 @@ struct Assignment {
     search_start: usize,
 }
 
+impl Assignment {
+    fn node_ids(&self, nodes: &[Candidate]) -> Vec<NodeId> {
+        self.replicas.iter().map(|index| nodes[*index].id).collect()
+    }
+}
+
+/// The nodes that have been found in one rack so far.
+struct Rack {
+    lowest_node_id: NodeId,
+    node_count: usize,
+}
+
 /// Returns the replicas of `count` new partitions of `topic`, each starting with the preferred leader.
 ///
 /// `replication_factor` must not exceed the number of assignable nodes.
 pub(super) fn place(image: &MetadataImage, topic: TopicId, count: u32, replication_factor: u32) -> Vec<Vec<NodeId>> {
     let mut nodes = candidates(image, topic);
-    let mut assignments: Vec<_> = (0..count).map_while(|_| place_leader(&mut nodes)).collect();
+    let mut assignments = Vec::new();
+    for _ in 0..count {
+        let Some(assignment) = place_leader(&mut nodes) else { break };
+        assignments.push(assignment);
+    }
     for _ in 1..replication_factor {
         for assignment in &mut assignments {
             place_follower(&mut nodes, assignment);
         }
     }
-    assignments.iter().map(|assignment| assignment.replicas.iter().map(|index| nodes[*index].id).collect()).collect()
+    assignments.iter().map(|assignment| assignment.node_ids(&nodes)).collect()
 }
 
 /// Returns the assignable nodes in an order that alternates between racks.
 fn candidates(image: &MetadataImage, topic_id: TopicId) -> Vec<Candidate> {
-    let (mut nodes, mut racks) = (BTreeMap::new(), BTreeMap::new());
+    let mut nodes = BTreeMap::new();
+    let mut racks = BTreeMap::new();
     for node in image.assignable_nodes() {
         let id = node.registration.id;
-        let (rack, index_in_rack) = match &node.registration.rack {
-            Some(name) => *racks.entry(name).and_modify(|(_, index)| *index += 1).or_insert((id, 0)),
-            None => (id, 0),
-        };
-        nodes.insert(id, Candidate { id, rack, index_in_rack, is_fenced: !node.is_active(), ..Candidate::default() });
+        let mut candidate = Candidate { id, rack: id, is_fenced: !node.is_active(), ..Candidate::default() };
+        if let Some(name) = &node.registration.rack {
+            let rack = racks.entry(name).or_insert(Rack { lowest_node_id: id, node_count: 0 });
+            candidate.rack = rack.lowest_node_id;
+            candidate.index_in_rack = rack.node_count;
+            rack.node_count += 1;
+        }
+        nodes.insert(id, candidate);
     }
+
     for topic in image.topics() {
-        for (position, id) in
-            topic.partitions.iter().flat_map(|partition| partition.target_replicas().iter().enumerate())
-        {
-            let Some(node) = nodes.get_mut(id) else { continue };
-            node.replica_count += 1;
-            node.leader_count += usize::from(position == 0);
-            node.leader_count_in_topic += usize::from(position == 0 && topic.id == topic_id);
+        for partition in &topic.partitions {
+            for (position, id) in partition.target_replicas().iter().enumerate() {
+                let Some(node) = nodes.get_mut(id) else { continue };
+                node.replica_count += 1;
+                let is_preferred_leader = position == 0;
+                if is_preferred_leader {
+                    node.leader_count += 1;
+                    if topic.id == topic_id {
+                        node.leader_count_in_topic += 1;
+                    }
+                }
+            }
         }
     }
+
     let mut nodes: Vec<_> = nodes.into_values().collect();
     nodes.sort_by_key(|node| (node.index_in_rack, node.rack));
     nodes
@@ -91,8 +118,9 @@ fn place_follower(nodes: &mut [Candidate], assignment: &mut Assignment) {
         let replicas_in_rack = assignment.replicas.iter().filter(|other| nodes[**other].rack == node.rack).count();
         (replicas_in_rack, node.is_fenced, node.replica_count)
     };
-    let indexes = (0..nodes.len()).map(|step| (assignment.search_start + step) % nodes.len());
-    if let Some(index) = indexes.filter(|index| !assignment.replicas.contains(index)).min_by_key(rank) {
+    let search_order = (0..nodes.len()).map(|step| (assignment.search_start + step) % nodes.len());
+    let unused = search_order.filter(|index| !assignment.replicas.contains(index));
+    if let Some(index) = unused.min_by_key(rank) {
         nodes[index].replica_count += 1;
         assignment.replicas.push(index);
     }

@@ -23,47 +23,52 @@ pub(crate) fn plan_rebalance(image: &MetadataImage) -> Targets {
     for partition in 0..planner.partitions.len() {
         planner.spread_over_racks(partition);
     }
-    planner.balance(Role::Replica, |_| true);
-    planner.balance(Role::Leader, |_| true);
+    planner.balance(Role::Replica, Scope::AllPartitions);
+    planner.balance(Role::Leader, Scope::AllPartitions);
     planner.finish()
 }
 
 /// Moves every replica off `node`. Partitions without a replica on `node` do not change.
 pub(crate) fn plan_drain(image: &MetadataImage, node: NodeId) -> Result<Targets> {
-    let error = |reason| Error::InvalidReassignment { reason: format!("cannot drain node {node}: {reason}") };
-    image.node(node).ok_or_else(|| error("it is not registered".to_owned()))?;
+    if image.node(node).is_none() {
+        let reason = format!("cannot drain node {node}: it is not registered");
+        return Err(Error::InvalidReassignment { reason });
+    }
     let mut planner = Planner::new(image);
     planner.assignable.retain(|other| *other != node);
     for partition in 0..planner.partitions.len() {
         let PlannedPartition { topic, replicas, .. } = &planner.partitions[partition];
-        if replicas.contains(&node) {
-            let replacement = planner.best_new_replica(partition, Some(node)).ok_or_else(|| {
-                error(format!(
-                    "topic {} has a replication factor of {}, but too few nodes would be left; \
-                     add a node or call `set_replication_factor`",
-                    topic.name,
-                    replicas.len()
-                ))
-            })?;
-            planner.exchange(partition, node, replacement);
+        if !replicas.contains(&node) {
+            continue;
         }
+        let Some(replacement) = planner.best_new_replica(partition, Some(node)) else {
+            let reason = format!(
+                "cannot drain node {node}: topic {} has a replication factor of {}, but too few nodes would be left; \
+                 add a node or call `set_replication_factor`",
+                topic.name,
+                replicas.len()
+            );
+            return Err(Error::InvalidReassignment { reason });
+        };
+        planner.exchange(partition, node, replacement);
     }
-    #[expect(clippy::redundant_closure_for_method_calls, reason = "the method path is not generic over the lifetime")]
-    planner.balance(Role::Leader, |partition| partition.is_changed());
+    planner.balance(Role::Leader, Scope::ChangedPartitions);
     Ok(planner.finish())
 }
 
 /// Adds or removes replicas until each partition of `topic` has `requested` of them.
 pub(crate) fn plan_replication_factor(image: &MetadataImage, topic: &str, requested: u32) -> Result<Targets> {
-    let id = image.topic(topic).ok_or_else(|| Error::UnknownTopic { name: topic.to_owned() })?.id;
+    let Some(topic) = image.topic(topic) else { return Err(Error::UnknownTopic { name: topic.to_owned() }) };
     let mut planner = Planner::new(image);
     for partition in 0..planner.partitions.len() {
-        if planner.partitions[partition].topic.id == id {
-            planner.shrink(partition, requested as usize);
-            if !planner.grow(partition, requested as usize) {
-                let nodes = planner.assignable.len().try_into().unwrap_or(u32::MAX);
-                return Err(Error::InvalidReplicationFactor { requested, nodes });
-            }
+        if planner.partitions[partition].topic.id != topic.id {
+            continue;
+        }
+        planner.shrink(partition, requested as usize);
+        let has_enough_nodes = planner.grow(partition, requested as usize);
+        if !has_enough_nodes {
+            let nodes = planner.assignable.len().try_into().unwrap_or(u32::MAX);
+            return Err(Error::InvalidReplicationFactor { requested, nodes });
         }
     }
     Ok(planner.finish())
@@ -113,8 +118,36 @@ struct Load {
     by_topic: BTreeMap<TopicId, BTreeSet<usize>>,
 }
 
-/// Selects the partitions that balancing is allowed to change.
-type Filter = fn(&PlannedPartition<'_>) -> bool;
+impl Load {
+    fn add(&mut self, topic: TopicId, partition: usize) {
+        let is_new = self.by_topic.entry(topic).or_default().insert(partition);
+        if is_new {
+            self.total += 1;
+        }
+    }
+
+    fn remove(&mut self, topic: TopicId, partition: usize) {
+        let was_present = self.by_topic.entry(topic).or_default().remove(&partition);
+        if was_present {
+            self.total -= 1;
+        }
+    }
+}
+
+/// The partitions that balancing is allowed to change.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    AllPartitions,
+    /// Only the partitions that the plan already changes.
+    ChangedPartitions,
+}
+
+/// The transfer of a role in one partition from one node to another.
+struct Move {
+    partition: usize,
+    from: NodeId,
+    to: NodeId,
+}
 
 impl<'a> Planner<'a> {
     fn new(image: &'a MetadataImage) -> Self {
@@ -122,16 +155,23 @@ impl<'a> Planner<'a> {
         let mut planner = Self { image, assignable, partitions: Vec::new(), loads: BTreeMap::new() };
         for topic in image.topics() {
             for (index, current) in (0..).zip(&topic.partitions) {
+                let partition = planner.partitions.len();
                 planner.partitions.push(PlannedPartition { topic, index, current, replicas: Vec::new() });
-                planner.edit(planner.partitions.len() - 1, &|replicas| replicas.extend(current.target_replicas()));
+                planner.edit(partition, &|replicas| replicas.extend(current.target_replicas()));
             }
         }
         planner
     }
 
     fn finish(self) -> Targets {
-        let changed = self.partitions.into_iter().filter(PlannedPartition::is_changed);
-        changed.map(|partition| ((&partition.topic.name, partition.index).into(), partition.replicas)).collect()
+        let mut targets = Targets::new();
+        for partition in self.partitions {
+            if partition.is_changed() {
+                let name = TopicPartition::from((&partition.topic.name, partition.index));
+                targets.insert(name, partition.replicas);
+            }
+        }
+        targets
     }
 
     fn grow_internal_topics(&mut self) {
@@ -157,13 +197,10 @@ impl<'a> Planner<'a> {
         while self.partitions[partition].replicas.len() > count {
             let PlannedPartition { current, replicas, .. } = &self.partitions[partition];
             let removed = replicas.iter().copied().max_by_key(|&node| {
-                let in_rack = self.replicas_in_rack(partition, node, Some(node));
-                (
-                    self.image.is_cordoned(node),
-                    !current.state.isr.contains(&node),
-                    in_rack,
-                    self.load(Role::Replica, node),
-                )
+                let is_cordoned = self.image.is_cordoned(node);
+                let is_out_of_sync = !current.state.isr.contains(&node);
+                let others_in_rack = self.replicas_in_rack(partition, node, Some(node));
+                (is_cordoned, is_out_of_sync, others_in_rack, self.load(Role::Replica, node))
             });
             self.edit(partition, &|replicas| replicas.retain(|node| Some(*node) != removed));
         }
@@ -174,100 +211,149 @@ impl<'a> Planner<'a> {
         let mut replicas = self.partitions[partition].replicas.clone();
         replicas.sort_by_key(|node| Reverse(self.load(Role::Replica, *node)));
         for from in replicas {
-            let in_rack = |node| self.replicas_in_rack(partition, node, Some(from));
-            if in_rack(from) > 0
-                && let Some(to) = self.best_new_replica(partition, Some(from))
-                && self.is_active(to)
-                && in_rack(to) < in_rack(from)
-            {
+            let others_in_rack = self.replicas_in_rack(partition, from, Some(from));
+            if others_in_rack == 0 {
+                continue;
+            }
+            let Some(to) = self.best_new_replica(partition, Some(from)) else { continue };
+            let others_in_new_rack = self.replicas_in_rack(partition, to, Some(from));
+            if self.is_active(to) && others_in_new_rack < others_in_rack {
                 self.exchange(partition, from, to);
             }
         }
     }
 
-    /// Moves `role` between active nodes, in the partitions that pass `filter`, until no move improves the balance.
-    fn balance(&mut self, role: Role, filter: Filter) {
+    /// Moves `role` between active nodes, in the partitions within `scope`, until no move improves the balance.
+    fn balance(&mut self, role: Role, scope: Scope) {
         let mut nodes = self.assignable.clone();
         nodes.retain(|node| self.is_active(*node));
         // `exhausted` holds the pairs of nodes for which no move was found. Later moves can change that, so these pairs
         // are searched again once no other pair is left.
-        let (mut exhausted, mut has_moved) = (BTreeSet::new(), false);
+        let mut exhausted = BTreeSet::new();
+        let mut has_moved = false;
         loop {
             nodes.sort_by_key(|node| (self.load(role, *node), *node));
-            let pairs = nodes.iter().rev().flat_map(|&from| nodes.iter().map(move |&to| (from, to)));
-            let mut uneven = pairs.filter(|&(from, to)| self.load(role, from) > self.load(role, to) + 1);
-            let Some((from, to)) = uneven.find(|pair| !exhausted.contains(pair)) else {
-                if !std::mem::take(&mut has_moved) {
+            let Some((from, to)) = self.find_uneven_pair(role, &nodes, &exhausted) else {
+                if !has_moved {
                     return;
                 }
+                has_moved = false;
                 exhausted.clear();
                 continue;
             };
-            let moves = self.find_moves(role, from, to, &nodes, filter);
+            let moves = self.find_moves(role, from, to, &nodes, scope);
             if moves.is_empty() {
                 exhausted.insert((from, to));
             }
-            for (partition, from, to) in moves {
+            for Move { partition, from, to } in moves {
                 self.exchange(partition, from, to);
                 has_moved = true;
             }
         }
     }
 
-    /// Returns the moves, as (partition, source, destination), that shift one unit of load from `from` to `to`.
-    ///
-    /// If no leadership can move directly, `from` passes one leadership to a third node, which passes another to `to`.
-    /// Replicas never take this detour, because each move of a replica copies a log.
-    fn find_moves(
+    /// Returns two nodes of which the first has at least two units of load more than the second, skipping the pairs in
+    /// `exhausted`. `nodes` must be sorted by ascending load.
+    fn find_uneven_pair(
         &self,
         role: Role,
-        from: NodeId,
-        to: NodeId,
         nodes: &[NodeId],
-        filter: Filter,
-    ) -> Vec<(usize, NodeId, NodeId)> {
-        let find = |from, to| Some((self.find_movable(role, from, to, filter)?, from, to));
-        match find(from, to) {
-            Some(direct) => vec![direct],
-            None if role == Role::Replica => Vec::new(),
-            None => nodes.iter().find_map(|&via| Some(vec![find(via, to)?, find(from, via)?])).unwrap_or_default(),
+        exhausted: &BTreeSet<(NodeId, NodeId)>,
+    ) -> Option<(NodeId, NodeId)> {
+        for &from in nodes.iter().rev() {
+            for &to in nodes {
+                let is_uneven = self.load(role, from) > self.load(role, to) + 1;
+                if is_uneven && !exhausted.contains(&(from, to)) {
+                    return Some((from, to));
+                }
+            }
         }
+        None
     }
 
-    /// Returns a partition in which `role` can move from `from` to `to`. Prefers the topic that is spread least evenly
+    /// Returns the moves that shift one unit of load from `from` to `to`.
+    ///
+    /// If no leadership can move directly, `from` passes one leadership to a third node, which passes another to `to`.
+    /// Replicas never move through a third node, because each move of a replica copies a log.
+    fn find_moves(&self, role: Role, from: NodeId, to: NodeId, nodes: &[NodeId], scope: Scope) -> Vec<Move> {
+        if let Some(direct) = self.find_direct_move(role, from, to, scope) {
+            return vec![direct];
+        }
+        if role == Role::Replica {
+            return Vec::new();
+        }
+        for &via in nodes {
+            let Some(out_of_via) = self.find_direct_move(role, via, to, scope) else { continue };
+            let Some(into_via) = self.find_direct_move(role, from, via, scope) else { continue };
+            return vec![out_of_via, into_via];
+        }
+        Vec::new()
+    }
+
+    /// Finds a partition in which `role` can move from `from` to `to`. Prefers the topic that is spread least evenly
     /// over the two nodes.
-    fn find_movable(&self, role: Role, from: NodeId, to: NodeId, filter: Filter) -> Option<usize> {
-        let can_move = |&partition: &usize| {
-            let planned = &self.partitions[partition];
-            let in_rack = |node| self.replicas_in_rack(partition, node, Some(from));
-            filter(planned)
-                && match role {
-                    Role::Leader => planned.replicas.contains(&to),
-                    Role::Replica => !planned.replicas.contains(&to) && in_rack(to) <= in_rack(from),
-                }
-        };
-        let mut topics: Vec<_> = self.loads.get(&(role, from))?.by_topic.iter().collect();
+    fn find_direct_move(&self, role: Role, from: NodeId, to: NodeId, scope: Scope) -> Option<Move> {
+        let source_load = self.loads.get(&(role, from))?;
+        let mut topics: Vec<_> = source_load.by_topic.iter().collect();
         topics.sort_by_cached_key(|(id, partitions)| {
-            self.load_in_topic(role, to, **id).cast_signed() - partitions.len().cast_signed()
+            let on_source = partitions.len().cast_signed();
+            let on_destination = self.load_in_topic(role, to, **id).cast_signed();
+            Reverse(on_source - on_destination)
         });
-        topics.into_iter().flat_map(|(_, partitions)| partitions).copied().find(can_move)
+        for (_, partitions) in topics {
+            for &partition in partitions {
+                let candidate = Move { partition, from, to };
+                if self.is_allowed(role, &candidate, scope) {
+                    return Some(candidate);
+                }
+            }
+        }
+        None
+    }
+
+    /// Returns `true` if the move is within `scope` and possible. Leadership moves only to another replica. A replica
+    /// moves only to a node that has none, and only if that does not worsen the spread over racks.
+    fn is_allowed(&self, role: Role, candidate: &Move, scope: Scope) -> bool {
+        let Move { partition, from, to } = *candidate;
+        let planned = &self.partitions[partition];
+        if scope == Scope::ChangedPartitions && !planned.is_changed() {
+            return false;
+        }
+        match role {
+            Role::Leader => planned.replicas.contains(&to),
+            Role::Replica => {
+                if planned.replicas.contains(&to) {
+                    return false;
+                }
+                let others_in_rack = self.replicas_in_rack(partition, from, Some(from));
+                let others_in_new_rack = self.replicas_in_rack(partition, to, Some(from));
+                others_in_new_rack <= others_in_rack
+            }
+        }
     }
 
     /// Returns the best node for an additional replica, or for one that takes the place of `replaced`.
     fn best_new_replica(&self, partition: usize, replaced: Option<NodeId>) -> Option<NodeId> {
         let PlannedPartition { topic, replicas, .. } = &self.partitions[partition];
-        self.assignable.iter().copied().filter(|node| !replicas.contains(node)).min_by_key(|&node| {
-            let load = (self.load(Role::Replica, node), self.load_in_topic(Role::Replica, node, topic.id));
-            (!self.is_active(node), self.replicas_in_rack(partition, node, replaced), load)
+        let unused = self.assignable.iter().copied().filter(|node| !replicas.contains(node));
+        unused.min_by_key(|&node| {
+            let is_fenced = !self.is_active(node);
+            let others_in_rack = self.replicas_in_rack(partition, node, replaced);
+            let total_load = self.load(Role::Replica, node);
+            let load_in_topic = self.load_in_topic(Role::Replica, node, topic.id);
+            (is_fenced, others_in_rack, total_load, load_in_topic)
         })
     }
 
     /// Counts the partition's replicas in the rack of `node`, except for `ignored`. Returns 0 if `node` has no rack.
     fn replicas_in_rack(&self, partition: usize, node: NodeId, ignored: Option<NodeId>) -> usize {
-        let rack_of = |node| self.image.node(node)?.registration.rack.as_ref();
-        let Some(rack) = rack_of(node) else { return 0 };
-        let replicas = self.partitions[partition].replicas.iter();
-        replicas.filter(|other| Some(**other) != ignored && rack_of(**other) == Some(rack)).count()
+        let Some(rack) = self.rack_of(node) else { return 0 };
+        let replicas = self.partitions[partition].replicas.iter().copied();
+        replicas.filter(|&other| Some(other) != ignored && self.rack_of(other) == Some(rack)).count()
+    }
+
+    fn rack_of(&self, node: NodeId) -> Option<&str> {
+        self.image.node(node)?.registration.rack.as_deref()
     }
 
     fn is_active(&self, node: NodeId) -> bool {
@@ -279,14 +365,19 @@ impl<'a> Planner<'a> {
     }
 
     fn load_in_topic(&self, role: Role, node: NodeId, topic: TopicId) -> usize {
-        self.loads.get(&(role, node)).and_then(|load| load.by_topic.get(&topic)).map_or(0, BTreeSet::len)
+        let Some(load) = self.loads.get(&(role, node)) else { return 0 };
+        load.by_topic.get(&topic).map_or(0, BTreeSet::len)
     }
 
     /// Puts `to` in the position of `from`. If `to` is already a replica, the two swap positions.
     fn exchange(&mut self, partition: usize, from: NodeId, to: NodeId) {
         self.edit(partition, &|replicas| {
-            for node in replicas.iter_mut().filter(|node| [from, to].contains(node)) {
-                *node = if *node == from { to } else { from };
+            for node in replicas {
+                if *node == from {
+                    *node = to;
+                } else if *node == to {
+                    *node = from;
+                }
             }
         });
     }
@@ -295,18 +386,18 @@ impl<'a> Planner<'a> {
     fn edit(&mut self, partition: usize, edit: &dyn Fn(&mut Vec<NodeId>)) {
         let PlannedPartition { topic, replicas, .. } = &mut self.partitions[partition];
         for key in roles(replicas) {
-            let load = self.loads.entry(key).or_default();
-            load.total -= usize::from(load.by_topic.entry(topic.id).or_default().remove(&partition));
+            self.loads.entry(key).or_default().remove(topic.id, partition);
         }
         edit(replicas);
         for key in roles(replicas) {
-            let load = self.loads.entry(key).or_default();
-            load.total += usize::from(load.by_topic.entry(topic.id).or_default().insert(partition));
+            self.loads.entry(key).or_default().add(topic.id, partition);
         }
     }
 }
 
 /// Returns a `Replica` entry for each node, and a `Leader` entry for the preferred leader.
 fn roles(replicas: &[NodeId]) -> impl Iterator<Item = (Role, NodeId)> {
-    replicas.iter().map(|node| (Role::Replica, *node)).chain(replicas.first().map(|node| (Role::Leader, *node)))
+    let replica_roles = replicas.iter().map(|node| (Role::Replica, *node));
+    let leader_role = replicas.first().map(|node| (Role::Leader, *node));
+    replica_roles.chain(leader_role)
 }

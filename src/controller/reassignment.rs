@@ -14,7 +14,7 @@ use super::{
     leadership, planner,
 };
 use crate::error::{Error, Result};
-use crate::types::{NodeId, TopicPartition};
+use crate::types::{NodeId, TopicId, TopicPartition};
 
 /// For each partition in `targets`, starts or replaces its reassignment, or cancels it if the target is `None`.
 pub(super) fn alter(
@@ -23,7 +23,8 @@ pub(super) fn alter(
     throttle: Option<NonZeroU64>,
 ) -> ControllerResult {
     let active_nodes = image.active_nodes();
-    let (mut topics, mut added_bytes) = (BTreeMap::<_, Vec<_>>::new(), 0);
+    let mut topics: BTreeMap<TopicId, Vec<(u32, PartitionImage)>> = BTreeMap::new();
+    let mut added_bytes = 0;
     for (name, target) in targets {
         let (topic, current) = find_partition(image, name)?;
         let mut change = PartitionChange::new(current, topic.min_insync_replicas(), &active_nodes);
@@ -31,11 +32,14 @@ pub(super) fn alter(
             check_target(image, topic, current, target)
                 .map_err(|reason| invalid(format!("cannot reassign {name}: {reason}")))?;
             change.reassign(target, throttle, image.version().saturating_add(1));
-        } else if !change.cancel_reassignment() {
-            return Err(invalid(format!(
-                "cannot cancel the reassignment of {name}: too few of its original replicas are in sync; \
-                 wait for them, or reassign it to other nodes"
-            )));
+        } else {
+            let is_cancelled = change.cancel_reassignment();
+            if !is_cancelled {
+                return Err(invalid(format!(
+                    "cannot cancel the reassignment of {name}: too few of its original replicas are in sync; \
+                     wait for them, or reassign it to other nodes"
+                )));
+            }
         }
         let next = change.finish();
         if next != *current {
@@ -68,62 +72,69 @@ fn check_target(
 ) -> std::result::Result<(), String> {
     let mut seen = BTreeSet::new();
     for &id in target {
-        let problem = match image.node(id) {
-            None => "is not registered",
-            Some(node) if node.registration.client_only => "is client-only",
-            _ if !seen.insert(id) => "is listed twice",
-            _ if image.is_cordoned(id) && !partition.state.replicas.contains(&id) => {
-                "is cordoned; call `uncordon_node` first"
-            }
-            _ => continue,
-        };
-        return Err(format!("node {id} {problem}"));
+        let Some(node) = image.node(id) else { return Err(format!("node {id} is not registered")) };
+        if node.registration.client_only {
+            return Err(format!("node {id} is client-only"));
+        }
+        let is_first_occurrence = seen.insert(id);
+        if !is_first_occurrence {
+            return Err(format!("node {id} is listed twice"));
+        }
+        if image.is_cordoned(id) && !partition.state.replicas.contains(&id) {
+            return Err(format!("node {id} is cordoned; call `uncordon_node` first"));
+        }
     }
-    let (count, min_isr) = (target.len(), topic.min_insync_replicas());
+
+    let count = target.len();
+    if count == 0 {
+        return Err("the last replica cannot be removed".to_owned());
+    }
+    let min_isr = topic.min_insync_replicas();
+    if count < min_isr as usize {
+        return Err(format!(
+            "a replication factor of {count} is below `min_insync_replicas` ({min_isr}); lower that first"
+        ));
+    }
     let shrinks_internal_topic = is_internal(&topic.name) && count < partition.target_replicas().len();
-    match () {
-        () if count == 0 => Err("the last replica cannot be removed".to_owned()),
-        () if count < min_isr as usize => {
-            Err(format!("a replication factor of {count} is below `min_insync_replicas` ({min_isr}); lower that first"))
-        }
-        () if shrinks_internal_topic && count < default_replication_factor(image) as usize => {
-            Err("an internal topic has a replica on each node, up to three; cordon the nodes to remove first"
-                .to_owned())
-        }
-        () => Ok(()),
+    if shrinks_internal_topic && count < default_replication_factor(image) as usize {
+        let reason = "an internal topic has a replica on each node, up to three; cordon the nodes to remove first";
+        return Err(reason.to_owned());
     }
+    Ok(())
 }
 
 /// Gives the default replication factor to internal topics that were created with fewer nodes.
 pub(super) fn grow_internal_topics(image: &MetadataImage) -> Vec<Event> {
     let default = default_replication_factor(image);
-    let topics_to_grow =
-        || image.topics().filter(|topic| topic.replication_factor() < default && is_internal(&topic.name));
-    let mut partitions = topics_to_grow().flat_map(|topic| &topic.partitions);
+    let topics_to_grow: Vec<_> =
+        image.topics().filter(|topic| topic.replication_factor() < default && is_internal(&topic.name)).collect();
+    let mut partitions = topics_to_grow.iter().flat_map(|topic| &topic.partitions);
     if partitions.any(|partition| partition.target_replicas().len() < default as usize) {
-        let targets = planner::plan_internal_topics(image).into_iter().map(|(name, target)| (name, Some(target)));
-        // Ignore a failure, such as the metadata becoming too large. The topics then keep their current replicas.
-        return alter(image, &targets.collect(), None).map_or_else(|_| Vec::new(), |(events, _)| events);
+        let plan = planner::plan_internal_topics(image);
+        let targets = plan.into_iter().map(|(name, target)| (name, Some(target))).collect();
+        return match alter(image, &targets, /* throttle */ None) {
+            Ok((events, _)) => events,
+            // Ignore a failure, such as the metadata becoming too large. The topics then keep their current replicas.
+            Err(_) => Vec::new(),
+        };
     }
+
     // Earlier releases of this crate added replicas to internal topics without a reassignment. Raise the replication
     // factor of such a topic once those replicas are in sync.
-    let is_in_sync = |topic: &&TopicImage| topic.partitions.iter().all(|it| it.state.isr.len() >= default as usize);
-    topics_to_grow().filter(is_in_sync).flat_map(|topic| update_replica_counts(image, topic)).collect()
+    let mut events = Vec::new();
+    for topic in topics_to_grow {
+        let is_in_sync = topic.partitions.iter().all(|partition| partition.state.isr.len() >= default as usize);
+        if is_in_sync {
+            events.extend(update_replica_counts(image, topic));
+        }
+    }
+    events
 }
 
 /// Finds the topics in which `events` change a partition's replica count, and appends the events that update their
 /// replication factors.
 pub(super) fn update_resized_topics(image: &MetadataImage, events: &mut Vec<Event>) {
-    let resized_topic = |event: &Event| {
-        let Event::PartitionsChanged { id, partitions } = event else { return None };
-        let is_resized = |(index, new): &(u32, PartitionImage)| {
-            image
-                .partition(*id, *index)
-                .is_some_and(|old| old.assigned_replicas().len() != new.assigned_replicas().len())
-        };
-        partitions.iter().any(is_resized).then_some(*id)
-    };
-    let resized: BTreeSet<_> = events.iter().filter_map(resized_topic).collect();
+    let resized = resized_topics(image, events);
     if resized.is_empty() {
         return;
     }
@@ -131,8 +142,27 @@ pub(super) fn update_resized_topics(image: &MetadataImage, events: &mut Vec<Even
     for event in &*events {
         next.apply_event(event);
     }
-    let topics = resized.into_iter().filter_map(|id| next.topic_by_id(id));
-    events.extend(topics.flat_map(|topic| update_replica_counts(&next, topic)));
+    for id in resized {
+        if let Some(topic) = next.topic_by_id(id) {
+            events.extend(update_replica_counts(&next, topic));
+        }
+    }
+}
+
+/// Returns the topics in which `events` change the replica count of an existing partition.
+fn resized_topics(image: &MetadataImage, events: &[Event]) -> BTreeSet<TopicId> {
+    let mut resized = BTreeSet::new();
+    for event in events {
+        let Event::PartitionsChanged { id, partitions } = event else { continue };
+        for (index, new) in partitions {
+            let Some(old) = image.partition(*id, *index) else { continue };
+            if old.assigned_replicas().len() != new.assigned_replicas().len() {
+                resized.insert(*id);
+                break;
+            }
+        }
+    }
+    resized
 }
 
 /// Sets a topic's replication factor to the lowest replica count of its partitions. The default of
@@ -143,24 +173,32 @@ pub(super) fn update_resized_topics(image: &MetadataImage, events: &mut Vec<Even
 /// writes while those replicas catch up.
 fn update_replica_counts(image: &MetadataImage, topic: &TopicImage) -> Vec<Event> {
     let counts = topic.partitions.iter().map(|partition| partition.assigned_replicas().len());
-    let factor = counts.min().and_then(|count| u32::try_from(count).ok());
-    let Some(factor) = factor.filter(|factor| *factor != topic.replication_factor()) else { return Vec::new() };
+    let Some(lowest_count) = counts.min() else { return Vec::new() };
+    let Ok(factor) = u32::try_from(lowest_count) else { return Vec::new() };
+    if factor == topic.replication_factor() {
+        return Vec::new();
+    }
+
+    let previous_default = default_min_isr(topic.replication_factor());
     let default = default_min_isr(factor);
-    let raises_min_isr = default > default_min_isr(topic.replication_factor()).max(topic.min_insync_replicas())
+    let raises_min_isr = default > previous_default
+        && default > topic.min_insync_replicas()
         && topic.partitions.iter().all(|partition| partition.target_replicas().len() >= default as usize);
     let min_isr = if raises_min_isr { default } else { topic.min_insync_replicas() };
     let config = topic.config.clone().replication_factor(factor).min_insync_replicas(min_isr);
     let mut events = vec![Event::ConfigChanged { id: topic.id, config }];
-    if raises_min_isr {
-        events.extend(leadership::change_min_isr(image, topic, min_isr));
+    if raises_min_isr && let Some(event) = leadership::change_min_isr(image, topic, min_isr) {
+        events.push(event);
     }
     events
 }
 
 pub(super) fn cordon(image: &MetadataImage, node: NodeId, is_cordoned: bool) -> ControllerResult {
     find_node(image, node)?;
-    let event = (image.is_cordoned(node) != is_cordoned).then_some(Event::NodeCordoned { node, is_cordoned });
-    Ok((event.into_iter().collect(), Reply::Done))
+    if image.is_cordoned(node) == is_cordoned {
+        return Ok((Vec::new(), Reply::Done));
+    }
+    Ok((vec![Event::NodeCordoned { node, is_cordoned }], Reply::Done))
 }
 
 pub(super) fn unregister(image: &MetadataImage, node: NodeId) -> ControllerResult {

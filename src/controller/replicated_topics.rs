@@ -25,8 +25,8 @@ pub(super) fn enable_cluster(
         return Ok((Vec::new(), Reply::Done));
     }
     check_capacity(image, 0)?;
-    let (min_isr, active_nodes) = (1, &[]);
-    let partition = PartitionChange::new(&PartitionImage::new(node, &[], leader_epoch), min_isr, active_nodes).finish();
+    let initial = PartitionImage::new(node, /* followers */ &[], leader_epoch);
+    let partition = PartitionChange::new(&initial, /* min_isr */ 1, /* active_nodes */ &[]).finish();
     let mut events = vec![Event::ClusterEnabled { log_id }];
     for topic in image.topics() {
         check_config(&topic.config).map_err(|error| match error {
@@ -45,7 +45,8 @@ pub(super) fn enable_cluster(
 /// an outage does not lower the defaults.
 pub(super) fn resolve_new_config(image: &MetadataImage, config: TopicConfig) -> Result<TopicConfig> {
     let nodes = assignable_node_count(image);
-    if let (None, Some(min_isr)) = (config.replication_factor, config.min_insync_replicas)
+    if config.replication_factor.is_none()
+        && let Some(min_isr) = config.min_insync_replicas
         && min_isr > nodes.max(1)
     {
         let reason =
@@ -56,7 +57,8 @@ pub(super) fn resolve_new_config(image: &MetadataImage, config: TopicConfig) -> 
     let replication_factor = config.replication_factor.unwrap_or(default);
     let min_isr = config.min_insync_replicas.unwrap_or(default_min_isr(replication_factor));
     let config = config.replication_factor(replication_factor).min_insync_replicas(min_isr);
-    check_config(&config).map(|()| config)
+    check_config(&config)?;
+    Ok(config)
 }
 
 /// Fills in and validates the replacement for a topic's configuration.
@@ -72,7 +74,8 @@ pub(super) fn resolve_changed_config(topic: &TopicImage, config: TopicConfig) ->
         let reason = format!("{min_isr} exceeds the replication factor after a running reassignment");
         return Err(Error::InvalidConfig { setting: "min_insync_replicas", reason });
     }
-    check_config(&config).map(|()| config)
+    check_config(&config)?;
+    Ok(config)
 }
 
 /// Copies the replication factor and the minimum ISR size from `topic` if they are unset in `config`.
@@ -93,19 +96,26 @@ pub(super) fn create_partitions(
     if !image.is_cluster() {
         return Ok(None);
     }
-    let (requested, nodes) = (config.replication_factor.unwrap_or(1), assignable_node_count(image));
+    let requested = config.replication_factor.unwrap_or(1);
+    let nodes = assignable_node_count(image);
     if requested > nodes {
         return Err(Error::InvalidReplicationFactor { requested, nodes });
     }
     let count = indexes.end - indexes.start;
     check_capacity(image, codec::partitions_changed_bytes(count, requested))?;
-    let (min_isr, active_nodes) = (config.min_insync_replicas.unwrap_or(1), image.active_nodes());
-    let partitions = placement::place(image, id, count, requested).into_iter().filter_map(|replicas| {
-        let (leader, followers) = replicas.split_first()?;
-        let partition = PartitionImage::new(*leader, followers, LeaderEpoch(0));
-        Some(PartitionChange::new(&partition, min_isr, &active_nodes).finish())
-    });
-    Ok(Some(Event::PartitionsChanged { id, partitions: indexes.zip(partitions).collect() }))
+
+    let min_isr = config.min_insync_replicas.unwrap_or(1);
+    let active_nodes = image.active_nodes();
+    let assignments = placement::place(image, id, count, requested);
+    let mut partitions = Vec::new();
+    for (index, replicas) in indexes.zip(assignments) {
+        // Every assignment starts with its preferred leader.
+        let Some((leader, followers)) = replicas.split_first() else { continue };
+        let initial = PartitionImage::new(*leader, followers, LeaderEpoch(0));
+        let partition = PartitionChange::new(&initial, min_isr, &active_nodes).finish();
+        partitions.push((index, partition));
+    }
+    Ok(Some(Event::PartitionsChanged { id, partitions }))
 }
 
 pub(super) fn default_replication_factor(image: &MetadataImage) -> u32 {
@@ -120,29 +130,23 @@ pub(crate) const fn default_min_isr(replication_factor: u32) -> u32 {
 
 /// Validates a configuration, and rejects the settings that a cluster does not support.
 fn check_config(config: &TopicConfig) -> Result<()> {
-    let (setting, reason) = match () {
-        () if config.partition.high_watermark_mode == HighWatermarkMode::Manual => {
-            ("high_watermark_mode", "must be automatic in a cluster".to_owned())
-        }
-        () if config.partition.max_message_bytes as usize > MAX_BATCH_BYTES => {
-            ("max_message_bytes", format!("must be at most {MAX_BATCH_BYTES} in a cluster"))
-        }
-        () => return config.validate(),
-    };
-    Err(Error::InvalidConfig { setting, reason })
+    if config.partition.high_watermark_mode == HighWatermarkMode::Manual {
+        let reason = "must be automatic in a cluster".to_owned();
+        return Err(Error::InvalidConfig { setting: "high_watermark_mode", reason });
+    }
+    if config.partition.max_message_bytes as usize > MAX_BATCH_BYTES {
+        let reason = format!("must be at most {MAX_BATCH_BYTES} in a cluster");
+        return Err(Error::InvalidConfig { setting: "max_message_bytes", reason });
+    }
+    config.validate()
 }
 
 /// Checks that the encoded state of all partitions can grow by `added_bytes` without exceeding its limit.
 pub(super) fn check_capacity(image: &MetadataImage, added_bytes: u64) -> Result<()> {
-    let size = |topic: &TopicImage| {
-        if image.is_cluster() {
-            // The event's header, plus its partitions.
-            codec::partitions_changed_bytes(0, 0) + topic.partitions.iter().map(codec::partition_bytes).sum::<u64>()
-        } else {
-            codec::partitions_changed_bytes(topic.config.partitions, 1)
-        }
-    };
-    let total = image.topics().map(size).fold(added_bytes, u64::saturating_add);
+    let mut total = added_bytes;
+    for topic in image.topics() {
+        total = total.saturating_add(partition_state_bytes(image, topic));
+    }
     if total <= MAX_PARTITION_STATE_BYTES {
         return Ok(());
     }
@@ -151,6 +155,17 @@ pub(super) fn check_capacity(image: &MetadataImage, added_bytes: u64) -> Result<
          use fewer partitions or replicas"
     );
     Err(Error::InvalidConfig { setting: "partitions", reason })
+}
+
+/// Returns the size of an event that contains all partitions of `topic`. For a standalone log, this is the size once
+/// the log has become a cluster.
+fn partition_state_bytes(image: &MetadataImage, topic: &TopicImage) -> u64 {
+    if !image.is_cluster() {
+        return codec::partitions_changed_bytes(topic.config.partitions, /* replication_factor */ 1);
+    }
+    let header_bytes = codec::partitions_changed_bytes(/* partitions */ 0, /* replication_factor */ 0);
+    let partition_bytes: u64 = topic.partitions.iter().map(codec::partition_bytes).sum();
+    header_bytes + partition_bytes
 }
 
 fn assignable_node_count(image: &MetadataImage) -> u32 {

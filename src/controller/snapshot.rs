@@ -57,29 +57,47 @@ pub(super) fn encode(image: &MetadataImage) -> Vec<u8> {
         put_string(cluster_id, &mut content);
     }
     put_count(image.topics().count(), &mut content);
-    let put = if image.is_cluster() { put_cluster_topic } else { put_topic };
-    image.topics().for_each(|topic| put(topic, &mut content));
-    put_count(image.pending_deletions().len(), &mut content);
-    image.pending_deletions().iter().for_each(|(id, deletion)| put_pending_deletion(*id, deletion, &mut content));
-    content.extend_from_slice(&image.next_producer_id().0.to_be_bytes());
-    let Some(log_id) = image.log_id() else { return framed::frame(VERSION, &content) };
-    content.extend_from_slice(&log_id);
-    put_count(image.nodes().count(), &mut content);
-    image.nodes().for_each(|node| put_node(node, &mut content));
-    put_count(image.recently_deleted().len(), &mut content);
-    content.extend(image.recently_deleted().iter().flat_map(|id| id.0));
-    put_count(image.history.registrations().len(), &mut content);
-    for position in image.history.registrations() {
-        content.extend_from_slice(&position.version.to_be_bytes());
-        content.extend_from_slice(&position.incarnation_id);
+    for topic in image.topics() {
+        if image.is_cluster() {
+            put_cluster_topic(topic, &mut content);
+        } else {
+            put_topic(topic, &mut content);
+        }
     }
-    for event in image.node_events().chain(image.topics().flat_map(TopicImage::loss_report_events)) {
+    put_count(image.pending_deletions().len(), &mut content);
+    for (id, deletion) in image.pending_deletions() {
+        put_pending_deletion(*id, deletion, &mut content);
+    }
+    content.extend_from_slice(&image.next_producer_id().0.to_be_bytes());
+
+    let Some(log_id) = image.log_id() else { return framed::frame(VERSION, &content) };
+    put_cluster_fields(image, log_id, &mut content);
+    framed::frame(CLUSTER_VERSION, &content)
+}
+
+/// Appends the fields at the end of a cluster's snapshot.
+fn put_cluster_fields(image: &MetadataImage, log_id: [u8; 16], into: &mut Vec<u8>) {
+    into.extend_from_slice(&log_id);
+    put_count(image.nodes().count(), into);
+    for node in image.nodes() {
+        put_node(node, into);
+    }
+    put_count(image.recently_deleted().len(), into);
+    for id in image.recently_deleted() {
+        into.extend_from_slice(&id.0);
+    }
+    put_count(image.history.registrations().len(), into);
+    for position in image.history.registrations() {
+        into.extend_from_slice(&position.version.to_be_bytes());
+        into.extend_from_slice(&position.incarnation_id);
+    }
+    let loss_report_events = image.topics().flat_map(TopicImage::loss_report_events);
+    for event in image.node_events().chain(loss_report_events) {
         let mut bytes = Vec::new();
         codec::encode(&event, &mut bytes);
-        put_count(bytes.len(), &mut content);
-        content.extend(bytes);
+        put_count(bytes.len(), into);
+        into.extend(bytes);
     }
-    framed::frame(CLUSTER_VERSION, &content)
 }
 
 pub(super) fn decode(bytes: &[u8]) -> DecodeResult<MetadataImage> {
@@ -89,21 +107,33 @@ pub(super) fn decode(bytes: &[u8]) -> DecodeResult<MetadataImage> {
     let is_cluster = format_version == CLUSTER_VERSION;
     let mut reader = FieldReader::new(&content);
     let image_version = reader.u64("the image version")?;
-    let cluster_id = reader.flag("the cluster id flag")?.then(|| read_cluster_id(&mut reader)).transpose()?;
-    let topics = read_array(&mut reader, "the topic count", if is_cluster { read_cluster_topic } else { read_topic })?;
+    let has_cluster_id = reader.flag("the cluster id flag")?;
+    let cluster_id = if has_cluster_id { Some(read_cluster_id(&mut reader)?) } else { None };
+    let read_one_topic = if is_cluster { read_cluster_topic } else { read_topic };
+    let topics = read_array(&mut reader, "the topic count", read_one_topic)?;
     let pending_deletions = read_array(&mut reader, "the pending deletion count", read_pending_deletion)?;
     let next_producer_id = if has_producer_ids { read_producer_id(&mut reader)? } else { ProducerId(0) };
     let mut image = MetadataImage::from_parts(image_version, cluster_id, topics, pending_deletions, next_producer_id)?;
     if is_cluster {
-        let log_id = reader.array("the metadata log id")?;
-        let nodes = read_array(&mut reader, "the node count", read_node)?;
-        image.restore_cluster(log_id, nodes, read_array(&mut reader, "the deleted topic count", read_topic_id)?)?;
-        for position in read_array(&mut reader, "the registration count", read_position)? {
-            image.history.push(position);
-        }
-        return restore_events(&mut image, reader.remaining()).map(|()| image);
+        restore_cluster_fields(&mut image, &mut reader)?;
+        restore_events(&mut image, reader.remaining())?;
+    } else {
+        reader.finish()?;
     }
-    reader.finish().map(|()| image)
+    Ok(image)
+}
+
+/// Reads the fields that precede the events at the end of a cluster's snapshot.
+fn restore_cluster_fields(image: &mut MetadataImage, reader: &mut FieldReader<'_>) -> DecodeResult<()> {
+    let log_id = reader.array("the metadata log id")?;
+    let nodes = read_array(reader, "the node count", read_node)?;
+    let recently_deleted = read_array(reader, "the deleted topic count", read_topic_id)?;
+    image.restore_cluster(log_id, nodes, recently_deleted)?;
+    let registrations = read_array(reader, "the registration count", read_position)?;
+    for position in registrations {
+        image.history.push(position);
+    }
+    Ok(())
 }
 
 /// Applies the events at the end of a cluster's snapshot.
@@ -120,23 +150,23 @@ fn restore_events(image: &mut MetadataImage, mut bytes: &[u8]) -> DecodeResult<(
 
 /// Verifies the frame and returns the format version and the content.
 fn unframe(bytes: &Bytes) -> DecodeResult<(u16, Bytes)> {
-    let try_other_versions = |error| match error {
-        ParseError::UnsupportedVersion { found, .. } => match u16::try_from(found) {
-            Ok(version @ (VERSION_WITHOUT_PRODUCER_IDS | CLUSTER_VERSION)) => {
-                framed::unframe(bytes, version).map(|content| (version, content))
-            }
-            _ => Err(error),
-        },
-        ParseError::Malformed(_) => Err(error),
-    };
-    framed::unframe(bytes, VERSION).map(|content| (VERSION, content)).or_else(try_other_versions).map_err(|error| {
-        match error {
-            ParseError::UnsupportedVersion { found, .. } => {
-                format!("unsupported snapshot version {found}: expected at most {CLUSTER_VERSION}")
-            }
-            ParseError::Malformed(reason) => reason,
+    let mut version = VERSION;
+    let mut result = framed::unframe(bytes, version);
+    // A frame is verified against one version, so try again if it has another version that is readable.
+    if let Err(ParseError::UnsupportedVersion { found, .. }) = result
+        && let Ok(found) = u16::try_from(found)
+        && matches!(found, VERSION_WITHOUT_PRODUCER_IDS | CLUSTER_VERSION)
+    {
+        version = found;
+        result = framed::unframe(bytes, version);
+    }
+    match result {
+        Ok(content) => Ok((version, content)),
+        Err(ParseError::UnsupportedVersion { found, .. }) => {
+            Err(format!("unsupported snapshot version {found}: expected at most {CLUSTER_VERSION}"))
         }
-    })
+        Err(ParseError::Malformed(reason)) => Err(reason),
+    }
 }
 
 fn put_topic(topic: &TopicImage, into: &mut Vec<u8>) {
@@ -149,7 +179,9 @@ fn put_topic(topic: &TopicImage, into: &mut Vec<u8>) {
 fn put_cluster_topic(topic: &TopicImage, into: &mut Vec<u8>) {
     put_topic(topic, into);
     into.push(u8::from(topic.always_synced));
-    topic.partitions.iter().for_each(|partition| put_partition(partition, into));
+    for partition in &topic.partitions {
+        put_partition(partition, into);
+    }
 }
 
 fn put_node(node: &NodeImage, into: &mut Vec<u8>) {
@@ -170,15 +202,19 @@ fn put_pending_deletion(id: TopicId, deletion: &PendingDeletion, into: &mut Vec<
 }
 
 fn read_topic(reader: &mut FieldReader<'_>) -> DecodeResult<TopicImage> {
-    let (name, id) = (read_topic_name(reader)?, read_topic_id(reader)?);
+    let name = read_topic_name(reader)?;
+    let id = read_topic_id(reader)?;
     let imported = reader.flag("the imported flag")?;
-    Ok(TopicImage::new(name, id, read_config(reader)?, imported))
+    let config = read_config(reader)?;
+    Ok(TopicImage::new(name, id, config, imported))
 }
 
 fn read_cluster_topic(reader: &mut FieldReader<'_>) -> DecodeResult<TopicImage> {
     let mut topic = read_topic(reader)?;
     topic.always_synced = reader.flag("the always synced flag")?;
-    topic.partitions = (0..topic.config.partitions).map(|_| read_partition(reader)).collect::<DecodeResult<_>>()?;
+    for _ in 0..topic.config.partitions {
+        topic.partitions.push(read_partition(reader)?);
+    }
     Ok(topic)
 }
 
@@ -200,5 +236,7 @@ fn read_position(reader: &mut FieldReader<'_>) -> DecodeResult<MetadataPosition>
 
 fn read_pending_deletion(reader: &mut FieldReader<'_>) -> DecodeResult<(TopicId, PendingDeletion)> {
     let id = read_topic_id(reader)?;
-    Ok((id, PendingDeletion { name: read_topic_name(reader)?, partitions: read_partition_count(reader)? }))
+    let name = read_topic_name(reader)?;
+    let partitions = read_partition_count(reader)?;
+    Ok((id, PendingDeletion { name, partitions }))
 }

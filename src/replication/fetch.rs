@@ -26,7 +26,7 @@ pub struct FetchPosition {
     pub log_start_offset: Offset,
 }
 
-/// How the leader responds to a fetch.
+/// The leader's decision on how to respond to a fetch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FetchDecision {
     /// Send the records from the fetch offset onwards, as soon as there are any.
@@ -55,7 +55,7 @@ pub struct FetchResponse {
     pub high_watermark: Offset,
 }
 
-/// What a follower does with a response before it fetches again.
+/// The action that a follower takes on a response before it fetches again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FollowerAction {
     /// Append the response's records, if any, and then advance the high watermark and the log start offset.

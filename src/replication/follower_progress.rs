@@ -57,8 +57,16 @@ impl FollowerProgress {
         self.lag.map(|lag| lag.deadline)
     }
 
+    /// Returns `true` if the records below `offset` are known to be durable on the follower.
+    pub(super) fn has_reached(&self, offset: Offset) -> bool {
+        self.durable_offset.is_some_and(|durable_offset| durable_offset >= offset)
+    }
+
     pub(super) fn is_in_sync(&self, now: MonotonicTime) -> bool {
-        self.deadline().is_none_or(|deadline| now < deadline)
+        match self.lag {
+            Some(lag) => now < lag.deadline,
+            None => true,
+        }
     }
 
     /// Records a fetch, unless it was sent before the follower's latest known restart. `is_prefix` is whether the
@@ -68,30 +76,38 @@ impl FollowerProgress {
             return;
         }
         let written_offset = fetch.position.offset;
-        let durable_offset = fetch.position.durable_offset.min(written_offset);
-        let durable_offset =
-            if mutants::is_enabled(mutants::CLUSTER_WRITTEN_AS_DURABLE) { written_offset } else { durable_offset };
+        let mut durable_offset = fetch.position.durable_offset.min(written_offset);
+        if mutants::is_enabled(mutants::CLUSTER_WRITTEN_AS_DURABLE) {
+            durable_offset = written_offset;
+        }
         if self.durable_offset.is_some_and(|previous| written_offset < previous) {
             // The follower has lost records that may be committed, so it is out of sync immediately.
             self.lag = Some(Lag::new(log_end, now));
         }
         self.node_epoch = fetch.node_epoch;
-        self.durable_offset = is_prefix.then_some(durable_offset);
+        self.durable_offset = if is_prefix { Some(durable_offset) } else { None };
     }
 
     /// Updates the deadline after a fetch or an append.
     pub(super) fn update_lag(&mut self, log_end: Offset, now: MonotonicTime, max_lag: Duration) {
-        if self.durable_offset >= Some(log_end) {
+        if self.has_reached(log_end) {
             self.lag = None;
             return;
         }
-        let deadline = now.after(max_lag);
-        let lag = self.lag.get_or_insert(Lag::new(log_end, deadline));
-        if log_end > lag.target {
-            let next_deadline = *lag.next_deadline.get_or_insert(deadline);
-            if self.durable_offset >= Some(lag.target) {
-                *lag = Lag::new(log_end, next_deadline);
-            }
+        let new_deadline = now.after(max_lag);
+        let Some(lag) = self.lag else {
+            self.lag = Some(Lag::new(log_end, new_deadline));
+            return;
+        };
+        if log_end <= lag.target {
+            return;
+        }
+        let next_deadline = lag.next_deadline.unwrap_or(new_deadline);
+        if self.has_reached(lag.target) {
+            // The first group is replicated, so the second group takes its place.
+            self.lag = Some(Lag::new(log_end, next_deadline));
+        } else {
+            self.lag = Some(Lag { next_deadline: Some(next_deadline), ..lag });
         }
     }
 }

@@ -27,9 +27,16 @@ pub(super) const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 pub struct IsrReplication {
     node_id: NodeId,
     max_lag: Duration,
-    /// The leader epoch and partition epoch of the latest metadata.
-    epochs: Option<(LeaderEpoch, u32)>,
+    /// The epochs of the latest metadata.
+    epochs: Option<Epochs>,
     role: Role,
+}
+
+/// Identifies a state of the partition. States are ordered by leader epoch, and then by partition epoch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Epochs {
+    leader_epoch: LeaderEpoch,
+    partition_epoch: u32,
 }
 
 #[derive(Debug)]
@@ -51,14 +58,17 @@ impl IsrReplication {
 impl Replication for IsrReplication {
     fn on_metadata(&mut self, metadata: &PartitionMetadata<'_>, log: &LogView<'_>, now: MonotonicTime) {
         let state = metadata.state;
-        let epochs = Some((state.leader_epoch, state.partition_epoch));
-        if epochs < self.epochs {
+        let epochs = Epochs { leader_epoch: state.leader_epoch, partition_epoch: state.partition_epoch };
+        let previous = self.epochs;
+        if previous.is_some_and(|previous| epochs < previous) {
             return;
         }
-        let previous = std::mem::replace(&mut self.epochs, epochs);
+        self.epochs = Some(epochs);
+
+        let was_leader = matches!(self.role, Role::Leader(_));
         let is_leader = state.leader == Some(self.node_id);
-        let is_new_epoch = previous.is_none_or(|(leader_epoch, _)| leader_epoch != state.leader_epoch);
-        let is_new_role = is_new_epoch || is_leader != matches!(self.role, Role::Leader(_));
+        let is_same_leader_epoch = previous.is_some_and(|previous| previous.leader_epoch == epochs.leader_epoch);
+        let is_new_role = !is_same_leader_epoch || is_leader != was_leader;
         if is_new_role {
             self.role = if is_leader {
                 Role::Leader(Leader::new(self.node_id, self.max_lag, log))
@@ -67,7 +77,7 @@ impl Replication for IsrReplication {
             };
         }
         if let Role::Leader(leader) = &mut self.role {
-            if is_new_role || epochs != previous {
+            if is_new_role || previous != Some(epochs) {
                 leader.apply_state(state, log, now);
             }
             leader.apply_metadata(metadata);
@@ -76,28 +86,31 @@ impl Replication for IsrReplication {
 
     fn on_fetch(&mut self, fetch: &Fetch, log: &LogView<'_>, now: MonotonicTime) -> FetchDecision {
         let mut position = fetch.position;
-        position.last_fetched_epoch.take_if(|_| mutants::is_enabled(mutants::CLUSTER_COUNTS_DIVERGING_FOLLOWER));
+        if position.last_fetched_epoch.is_some() && mutants::is_enabled(mutants::CLUSTER_COUNTS_DIVERGING_FOLLOWER) {
+            position.last_fetched_epoch = None;
+        }
         let decision = log.check_fetch(&position);
         if let Role::Leader(leader) = &mut self.role
             && let Some(follower) = leader.followers.iter_mut().find(|follower| follower.id == fetch.follower)
         {
-            follower.progress.record_fetch(fetch, decision == FetchDecision::Serve, log.log_end_offset, now);
+            let is_prefix = decision == FetchDecision::Serve;
+            follower.progress.record_fetch(fetch, is_prefix, log.log_end_offset, now);
         }
         decision
     }
 
     fn on_isr_outcome(&mut self, change: &IsrChange, outcome: IsrOutcome, now: MonotonicTime) {
+        let epochs = Epochs { leader_epoch: change.leader_epoch, partition_epoch: change.partition_epoch };
         if let Role::Leader(leader) = &mut self.role
-            && self.epochs == Some((change.leader_epoch, change.partition_epoch))
+            && self.epochs == Some(epochs)
         {
             leader.finish_proposal(outcome, now);
         }
     }
 
     fn poll(&mut self, log: &LogView<'_>, now: MonotonicTime) -> LeaderOutput {
-        let (Role::Leader(leader), Some((leader_epoch, partition_epoch))) = (&mut self.role, self.epochs) else {
-            return LeaderOutput::default();
-        };
+        let Role::Leader(leader) = &mut self.role else { return LeaderOutput::default() };
+        let Some(Epochs { leader_epoch, partition_epoch }) = self.epochs else { return LeaderOutput::default() };
         leader.update_timers(log, now);
         let high_watermark = leader.advance_high_watermark(log, now);
         let isr_change = leader.propose(now).map(|isr| IsrChange { leader_epoch, partition_epoch, isr });
@@ -112,8 +125,9 @@ impl Replication for IsrReplication {
     fn fetch_position(&mut self, log: &LogView<'_>) -> FetchPosition {
         if mutants::is_enabled(mutants::CLUSTER_TRUNCATE_TO_HIGH_WATERMARK)
             && let Role::Follower { has_fetched } = &mut self.role
-            && !std::mem::replace(has_fetched, true)
+            && !*has_fetched
         {
+            *has_fetched = true;
             return FetchPosition { offset: log.high_watermark, ..log.fetch_position() };
         }
         log.fetch_position()
@@ -168,14 +182,12 @@ impl Leader {
         self.proposal = Proposal::Idle;
         self.followers.retain(|follower| state.replicas.contains(&follower.id));
         for &id in state.replicas.iter().filter(|id| **id != self.id) {
-            let (membership, deadline) = if state.isr.contains(&id) {
-                (Membership::Member, now.after(self.max_lag))
-            } else {
-                (Membership::Outside, now)
-            };
+            let is_in_isr = state.isr.contains(&id);
+            let membership = if is_in_isr { Membership::Member } else { Membership::Outside };
             if let Some(follower) = self.followers.iter_mut().find(|follower| follower.id == id) {
                 follower.membership = membership;
             } else {
+                let deadline = if is_in_isr { now.after(self.max_lag) } else { now };
                 let progress = FollowerProgress::new(log.log_end_offset, deadline);
                 self.followers.push(Follower { id, node_epoch: None, membership, progress });
             }
@@ -184,7 +196,8 @@ impl Leader {
 
     /// Applies the metadata that can change within a partition epoch.
     fn apply_metadata(&mut self, metadata: &PartitionMetadata<'_>) {
-        self.has_min_isr = metadata.state.isr.len() >= metadata.min_insync_replicas.min(metadata.state.replicas.len());
+        let min_isr = metadata.min_insync_replicas.min(metadata.state.replicas.len());
+        self.has_min_isr = metadata.state.isr.len() >= min_isr;
         self.node_epoch = metadata.active_nodes.get(&self.id).copied();
         for follower in &mut self.followers {
             follower.node_epoch = metadata.active_nodes.get(&follower.id).copied();
@@ -195,42 +208,46 @@ impl Leader {
         for follower in &mut self.followers {
             follower.progress.update_lag(log.log_end_offset, now, self.max_lag);
         }
-        if matches!(self.proposal, Proposal::BackingOff { until } if until <= now) {
+        if let Proposal::BackingOff { until } = self.proposal
+            && until <= now
+        {
             self.proposal = Proposal::Idle;
         }
     }
 
     fn advance_high_watermark(&mut self, log: &LogView<'_>, now: MonotonicTime) -> Offset {
-        if self.has_min_isr {
-            let replicated = self
-                .followers
-                .iter()
-                .filter(|follower| follower.limits_high_watermark(now))
-                .filter(|_| !mutants::is_enabled(mutants::CLUSTER_ACK_BEFORE_FOLLOWERS))
-                .map(|follower| follower.progress.durable_offset().unwrap_or(Offset::ZERO))
-                .fold(log.durable_offset, Offset::min);
-            self.high_watermark = self.high_watermark.max(replicated);
+        if !self.has_min_isr {
+            return self.high_watermark;
         }
+        let mut replicated = log.durable_offset;
+        for follower in &self.followers {
+            if follower.limits_high_watermark(now) && !mutants::is_enabled(mutants::CLUSTER_ACK_BEFORE_FOLLOWERS) {
+                let durable_offset = follower.progress.durable_offset().unwrap_or(Offset::ZERO);
+                replicated = replicated.min(durable_offset);
+            }
+        }
+        self.high_watermark = self.high_watermark.max(replicated);
         self.high_watermark
     }
 
     /// Returns the ISR to propose, as (node id, node epoch) pairs, if a change is needed and none is pending.
     fn propose(&mut self, now: MonotonicTime) -> Option<Vec<(NodeId, u64)>> {
-        let required_offset = self.high_watermark.max(self.epoch_start_offset);
-        let needs_change = |follower: &Follower| match follower.membership {
-            Membership::Member => !follower.belongs_in_isr(required_offset, now),
-            Membership::Outside => follower.belongs_in_isr(required_offset, now),
-            // An earlier proposal to add this follower can still succeed until the partition epoch changes, so the high
-            // watermark has to wait for the follower. Force a new partition epoch by proposing an ISR, even an
-            // unchanged one.
-            Membership::Proposed | Membership::InDoubt => true,
-        };
-        if self.proposal != Proposal::Idle || !self.followers.iter().any(needs_change) {
+        if self.proposal != Proposal::Idle {
             return None;
         }
-        let mut isr = vec![(self.id, self.node_epoch?)];
-        for follower in self.followers.iter_mut().filter(|follower| follower.belongs_in_isr(required_offset, now)) {
-            isr.extend(follower.node_epoch.map(|node_epoch| (follower.id, node_epoch)));
+        let required_offset = self.high_watermark.max(self.epoch_start_offset);
+        if !self.followers.iter().any(|follower| follower.needs_isr_change(required_offset, now)) {
+            return None;
+        }
+        let leader_node_epoch = self.node_epoch?;
+        let mut isr = vec![(self.id, leader_node_epoch)];
+        for follower in &mut self.followers {
+            if !follower.belongs_in_isr(required_offset, now) {
+                continue;
+            }
+            if let Some(node_epoch) = follower.node_epoch {
+                isr.push((follower.id, node_epoch));
+            }
             if follower.membership == Membership::Outside {
                 follower.membership = Membership::Proposed;
             }
@@ -253,10 +270,15 @@ impl Leader {
         self.proposal = Proposal::BackingOff { until: now.after(RETRY_BACKOFF) };
     }
 
+    /// Returns the earliest future time at which an awaited follower falls out of sync or the backoff ends.
     fn deadline(&self, now: MonotonicTime) -> Option<MonotonicTime> {
-        let retry = if let Proposal::BackingOff { until } = self.proposal { Some(until) } else { None };
-        let awaited = self.followers.iter().filter(|follower| follower.limits_high_watermark(now));
-        awaited.filter_map(|follower| follower.progress.deadline()).chain(retry).filter(|time| *time > now).min()
+        let retry_time = match self.proposal {
+            Proposal::BackingOff { until } => Some(until),
+            Proposal::Idle | Proposal::Pending => None,
+        };
+        let awaited_followers = self.followers.iter().filter(|follower| follower.limits_high_watermark(now));
+        let lag_deadlines = awaited_followers.filter_map(|follower| follower.progress.deadline());
+        lag_deadlines.chain(retry_time).filter(|time| *time > now).min()
     }
 }
 
@@ -293,13 +315,25 @@ impl Follower {
         self.membership != Membership::Outside || self.is_candidate(now)
     }
 
+    /// Returns `true` if the leader has to propose an ISR because of this follower.
+    fn needs_isr_change(&self, required_offset: Offset, now: MonotonicTime) -> bool {
+        match self.membership {
+            Membership::Member => !self.belongs_in_isr(required_offset, now),
+            Membership::Outside => self.belongs_in_isr(required_offset, now),
+            // An earlier proposal to add this follower can still succeed until the partition epoch changes, so the high
+            // watermark has to wait for the follower. Force a new partition epoch by proposing an ISR, even an
+            // unchanged one.
+            Membership::Proposed | Membership::InDoubt => true,
+        }
+    }
+
     /// Returns `true` if the next proposal should include the follower. A new member must have reached
     /// `required_offset`.
     fn belongs_in_isr(&self, required_offset: Offset, now: MonotonicTime) -> bool {
         if self.membership == Membership::Member {
             self.node_epoch.is_some() && self.progress.is_in_sync(now)
         } else {
-            self.is_candidate(now) && self.progress.durable_offset() >= Some(required_offset)
+            self.is_candidate(now) && self.progress.has_reached(required_offset)
         }
     }
 }

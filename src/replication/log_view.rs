@@ -71,9 +71,10 @@ impl LogView<'_> {
     /// this log no longer has their last leader epoch. The follower must discard such records, because they may have
     /// diverged and would become visible if the follower were elected.
     fn is_unverifiable(&self, position: &FetchPosition) -> bool {
-        position.offset == self.log_start_offset
-            && position.log_start_offset < position.offset
-            && position.last_fetched_epoch.zip(self.leader_epochs.first()).is_some_and(|(last, first)| last < first.0)
+        let Some(last_fetched_epoch) = position.last_fetched_epoch else { return false };
+        let Some(&(first_epoch, _)) = self.leader_epochs.first() else { return false };
+        let has_records = position.log_start_offset < position.offset;
+        has_records && position.offset == self.log_start_offset && last_fetched_epoch < first_epoch
     }
 
     fn end_offset_for(&self, epoch: LeaderEpoch) -> Option<(LeaderEpoch, Offset)> {

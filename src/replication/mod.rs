@@ -159,7 +159,7 @@ pub struct ReplicationContext {
     pub node_id: NodeId,
     /// The partition to replicate.
     pub topic_partition: TopicPartition,
-    /// How long a follower may lack a record and still be in sync (Kafka: `replica.lag.time.max.ms`).
+    /// The maximum time that a follower may lack a record and still be in sync (Kafka: `replica.lag.time.max.ms`).
     pub max_lag: Duration,
 }
 

@@ -107,7 +107,8 @@ impl Leader {
     }
 
     fn append_up_to(&mut self, end: u64) {
-        (self.log.log_end_offset, self.log.durable_offset) = (Offset(end), Offset(end));
+        self.log.log_end_offset = Offset(end);
+        self.log.durable_offset = Offset(end);
         self.poll();
     }
 
@@ -235,8 +236,10 @@ fn high_watermark_is_frozen_below_min_isr() {
 #[test]
 fn single_replica_commits_its_durable_records() {
     let mut leader = Leader::new(&[1]);
-    (leader.state.replicas, leader.min_isr) = (ids(&[1]), 2);
-    (leader.log.log_end_offset, leader.log.durable_offset) = (Offset(9), Offset(4));
+    leader.state.replicas = ids(&[1]);
+    leader.min_isr = 2;
+    leader.log.log_end_offset = Offset(9);
+    leader.log.durable_offset = Offset(4);
     leader.set_isr(&[1]);
     assert_eq!((leader.high_watermark(), leader.deadline), (4, None));
 }
@@ -426,7 +429,8 @@ fn accepted_or_stale_change_stays_pending_until_new_metadata() {
 fn outcome_and_metadata_of_earlier_partition_epoch_are_ignored() {
     let (mut leader, change) = leader_with_pending_expansion();
     leader.finish(&IsrChange { partition_epoch: 0, ..change }, IsrOutcome::Rejected);
-    (leader.state.partition_epoch, leader.state.isr) = (0, ids(&[1]));
+    leader.state.partition_epoch = 0;
+    leader.state.isr = ids(&[1]);
     leader.apply_metadata();
     assert_eq!(leader.high_watermark(), 12);
 }

@@ -195,7 +195,8 @@ impl Cluster {
 
     /// Sends `change` from `node`, and checks that the image changes only if the controller accepts it.
     pub(super) fn alter(&mut self, node: u32, change: IsrChange) -> std::result::Result<PartitionState, IsrRejection> {
-        let (node_epoch, version) = (self.node(node).epoch, self.image.version());
+        let node_epoch = self.node(node).epoch;
+        let version = self.image.version();
         let reply = self.run(Command::AlterPartition { node: NodeId(node), node_epoch, changes: vec![change] });
         let Ok(Reply::PartitionsAltered { mut results }) = reply else { panic!("{reply:?}") };
         assert_eq!(results[0].is_err(), self.image.version() == version);

@@ -38,7 +38,9 @@ impl Model {
             2 | 3 => self.cluster.restart(node),
             4 => self.lose_data(node),
             5 => self.cluster.reload(),
-            6 => drop(self.cluster.run(Command::ElectPreferredLeaders).unwrap()),
+            6 => {
+                self.cluster.run(Command::ElectPreferredLeaders).unwrap();
+            }
             7 | 8 => {
                 // The random node id doubles as a random minimum ISR size.
                 let result = self.cluster.configure(TopicConfig::new().min_insync_replicas(node));
@@ -49,7 +51,9 @@ impl Model {
                 );
             }
             9..=11 => self.cluster.heartbeat(node),
-            12..=16 => drop(self.views.insert(leader, view)),
+            12..=16 => {
+                self.views.insert(leader, view);
+            }
             24..=27 => self.reassign(),
             28 => {
                 self.views.remove(&node);
@@ -69,8 +73,15 @@ impl Model {
 
     /// Requests a random target, or a cancellation. The controller may reject either.
     fn reassign(&mut self) {
-        let target: Vec<_> = (1..=NODES).rev().filter(|_| !self.random.one_in(3)).map(NodeId).collect();
-        drop(self.cluster.reassign((!self.random.one_in(3)).then_some(target)));
+        let mut target = Vec::new();
+        for node in (1..=NODES).rev() {
+            if !self.random.one_in(3) {
+                target.push(NodeId(node));
+            }
+        }
+        let request = if self.random.one_in(3) { None } else { Some(target) };
+        // A rejection changes nothing, so the model does not depend on the result.
+        let _ = self.cluster.reassign(request);
     }
 
     /// Makes `node` lose records, and tells the controller through a new registration or a replica report.
@@ -122,7 +133,8 @@ fn clean_elections_never_lose_committed_records() {
             let before = model.cluster.partition().clone();
             model.step();
             let after = model.cluster.partition().clone();
-            let (old, new) = (&before.state, &after.state);
+            let old = &before.state;
+            let new = &after.state;
             if after.unclean_leader_epoch != before.unclean_leader_epoch {
                 assert!(old.isr.len() + old.eligible_leaders.len() <= 1, "seed {seed}: {before:?}");
                 model.complete_replicas = BTreeSet::from([after.last_known_leader.0]);

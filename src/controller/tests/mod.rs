@@ -58,7 +58,9 @@ fn apply(image: &mut MetadataImage, event: &Event) {
 
 fn image_after(commands: impl IntoIterator<Item = Command>) -> MetadataImage {
     let mut image = MetadataImage::default();
-    commands.into_iter().for_each(|command| drop(run(&mut image, command).unwrap()));
+    for command in commands {
+        run(&mut image, command).unwrap();
+    }
     image
 }
 
@@ -507,6 +509,7 @@ proptest! {
         if let Ok(event) = MetadataImage::decode(&bytes) {
             prop_assert_eq!(MetadataImage::decode(&encoded(&event)), Ok(event));
         }
-        drop(MetadataImage::restore(&bytes));
+        // Any result is acceptable, as long as the call returns.
+        let _ = MetadataImage::restore(&bytes);
     }
 }

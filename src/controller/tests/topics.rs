@@ -66,7 +66,9 @@ fn replicas_cover_as_many_racks_as_possible() {
 /// Returns the number of replicas that a plan copies, and the resulting counts of replicas and leaders per node.
 fn evaluate(cluster: &Cluster, plan: &Targets) -> (usize, Vec<usize>, Vec<usize>) {
     let nodes = cluster.image.nodes().count();
-    let (mut copies, mut replicas, mut leaders) = (0, vec![0; nodes], vec![0; nodes]);
+    let mut copies = 0;
+    let mut replicas = vec![0; nodes];
+    let mut leaders = vec![0; nodes];
     for (index, PartitionImage { state, .. }) in (0..).zip(&cluster.topic().partitions) {
         let target = plan.get(&("t", index).into()).unwrap_or(&state.replicas);
         leaders[target[0].0 as usize - 1] += 1;
@@ -84,7 +86,8 @@ fn rebalance_moves_only_the_replicas_that_new_nodes_need() {
         let mut cluster = Cluster::new(old);
         cluster.run(create("t", 1, TopicConfig::new().partitions(60))).unwrap();
         (old + 1..=new).for_each(|node| cluster.join(registration(node)));
-        let (old, new) = (old as usize, new as usize);
+        let old = old as usize;
+        let new = new as usize;
         // The 60 partitions have 180 replicas.
         let expected = (180 / new * (new - old), vec![180 / new; new], vec![60 / new; new]);
         assert_eq!(evaluate(&cluster, &plan_rebalance(&cluster.image)), expected);
