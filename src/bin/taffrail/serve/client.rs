@@ -1,6 +1,6 @@
 //! Moves bytes between one client's socket and its connection.
 
-use std::io::{self, IoSlice, Read, Write};
+use std::io::{self, Read, Write};
 use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
@@ -12,33 +12,11 @@ use mio::{Events, Interest, Token};
 use taffrail::wire::{Connection, Output};
 
 use super::security::{Stream, Tls};
+use super::socket::Socket;
 use crate::Result;
 
 const SOCKET: Token = Token(0);
 const WAKER: Token = Token(1);
-
-/// A client's socket, which another thread can shut down.
-pub(super) struct Socket(Arc<TcpStream>);
-
-impl Read for Socket {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.0.as_ref().read(buffer)
-    }
-}
-
-impl Write for Socket {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.as_ref().write(bytes)
-    }
-
-    fn write_vectored(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
-        self.0.as_ref().write_vectored(slices)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.0.as_ref().flush()
-    }
-}
 
 /// Serves a client on the calling thread until either side ends the connection.
 pub(super) fn serve(socket: Arc<TcpStream>, mut connection: Connection, tls: Option<&Tls>) -> Result<()> {

@@ -4,6 +4,7 @@ mod client;
 mod cluster;
 mod reporter;
 mod security;
+mod socket;
 
 use std::io;
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, ToSocketAddrs as _};

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use taffrail::wire::Authenticator;
 
-use super::client::Socket;
+use super::socket::Socket;
 use crate::Result;
 
 #[derive(Debug, clap::Args)]
