@@ -125,18 +125,33 @@ impl Batches {
         target: &mut Self,
     ) -> Option<(usize, Offset)> {
         let entry = self.entries.get_mut(index)?;
-        let encoded = match entry.decompressed.take() {
-            Some(decompressed) => decompressed,
-            None => self.bytes.slice_ref(Batch { bytes: &self.bytes, entry }.bytes().get(HEADER_BYTES..)?),
+        let encoded = if let Some(decompressed) = entry.decompressed.take() {
+            decompressed
+        } else {
+            let batch = Batch { bytes: &self.bytes, entry };
+            let stored_records = batch.bytes().get(HEADER_BYTES..)?;
+            self.bytes.slice_ref(stored_records)
         };
+
         let mut records = Records::new(&entry.header, &encoded);
-        let moved = records.by_ref().filter(|record| record.offset() >= from).take(max_records);
-        let outcome = moved.zip(1..).last().map(|(record, count)| (count, record.offset()));
-        let (split, remaining) = (encoded.len() - records.remaining_bytes(), u32::try_from(records.len()).ok()?);
+        let mut moved_count = 0;
+        let mut last_moved_offset = None;
+        while moved_count < max_records {
+            let Some(record) = records.next() else { break };
+            if record.offset() >= from {
+                moved_count += 1;
+                last_moved_offset = Some(record.offset());
+            }
+        }
+        let split = encoded.len() - records.remaining_bytes();
+        let remaining = u32::try_from(records.len()).ok()?;
+
+        // The new batch gets the records before `split`, and this batch keeps the rest.
         let header = BatchHeader { record_count: entry.header.record_count - remaining, ..entry.header };
         target.entries.push(BatchEntry { header, start: entry.start, decompressed: Some(encoded.slice(..split)) });
-        (entry.header.record_count, entry.decompressed) = (remaining, Some(encoded.slice(split..)));
-        outcome
+        entry.header.record_count = remaining;
+        entry.decompressed = Some(encoded.slice(split..));
+        last_moved_offset.map(|offset| (moved_count, offset))
     }
 
     /// Returns an empty sequence over the same buffer.
@@ -280,8 +295,11 @@ impl<'a> Batch<'a> {
 
     /// Returns the same records as [`records`](Self::records) in owned handles, without copying them.
     pub fn owned_records(&self) -> OwnedRecords {
-        let stored = || self.bytes.slice_ref(self.bytes().get(HEADER_BYTES..).unwrap_or_default());
-        OwnedRecords::new(&self.entry.header, self.entry.decompressed.clone().unwrap_or_else(stored))
+        let records = match &self.entry.decompressed {
+            Some(decompressed) => decompressed.clone(),
+            None => self.bytes.slice_ref(self.bytes().get(HEADER_BYTES..).unwrap_or_default()),
+        };
+        OwnedRecords::new(&self.entry.header, records)
     }
 
     /// Passes the records whose offsets are in `offsets` to `visit`. This is faster than [`Self::owned_records`],
@@ -294,7 +312,10 @@ impl<'a> Batch<'a> {
         };
         let mut records = self.records();
         let mut start = end - records.remaining_bytes();
-        while let Some(record) = records.next().filter(|record| record.offset() < offsets.end) {
+        while let Some(record) = records.next() {
+            if record.offset() >= offsets.end {
+                break;
+            }
             let next = end - records.remaining_bytes();
             if record.offset() >= offsets.start {
                 visit(OwnedRecord::new(buffer.slice(start..next), record.resolved()));
@@ -306,7 +327,10 @@ impl<'a> Batch<'a> {
     /// Returns the first record of a control batch, or `None` for a data batch or a batch emptied by compaction.
     #[must_use]
     pub fn control(&self) -> Option<ControlRecord> {
-        let first = self.records().next().filter(|_| self.header().is_control())?;
+        if !self.header().is_control() {
+            return None;
+        }
+        let first = self.records().next()?;
         ControlRecord::parse(first.key(), first.value()).ok()
     }
 }
@@ -348,12 +372,17 @@ fn validate_payload(
 #[inline]
 fn validate_records(header: &BatchHeader, records: &[u8]) -> std::result::Result<(), Corruption> {
     decode::validate(header, records)?;
-    if header.is_control() { validate_control_record(header, records) } else { Ok(()) }
+    if header.is_control() {
+        validate_control_record(header, records)?;
+    }
+    Ok(())
 }
 
 /// Checks that the first record, which determines the type of a control batch, is a valid control record.
 fn validate_control_record(header: &BatchHeader, records: &[u8]) -> std::result::Result<(), Corruption> {
     let Some(first) = Records::new(header, records).next() else { return Ok(()) };
-    let result = ControlRecord::parse(first.key(), first.value());
-    result.map(drop).map_err(|reason| Corruption::Record { index: 0, reason })
+    match ControlRecord::parse(first.key(), first.value()) {
+        Ok(_) => Ok(()),
+        Err(reason) => Err(Corruption::Record { index: 0, reason }),
+    }
 }

@@ -11,7 +11,7 @@ use crate::clock::{Clock, SystemClock};
 use crate::error::{Error, Result};
 use crate::record::decode::Header;
 pub(crate) use crate::record::encode::CompressionBuffer;
-use crate::record::encode::{BatchEncoder, RecordParts, record_size};
+use crate::record::encode::{BatchEncoder, RecordParts, nullable_len, record_size};
 use crate::record::header::{Attributes, BatchHeader};
 use crate::types::{Compression, LeaderEpoch, Offset, ProducerEpoch, ProducerId, Sequence, Timestamp};
 
@@ -92,7 +92,7 @@ impl<'a> Record<'a> {
     /// Returns an upper bound on the encoded size of this record at any position in a batch.
     #[inline]
     pub(crate) fn max_encoded_size(&self) -> u64 {
-        let payload = self.key.map_or(0, <[u8]>::len) as u64 + self.value.map_or(0, <[u8]>::len) as u64;
+        let payload = nullable_len(self.key) as u64 + nullable_len(self.value) as u64;
         let headers = if self.headers.is_empty() { 0 } else { self.headers.iter().map(max_header_size).sum() };
         payload + headers + MAX_RECORD_OVERHEAD
     }
@@ -109,7 +109,7 @@ const MAX_RECORD_OVERHEAD: u64 = 36;
 
 fn max_header_size(header: &Header<'_>) -> u64 {
     // The two length prefixes take at most 5 bytes each.
-    header.name().len() as u64 + header.value().map_or(0, <[u8]>::len) as u64 + 10
+    header.name().len() as u64 + nullable_len(header.value()) as u64 + 10
 }
 
 /// Encodes records into a record batch. The builder can be cleared and reused without reallocating.
@@ -147,10 +147,18 @@ struct BatchState {
     default_timestamp: Option<Timestamp>,
     /// The time read from the system clock, if a record had no timestamp and no default was set.
     system_timestamp: Option<Timestamp>,
-    producer: Option<(ProducerId, ProducerEpoch, Sequence)>,
+    producer: Option<ProducerFields>,
     transactional: bool,
     base_offset: Offset,
     leader_epoch: Option<LeaderEpoch>,
+}
+
+/// The header fields that an idempotent producer sets.
+#[derive(Clone, Copy, Debug)]
+struct ProducerFields {
+    id: ProducerId,
+    epoch: ProducerEpoch,
+    base_sequence: Sequence,
 }
 
 impl BatchBuilder {
@@ -184,7 +192,7 @@ impl BatchBuilder {
 
     /// Sets the id and epoch of the idempotent producer, and the sequence number of the batch's first record.
     pub fn producer(&mut self, id: ProducerId, epoch: ProducerEpoch, base_sequence: Sequence) {
-        self.batch.producer = Some((id, epoch, base_sequence));
+        self.batch.producer = Some(ProducerFields { id, epoch, base_sequence });
         self.encoder.unseal();
     }
 
@@ -222,7 +230,11 @@ impl BatchBuilder {
         let timestamp = match record.timestamp.or(self.batch.default_timestamp) {
             Some(timestamp) if timestamp.0 < 0 => return Err(negative_timestamp_error(timestamp)),
             Some(timestamp) => timestamp,
-            None => *self.batch.system_timestamp.insert(SystemClock.wall()),
+            None => {
+                let now = SystemClock.wall();
+                self.batch.system_timestamp = Some(now);
+                now
+            }
         };
         let base = if self.batch.count == 0 { timestamp } else { self.batch.base_timestamp };
         let parts = RecordParts {
@@ -277,7 +289,7 @@ impl BatchBuilder {
 
     /// Replaces the compression buffer with one taken from another builder.
     pub(crate) fn set_compression_buffer(&mut self, buffer: CompressionBuffer) {
-        drop(self.encoder.replace_compression_buffer(buffer));
+        self.encoder.replace_compression_buffer(buffer);
     }
 
     /// Takes the compression buffer, leaving the builder with only the memory for its records.
@@ -337,7 +349,10 @@ impl BatchBuilder {
     /// Returns the smallest and largest record timestamps.
     #[inline]
     pub(crate) fn timestamp_range(&self) -> Option<(Timestamp, Timestamp)> {
-        (self.batch.count != 0).then_some((self.batch.min_timestamp, self.batch.max_timestamp))
+        if self.batch.count == 0 {
+            return None;
+        }
+        Some((self.batch.min_timestamp, self.batch.max_timestamp))
     }
 }
 
@@ -382,8 +397,10 @@ impl BatchState {
             attributes: attributes.bits(),
             ..BatchHeader::EMPTY
         };
-        if let Some((id, epoch, base_sequence)) = self.producer {
-            (header.producer_id, header.producer_epoch, header.base_sequence) = (id.0, epoch.0, base_sequence.0);
+        if let Some(producer) = self.producer {
+            header.producer_id = producer.id.0;
+            header.producer_epoch = producer.epoch.0;
+            header.base_sequence = producer.base_sequence.0;
         }
         Ok(header.with_offset_and_epoch(self.base_offset, self.leader_epoch))
     }
@@ -394,7 +411,7 @@ impl BatchState {
             return Err(Error::InvalidRecord("the batch is empty"));
         }
         match self.producer {
-            Some((id, epoch, base_sequence)) if id.0 < 0 || epoch.0 < 0 || base_sequence.0 < 0 => {
+            Some(ProducerFields { id, epoch, base_sequence }) if id.0 < 0 || epoch.0 < 0 || base_sequence.0 < 0 => {
                 Err(Error::InvalidRecord("producer id, epoch and sequence number must not be negative"))
             }
             None if self.transactional => Err(Error::InvalidRecord("a transactional batch requires a producer id")),

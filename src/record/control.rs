@@ -169,7 +169,9 @@ pub fn marker_batch(marker: &EndTxnMarker) -> Vec<u8> {
     let key = [0, 0, k0, k1];
     let value = [0, 0, e0, e1, e2, e3];
     let parts = RecordParts { timestamp_delta: 0, offset_delta: 0, key: Some(&key), value: Some(&value) };
-    let sealed = encoder.push(parts, [].into_iter()).and_then(|()| encoder.seal(header));
+    let pushed = encoder.push(parts, [].into_iter());
+    debug_assert!(pushed.is_ok(), "encoding one uncompressed 17-byte record cannot fail");
+    let sealed = encoder.seal(header);
     debug_assert!(sealed.is_ok(), "encoding one uncompressed 17-byte record cannot fail");
     encoder.into_bytes()
 }

@@ -66,8 +66,7 @@ impl<'a> Records<'a> {
 
 impl Records<'_> {
     pub(crate) const fn empty() -> Self {
-        let (base_offset, base_timestamp) = (0, 0);
-        Self { rest: &[], remaining: 0, base_sequence: -1, base_offset, base_timestamp, timestamp_delta_mask: 0 }
+        Self { rest: &[], remaining: 0, base_sequence: -1, base_offset: 0, base_timestamp: 0, timestamp_delta_mask: 0 }
     }
 
     /// Returns the encoded size of the records that have not been returned yet.
@@ -329,10 +328,12 @@ impl<'a> RawRecord<'a> {
         let (offset, offset_bits) = varint::decode_short(window >> timestamp_bits)?;
         let bits = timestamp_bits + offset_bits;
         let (key_length, key_bits) = varint::decode_short(window >> bits)?;
-        let rest = body.get(1 + (bits + key_bits) as usize / 8..)?;
-        let (key, rest) = split_nullable(rest, key_length)?;
-        let (value_length, value_bits) = varint::decode_short(u64::from(u16::from_le_bytes(*rest.first_chunk()?)))?;
-        let (value, rest) = split_nullable(rest.get(value_bits as usize / 8..)?, value_length)?;
+        let key_start = 1 + (bits + key_bits) as usize / 8;
+        let (key, rest) = split_nullable(body.get(key_start..)?, key_length)?;
+        let value_window = u64::from(u16::from_le_bytes(*rest.first_chunk()?));
+        let (value_length, value_bits) = varint::decode_short(value_window)?;
+        let value_start = value_bits as usize / 8;
+        let (value, rest) = split_nullable(rest.get(value_start..)?, value_length)?;
         let (&header_count, headers) = rest.split_first()?;
         // Leave these cases to the slow path: a negative offset delta or header count (bit 0 of a zigzag value), a
         // header count of more than one byte (bit 7), and trailing bytes in a record without headers.

@@ -50,10 +50,18 @@ pub(super) struct BatchEncoder {
     /// End position of the records in `uncompressed`.
     used: usize,
     compression_buffer: CompressionBuffer,
-    /// Codec and end position of the compressed batch, if it is up to date with `uncompressed`.
-    compressed_end: Option<(Compression, usize)>,
+    /// The compressed batch, if it is up to date with `uncompressed`.
+    compressed_output: Option<CompressedOutput>,
     /// The header that `seal` wrote, or `None` if the batch is not currently sealed.
     sealed: Option<BatchHeader>,
+}
+
+/// Describes the batch in the compression buffer.
+#[derive(Clone, Copy)]
+struct CompressedOutput {
+    codec: Compression,
+    /// End position of the batch in the buffer.
+    end: usize,
 }
 
 /// The output buffer and codec state used for compression. It can be moved between encoders for reuse.
@@ -82,7 +90,7 @@ impl Default for BatchEncoder {
             uncompressed: Vec::new(),
             used: HEADER_BYTES,
             compression_buffer: CompressionBuffer::default(),
-            compressed_end: None,
+            compressed_output: None,
             sealed: None,
         }
     }
@@ -92,10 +100,8 @@ impl BatchEncoder {
     /// Creates an encoder with a zeroed allocation, so that fresh pages from the OS become resident only when records
     /// are written to them.
     pub(super) fn with_capacity(bytes: usize) -> Self {
-        Self {
-            uncompressed: vec![0; bytes.max(HEADER_BYTES).saturating_add(SLACK_BYTES).min(MAX_BUFFER_BYTES)],
-            ..Self::default()
-        }
+        let len = bytes.max(HEADER_BYTES).saturating_add(SLACK_BYTES).min(MAX_BUFFER_BYTES);
+        Self { uncompressed: vec![0; len], ..Self::default() }
     }
 
     /// Replaces the compression buffer and returns the old one. This unseals the batch.
@@ -106,7 +112,7 @@ impl BatchEncoder {
 
     /// Takes the compression buffer, but keeps a copy of the compressed output.
     pub(super) fn detach_compression_buffer(&mut self) -> CompressionBuffer {
-        let end = self.compressed_end.map_or(0, |(_, end)| end);
+        let end = self.compressed_output.map_or(0, |output| output.end);
         let compressed = self.compression_buffer.compressed[..end].to_vec();
         std::mem::replace(&mut self.compression_buffer, CompressionBuffer { compressed, ..Default::default() })
     }
@@ -158,7 +164,7 @@ impl BatchEncoder {
     /// Discards the cached compressed output and sealed header.
     #[inline]
     fn invalidate(&mut self) {
-        self.compressed_end = None;
+        self.compressed_output = None;
         self.sealed = None;
     }
 
@@ -192,7 +198,8 @@ impl BatchEncoder {
                 container: "a record batch",
             });
         }
-        Ok(self.sealed.insert(write_header(batch, header)))
+        let header = write_header(batch, header);
+        Ok(self.sealed.insert(header))
     }
 
     #[inline]
@@ -223,7 +230,7 @@ impl BatchEncoder {
     /// Returns the encoded batch, or an empty vector if it is not sealed.
     pub(super) fn into_bytes(mut self) -> Vec<u8> {
         let size = self.sealed_bytes_mut().len();
-        let is_compressed = self.compressed_end.is_some();
+        let is_compressed = self.compressed_output.is_some();
         let mut bytes = if is_compressed { self.compression_buffer.compressed } else { self.uncompressed };
         bytes.truncate(size);
         bytes
@@ -231,10 +238,10 @@ impl BatchEncoder {
 
     /// Compresses the records unless the cached output is current. Returns the end position of the compressed batch.
     fn compress(&mut self, codec: Compression) -> Result<usize> {
-        if let Some((cached_codec, end)) = self.compressed_end
-            && cached_codec == codec
+        if let Some(cached) = self.compressed_output
+            && cached.codec == codec
         {
-            return Ok(end);
+            return Ok(cached.end);
         }
         let records = self.uncompressed.get(HEADER_BYTES..self.used).unwrap_or_default();
         let result = self.compression_buffer.compressor.compress(
@@ -245,7 +252,7 @@ impl BatchEncoder {
         );
         let end = result
             .map_err(|rejection: BatchError| rejection.into_error(|_| Error::InvalidRecord("compression failed")))?;
-        self.compressed_end = Some((codec, end));
+        self.compressed_output = Some(CompressedOutput { codec, end });
         Ok(end)
     }
 }
@@ -297,11 +304,14 @@ impl SmallRecordLayout {
         let (offset, offset_bits) = varint::encode_short(u64::from(record.offset_delta) << 1)?;
         let (key_length, key_bits) = varint::encode_short(zigzag_length(record.key))?;
         let (value_length, value_bits) = varint::encode_short(zigzag_length(record.value))?;
-        let (offset_shift, key_shift) = (8 + timestamp_bits, 8 + timestamp_bits + offset_bits);
-        let prefix = timestamp << 8 | offset << offset_shift | key_length << key_shift;
+        // The first 8 bits are the attributes, which are always zero.
+        let offset_shift = 8 + timestamp_bits;
+        let key_shift = offset_shift + offset_bits;
+        let prefix = (timestamp << 8) | (offset << offset_shift) | (key_length << key_shift);
         let prefix_size = (key_shift + key_bits) as usize / 8;
         let value_length_size = value_bits as usize / 8;
-        let key_and_value = record.key.map_or(0, <[u8]>::len) + record.value.map_or(0, <[u8]>::len);
+        let key_and_value = nullable_len(record.key) + nullable_len(record.value);
+        // The last byte is the header count.
         let body_size = prefix_size + value_length_size + key_and_value + 1;
         let (body_length, body_bits) = varint::encode_short(zigzag_count(body_size))?;
         let body_length_size = body_bits as usize / 8;
@@ -343,7 +353,7 @@ impl RecordLayout {
         position = varint::put(&mut prefix, position, zigzag_length(record.key));
         let value_length = zigzag_length(record.value);
         let header_count = zigzag_count(headers.len());
-        let key_and_value = record.key.map_or(0, <[u8]>::len) as u64 + record.value.map_or(0, <[u8]>::len) as u64;
+        let key_and_value = nullable_len(record.key) as u64 + nullable_len(record.value) as u64;
         let lengths = position + varint::size(value_length) + varint::size(header_count);
         let headers_size = if header_count == 0 { 0 } else { headers.map(|header| header_size(&header)).sum() };
         let body_size = lengths as u64 + key_and_value + headers_size;
@@ -390,10 +400,22 @@ fn put_bytes(out: &mut [u8], position: usize, bytes: Option<&[u8]>) -> usize {
     end
 }
 
+/// Returns the number of bytes in a nullable field, which is 0 for null.
+#[inline]
+pub(super) fn nullable_len(bytes: Option<&[u8]>) -> usize {
+    match bytes {
+        Some(bytes) => bytes.len(),
+        None => 0,
+    }
+}
+
 /// Returns the zigzag-encoded length of a nullable field. Null has length −1, which encodes as 1.
 #[inline]
 fn zigzag_length(bytes: Option<&[u8]>) -> u64 {
-    bytes.map_or(1, |bytes| zigzag_count(bytes.len()))
+    match bytes {
+        Some(bytes) => zigzag_count(bytes.len()),
+        None => 1,
+    }
 }
 
 #[inline]
@@ -403,7 +425,7 @@ fn zigzag_count(count: usize) -> u64 {
 
 fn header_size(header: &Header<'_>) -> u64 {
     let name = header.name().len();
-    let value = header.value().map_or(0, <[u8]>::len);
+    let value = nullable_len(header.value());
     let lengths = varint::size(zigzag_count(name)) + varint::size(zigzag_length(header.value()));
     (name as u64) + (value as u64) + (lengths as u64)
 }

@@ -331,16 +331,21 @@ impl BatchHeader {
         let last_delta = i64::from(self.last_offset_delta.cast_signed());
         let count = i64::from(self.record_count.cast_signed());
         let base = self.base_offset.cast_signed();
-        let (field, value) = match () {
-            () if base < 0 => ("baseOffset", base),
-            () if last_delta < 0 || base.checked_add(last_delta).is_none() => ("lastOffsetDelta", last_delta),
-            () if !(0..=last_delta + 1).contains(&count) => ("recordCount", count),
-            () if self.attributes & CODEC_MASK > 4 => ("attributes", i64::from(self.attributes)),
-            () if self.producer_id < 0 => ("producerId", self.producer_id),
-            () if self.producer_epoch < 0 => ("producerEpoch", i64::from(self.producer_epoch)),
-            () => ("baseSequence", i64::from(self.base_sequence)),
-        };
-        Corruption::Header { field, value }
+        if base < 0 {
+            Corruption::Header { field: "baseOffset", value: base }
+        } else if last_delta < 0 || base.checked_add(last_delta).is_none() {
+            Corruption::Header { field: "lastOffsetDelta", value: last_delta }
+        } else if count < 0 || count > last_delta + 1 {
+            Corruption::Header { field: "recordCount", value: count }
+        } else if self.attributes & CODEC_MASK > 4 {
+            Corruption::Header { field: "attributes", value: i64::from(self.attributes) }
+        } else if self.producer_id < 0 {
+            Corruption::Header { field: "producerId", value: self.producer_id }
+        } else if self.producer_epoch < 0 {
+            Corruption::Header { field: "producerEpoch", value: i64::from(self.producer_epoch) }
+        } else {
+            Corruption::Header { field: "baseSequence", value: i64::from(self.base_sequence) }
+        }
     }
 
     #[inline]
@@ -438,11 +443,11 @@ fn read_field<const N: usize>(header: &[u8; HEADER_BYTES], position: usize) -> [
 /// bytes long.
 #[inline]
 pub fn verify_checksum(batch: &[u8], header: &BatchHeader) -> Result<(), Corruption> {
-    let crc_data = batch.get(CRC_DATA_START..).filter(|_| batch.len() as u64 == header.size());
-    let Some(crc_data) = crc_data else {
+    if batch.len() as u64 != header.size() {
         return Err(Corruption::Truncated { needed: header.size(), available: batch.len() as u64 });
-    };
-    let computed = crc32c(crc_data);
+    }
+    // The size of a batch includes its whole header, so this range is in bounds.
+    let computed = crc32c(&batch[CRC_DATA_START..]);
     if computed == header.checksum { Ok(()) } else { Err(Corruption::Checksum { stored: header.checksum, computed }) }
 }
 
@@ -454,16 +459,19 @@ pub fn verify_checksum(batch: &[u8], header: &BatchHeader) -> Result<(), Corrupt
 pub(crate) fn skip_consecutive_batches(bytes: &[u8], mut offset: Offset, target: Offset) -> (usize, Offset) {
     let mut rest = bytes;
     while let Some(header) = rest.first_chunk::<HEADER_BYTES>() {
-        let size = LOG_OVERHEAD.saturating_add(u32::from_be_bytes(read_field(header, 8)) as usize);
-        let end = offset.0.saturating_add(u64::from(u32::from_be_bytes(read_field(header, 23))) + 1);
+        let length = u32::from_be_bytes(read_field(header, 8));
+        let last_offset_delta = u32::from_be_bytes(read_field(header, 23));
+        let size = LOG_OVERHEAD.saturating_add(length as usize);
+        let end = offset.0.saturating_add(u64::from(last_offset_delta) + 1);
         // Byte 16 is the magic byte.
         let is_plausible = header.starts_with(&offset.0.to_be_bytes()) && header[16] == 2 && size >= HEADER_BYTES;
-        match rest.get(size..) {
-            Some(next) if is_plausible && end <= target.0 && next.starts_with(&end.to_be_bytes()) => {
-                (rest, offset) = (next, Offset(end));
-            }
-            _ => break,
+        let Some(next) = rest.get(size..) else { break };
+        let can_skip = is_plausible && end <= target.0 && next.starts_with(&end.to_be_bytes());
+        if !can_skip {
+            break;
         }
+        rest = next;
+        offset = Offset(end);
     }
     (bytes.len() - rest.len(), offset)
 }
@@ -503,7 +511,7 @@ pub(crate) fn set_log_append_time(batch: &mut [u8], header: &mut BatchHeader, ti
 /// Overwrites the max timestamp of an encoded batch, and updates `header` and the checksum to match.
 pub(crate) fn set_max_timestamp(batch: &mut [u8], header: &mut BatchHeader, time: Option<Timestamp>) {
     let Some(header_bytes) = batch.first_chunk_mut() else { return };
-    header.max_timestamp = time.map_or(-1, |time| time.0);
+    header.max_timestamp = Timestamp::to_i64(time);
     header.write(header_bytes);
     header.checksum = crc32c(&batch[CRC_DATA_START..]);
     batch[17..CRC_DATA_START].copy_from_slice(&header.checksum.to_be_bytes());

@@ -36,7 +36,10 @@ pub(crate) fn validate(bytes: &[u8]) -> Result<u64, Corruption> {
         1 => MIN_SIZE_V1,
         other => return Err(Corruption::Magic(other)),
     };
-    let payload_size = usize::try_from(size).ok().filter(|_| size >= min_size).ok_or(Corruption::Length(size))?;
+    if size < min_size {
+        return Err(Corruption::Length(size));
+    }
+    let payload_size = usize::try_from(size).map_err(|_| Corruption::Length(size))?;
     let total = PREFIX_BYTES as u64 + payload_size as u64;
     let Some(message) = bytes[PREFIX_BYTES..].get(..payload_size) else { return Err(truncated(total)) };
     let computed = crc32fast::hash(&message[4..]);
@@ -45,10 +48,12 @@ pub(crate) fn validate(bytes: &[u8]) -> Result<u64, Corruption> {
     }
     // Skip to the key length. `min_size` counts the fields before it, plus 8 bytes for the key and value lengths.
     let fields = &message[usize::try_from(min_size).unwrap_or(usize::MAX) - 8..];
-    skip_field(fields, "key").and_then(|rest| skip_field(rest, "value")).and_then(|rest| match rest.len() {
-        0 => Ok(total),
-        trailing => Err(Corruption::Header { field: "size", value: i64::try_from(trailing).unwrap_or(i64::MAX) }),
-    })
+    let after_key = skip_field(fields, "key")?;
+    let trailing = skip_field(after_key, "value")?;
+    if !trailing.is_empty() {
+        return Err(Corruption::Header { field: "size", value: i64::try_from(trailing.len()).unwrap_or(i64::MAX) });
+    }
+    Ok(total)
 }
 
 /// Skips a length-prefixed field and returns the remaining bytes. A length of −1 means null.
@@ -57,8 +62,13 @@ fn skip_field<'a>(bytes: &'a [u8], field: &'static str) -> Result<&'a [u8], Corr
         return Err(Corruption::Truncated { needed: 4, available: bytes.len() as u64 });
     };
     let length = i32::from_be_bytes(*length);
-    let bytes = if length == -1 { Some(rest) } else { usize::try_from(length).ok().and_then(|n| rest.get(n..)) };
-    bytes.ok_or(Corruption::Header { field, value: i64::from(length) })
+    if length == -1 {
+        return Ok(rest);
+    }
+    match usize::try_from(length) {
+        Ok(size) if size <= rest.len() => Ok(&rest[size..]),
+        _ => Err(Corruption::Header { field, value: i64::from(length) }),
+    }
 }
 
 #[cfg(test)]

@@ -104,9 +104,12 @@ impl OwnedRecord {
 /// Compares the offsets, timestamps, keys, values and headers.
 impl PartialEq for OwnedRecord {
     fn eq(&self, other: &Self) -> bool {
-        let (this, other) = (self.view(), other.view());
-        (this.offset(), this.timestamp(), this.key(), this.value())
-            == (other.offset(), other.timestamp(), other.key(), other.value())
+        let this = self.view();
+        let other = other.view();
+        this.offset() == other.offset()
+            && this.timestamp() == other.timestamp()
+            && this.key() == other.key()
+            && this.value() == other.value()
             && this.headers().eq(other.headers())
     }
 }
@@ -138,12 +141,13 @@ impl OwnedRecords {
     /// the reference count.
     pub(crate) fn next_from(&mut self, offset: Offset) -> Option<OwnedRecord> {
         let mut records = Records::new(&self.header, &self.rest);
-        while let Some(remaining) = self.remaining.checked_sub(1) {
-            self.remaining = remaining;
+        while self.remaining > 0 {
+            self.remaining -= 1;
             let start = self.rest.len() - records.remaining_bytes();
             let resolved = records.next()?.resolved();
             if resolved.offset >= offset {
-                let mut encoded = self.rest.split_to(self.rest.len() - records.remaining_bytes());
+                let end = self.rest.len() - records.remaining_bytes();
+                let mut encoded = self.rest.split_to(end);
                 encoded.advance(start);
                 return Some(OwnedRecord { encoded, resolved });
             }

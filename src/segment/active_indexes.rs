@@ -36,39 +36,44 @@ impl ActiveIndexes {
             first_timestamp: None,
             indexer: Indexer::new(log.config.index_interval_bytes),
         };
-        indexes.publish(cache)
+        indexes.publish(cache);
+        indexes
     }
 
     /// Restores the state from the existing indexes and the end of the log, and publishes the indexes to readers
     /// through `cache`.
     pub(super) fn restore(log: &LogFile, cache: &IndexCache) -> Result<Self> {
         let validator = BatchValidator::new(log.base_offset);
-        let time_index = cache.time_index(log, &validator)?;
+        let mut time_index = cache.time_index(log, &validator)?;
         let offset_index = cache.offset_index(log, &validator)?;
-        let last = offset_index.last();
-        let end = last.map_or(log.base_offset, |entry| entry.offset.plus(1));
-        // Remove the time entry that sealing added, which points past the last batch in the offset index.
-        let time_index = match time_index.last() {
-            Some(last) if last.offset >= end => Arc::new(TimeIndex(time_index.0.truncated(|entry| entry.offset < end))),
-            _ => time_index,
+        let last_indexed = offset_index.last();
+        let indexed_end = match last_indexed {
+            Some(entry) => entry.offset.plus(1),
+            None => log.base_offset,
         };
+        // Remove the time entry that sealing added, which points past the last batch in the offset index.
+        if time_index.last().is_some_and(|entry| entry.offset >= indexed_end) {
+            let truncated = time_index.0.truncated(|entry| entry.offset < indexed_end);
+            time_index = Arc::new(TimeIndex(truncated));
+        }
         let mut indexer = Indexer::new(log.config.index_interval_bytes);
-        indexer.last_position = last.map_or(0, |entry| entry.position);
+        indexer.last_position = last_indexed.map_or(0, |entry| entry.position);
         indexer.max_time_entry = time_index.last();
         scan_tail_timestamps(log, &mut indexer, &validator)?;
         let first_timestamp = log.first_timestamp()?;
-        Ok(Self { offset_index, time_index, first_timestamp, indexer }.publish(cache))
+        let restored = Self { offset_index, time_index, first_timestamp, indexer };
+        restored.publish(cache);
+        Ok(restored)
     }
 
     /// Makes these indexes the ones that readers get from `cache`.
-    fn publish(self, cache: &IndexCache) -> Self {
+    fn publish(&self, cache: &IndexCache) {
         let indexes = LoadedIndexes {
             offset_index: Some(Arc::clone(&self.offset_index)),
             time_index: Some(Arc::clone(&self.time_index)),
             rebuilt: false,
         };
         cache.replace(indexes, /* is_active */ true);
-        self
     }
 
     /// Indexes the batches that were written at byte `start`.
@@ -101,7 +106,8 @@ impl ActiveIndexes {
             spill_indexes(Arc::clone(&self.offset_index), Arc::clone(&self.time_index), /* rebuilt */ false);
         cache.replace(indexes.clone(), /* is_active */ true);
         if let (Some(offset_index), Some(time_index)) = (indexes.offset_index, indexes.time_index) {
-            (self.offset_index, self.time_index) = (offset_index, time_index);
+            self.offset_index = offset_index;
+            self.time_index = time_index;
         }
     }
 }
@@ -109,7 +115,8 @@ impl ActiveIndexes {
 /// Updates the indexer's max timestamp from the batches at and after the last offset index entry.
 fn scan_tail_timestamps(log: &LogFile, indexer: &mut Indexer, validator: &BatchValidator<'_>) -> Result<()> {
     let mut cursor = log.header_cursor(log.size());
-    let (mut position, mut expected) = (indexer.last_position, validator.expected_anywhere());
+    let mut position = indexer.last_position;
+    let mut expected = validator.expected_anywhere();
     while position < log.size() {
         let header = cursor.read_header(position, validator, expected).map_err(|e| log.read_error(e))?;
         let Ok(header) = header else { break };

@@ -42,8 +42,9 @@ impl<const WORDS: usize> AppendOnlyVec<WORDS> {
         let index = self.len.load(Ordering::Relaxed);
         let (chunk, index_in_chunk) = locate(index);
         let Some(slot) = self.chunks.get(chunk) else { return };
-        let words = slot.get_or_init(|| (0..(FIRST_CHUNK_LEN << chunk) * WORDS).map(|_| AtomicU64::new(0)).collect());
-        for (word, value) in words[index_in_chunk * WORDS..].iter().zip(entry) {
+        let words = slot.get_or_init(|| Self::allocate_chunk(chunk));
+        let first_word = index_in_chunk * WORDS;
+        for (word, value) in words[first_word..].iter().zip(entry) {
             word.store(value, Ordering::Relaxed);
         }
         self.len.store(index + 1, Ordering::Release);
@@ -56,12 +57,19 @@ impl<const WORDS: usize> AppendOnlyVec<WORDS> {
         }
         let (chunk, index_in_chunk) = locate(index);
         let words = self.chunks.get(chunk)?.get()?;
-        Some(std::array::from_fn(|word| words[index_in_chunk * WORDS + word].load(Ordering::Relaxed)))
+        let first_word = index_in_chunk * WORDS;
+        Some(std::array::from_fn(|i| words[first_word + i].load(Ordering::Relaxed)))
+    }
+
+    fn allocate_chunk(chunk: usize) -> Box<[AtomicU64]> {
+        let entries = FIRST_CHUNK_LEN << chunk;
+        (0..entries * WORDS).map(|_| AtomicU64::new(0)).collect()
     }
 }
 
 /// Returns the chunk that holds entry `index`, and the entry's index within that chunk.
 fn locate(index: usize) -> (usize, usize) {
+    // With this bias, every chunk starts at a power of two.
     let biased = index + FIRST_CHUNK_LEN;
     let chunk = (biased.ilog2() - FIRST_CHUNK_LEN.ilog2()) as usize;
     (chunk, biased - (FIRST_CHUNK_LEN << chunk))

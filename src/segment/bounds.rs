@@ -57,14 +57,16 @@ impl ReadBounds<'_> {
     pub(super) fn adjust_for_segment_end(&self, mut fetched: SegmentBatches) -> SegmentBatches {
         if self.is_tail_missing(&fetched) {
             fetched.end_of_segment = false;
-        } else if let Some(next) = self.next_base_offset.filter(|_| fetched.end_of_segment) {
+        } else if fetched.end_of_segment
+            && let Some(next) = self.next_base_offset
+        {
             fetched.next_offset = fetched.next_offset.max(next.min(self.up_to));
         }
         fetched
     }
 }
 
-/// How much of each batch a read validates.
+/// The level of validation that a read applies to each batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Decoding {
     /// Verify the checksum, then decompress and validate the records.

@@ -67,7 +67,7 @@ pub enum Region<'a> {
     Batch(BatchHeader, &'a [u8]),
     /// Invalid bytes up to the next valid batch, or to the end of the file.
     Corrupt {
-        /// What is wrong with the first of these bytes.
+        /// The reason that no valid batch starts at the first of these bytes.
         reason: Corruption,
         /// The base offset of the next valid batch, if there is one.
         resume_offset: Option<Offset>,
@@ -137,17 +137,23 @@ impl<'a> FileScan<'a> {
                 self.advance(&header);
                 Region::Batch(header, self.cursor.read_bytes(start, header.size())?)
             }
-            Err(_) if self.cursor.is_zero_filled(start)? => {
-                self.remaining.start = self.remaining.end;
-                Region::Zeros
-            }
-            Err(_) if self.is_legacy()? => {
-                self.skip_corruption()?;
-                Region::Legacy
-            }
-            Err(reason) => Region::Corrupt { reason, resume_offset: self.skip_corruption()? },
+            Err(reason) => self.skip_invalid_region(reason)?,
         };
         Ok(Some((start..self.remaining.start, region)))
+    }
+
+    /// Classifies the invalid bytes at the current position and moves past them.
+    fn skip_invalid_region(&mut self, reason: Corruption) -> io::Result<Region<'static>> {
+        if self.cursor.is_zero_filled(self.remaining.start)? {
+            self.remaining.start = self.remaining.end;
+            return Ok(Region::Zeros);
+        }
+        if self.is_legacy()? {
+            self.skip_corruption()?;
+            return Ok(Region::Legacy);
+        }
+        let resume_offset = self.skip_corruption()?;
+        Ok(Region::Corrupt { reason, resume_offset })
     }
 
     /// Returns the byte position of the next batch.
@@ -244,7 +250,9 @@ impl<'a> FileScan<'a> {
 
     fn is_legacy(&self) -> io::Result<bool> {
         let end = self.remaining.end.min(self.position() + MAX_LEGACY_BYTES);
-        Ok(BatchCursor::new(self.cursor.file(), end, 0).legacy_magic(self.position())?.is_some())
+        let mut cursor = BatchCursor::new(self.cursor.file(), end, 0);
+        let magic = cursor.legacy_magic(self.position())?;
+        Ok(magic.is_some())
     }
 
     /// Verifies the next batch. The outer error is a failed read. The inner error means that the batch is corrupt.
@@ -266,17 +274,24 @@ impl<'a> FileScan<'a> {
         let mut validator = self.validator;
         // Accept an overflowing offset by validating the batch against its own base offset. Do not do so if the next
         // batch goes back to a lower offset, which indicates that this base offset is corrupt.
-        if self.allows_overflow && self.successor(&header)?.is_none_or(|next| next >= header.next_offset()) {
-            validator.base_offset = header.base_offset();
+        if self.allows_overflow {
+            let successor = self.successor_base_offset(&header)?;
+            let goes_back = successor.is_some_and(|next| next < header.next_offset());
+            if !goes_back {
+                validator.base_offset = header.base_offset();
+            }
         }
         let header = match self.cursor.verify_with_lookahead(position, &validator, self.expected)? {
             Ok(header) => header,
             Err(reason) => return Ok(Err(reason)),
         };
-        if self.skips_synced_offset(&header) && self.successor(&header)?.is_none_or(|next| next < header.next_offset())
-        {
-            let found = header.base_offset().to_i64();
-            return Ok(Err(Corruption::UnexpectedBaseOffset { found, expected: self.expected.offset }));
+        if self.skips_synced_offset(&header) {
+            let successor = self.successor_base_offset(&header)?;
+            let is_confirmed = successor.is_some_and(|next| next >= header.next_offset());
+            if !is_confirmed {
+                let found = header.base_offset().to_i64();
+                return Ok(Err(Corruption::UnexpectedBaseOffset { found, expected: self.expected.offset }));
+            }
         }
         Ok(Ok(header))
     }
@@ -293,7 +308,7 @@ impl<'a> FileScan<'a> {
     }
 
     /// Returns the base offset in the header that follows the next batch, which has `header`.
-    fn successor(&mut self, header: &BatchHeader) -> io::Result<Option<Offset>> {
+    fn successor_base_offset(&mut self, header: &BatchHeader) -> io::Result<Option<Offset>> {
         let successor = self.cursor.parse_header(self.remaining.start + header.size())?;
         Ok(successor.ok().map(|successor| successor.base_offset()))
     }

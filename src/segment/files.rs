@@ -33,6 +33,7 @@ pub(super) enum FileKind {
 
 impl FileKind {
     const ALL: [Self; 4] = [Self::Log, Self::OffsetIndex, Self::TimeIndex, Self::TxnIndex];
+    const INDEXES: [Self; 3] = [Self::OffsetIndex, Self::TimeIndex, Self::TxnIndex];
 
     const fn extension(self) -> &'static str {
         match self {
@@ -51,8 +52,9 @@ pub(super) struct SegmentFiles {
     directory: PathBuf,
     base_offset: Offset,
     log: Arc<dyn StorageFile>,
-    /// The offset, time and transaction index files, in that order.
-    indexes: [OnceLock<Arc<dyn StorageFile>>; 3],
+    offset_index: OnceLock<Arc<dyn StorageFile>>,
+    time_index: OnceLock<Arc<dyn StorageFile>>,
+    txn_index: OnceLock<Arc<dyn StorageFile>>,
     max_index_bytes: u64,
     /// A counter that is incremented whenever the transaction index needs another sync.
     txn_index_version: AtomicU64,
@@ -91,8 +93,22 @@ fn file_name_in_state(base_offset: Offset, kind: FileKind, state: FileState) -> 
 /// Parses the base offset from the name of a `.log` file.
 pub(super) fn parse_base_offset(log_name: &str) -> Option<Offset> {
     let digits = log_name.strip_suffix(".log")?;
-    let numeric = digits.len() == 20 && digits.bytes().all(|byte| byte.is_ascii_digit());
-    digits.parse().ok().map(Offset).filter(|base_offset| numeric && *base_offset <= Offset::MAX)
+    if digits.len() != 20 || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    let base_offset = Offset(digits.parse().ok()?);
+    if base_offset > Offset::MAX {
+        return None;
+    }
+    Some(base_offset)
+}
+
+/// Treats a missing file as success.
+fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        other => other,
+    }
 }
 
 impl SegmentFiles {
@@ -132,10 +148,7 @@ impl SegmentFiles {
         let state = FileState::Cleaned;
         for kind in FileKind::ALL {
             let path = directory.join(file_name_in_state(base_offset, kind, state));
-            match storage.remove(&path) {
-                Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(Error::io("remove", path, e)),
-                _ => {}
-            }
+            ignore_not_found(storage.remove(&path)).map_err(|e| Error::io("remove", path, e))?;
         }
         let path = directory.join(file_name_in_state(base_offset, FileKind::Log, state));
         let log = storage.create(&path, capacity).map_err(|e| Error::io("create", path, e))?;
@@ -155,7 +168,9 @@ impl SegmentFiles {
             directory: directory.to_owned(),
             base_offset,
             log,
-            indexes: [const { OnceLock::new() }; 3],
+            offset_index: OnceLock::new(),
+            time_index: OnceLock::new(),
+            txn_index: OnceLock::new(),
             max_index_bytes,
             txn_index_version: AtomicU64::new(0),
             synced_txn_index_version: AtomicU64::new(0),
@@ -202,7 +217,10 @@ impl SegmentFiles {
         if slot.get().is_none() {
             let state = self.state.lock();
             match self.storage.open(&self.path_in_state(kind, *state), self.max_index_bytes) {
-                Ok(file) => drop(slot.set(file)),
+                Ok(file) => {
+                    // Another thread may have opened the file first. Its handle is then the one to keep.
+                    let _ = slot.set(file);
+                }
                 Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
                 Err(e) => return Err(e),
             }
@@ -216,7 +234,10 @@ impl SegmentFiles {
         }
         let state = self.state.lock();
         let created = self.storage.create(&self.path_in_state(kind, *state), self.max_index_bytes)?;
-        Ok(self.index_slot(kind).map_or(&self.log, |slot| slot.get_or_init(|| created)))
+        match self.index_slot(kind) {
+            Some(slot) => Ok(slot.get_or_init(|| created)),
+            None => Ok(&self.log),
+        }
     }
 
     /// Makes the directory entries of the files durable.
@@ -249,9 +270,9 @@ impl SegmentFiles {
     fn index_slot(&self, kind: FileKind) -> Option<&OnceLock<Arc<dyn StorageFile>>> {
         match kind {
             FileKind::Log => None,
-            FileKind::OffsetIndex => self.indexes.first(),
-            FileKind::TimeIndex => self.indexes.get(1),
-            FileKind::TxnIndex => self.indexes.get(2),
+            FileKind::OffsetIndex => Some(&self.offset_index),
+            FileKind::TimeIndex => Some(&self.time_index),
+            FileKind::TxnIndex => Some(&self.txn_index),
         }
     }
 
@@ -308,7 +329,7 @@ impl SegmentFiles {
     /// Gives the index files their final names.
     pub(super) fn install_indexes(&self) -> Result<()> {
         let mut state = self.state.lock();
-        for kind in FileKind::ALL.into_iter().skip(1) {
+        for kind in FileKind::INDEXES {
             self.rename_if_exists(kind, FileState::Swap, FileState::Live)?;
         }
         *state = FileState::Live;
@@ -316,20 +337,19 @@ impl SegmentFiles {
     }
 
     fn rename_if_exists(&self, kind: FileKind, from: FileState, to: FileState) -> Result<()> {
-        let (from, to) = (self.path_in_state(kind, from), self.path_in_state(kind, to));
-        match self.rename(kind, &from, &to) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => Err(Error::io("rename", from, e)),
-            _ => Ok(()),
-        }
+        let from_path = self.path_in_state(kind, from);
+        let to_path = self.path_in_state(kind, to);
+        let result = self.rename(kind, &from_path, &to_path);
+        ignore_not_found(result).map_err(|e| Error::io("rename", from_path, e))
     }
 
     fn rename(&self, kind: FileKind, from: &Path, to: &Path) -> io::Result<()> {
-        match self.index_slot(kind).map(OnceLock::get) {
-            None => self.log.rename(to),
-            Some(Some(file)) => file.rename(to),
+        let Some(slot) = self.index_slot(kind) else { return self.log.rename(to) };
+        match slot.get() {
+            Some(file) => file.rename(to),
             // This segment has not opened the index, but a reader from before the partition was reopened may still have
             // it open. `Storage::rename` is only for closed files, so open a handle and rename through that.
-            Some(None) => self.storage.open(from, 0)?.rename(to),
+            None => self.storage.open(from, 0)?.rename(to),
         }
     }
 }
@@ -345,11 +365,8 @@ impl Drop for SegmentFiles {
         }
         for kind in FileKind::ALL {
             let path = self.path(kind);
-            match self.storage.remove(&path) {
-                Err(e) if e.kind() != io::ErrorKind::NotFound => {
-                    trace::warn(&path, || format!("cannot remove file, will retry on the next open: {e}"));
-                }
-                _ => {}
+            if let Err(e) = ignore_not_found(self.storage.remove(&path)) {
+                trace::warn(&path, || format!("cannot remove file, will retry on the next open: {e}"));
             }
         }
     }

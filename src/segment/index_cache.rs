@@ -57,15 +57,14 @@ impl IndexCache {
         }
         let loaded = self.load_or_build(log, validator, |indexes| {
             if indexes.offset_index.is_none() {
-                let index = SparseIndex::load(log.base_offset, &log.files)?.map(OffsetIndex);
-                indexes.offset_index = match index {
-                    Some(index) if offset_index_matches_log(log, &index)? => Some(Arc::new(index)),
-                    _ => None,
-                };
+                indexes.offset_index = load_offset_index(log)?;
             }
             Ok(indexes.offset_index.is_some())
         })?;
-        loaded.offset_index.clone().map_or_else(|| Ok(Arc::new(OffsetIndex::new(log.base_offset))), Ok)
+        match &loaded.offset_index {
+            Some(offset_index) => Ok(Arc::clone(offset_index)),
+            None => Ok(Arc::new(OffsetIndex::new(log.base_offset))),
+        }
     }
 
     /// Returns the time index, loading or rebuilding it on first use.
@@ -76,15 +75,14 @@ impl IndexCache {
         let offset_index = self.offset_index(log, validator)?;
         let loaded = self.load_or_build(log, validator, |indexes| {
             if indexes.time_index.is_none() {
-                let index = SparseIndex::load(log.base_offset, &log.files)?.map(TimeIndex);
-                indexes.time_index = match index {
-                    Some(index) if time_index_matches_log(log, &index, &offset_index)? => Some(Arc::new(index)),
-                    _ => None,
-                };
+                indexes.time_index = load_time_index(log, &offset_index)?;
             }
             Ok(indexes.time_index.is_some())
         })?;
-        loaded.time_index.clone().map_or_else(|| Ok(Arc::new(TimeIndex::new(log.base_offset))), Ok)
+        match &loaded.time_index {
+            Some(time_index) => Ok(Arc::clone(time_index)),
+            None => Ok(Arc::new(TimeIndex::new(log.base_offset))),
+        }
     }
 
     /// Lets `load` add an index to the loaded ones, and publishes the result. If `load` fails, or returns `false` for a
@@ -125,20 +123,41 @@ impl IndexCache {
     }
 }
 
+/// Loads the offset index, or returns `None` if its file is missing, malformed or does not match the log.
+fn load_offset_index(log: &LogFile) -> io::Result<Option<Arc<OffsetIndex>>> {
+    let Some(entries) = SparseIndex::load(log.base_offset, &log.files)? else { return Ok(None) };
+    let index = OffsetIndex(entries);
+    if !offset_index_matches_log(log, &index)? {
+        return Ok(None);
+    }
+    Ok(Some(Arc::new(index)))
+}
+
+/// Loads the time index, or returns `None` if its file is missing, malformed or does not match the log.
+fn load_time_index(log: &LogFile, offset_index: &OffsetIndex) -> io::Result<Option<Arc<TimeIndex>>> {
+    let Some(entries) = SparseIndex::load(log.base_offset, &log.files)? else { return Ok(None) };
+    let index = TimeIndex(entries);
+    if !time_index_matches_log(log, &index, offset_index)? {
+        return Ok(None);
+    }
+    Ok(Some(Arc::new(index)))
+}
+
 /// Builds both indexes from the log, and writes them to disk if possible.
 fn build_indexes(log: &LogFile, validator: &BatchValidator<'_>) -> Result<LoadedIndexes> {
-    let (file, end, interval) = (log.file(), log.size(), log.config.index_interval_bytes);
+    let file = log.file();
+    let end = log.size();
+    let interval = log.config.index_interval_bytes;
     let read_error = |e| log.read_error(e);
-    let empty_indexes = || {
-        let (offset_index, time_index) = (
-            SparseIndex::file_backed(log.base_offset, &log.files),
-            SparseIndex::file_backed(log.base_offset, &log.files),
-        );
-        (OffsetIndex(offset_index), TimeIndex(time_index))
-    };
-    let (mut offset_index, mut time_index) = empty_indexes();
-    if !build_from_headers(file, end, interval, validator, &offset_index, &time_index).map_err(read_error)? {
-        (offset_index, time_index) = empty_indexes();
+
+    let mut offset_index = OffsetIndex(SparseIndex::file_backed(log.base_offset, &log.files));
+    let mut time_index = TimeIndex(SparseIndex::file_backed(log.base_offset, &log.files));
+    let is_complete =
+        build_from_headers(file, end, interval, validator, &offset_index, &time_index).map_err(read_error)?;
+    if !is_complete {
+        // A header is invalid, so start again with empty indexes and verify every batch.
+        offset_index = OffsetIndex(SparseIndex::file_backed(log.base_offset, &log.files));
+        time_index = TimeIndex(SparseIndex::file_backed(log.base_offset, &log.files));
         build_skipping_corruption(file, end, interval, validator, &offset_index, &time_index).map_err(read_error)?;
     }
     Ok(spill_indexes(Arc::new(offset_index), Arc::new(time_index), /* rebuilt */ true))
@@ -146,11 +165,15 @@ fn build_indexes(log: &LogFile, validator: &BatchValidator<'_>) -> Result<Loaded
 
 /// Writes the indexes to disk and releases their memory. An index that cannot be written stays in memory.
 pub(super) fn spill_indexes(
-    offset_index: Arc<OffsetIndex>,
-    time_index: Arc<TimeIndex>,
+    mut offset_index: Arc<OffsetIndex>,
+    mut time_index: Arc<TimeIndex>,
     rebuilt: bool,
 ) -> LoadedIndexes {
-    let offset_index = offset_index.0.spill().map_or(offset_index, |index| Arc::new(OffsetIndex(index)));
-    let time_index = time_index.0.spill().map_or(time_index, |index| Arc::new(TimeIndex(index)));
+    if let Some(spilled) = offset_index.0.spill() {
+        offset_index = Arc::new(OffsetIndex(spilled));
+    }
+    if let Some(spilled) = time_index.0.spill() {
+        time_index = Arc::new(TimeIndex(spilled));
+    }
     LoadedIndexes { offset_index: Some(offset_index), time_index: Some(time_index), rebuilt }
 }

@@ -18,24 +18,28 @@ use super::validator::BatchValidator;
 use crate::types::{Offset, Timestamp};
 
 pub(super) fn offset_index_matches_log(log: &LogFile, index: &OffsetIndex) -> io::Result<bool> {
-    let (first, last) = (index.first(), index.last());
-    // Reject the index if it has entries but the first or last one cannot be read.
-    if index.is_empty() != first.is_none() || first.is_some() != last.is_some() {
-        return Ok(false);
-    }
-    for entry in first.into_iter().chain(last) {
-        if !offset_entry_matches_log(log, entry)? {
-            return Ok(false);
+    let last_indexed = match (index.first(), index.last()) {
+        (Some(first), Some(last)) if !index.is_empty() => {
+            if !offset_entry_matches_log(log, first)? || !offset_entry_matches_log(log, last)? {
+                return Ok(false);
+            }
+            last.position
         }
-    }
-    Ok(!is_entry_missing_after(log, last.map_or(0, |entry| entry.position))?)
+        (None, None) if index.is_empty() => 0,
+        // The index has entries, but the first or last one cannot be read.
+        _ => return Ok(false),
+    };
+    let is_entry_missing = is_entry_missing_after(log, last_indexed)?;
+    Ok(!is_entry_missing)
 }
 
 /// Returns `true` if the headers starting at the entry's position lead to a batch that ends at the entry's offset.
 fn offset_entry_matches_log(log: &LogFile, entry: IndexEntry) -> io::Result<bool> {
-    let (size, validator) = (log.size(), BatchValidator::new(log.base_offset));
+    let size = log.size();
+    let validator = BatchValidator::new(log.base_offset);
     let mut cursor = log.header_cursor(size);
-    let (mut position, mut expected) = (entry.position, validator.expected_anywhere());
+    let mut position = entry.position;
+    let mut expected = validator.expected_anywhere();
     while position < size {
         let Ok(header) = cursor.read_header(position, &validator, expected)? else { return Ok(false) };
         if header.last_offset() >= entry.offset {
@@ -50,9 +54,11 @@ fn offset_entry_matches_log(log: &LogFile, entry: IndexEntry) -> io::Result<bool
 /// Returns `true` if a batch starts more than one index interval after byte `last_indexed`. Stops and returns `false`
 /// at an invalid header.
 fn is_entry_missing_after(log: &LogFile, last_indexed: u64) -> io::Result<bool> {
-    let (size, validator) = (log.size(), BatchValidator::new(log.base_offset));
+    let size = log.size();
+    let validator = BatchValidator::new(log.base_offset);
     let mut cursor = log.header_cursor(size);
-    let (mut position, mut expected) = (last_indexed, validator.expected_anywhere());
+    let mut position = last_indexed;
+    let mut expected = validator.expected_anywhere();
     while position < size {
         let Ok(header) = cursor.read_header(position, &validator, expected)? else { return Ok(false) };
         if position - last_indexed > log.config.index_interval_bytes.into() {
@@ -66,19 +72,21 @@ fn is_entry_missing_after(log: &LogFile, last_indexed: u64) -> io::Result<bool> 
 
 /// Returns `true` if the first and last entries match the log, and no later batch has a larger timestamp.
 pub(super) fn time_index_matches_log(log: &LogFile, index: &TimeIndex, offset_index: &OffsetIndex) -> io::Result<bool> {
-    let (first, last) = (index.first(), index.last());
-    // Reject the index if it has entries but the first or last one cannot be read.
-    if index.is_empty() != first.is_none() || first.is_some() != last.is_some() {
-        return Ok(false);
+    match (index.first(), index.last()) {
+        (Some(first), Some(last)) if !index.is_empty() => {
+            if !time_entry_matches_log(log, first, offset_index, /* is_last */ false)? {
+                return Ok(false);
+            }
+            time_entry_matches_log(log, last, offset_index, /* is_last */ true)
+        }
+        (None, None) if index.is_empty() => {
+            // An empty index is valid only if no batch has a timestamp, that is, none has one larger than -1.
+            let sentinel = TimeIndexEntry { timestamp: Timestamp(-1), offset: log.base_offset };
+            time_entry_matches_log(log, sentinel, offset_index, /* is_last */ true)
+        }
+        // The index has entries, but the first or last one cannot be read.
+        _ => Ok(false),
     }
-    if let Some(first) = first
-        && !time_entry_matches_log(log, first, offset_index, /* is_last */ false)?
-    {
-        return Ok(false);
-    }
-    // An empty index is valid only if no batch has a timestamp, that is, none has one larger than -1.
-    let sentinel = TimeIndexEntry { timestamp: Timestamp(-1), offset: log.base_offset };
-    time_entry_matches_log(log, last.unwrap_or(sentinel), offset_index, /* is_last */ true)
 }
 
 /// Returns `true` if the batch that ends at the entry's offset has the entry's timestamp. With `is_last`, also requires
@@ -91,20 +99,25 @@ fn time_entry_matches_log(
     offset_index: &OffsetIndex,
     is_last: bool,
 ) -> io::Result<bool> {
-    let (size, validator) = (log.size(), BatchValidator::new(log.base_offset));
+    let size = log.size();
+    let validator = BatchValidator::new(log.base_offset);
     let mut cursor = log.header_cursor(size);
     // A negative timestamp stands for an empty index. There is no batch to match, so only check the timestamps.
     let mut matched = entry.timestamp.0 < 0;
     let start = if matched { 0 } else { offset_index.lookup(entry.offset).position };
-    let (mut position, mut expected) = (start, validator.expected_anywhere());
+    let mut position = start;
+    let mut expected = validator.expected_anywhere();
     while position < size {
         let Ok(header) = cursor.read_header(position, &validator, expected)? else { return Ok(true) };
         let last_offset: Offset = header.last_offset();
         if !matched && last_offset >= entry.offset {
-            matched = last_offset == entry.offset && header.max_timestamp() == Some(entry.timestamp);
-            if !matched || !is_last {
-                return Ok(matched);
+            if last_offset != entry.offset || header.max_timestamp() != Some(entry.timestamp) {
+                return Ok(false);
             }
+            if !is_last {
+                return Ok(true);
+            }
+            matched = true;
         }
         if matched && header.max_timestamp().is_some_and(|timestamp| timestamp > entry.timestamp) {
             return Ok(false);

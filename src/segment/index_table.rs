@@ -63,10 +63,17 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
 
     /// Returns the entry at `index`, or `None` if it is out of bounds or cannot be read.
     pub(super) fn get(&self, index: usize) -> Option<E> {
-        match index.checked_sub(self.on_disk) {
-            Some(i) => self.memory.get(i).map(|words| Self::decode_words(words)),
-            None => self.read(index, 1).ok()?.first().copied(),
+        if index < self.on_disk {
+            let entries = self.read(index, 1).ok()?;
+            entries.first().copied()
+        } else {
+            self.get_in_memory(index - self.on_disk)
         }
+    }
+
+    /// Returns the entry at `index`, counting from the first entry in memory.
+    fn get_in_memory(&self, index: usize) -> Option<E> {
+        self.memory.get(index).map(Self::decode_words)
     }
 
     pub(super) fn last(&self) -> Option<E> {
@@ -81,7 +88,7 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
 
     /// Binary-searches for the last entry that satisfies `predicate`, which must hold for a prefix of the entries.
     pub(super) fn find_last(&self, predicate: impl Fn(&E) -> bool) -> io::Result<Option<E>> {
-        match search(self.memory.len(), |i| self.memory.get(i).map(Self::decode_words), &predicate) {
+        match search(self.memory.len(), |i| self.get_in_memory(i), &predicate) {
             Some(entry) => Ok(Some(entry)),
             None => self.find_last_on_disk(predicate),
         }
@@ -89,20 +96,27 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
 
     fn find_last_on_disk(&self, predicate: impl Fn(&E) -> bool) -> io::Result<Option<E>> {
         let entries_per_block = BLOCK_BYTES / E::BYTES;
-        let (mut low, mut high) = (0, self.on_disk);
+        let mut low = 0;
+        let mut high = self.on_disk;
         while high - low > entries_per_block {
             let middle = usize::midpoint(low, high);
-            if predicate(&E::parse(&self.read_bytes(middle, 1)?)) { low = middle } else { high = middle }
+            let entry = E::parse(&self.read_bytes(middle, 1)?);
+            if predicate(&entry) {
+                low = middle;
+            } else {
+                high = middle;
+            }
         }
         // Parsing the whole block would take longer than reading the batch that the caller is looking for.
         let block = self.read_bytes(low, high - low)?;
-        Ok(search(high - low, |i| block.chunks_exact(E::BYTES).nth(i).map(E::parse), predicate))
+        let entry_at = |i| block.chunks_exact(E::BYTES).nth(i).map(E::parse);
+        Ok(search(high - low, entry_at, predicate))
     }
 
     /// Returns all entries. The file-only entries are omitted if they cannot be read.
     pub(super) fn entries(&self) -> Vec<E> {
         let mut entries = self.read(0, self.on_disk).unwrap_or_default();
-        entries.extend((0..self.memory.len()).filter_map(|i| self.memory.get(i)).map(Self::decode_words));
+        entries.extend((0..self.memory.len()).filter_map(|i| self.get_in_memory(i)));
         entries
     }
 
@@ -113,9 +127,14 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
 
     /// Like [`Self::read`], without parsing the entries.
     fn read_bytes(&self, first: usize, count: usize) -> io::Result<Bytes> {
-        let Some((files, kind)) = self.file.as_ref().filter(|_| count > 0) else { return Ok(Bytes::new()) };
+        if count == 0 {
+            return Ok(Bytes::new());
+        }
+        let Some((files, kind)) = &self.file else { return Ok(Bytes::new()) };
         let Some(file) = files.open_index(*kind)? else { return Err(io::ErrorKind::NotFound.into()) };
-        let bytes = file.read((first * E::BYTES) as u64..((first + count) * E::BYTES) as u64)?;
+        let start = (first * E::BYTES) as u64;
+        let end = ((first + count) * E::BYTES) as u64;
+        let bytes = file.read(start..end)?;
         if bytes.len() < count * E::BYTES {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
@@ -143,7 +162,8 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
     pub(super) fn write_all(&self) -> io::Result<()> {
         let Some((files, kind)) = &self.file else { return Ok(()) };
         self.write_entries(self.len() - self.written.load(Ordering::Relaxed))?;
-        files.open_or_create_index(*kind)?.truncate((self.len() * E::BYTES) as u64)
+        let file = files.open_or_create_index(*kind)?;
+        file.truncate((self.len() * E::BYTES) as u64)
     }
 
     /// Writes the next `count` unwritten entries to the file, creating the file if necessary.
@@ -154,9 +174,11 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
         if count > 0 {
             let mut bytes = Vec::with_capacity(count * E::BYTES);
             let first = from.saturating_sub(self.on_disk);
-            (first..first + count)
-                .filter_map(|i| self.memory.get(i))
-                .for_each(|words| Self::decode_words(words).write(&mut bytes));
+            for index in first..first + count {
+                if let Some(entry) = self.get_in_memory(index) {
+                    entry.write(&mut bytes);
+                }
+            }
             file.write((from * E::BYTES) as u64, &[IoSlice::new(&bytes)])?;
         }
         self.written.store(from + count, Ordering::Relaxed);
@@ -171,7 +193,10 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
     /// Returns an equivalent table that holds no entries in memory, or `None` if some are not yet written.
     pub(super) fn to_file_only(&self) -> Option<Self> {
         let (files, kind) = self.file.as_ref()?;
-        (self.written.load(Ordering::Relaxed) == self.len()).then(|| Self::from_file(files, *kind, self.len()))
+        if self.written.load(Ordering::Relaxed) != self.len() {
+            return None;
+        }
+        Some(Self::from_file(files, *kind, self.len()))
     }
 
     /// Returns a table with the first `count` entries, and truncates the file to match. A failure to truncate is
@@ -181,7 +206,11 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
         let on_disk = self.on_disk.min(count);
         let written = self.written.load(Ordering::Relaxed).min(count);
         let table = Self { on_disk, written: AtomicUsize::new(written), ..Self::new(self.file.clone()) };
-        (0..count - on_disk).filter_map(|i| self.memory.get(i)).for_each(|words| table.memory.push(words));
+        for index in 0..count - on_disk {
+            if let Some(words) = self.memory.get(index) {
+                table.memory.push(words);
+            }
+        }
         if let Some((files, kind)) = &self.file
             && let Ok(Some(file)) = files.open_index(*kind)
         {
@@ -191,12 +220,22 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
     }
 }
 
+/// Returns the `N` bytes of an encoded entry that start at byte `start`. Missing bytes read as zero.
+#[inline]
+pub(super) fn read_field<const N: usize>(entry: &[u8], start: usize) -> [u8; N] {
+    std::array::from_fn(|i| entry.get(start + i).copied().unwrap_or(0))
+}
+
 /// Returns the last of `len` sorted entries that satisfies `predicate`.
 fn search<E>(len: usize, entry_at: impl Fn(usize) -> Option<E>, predicate: impl Fn(&E) -> bool) -> Option<E> {
-    let (mut low, mut high) = (0, len);
+    let mut low = 0;
+    let mut high = len;
     while low < high {
         let middle = usize::midpoint(low, high);
-        if entry_at(middle).as_ref().is_some_and(&predicate) { low = middle + 1 } else { high = middle }
+        match entry_at(middle) {
+            Some(entry) if predicate(&entry) => low = middle + 1,
+            _ => high = middle,
+        }
     }
     entry_at(low.checked_sub(1)?)
 }

@@ -49,9 +49,12 @@ impl Indexer {
     }
 
     pub(super) fn update_max_timestamp(&mut self, header: &BatchHeader) {
-        if let Some(timestamp) = header.max_timestamp()
-            && self.max_time_entry.is_none_or(|max| timestamp > max.timestamp)
-        {
+        let Some(timestamp) = header.max_timestamp() else { return };
+        let is_new_max = match self.max_time_entry {
+            Some(max) => timestamp > max.timestamp,
+            None => true,
+        };
+        if is_new_max {
             self.max_time_entry = Some(TimeIndexEntry { timestamp, offset: header.last_offset() });
         }
     }
@@ -76,7 +79,8 @@ pub(super) fn build_from_headers(
 ) -> io::Result<bool> {
     let mut indexer = Indexer::new(interval);
     let mut cursor = BatchCursor::new(file, end, HEADER_CHUNK_BYTES);
-    let (mut position, mut expected) = (0, validator.expected_at_start());
+    let mut position = 0;
+    let mut expected = validator.expected_at_start();
     while position < end {
         let Ok(header) = cursor.read_header(position, validator, expected)? else { return Ok(false) };
         indexer.add_batch(position, &header, offset_index, time_index);
@@ -98,7 +102,8 @@ pub(super) fn build_skipping_corruption(
 ) -> io::Result<()> {
     let mut indexer = Indexer::new(interval);
     let mut cursor = BatchCursor::new(file, end, VERIFY_CHUNK_BYTES);
-    let (mut position, mut expected) = (0, validator.expected_at_start());
+    let mut position = 0;
+    let mut expected = validator.expected_at_start();
     while position < end {
         if let Ok(header) = cursor.verify_with_lookahead(position, validator, expected)? {
             indexer.add_batch(position, &header, offset_index, time_index);

@@ -92,8 +92,8 @@ impl LogFile {
     ) -> Result<HeaderSearch> {
         let end = self.size();
         let mut cursor = self.header_cursor(end);
-        let (mut position, mut expected) =
-            (start, if start == 0 { validator.expected_at_start() } else { validator.expected_anywhere() });
+        let mut position = start;
+        let mut expected = if start == 0 { validator.expected_at_start() } else { validator.expected_anywhere() };
         while position < end {
             let header = cursor.read_header(position, validator, expected).map_err(|e| self.read_error(e))?;
             let Ok(header) = header else { return Ok(HeaderSearch::InvalidHeader) };
@@ -114,7 +114,8 @@ impl LogFile {
         offset: Offset,
         validator: &BatchValidator<'_>,
     ) -> Result<bool> {
-        let (mut position, mut expected) = (start, validator.expected_anywhere());
+        let mut position = start;
+        let mut expected = validator.expected_anywhere();
         loop {
             let header = cursor.read_header(position, validator, expected).map_err(|e| self.read_error(e))?;
             match header {
@@ -131,7 +132,8 @@ impl LogFile {
     /// Returns the offset after the last batch that is within the first `size` bytes, scanning from byte `start`.
     pub(super) fn end_offset_at(&self, start: u64, size: u64, validator: &BatchValidator<'_>) -> Result<Offset> {
         let mut cursor = self.header_cursor(size);
-        let (mut position, mut expected) = (start, validator.expected_anywhere());
+        let mut position = start;
+        let mut expected = validator.expected_anywhere();
         let mut end_offset = self.base_offset;
         while position < size {
             let header = cursor.read_header(position, validator, expected).map_err(|e| self.read_error(e))?;
@@ -165,10 +167,8 @@ impl LogFile {
                 expected = validator.expected_after(&header);
                 position += header.size();
             } else {
-                let log = self.file();
-                position = find_next_valid_batch(log, end, position, validator, expected, |_| None)
-                    .map_err(|e| self.read_error(e))?
-                    .unwrap_or(end);
+                let next = find_next_valid_batch(self.file(), end, position, validator, expected, |_| None);
+                position = next.map_err(|e| self.read_error(e))?.unwrap_or(end);
             }
         }
         Ok(largest)

@@ -12,7 +12,7 @@
 //! were appended together, using the last offset of the last batch.
 
 use super::files::FileKind;
-use super::index_table::TableEntry;
+use super::index_table::{TableEntry, read_field};
 use super::sparse_index::{RelativeEntry, SparseIndex, absolute_offset, relative_offset};
 use crate::error::Corruption;
 use crate::types::Offset;
@@ -69,13 +69,13 @@ impl TableEntry for RawEntry {
     }
 
     fn parse(bytes: &[u8]) -> Self {
-        let field =
-            |start: usize| i32::from_be_bytes(std::array::from_fn(|i| bytes.get(start + i).copied().unwrap_or(0)));
-        Self { offset: field(0), position: field(4) }
+        Self { offset: i32::from_be_bytes(read_field(bytes, 0)), position: i32::from_be_bytes(read_field(bytes, 4)) }
     }
 
     fn to_words(self) -> [u64; 2] {
-        [u64::from(self.offset.cast_unsigned()) << 32 | u64::from(self.position.cast_unsigned()), 0]
+        let offset = u64::from(self.offset.cast_unsigned());
+        let position = u64::from(self.position.cast_unsigned());
+        [(offset << 32) | position, 0]
     }
 
     #[expect(clippy::cast_possible_truncation, reason = "splits the word into its two halves")]

@@ -18,7 +18,7 @@ use super::bounds::{Decoding, ReadBounds, SegmentBatches};
 use super::index_cache::IndexCache;
 use super::log_file::LogFile;
 use super::offset_index::OffsetIndex;
-use super::read_batches::{ReadOutput, ReadRequest, read_batches};
+use super::read_batches::{ReadOutput, ReadRequest, RejectedBatch, read_batches};
 use super::scan::{BatchCursor, VERIFY_CHUNK_BYTES, find_next_valid_batch};
 use super::validator::{BatchValidator, ExpectedOffset};
 use crate::error::{Corruption, Result};
@@ -38,6 +38,15 @@ pub(super) struct OffsetSearch<'a> {
 pub(super) struct BatchLocation {
     pub(super) position: u64,
     pub(super) header: BatchHeader,
+}
+
+/// The point from which `locate` scans.
+struct ScanStart {
+    /// The current offset index, which may have been rebuilt while looking for the start.
+    offset_index: Arc<OffsetIndex>,
+    position: u64,
+    /// The base offset expected at `position`.
+    expected: ExpectedOffset,
 }
 
 impl OffsetSearch<'_> {
@@ -70,11 +79,10 @@ impl OffsetSearch<'_> {
         };
         let ReadOutput { fetched, rejected } =
             read_batches(self.log, &request, entry.position, expected, indexed_offset)?;
-        match rejected {
-            _ if !fetched.batches.is_empty() => Ok(bounds.adjust_for_segment_end(fetched)),
-            None if !bounds.is_tail_missing(&fetched) => Ok(bounds.adjust_for_segment_end(fetched)),
-            _ => self.read_slow(&request, bounds),
+        if fetched.batches.is_empty() && (rejected.is_some() || bounds.is_tail_missing(&fetched)) {
+            return self.read_slow(&request, bounds);
         }
+        Ok(bounds.adjust_for_segment_end(fetched))
     }
 
     /// Repeats a read that the fast path could not serve, starting at the batch that `locate` finds.
@@ -86,13 +94,14 @@ impl OffsetSearch<'_> {
         };
         let expected = ExpectedOffset { offset: location.header.base_offset(), exact: true };
         let ReadOutput { fetched, rejected } = read_batches(self.log, request, location.position, expected, None)?;
-        match rejected {
-            Some((position, error)) if fetched.batches.is_empty() => Err(error.into_error(|reason| {
-                let resume_offset = location.header.next_offset().max(request.from.plus(1));
-                self.log.corrupt_error(position, request.from..resume_offset, reason)
-            })),
-            _ => Ok(bounds.adjust_for_segment_end(fetched)),
+        if fetched.batches.is_empty()
+            && let Some(RejectedBatch { position, error }) = rejected
+        {
+            let resume_offset = location.header.next_offset().max(request.from.plus(1));
+            let unreadable = request.from..resume_offset;
+            return Err(error.into_error(|reason| self.log.corrupt_error(position, unreadable, reason)));
         }
+        Ok(bounds.adjust_for_segment_end(fetched))
     }
 
     /// Finds the first valid batch whose last offset is at or after `from`. Fails if `from` is in a corrupt range.
@@ -100,93 +109,88 @@ impl OffsetSearch<'_> {
         let validator = BatchValidator::with_bounds(self.log.base_offset, bounds);
         let read_error = |e: io::Error| self.log.read_error(e);
         let end = self.log.size();
-        let (offset_index, mut position, mut expected) = self.find_scan_start(from, &validator, end)?;
+        let ScanStart { offset_index, mut position, mut expected } = self.find_scan_start(from, &validator, end)?;
         let mut cursor = BatchCursor::new(self.log.file(), end, VERIFY_CHUNK_BYTES);
         // The position and reason of the first corruption since the last valid batch.
         let mut corruption: Option<(u64, Corruption)> = None;
         while position < end {
-            match self
-                .validate_batch(&mut cursor, position, &validator, expected, from, bounds.log_end_offset)
-                .map_err(read_error)?
-            {
+            let validated =
+                self.validate_batch(&mut cursor, position, &validator, expected, from, bounds.log_end_offset);
+            match validated.map_err(read_error)? {
                 Ok(header) if header.last_offset() < from => {
                     corruption = None;
                     expected = validator.expected_after(&header);
                     position += header.size();
                 }
                 Ok(header) => {
-                    return match corruption {
-                        Some((start, reason)) if header.base_offset() > from => Err(self.log.corrupt_or_legacy_error(
-                            &mut cursor,
-                            start,
-                            from..header.base_offset(),
-                            reason,
-                        )),
-                        _ => Ok(Some(BatchLocation { position, header })),
-                    };
+                    if let Some((start, reason)) = corruption
+                        && header.base_offset() > from
+                    {
+                        let unreadable = from..header.base_offset();
+                        return Err(self.log.corrupt_or_legacy_error(&mut cursor, start, unreadable, reason));
+                    }
+                    return Ok(Some(BatchLocation { position, header }));
                 }
                 Err(reason) => {
                     let next_indexed = |after| offset_index.first_after_position(after).map(|entry| entry.position);
                     let next =
                         find_next_valid_batch(self.log.file(), end, position, &validator, expected, next_indexed)
                             .map_err(read_error)?;
-                    corruption.get_or_insert((position, reason));
+                    if corruption.is_none() {
+                        corruption = Some((position, reason));
+                    }
                     expected.exact = false;
                     position = next.unwrap_or(end);
                 }
             }
         }
         let resume_offset = bounds.next_base_offset.unwrap_or(bounds.up_to).max(from.plus(1));
-        match (corruption, bounds.next_base_offset) {
-            (Some((start, reason)), _) => {
-                Err(self.log.corrupt_or_legacy_error(&mut cursor, start, from..resume_offset, reason))
-            }
-            // The log has no offset gaps, yet this segment ends before the next one starts, so batches were lost.
-            (None, Some(next)) if bounds.contiguous && expected.offset.max(from) < next => {
-                let missing = Corruption::Truncated { needed: end + HEADER_BYTES as u64, available: end };
-                Err(self.log.corrupt_error(end, from..resume_offset, missing))
-            }
-            _ => Ok(None),
+        if let Some((start, reason)) = corruption {
+            return Err(self.log.corrupt_or_legacy_error(&mut cursor, start, from..resume_offset, reason));
         }
+        if bounds.contiguous
+            && let Some(next) = bounds.next_base_offset
+            && expected.offset.max(from) < next
+        {
+            // The log has no offset gaps, yet this segment ends before the next one starts, so batches were lost.
+            let missing = Corruption::Truncated { needed: end + HEADER_BYTES as u64, available: end };
+            return Err(self.log.corrupt_error(end, from..resume_offset, missing));
+        }
+        Ok(None)
     }
 
     /// Finds where to start scanning for `from`: at the nearest index entry that matches a valid batch, or at the start
     /// of the segment. The first mismatch triggers an index rebuild.
-    ///
-    /// Returns the current offset index, the byte position to scan from, and the base offset expected there.
-    fn find_scan_start(
-        &self,
-        from: Offset,
-        validator: &BatchValidator<'_>,
-        end: u64,
-    ) -> Result<(Arc<OffsetIndex>, u64, ExpectedOffset)> {
+    fn find_scan_start(&self, from: Offset, validator: &BatchValidator<'_>, end: u64) -> Result<ScanStart> {
         let mut offset_index = self.indexes.offset_index(self.log, validator)?;
         let mut cursor = self.log.header_cursor(end);
         let mut target = from;
         loop {
             let entry = offset_index.lookup(target);
             if entry.position == 0 {
-                return Ok((offset_index, 0, validator.expected_at_start()));
+                break;
             }
-            let result = cursor.verify_batch(entry.position, validator, validator.expected_anywhere());
-            match result.map_err(|e| self.log.read_error(e))? {
-                Ok(header) if header.last_offset() <= entry.offset => {
-                    let expected = ExpectedOffset { offset: header.base_offset(), exact: true };
-                    if self.log.reaches_offset(&mut cursor, entry.position, entry.offset, validator)? {
-                        return Ok((offset_index, entry.position, expected));
-                    }
-                }
-                _ => {}
+            let verified = cursor
+                .verify_batch(entry.position, validator, validator.expected_anywhere())
+                .map_err(|e| self.log.read_error(e))?;
+            if let Ok(header) = verified
+                && header.last_offset() <= entry.offset
+                && self.log.reaches_offset(&mut cursor, entry.position, entry.offset, validator)?
+            {
+                let expected = ExpectedOffset { offset: header.base_offset(), exact: true };
+                return Ok(ScanStart { offset_index, position: entry.position, expected });
             }
-            if self.indexes.try_rebuild(self.log, validator)? {
+            let was_rebuilt = self.indexes.try_rebuild(self.log, validator)?;
+            if was_rebuilt {
                 offset_index = self.indexes.offset_index(self.log, validator)?;
                 target = from;
             } else if let Some(previous_offset) = entry.offset.0.checked_sub(1) {
                 target = Offset(previous_offset);
             } else {
-                return Ok((offset_index, 0, validator.expected_at_start()));
+                break;
             }
         }
+        Ok(ScanStart { offset_index, position: 0, expected: validator.expected_at_start() })
     }
 
     /// Validates the batch at `position`. Its records are validated too if a read at `from` would return it.

@@ -27,7 +27,7 @@ const CACHE_LINE_BYTES: u64 = 64;
 const MAX_PREFETCHED_BATCH_BYTES: u64 = 512;
 /// The distance between two calls to `release_range`. It is the range of one page table on most systems.
 const RELEASE_INTERVAL_BYTES: u64 = 2 << 20;
-/// How far back each of these calls reaches. It covers the previous read, unless that was unusually large.
+/// The number of bytes that each of these calls releases. It covers the previous read, unless that was unusually large.
 const RELEASE_BYTES: u64 = 32 << 20;
 
 #[derive(Clone, Copy, Debug)]
@@ -46,8 +46,14 @@ pub(super) struct ReadRequest<'a> {
 #[derive(Debug)]
 pub(super) struct ReadOutput {
     pub(super) fetched: SegmentBatches,
-    /// The position and error of the invalid batch that stopped the read, if any.
-    pub(super) rejected: Option<(u64, BatchError)>,
+    /// The invalid batch that stopped the read, if any.
+    pub(super) rejected: Option<RejectedBatch>,
+}
+
+#[derive(Debug)]
+pub(super) struct RejectedBatch {
+    pub(super) position: u64,
+    pub(super) error: BatchError,
 }
 
 /// The reason that a `BatchCollector` stopped. It is returned as an `Err` even if the read ended normally.
@@ -112,10 +118,10 @@ pub(super) fn read_batches(
             break reason;
         }
     };
-    let (end_of_segment, rejected) = match reason {
-        StopReason::EndOfSegment => (true, None),
-        StopReason::LimitReached => (false, None),
-        StopReason::Rejected(error) => (false, Some((collector.position, error))),
+    let end_of_segment = matches!(reason, StopReason::EndOfSegment);
+    let rejected = match reason {
+        StopReason::EndOfSegment | StopReason::LimitReached => None,
+        StopReason::Rejected(error) => Some(RejectedBatch { position: collector.position, error }),
         StopReason::Io(error) => return Err(error),
     };
     if request.decoding == Decoding::ChecksumOnly {
@@ -161,7 +167,8 @@ impl BatchCollector<'_> {
         self.position += header.size();
         if is_skipped && self.expected.exact && self.indexed_offset.is_none() {
             let (bytes, offset) = skip_consecutive_batches(self.buffered(), self.expected.offset, self.request.from);
-            (self.position, self.expected.offset) = (self.position + bytes as u64, offset);
+            self.position += bytes as u64;
+            self.expected.offset = offset;
         }
         Ok(())
     }
@@ -169,7 +176,7 @@ impl BatchCollector<'_> {
     /// Checks the search for the requested offset, once it has reached the batch at `found` or the end of the segment.
     ///
     /// If no batch has that offset, the read continues after a gap. A corrupt header of the last skipped batch could
-    /// feign such a gap, so that batch is verified first.
+    /// look like such a gap, so that batch is verified first.
     #[inline]
     fn check_gap(&mut self, found: Option<Offset>) -> std::result::Result<(), StopReason> {
         let Some(position) = self.skipped_position.take() else { return Ok(()) };
@@ -197,9 +204,11 @@ impl BatchCollector<'_> {
         let offsets_per_batch = first.next_offset().0 - first.base_offset().0;
         let batches = (self.request.from.0 - first.base_offset().0) / offsets_per_batch + 1;
         let count = batches.saturating_mul(first.size()).min(READ_AHEAD_BYTES) / stride + 1;
-        let [stride, count] = [stride, count].map(|number| usize::try_from(number).unwrap_or(usize::MAX));
-        let lines = self.buffered().iter().step_by(stride).take(count);
-        black_box(lines.fold(0, |folded, byte| folded ^ byte));
+        let stride = usize::try_from(stride).unwrap_or(usize::MAX);
+        let count = usize::try_from(count).unwrap_or(usize::MAX);
+        // Load one byte per stride. `black_box` keeps the compiler from removing the loads.
+        let sampled_bytes = self.buffered().iter().step_by(stride).take(count);
+        black_box(sampled_bytes.fold(0, |combined, byte| combined ^ byte));
     }
 
     /// Buffers the next `len` bytes, or the rest of the segment. All collected batches must share one chunk, so once
@@ -244,7 +253,10 @@ impl BatchCollector<'_> {
     /// offsets, so they need not be compared with the following batches.
     #[inline]
     fn check_index_entry(&mut self, header: &BatchHeader) -> std::result::Result<(), Corruption> {
-        let Some(offset) = self.indexed_offset.filter(|offset| header.last_offset() >= *offset) else { return Ok(()) };
+        let Some(offset) = self.indexed_offset else { return Ok(()) };
+        if header.last_offset() < offset {
+            return Ok(());
+        }
         if header.last_offset() != offset {
             return Err(Corruption::UnexpectedBaseOffset { found: header.base_offset().to_i64(), expected: offset });
         }
@@ -270,7 +282,8 @@ impl BatchCollector<'_> {
         }
         if self.batches.is_empty() {
             self.batches_start = self.position;
-            self.batches = Batches::new(self.chunk.slice(self.chunk.len() - self.buffered().len()..));
+            let position_in_chunk = self.chunk.len() - self.buffered().len();
+            self.batches = Batches::new(self.chunk.slice(position_in_chunk..));
         }
         let start = usize::try_from(self.position - self.batches_start).unwrap_or(usize::MAX);
         match self.request.decoding {
@@ -294,11 +307,8 @@ impl BatchCollector<'_> {
             return reason.into();
         }
         if header.next_offset() > self.request.log_end_offset {
-            return Corruption::UnexpectedBaseOffset {
-                found: header.base_offset().to_i64(),
-                expected: self.expected.offset,
-            }
-            .into();
+            let found = header.base_offset().to_i64();
+            return Corruption::UnexpectedBaseOffset { found, expected: self.expected.offset }.into();
         }
         if header.base_offset() >= self.request.up_to {
             self.next_offset = self.next_offset.max(self.request.up_to);
@@ -322,14 +332,15 @@ impl BatchCollector<'_> {
             return Ok(false);
         }
         let size = usize::try_from(header.size()).unwrap_or(usize::MAX);
-        match BatchHeader::parse(self.buffered().get(size..).unwrap_or_default()) {
-            Ok(next) if self.request.validator.is_valid_successor(header, &next) => Ok(false),
-            _ => {
-                let mut cursor = self.log.header_cursor(self.request.segment_size);
-                conflicts_with_successors(&mut cursor, self.position, header, &self.request.validator, self.expected)
-                    .map_err(|e| StopReason::Io(self.log.read_error(e)))
-            }
+        let following_bytes = self.buffered().get(size..).unwrap_or_default();
+        if let Ok(next) = BatchHeader::parse(following_bytes)
+            && self.request.validator.is_valid_successor(header, &next)
+        {
+            return Ok(false);
         }
+        let mut cursor = self.log.header_cursor(self.request.segment_size);
+        conflicts_with_successors(&mut cursor, self.position, header, &self.request.validator, self.expected)
+            .map_err(|e| StopReason::Io(self.log.read_error(e)))
     }
 }
 
@@ -356,27 +367,28 @@ pub(super) fn read_batches_strict(
             return Ok(batches);
         }
         let batch_position = position + start as u64;
+        let corrupt_error = |reason| corruption_error_at(log, batch_position, expected.offset, reason);
         let header = match BatchHeader::parse(rest) {
-            // The chunk ends in the middle of a batch. If that is the first batch, read again with its full size.
-            Ok(header) if header.size() > rest.len() as u64 && batch_position + header.size() <= log.size() => {
-                if batches.is_empty() {
-                    return read_batches_strict(log, batch_position, header.size(), expected.offset, bounds);
+            Ok(header) => header,
+            Err(reason) => {
+                let is_truncated = matches!(reason, Corruption::Truncated { .. });
+                let chunk_end = batch_position + rest.len() as u64;
+                if is_truncated && chunk_end < log.size() && !batches.is_empty() {
+                    // The chunk ends in the middle of a header.
+                    return Ok(batches);
                 }
-                return Ok(batches);
+                return Err(corrupt_error(reason));
             }
-            // The chunk ends in the middle of a header.
-            Err(Corruption::Truncated { .. })
-                if batch_position + (rest.len() as u64) < log.size() && !batches.is_empty() =>
-            {
-                return Ok(batches);
-            }
-            parsed => parsed.and_then(|header| validator.validate(&header, rest, expected).map(|()| header)),
         };
-        let header = header.map_err(|reason| corruption_error_at(log, batch_position, expected.offset, reason))?;
-        let result = batches.push(start, header, log.max_decompressed_bytes());
-        result.map_err(|error| {
-            error.into_error(|reason| corruption_error_at(log, batch_position, expected.offset, reason))
-        })?;
+        if header.size() > rest.len() as u64 && batch_position + header.size() <= log.size() {
+            // The chunk ends in the middle of a batch. If that is the first batch, read again with its full size.
+            if batches.is_empty() {
+                return read_batches_strict(log, batch_position, header.size(), expected.offset, bounds);
+            }
+            return Ok(batches);
+        }
+        validator.validate(&header, rest, expected).map_err(corrupt_error)?;
+        batches.push(start, header, log.max_decompressed_bytes()).map_err(|error| error.into_error(corrupt_error))?;
         expected = validator.expected_after(&header);
     }
 }

@@ -100,9 +100,12 @@ impl SegmentReader {
     ) -> Result<SegmentBatches> {
         let mut read = self.search().read(from, max_bytes, bounds, decoding)?;
         if read.end_of_segment && self.is_incomplete() {
-            match read.batches.iter().next_back().map(|batch| batch.header().next_offset()) {
-                Some(end) => (read.next_offset, read.end_of_segment) = (end, false),
-                None => self.check_complete(from, bounds)?,
+            if let Some(last_batch) = read.batches.iter().next_back() {
+                // Stop after this batch, so that the next read reports the missing offsets.
+                read.next_offset = last_batch.header().next_offset();
+                read.end_of_segment = false;
+            } else {
+                self.check_complete(from, bounds)?;
             }
         }
         Ok(read)
@@ -120,10 +123,13 @@ impl SegmentReader {
 
     /// Fails if batches at or after `from` are known to be missing.
     pub(crate) fn check_complete(&self, from: Offset, bounds: &ReadBounds<'_>) -> Result<()> {
-        let Some(end) = bounds.next_base_offset.filter(|_| self.is_incomplete()) else {
+        let Some(end) = bounds.next_base_offset else { return Ok(()) };
+        if !self.is_incomplete() {
             return Ok(());
-        };
-        Err(self.log.corrupt_error(self.size(), self.end_offset_before(end)?.max(from)..end, Corruption::Missing))
+        }
+        let position = self.size();
+        let first_missing = self.end_offset_before(end)?.max(from);
+        Err(self.log.corrupt_error(position, first_missing..end, Corruption::Missing))
     }
 
     /// Computes how to split a segment whose offsets are too far above its base offset to fit in index entries. Returns
@@ -132,7 +138,9 @@ impl SegmentReader {
     /// Returns an empty vector if offsets decrease or exceed `end`, because that indicates corruption.
     pub(crate) fn split_points(&self, end: Offset) -> Result<Vec<(Offset, u64)>> {
         let mut cursor = self.log.header_cursor(self.size());
-        let (mut base, mut next_offset, mut position) = (self.base_offset(), self.base_offset(), 0);
+        let mut base = self.base_offset();
+        let mut next_offset = self.base_offset();
+        let mut position = 0;
         let mut parts = vec![(base, 0)];
         while let Ok(header) = cursor.parse_header(position).map_err(|e| self.log.read_error(e))? {
             let is_in_order = next_offset <= header.base_offset() && header.next_offset() <= end;
@@ -160,7 +168,8 @@ impl SegmentReader {
     /// Returns [`Error::Corrupt`], [`Error::LegacyFormat`] or [`Error::Io`] under the same conditions as
     /// [`SegmentReader::read`].
     pub fn position_of(&self, offset: Offset, bounds: &ReadBounds<'_>) -> Result<Option<u64>> {
-        Ok(self.search().locate(offset.max(self.log.base_offset), bounds)?.map(|location| location.position))
+        let location = self.search().locate(offset.max(self.log.base_offset), bounds)?;
+        Ok(location.map(|location| location.position))
     }
 
     /// Finds the first record at or after offset `from` whose timestamp is at or after `timestamp`.
@@ -197,7 +206,8 @@ impl SegmentReader {
             return self.scan_largest_timestamp();
         }
         let position = self.offset_index(&validator)?.last().map_or(0, |entry| entry.position);
-        Ok(indexed.max(self.log.largest_timestamp_from(position, &validator, validator.expected_anywhere())?))
+        let scanned = self.log.largest_timestamp_from(position, &validator, validator.expected_anywhere())?;
+        Ok(indexed.max(scanned))
     }
 
     /// Returns the largest timestamp in the segment by scanning every batch header. Invalid headers are skipped.
@@ -277,14 +287,15 @@ impl SegmentReader {
 
     /// Returns the header of the first batch whose last offset is at or after `offset`.
     pub(crate) fn header_for_offset(&self, offset: Offset, bounds: &ReadBounds<'_>) -> Result<Option<BatchHeader>> {
-        Ok(self.search().locate(offset.max(self.log.base_offset), bounds)?.map(|location| location.header))
+        let location = self.search().locate(offset.max(self.log.base_offset), bounds)?;
+        Ok(location.map(|location| location.header))
     }
 
     /// Returns the batch header at byte `position`, or `None` if there is no valid header.
     pub(crate) fn header_at(&self, position: u64) -> Result<Option<BatchHeader>> {
         let validator = BatchValidator::new(self.log.base_offset);
-        let header =
-            self.log.header_cursor(self.size()).read_header(position, &validator, validator.expected_anywhere());
+        let mut cursor = self.log.header_cursor(self.size());
+        let header = cursor.read_header(position, &validator, validator.expected_anywhere());
         Ok(header.map_err(|e| self.log.read_error(e))?.ok())
     }
 
@@ -293,13 +304,15 @@ impl SegmentReader {
         if offset <= self.log.base_offset {
             return Ok(0);
         }
-        Ok(self.offset_index(&BatchValidator::new(self.log.base_offset))?.lookup(offset).position)
+        let index = self.offset_index(&BatchValidator::new(self.log.base_offset))?;
+        Ok(index.lookup(offset).position)
     }
 
     /// Returns a lower bound on the byte position of the batch that contains `offset`. It is off by at most one index
     /// interval plus one batch.
     pub(crate) fn approximate_position(&self, offset: Offset) -> Result<u64> {
-        Ok(self.offset_index(&BatchValidator::new(self.log.base_offset))?.lookup(offset).position.min(self.size()))
+        let index = self.offset_index(&BatchValidator::new(self.log.base_offset))?;
+        Ok(index.lookup(offset).position.min(self.size()))
     }
 
     /// Returns the first offset of a batch that starts roughly `bytes` before the batch that contains `offset`. The
@@ -307,7 +320,10 @@ impl SegmentReader {
     pub(crate) fn offset_before(&self, offset: Offset, bytes: u64) -> Result<Offset> {
         let index = self.offset_index(&BatchValidator::new(self.log.base_offset))?;
         let position = index.lookup(offset).position.saturating_sub(bytes);
-        Ok(index.last_before_position(position + 1).map_or(self.log.base_offset, |entry| entry.offset.plus(1)))
+        match index.last_before_position(position + 1) {
+            Some(entry) => Ok(entry.offset.plus(1)),
+            None => Ok(self.log.base_offset),
+        }
     }
 
     /// Returns the end offset that truncating to `offset` would leave: the offset after the last batch entirely below
@@ -321,7 +337,8 @@ impl SegmentReader {
             Err(error) => return Err(error),
         };
         let validator = BatchValidator::new(self.log.base_offset);
-        self.end_offset_at(position, &*self.offset_index(&validator)?, &validator)
+        let offset_index = self.offset_index(&validator)?;
+        self.end_offset_at(position, &offset_index, &validator)
     }
 
     /// Returns the offset after the last batch that is entirely below `offset` and has a valid checksum, or the base
@@ -353,15 +370,20 @@ impl SegmentReader {
         let validator = BatchValidator::new(self.base_offset());
         let start = self.offset_index(&validator)?.last().map_or(0, |entry| entry.position);
         let mut cursor = self.log.header_cursor(self.size());
-        let (mut position, mut expected) = (start, validator.expected_anywhere());
+        let mut position = start;
+        let mut expected = validator.expected_anywhere();
         while position < self.size() {
             let header = cursor.read_header(position, &validator, expected).map_err(|e| self.log.read_error(e))?;
             let Ok(header) = header else { return Ok(None) };
             expected = validator.expected_after(&header);
             position += header.size();
         }
-        Ok(Some(if start == 0 && position == 0 { self.base_offset() } else { expected.offset })
-            .filter(|_| position == self.size()))
+        if position != self.size() {
+            return Ok(None);
+        }
+        let is_empty = position == 0;
+        let end_offset = if is_empty { self.base_offset() } else { expected.offset };
+        Ok(Some(end_offset))
     }
 
     /// Calls `visit` for each batch with a valid header that overlaps `from..to`. Checksums are not verified.
@@ -382,13 +404,15 @@ impl SegmentReader {
         let read_error = |e| self.log.read_error(e);
         let end = self.size();
         let mut cursor = BatchCursor::new(log, end, VERIFY_CHUNK_BYTES);
-        let (mut position, mut expected) = (self.indexed_position(from)?, validator.expected_anywhere());
+        let mut position = self.indexed_position(from)?;
+        let mut expected = validator.expected_anywhere();
         while position < end {
             let Ok(header) = cursor.read_header(position, &validator, expected).map_err(read_error)? else {
-                has_skipped |= expected.offset < to;
-                position = find_next_valid_batch(log, end, position, &validator, expected, |_| None)
-                    .map_err(read_error)?
-                    .unwrap_or(end);
+                if expected.offset < to {
+                    has_skipped = true;
+                }
+                let next = find_next_valid_batch(log, end, position, &validator, expected, |_| None);
+                position = next.map_err(read_error)?.unwrap_or(end);
                 continue;
             };
             if header.base_offset() >= to {
@@ -432,7 +456,8 @@ impl SegmentReader {
     ) -> Result<(u64, Offset)> {
         let validator = BatchValidator::with_bounds(self.log.base_offset, &bounds);
         let mut cursor = self.log.header_cursor(self.size());
-        let (mut position, mut expected) = (start, ExpectedOffset { offset: min_offset, exact: false });
+        let mut position = start;
+        let mut expected = ExpectedOffset { offset: min_offset, exact: false };
         while position < self.size().min(start.saturating_add(max_bytes)) {
             let read_error = |e| self.log.read_error(e);
             let Ok(header) = cursor.read_header(position, &validator, expected).map_err(read_error)? else { break };
@@ -451,8 +476,9 @@ impl SegmentReader {
     pub(crate) fn count_records(&self, from: Offset) -> Result<u64> {
         let validator = BatchValidator::new(self.log.base_offset);
         let mut cursor = self.log.header_cursor(self.size());
-        let (mut position, mut expected, mut count) =
-            (self.indexed_position(from)?, validator.expected_anywhere(), 0_u64);
+        let mut position = self.indexed_position(from)?;
+        let mut expected = validator.expected_anywhere();
+        let mut count = 0_u64;
         while position < self.size() {
             let header = cursor.read_header(position, &validator, expected).map_err(|e| self.log.read_error(e))?;
             let Ok(header) = header else { break };
@@ -470,8 +496,8 @@ impl SegmentReader {
         const OFFSET_ENTRY_BYTES: u64 = 8;
         const TIME_ENTRY_BYTES: u64 = 12;
         let validator = BatchValidator::new(self.log.base_offset);
-        let (offset_entries, time_entries) =
-            (self.offset_index(&validator)?.len() as u64, self.time_index(&validator)?.len() as u64);
+        let offset_entries = self.offset_index(&validator)?.len() as u64;
+        let time_entries = self.time_index(&validator)?.len() as u64;
         Ok([offset_entries * OFFSET_ENTRY_BYTES, time_entries * TIME_ENTRY_BYTES])
     }
 

@@ -241,9 +241,11 @@ impl RecoveryScan<'_> {
             if self.options.mode == RecoveryMode::Active {
                 let tail = self.inspect_tail(reason.clone())?;
                 let can_skip = tail.next_valid_position.is_some() && tail.legacy_magic.is_none();
-                // The tail starts at the first of several consecutive invalid batches. If the scan goes on to accept a
-                // later batch, `invalid_tail` is cleared again.
-                self.report.invalid_tail.get_or_insert(tail);
+                // Of several consecutive invalid batches, keep the first as the start of the tail. If the scan
+                // accepts a later batch, `invalid_tail` is cleared again.
+                if self.report.invalid_tail.is_none() {
+                    self.report.invalid_tail = Some(tail);
+                }
                 if !can_skip || self.batches.next_offset() >= self.options.holes_possible_from {
                     break;
                 }
@@ -291,7 +293,8 @@ impl RecoveryScan<'_> {
             return Ok(Ok(header));
         }
         match checks.check_batch(position, &header, bytes) {
-            Ok(aborted) => self.aborted.extend(aborted),
+            Ok(Some(aborted)) => self.aborted.push(aborted),
+            Ok(None) => {}
             Err(reason) => return Ok(Err(reason)),
         }
         Ok(Ok(header))
@@ -302,14 +305,9 @@ impl RecoveryScan<'_> {
         let position = self.batches.position();
         let all_zeros = self.cursor.is_zero_filled(position)?;
         let next_valid_position = if all_zeros { None } else { self.batches.find_next_valid_batch()? };
-        Ok(InvalidTail {
-            position,
-            reason,
-            all_zeros,
-            is_complete_batch: !all_zeros && self.is_complete_batch(position)?,
-            next_valid_position,
-            legacy_magic: self.cursor.legacy_magic(position)?,
-        })
+        let is_complete_batch = !all_zeros && self.is_complete_batch(position)?;
+        let legacy_magic = self.cursor.legacy_magic(position)?;
+        Ok(InvalidTail { position, reason, all_zeros, is_complete_batch, next_valid_position, legacy_magic })
     }
 
     /// Returns whether the invalid batch at `position` appears to have been written in full and corrupted later. An
@@ -325,7 +323,8 @@ impl RecoveryScan<'_> {
         let bytes = self.cursor.read_bytes(position, RECOVERY_CHUNK_BYTES)?;
         let Ok(header) = BatchHeader::parse(bytes) else { return Ok(true) };
         let end = position + header.size();
-        let written = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+        let last_nonzero = bytes.iter().rposition(|byte| *byte != 0);
+        let written = last_nonzero.map_or(0, |position| position + 1);
         // The batch may really end up to `MAX_TRAILING_ZEROS` bytes after the last nonzero byte. For each such end,
         // take the bytes that the CRC would cover.
         let mut candidates = (written..=written + MAX_TRAILING_ZEROS).filter_map(|end| bytes.get(CRC_DATA_START..end));
@@ -342,7 +341,8 @@ impl RecoveryScan<'_> {
     fn skip_corruption(&mut self, reason: Corruption) -> io::Result<()> {
         let position = self.batches.position();
         let start = self.batches.next_offset();
-        let end = match self.batches.skip_corruption()?.or(self.options.next_base_offset) {
+        let next_valid_offset = self.batches.skip_corruption()?;
+        let end = match next_valid_offset.or(self.options.next_base_offset) {
             Some(resume_offset) => resume_offset.max(start),
             None => start.plus(1),
         };

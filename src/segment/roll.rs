@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::config::SegmentConfig;
+use super::sparse_index::relative_offset;
 use crate::types::{Offset, Timestamp};
 
 /// Describes a pending append, for deciding whether to roll the segment first.
@@ -51,19 +52,30 @@ pub(super) fn roll_reason(
     max_age: Option<Duration>,
     now: Timestamp,
 ) -> Option<RollReason> {
-    // An offset index entry has 8 bytes, and a time index entry has 12.
-    let max_entries = |entry_bytes: u32| (config.segment_index_bytes / entry_bytes) as usize;
-    let relative_offset = params.last_offset.0.checked_sub(segment.base_offset.0);
-    match () {
-        () if segment.size > 0 && segment.size + params.bytes > config.segment_bytes.into() => Some(RollReason::Size),
-        () if segment.size > 0 && is_too_old(segment, params, max_age, now) => Some(RollReason::Age),
-        () if segment.offset_entries >= max_entries(8) => Some(RollReason::OffsetIndexFull),
-        () if segment.time_entries >= max_entries(12).saturating_sub(1) => Some(RollReason::TimeIndexFull),
-        () if relative_offset.is_none_or(|relative_offset| relative_offset > i32::MAX.unsigned_abs().into()) => {
-            Some(RollReason::OffsetRange)
-        }
-        () => None,
+    const OFFSET_ENTRY_BYTES: u32 = 8;
+    const TIME_ENTRY_BYTES: u32 = 12;
+
+    let has_batches = segment.size > 0;
+    if has_batches && segment.size + params.bytes > u64::from(config.segment_bytes) {
+        return Some(RollReason::Size);
     }
+    if has_batches && is_too_old(segment, params, max_age, now) {
+        return Some(RollReason::Age);
+    }
+    let max_offset_entries = (config.segment_index_bytes / OFFSET_ENTRY_BYTES) as usize;
+    if segment.offset_entries >= max_offset_entries {
+        return Some(RollReason::OffsetIndexFull);
+    }
+    // One time index entry is reserved for sealing the segment.
+    let max_time_entries = (config.segment_index_bytes / TIME_ENTRY_BYTES) as usize;
+    if segment.time_entries >= max_time_entries.saturating_sub(1) {
+        return Some(RollReason::TimeIndexFull);
+    }
+    let fits_in_index = relative_offset(params.last_offset, segment.base_offset).is_some();
+    if !fits_in_index {
+        return Some(RollReason::OffsetRange);
+    }
+    None
 }
 
 /// Measures the age by record timestamps, or by the wall clock if the first batch has no timestamp.

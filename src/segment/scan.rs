@@ -81,11 +81,15 @@ impl<'a> BatchCursor<'a> {
     #[inline]
     pub(super) fn parse_header(&mut self, position: u64) -> io::Result<Result<BatchHeader, Corruption>> {
         let available = self.end.saturating_sub(position);
-        let parsed = BatchHeader::parse(self.read_bytes(position, HEADER_BYTES as u64)?);
-        Ok(parsed.and_then(|header| match header.size() {
-            needed if needed > available => Err(Corruption::Truncated { needed, available }),
-            _ => Ok(header),
-        }))
+        let bytes = self.read_bytes(position, HEADER_BYTES as u64)?;
+        let header = match BatchHeader::parse(bytes) {
+            Ok(header) => header,
+            Err(reason) => return Ok(Err(reason)),
+        };
+        if header.size() > available {
+            return Ok(Err(Corruption::Truncated { needed: header.size(), available }));
+        }
+        Ok(Ok(header))
     }
 
     /// Parses the header at `position`, and validates its offsets and leader epoch.
@@ -98,7 +102,14 @@ impl<'a> BatchCursor<'a> {
     ) -> io::Result<Result<BatchHeader, Corruption>> {
         let parsed = self.parse_header(position)?;
         let bytes = self.read_bytes(position, HEADER_BYTES as u64)?;
-        Ok(parsed.and_then(|header| validator.validate(&header, bytes, expected).map(|()| header)))
+        let header = match parsed {
+            Ok(header) => header,
+            Err(reason) => return Ok(Err(reason)),
+        };
+        if let Err(reason) = validator.validate(&header, bytes, expected) {
+            return Ok(Err(reason));
+        }
+        Ok(Ok(header))
     }
 
     /// Reads the header like [`Self::read_header`], and also verifies the batch's checksum.
@@ -112,7 +123,11 @@ impl<'a> BatchCursor<'a> {
             Ok(header) => header,
             Err(reason) => return Ok(Err(reason)),
         };
-        Ok(verify_checksum(self.read_bytes(position, header.size())?, &header).map(|()| header))
+        let bytes = self.read_bytes(position, header.size())?;
+        if let Err(reason) = verify_checksum(bytes, &header) {
+            return Ok(Err(reason));
+        }
+        Ok(Ok(header))
     }
 
     /// Verifies the batch like [`Self::verify_batch`], and also checks its base offset against the following batches.
@@ -122,15 +137,15 @@ impl<'a> BatchCursor<'a> {
         validator: &BatchValidator<'_>,
         expected: ExpectedOffset,
     ) -> io::Result<Result<BatchHeader, Corruption>> {
-        match self.verify_batch(position, validator, expected)? {
-            Ok(header) if conflicts_with_successors(self, position, &header, validator, expected)? => {
-                Ok(Err(Corruption::UnexpectedBaseOffset {
-                    found: header.base_offset().to_i64(),
-                    expected: expected.offset,
-                }))
-            }
-            result => Ok(result),
+        let header = match self.verify_batch(position, validator, expected)? {
+            Ok(header) => header,
+            Err(reason) => return Ok(Err(reason)),
+        };
+        if conflicts_with_successors(self, position, &header, validator, expected)? {
+            let found = header.base_offset().to_i64();
+            return Ok(Err(Corruption::UnexpectedBaseOffset { found, expected: expected.offset }));
         }
+        Ok(Ok(header))
     }
 
     /// Returns whether all bytes from `from` onwards are zero.
@@ -154,11 +169,17 @@ impl<'a> BatchCursor<'a> {
     /// Returns the magic byte if there is a valid v0 or v1 message at `position`.
     pub(super) fn legacy_magic(&mut self, position: u64) -> io::Result<Option<i8>> {
         // Every format starts with an 8-byte offset and a 4-byte length, and has its magic byte at position 16.
-        let prefix = self.read_bytes(position, 17)?;
-        let Some(magic @ (0 | 1)) = prefix.get(16) else { return Ok(None) };
-        let magic = magic.cast_signed();
-        let length = prefix.get(8..12).map_or(0, |b| u32::from_be_bytes(std::array::from_fn(|i| b[i])));
-        Ok(legacy::validate(self.read_bytes(position, 12 + u64::from(length))?).is_ok().then_some(magic))
+        let Some(prefix) = self.read_bytes(position, 17)?.first_chunk::<17>() else { return Ok(None) };
+        let magic = prefix[16].cast_signed();
+        if !matches!(magic, 0 | 1) {
+            return Ok(None);
+        }
+        let length = u32::from_be_bytes([prefix[8], prefix[9], prefix[10], prefix[11]]);
+        let message = self.read_bytes(position, 12 + u64::from(length))?;
+        if legacy::validate(message).is_err() {
+            return Ok(None);
+        }
+        Ok(Some(magic))
     }
 }
 
@@ -176,7 +197,7 @@ pub(super) fn conflicts_with_successors(
     Ok(compare_with_successors(cursor, position, header, validator, expected)? != BaseOffsetCheck::Valid)
 }
 
-/// What the following batches show about the base offset of a batch.
+/// The result of checking a batch's base offset against the following batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum BaseOffsetCheck {
     Valid,
@@ -199,9 +220,12 @@ fn compare_with_successors(
         return Ok(BaseOffsetCheck::Valid);
     }
     let Ok(second) = cursor.parse_header(second_position)? else { return Ok(BaseOffsetCheck::Valid) };
-    if validator.is_valid_successor(header, &second)
-        || cursor.verify_batch(second_position, validator, ExpectedOffset { exact: false, ..expected })?.is_err()
-    {
+    if validator.is_valid_successor(header, &second) {
+        return Ok(BaseOffsetCheck::Valid);
+    }
+    // A second batch that is itself corrupt is no evidence against the first.
+    let lower_bound = ExpectedOffset { offset: expected.offset, exact: false };
+    if cursor.verify_batch(second_position, validator, lower_bound)?.is_err() {
         return Ok(BaseOffsetCheck::Valid);
     }
     // The offsets of this batch (the first) and the next (the second) conflict, so one of them is corrupt. The third
@@ -215,7 +239,8 @@ fn compare_with_successors(
         let is_trusted = header.base_offset() == expected.offset;
         return Ok(if is_trusted { BaseOffsetCheck::Valid } else { BaseOffsetCheck::Corrupt });
     };
-    let expected_third = header.next_offset().plus(second.next_offset().0 - second.base_offset().0);
+    let offsets_in_second = second.next_offset().0 - second.base_offset().0;
+    let expected_third = header.next_offset().plus(offsets_in_second);
     if third < expected_third || (validator.contiguous && third != expected_third) {
         return Ok(BaseOffsetCheck::Corrupt);
     }
@@ -270,7 +295,13 @@ pub(super) fn find_next_valid_batch(
         if declared_end == end || probe.verify_batch(declared_end, validator, expected)?.is_ok() {
             let interior = position + 1..declared_end;
             let nested = search_range(&mut probe, interior, validator, expected, /* ends_at_anchor */ true)?;
-            return Ok(nested.or((declared_end < end).then_some(declared_end)));
+            if nested.is_some() {
+                return Ok(nested);
+            }
+            if declared_end < end {
+                return Ok(Some(declared_end));
+            }
+            return Ok(None);
         }
     }
     let mut from = position + 1;
@@ -280,11 +311,11 @@ pub(super) fn find_next_valid_batch(
         if let Some(batch_position) = search_range(&mut probe, from..to, validator, expected, anchor.is_some())? {
             return Ok(Some(batch_position));
         }
-        match anchor {
-            None => return Ok(None),
-            Some(anchor) if probe.verify_batch(anchor, validator, expected)?.is_ok() => return Ok(Some(anchor)),
-            Some(anchor) => from = anchor + 1,
+        let Some(anchor) = anchor else { return Ok(None) };
+        if probe.verify_batch(anchor, validator, expected)?.is_ok() {
+            return Ok(Some(anchor));
         }
+        from = anchor + 1;
     }
 }
 
@@ -312,10 +343,11 @@ fn search_range(
             break;
         }
         let last = window.len() - HEADER_BYTES;
+        let available = end - position;
         // Byte 16 of a batch is the magic byte, which must be 2.
-        let Some(skip) = (0..=last)
-            .find(|i| window[i + 16] == 2 && could_start_batch(&window[*i..], end - position, validator, expected))
-        else {
+        let is_candidate =
+            |i: usize| window[i + 16] == 2 && could_start_batch(&window[i..], available, validator, expected);
+        let Some(skip) = (0..=last).find(|i| is_candidate(*i)) else {
             position += last as u64 + 1;
             continue;
         };
@@ -329,23 +361,28 @@ fn search_range(
                 if chain_reaches(probe, position, range.end, validator, &mut budget)? {
                     return Ok(Some(position));
                 }
-                fallback = fallback.or(Some(position));
+                if fallback.is_none() {
+                    fallback = Some(position);
+                }
             }
         }
         position += 1;
     }
-    Ok(fallback.filter(|_| !ends_at_anchor))
+    if ends_at_anchor {
+        return Ok(None);
+    }
+    Ok(fallback)
 }
 
 /// Filters candidate positions cheaply, using only the base offset and length.
 fn could_start_batch(bytes: &[u8], available: u64, validator: &BatchValidator<'_>, expected: ExpectedOffset) -> bool {
-    let word = |position: usize| {
-        u64::from_be_bytes(std::array::from_fn(|i| bytes.get(position + i).copied().unwrap_or(u8::MAX)))
+    let byte_at = |position: usize| bytes.get(position).copied().unwrap_or(u8::MAX);
+    let base_offset = u64::from_be_bytes(std::array::from_fn(byte_at));
+    let length = u64::from(u32::from_be_bytes([byte_at(8), byte_at(9), byte_at(10), byte_at(11)]));
+    let max_base_offset = match validator.next_base_offset {
+        Some(next) => next.0,
+        None => validator.base_offset.0.saturating_add(i32::MAX.unsigned_abs().into()),
     };
-    let (base_offset, length) = (word(0), word(8) >> 32);
-    let max_base_offset = validator
-        .next_base_offset
-        .map_or(validator.base_offset.0.saturating_add(i32::MAX.unsigned_abs().into()), |next| next.0);
     // The length field excludes the first 12 bytes of the 61-byte header, so it is at least 49.
     (expected.offset.0..=max_base_offset).contains(&base_offset) && length >= 49 && length < available
 }
@@ -353,12 +390,12 @@ fn could_start_batch(bytes: &[u8], available: u64, validator: &BatchValidator<'_
 /// Returns `true` if valid headers lead from `position` exactly to `target`. Subtracts the bytes read from `budget`.
 fn chain_reaches(
     probe: &mut BatchCursor<'_>,
-    position: u64,
+    mut position: u64,
     target: u64,
     validator: &BatchValidator<'_>,
     budget: &mut u64,
 ) -> io::Result<bool> {
-    let (mut position, mut expected) = (position, validator.expected_anywhere());
+    let mut expected = validator.expected_anywhere();
     for _ in 0..MAX_CHAIN_LENGTH {
         if position >= target {
             return Ok(position == target);

@@ -64,13 +64,17 @@ impl<E: RelativeEntry, const WORDS: usize> SparseIndex<E, WORDS> {
     /// Parses the contents of an index file into an in-memory index.
     pub(super) fn from_bytes(base_offset: Offset, bytes: &[u8]) -> Result<Self, Corruption> {
         let index = Self::new(base_offset);
-        parse_entries(bytes)?.for_each(|entry| index.table.push(entry));
+        for entry in parse_entries(bytes)? {
+            index.table.push(entry);
+        }
         Ok(index)
     }
 
     pub(super) fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(self.table.len() * E::BYTES);
-        self.table.entries().iter().for_each(|entry| entry.write(&mut bytes));
+        for entry in self.table.entries() {
+            entry.write(&mut bytes);
+        }
         bytes
     }
 
@@ -84,7 +88,8 @@ impl<E: RelativeEntry, const WORDS: usize> SparseIndex<E, WORDS> {
 
     /// Returns the last entry that satisfies `predicate`, or `None` if there is none or the file cannot be read.
     pub(super) fn find_last(&self, predicate: impl Fn(&E) -> bool) -> Option<E::Absolute> {
-        self.table.find_last(predicate).ok().flatten().map(|entry| entry.to_absolute(self.base_offset))
+        let Ok(Some(entry)) = self.table.find_last(predicate) else { return None };
+        Some(entry.to_absolute(self.base_offset))
     }
 
     pub(super) fn first(&self) -> Option<E::Absolute> {
@@ -102,29 +107,35 @@ impl<E: RelativeEntry, const WORDS: usize> SparseIndex<E, WORDS> {
     /// Appends an entry, or returns `false` if it is out of order or out of range. Must not be called concurrently.
     pub(super) fn push(&self, absolute: E::Absolute) -> bool {
         let last = self.table.last().unwrap_or(E::LOWER_BOUND);
-        let entry = E::from_absolute(absolute, self.base_offset).filter(|entry| entry.can_follow(&last));
-        entry.map(|entry| self.table.push(entry)).is_some()
+        let Some(entry) = E::from_absolute(absolute, self.base_offset) else { return false };
+        if !entry.can_follow(&last) {
+            return false;
+        }
+        self.table.push(entry);
+        true
     }
 
     /// Returns an index with the leading entries that satisfy `keep`, and truncates the file to match.
     pub(super) fn truncated(&self, keep: impl Fn(&E::Absolute) -> bool) -> Self {
-        Self { base_offset: self.base_offset, table: self.table.truncated(self.entries().partition_point(keep)) }
+        let count = self.entries().partition_point(keep);
+        Self { base_offset: self.base_offset, table: self.table.truncated(count) }
     }
 
     /// Writes the unwritten entries that fill whole blocks. A failure is only logged.
     pub(super) fn write_full_blocks(&self) {
-        self.table.write_full_blocks().unwrap_or_else(|error| self.warn_write_failed(&error));
+        if let Err(error) = self.table.write_full_blocks() {
+            self.warn_write_failed(&error);
+        }
     }
 
     /// Writes all entries to the file and returns an equivalent index that holds none in memory, or `None` on failure.
     pub(super) fn spill(&self) -> Option<Self> {
-        match self.table.write_all() {
-            Ok(()) => Some(Self { base_offset: self.base_offset, table: self.table.to_file_only()? }),
-            Err(error) => {
-                self.warn_write_failed(&error);
-                None
-            }
+        if let Err(error) = self.table.write_all() {
+            self.warn_write_failed(&error);
+            return None;
         }
+        let table = self.table.to_file_only()?;
+        Some(Self { base_offset: self.base_offset, table })
     }
 
     /// Logs a failed write. This is not an error: the entries stay in memory, and the file is rebuilt later.
@@ -136,7 +147,8 @@ impl<E: RelativeEntry, const WORDS: usize> SparseIndex<E, WORDS> {
 }
 
 pub(super) fn relative_offset(offset: Offset, base_offset: Offset) -> Option<i32> {
-    offset.0.checked_sub(base_offset.0).and_then(|distance| i32::try_from(distance).ok())
+    let distance = offset.0.checked_sub(base_offset.0)?;
+    i32::try_from(distance).ok()
 }
 
 pub(super) fn absolute_offset(relative: i32, base_offset: Offset) -> Offset {

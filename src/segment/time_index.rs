@@ -12,7 +12,7 @@
 //! the file is only a hint and can be rebuilt.
 
 use super::files::FileKind;
-use super::index_table::TableEntry;
+use super::index_table::{TableEntry, read_field};
 use super::sparse_index::{RelativeEntry, SparseIndex, absolute_offset, relative_offset};
 use crate::error::Corruption;
 use crate::types::{Offset, Timestamp};
@@ -57,11 +57,7 @@ impl TableEntry for RawEntry {
     }
 
     fn parse(bytes: &[u8]) -> Self {
-        let byte = |position: usize| bytes.get(position).copied().unwrap_or(0);
-        Self {
-            timestamp: i64::from_be_bytes(std::array::from_fn(byte)),
-            offset: i32::from_be_bytes(std::array::from_fn(|i| byte(8 + i))),
-        }
+        Self { timestamp: i64::from_be_bytes(read_field(bytes, 0)), offset: i32::from_be_bytes(read_field(bytes, 8)) }
     }
 
     fn to_words(self) -> [u64; 2] {

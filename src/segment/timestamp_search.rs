@@ -38,16 +38,13 @@ impl TimestampSearch<'_> {
             let search = OffsetSearch { log: self.log, indexes: self.indexes };
             let fetched = search.read(next_offset, 1, bounds, Decoding::Records)?;
             for batch in &fetched.batches {
-                let header = batch.header();
-                let mut records = batch.records();
-                let hit = records.find_map(|record| {
-                    record
-                        .timestamp()
-                        .filter(|t| *t >= timestamp && record.offset() >= from)
-                        .map(|t| (t, record.offset()))
-                });
-                if let Some((timestamp, offset)) = hit {
-                    return Ok(Some((timestamp, offset, header.leader_epoch())));
+                for record in batch.records() {
+                    if let Some(record_timestamp) = record.timestamp()
+                        && record_timestamp >= timestamp
+                        && record.offset() >= from
+                    {
+                        return Ok(Some((record_timestamp, record.offset(), batch.header().leader_epoch())));
+                    }
                 }
             }
             if fetched.batches.is_empty() {
@@ -67,15 +64,14 @@ impl TimestampSearch<'_> {
             };
             let position = self.indexes.offset_index(self.log, validator)?.lookup(entry.offset).position;
             let batch = self.log.find_header(position, validator, |header| header.last_offset() >= entry.offset)?;
-            match batch {
-                HeaderSearch::Found(header)
-                    if header.last_offset() == entry.offset && header.max_timestamp() == Some(entry.timestamp) =>
-                {
-                    return Ok(entry.offset);
-                }
-                _ => {}
+            if let HeaderSearch::Found(header) = batch
+                && header.last_offset() == entry.offset
+                && header.max_timestamp() == Some(entry.timestamp)
+            {
+                return Ok(entry.offset);
             }
-            if !self.indexes.try_rebuild(self.log, validator)? {
+            let was_rebuilt = self.indexes.try_rebuild(self.log, validator)?;
+            if !was_rebuilt {
                 return Ok(self.log.base_offset);
             }
         }

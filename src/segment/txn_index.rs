@@ -17,6 +17,7 @@
 //! sealed or closed.
 
 use super::append_only_vec::AppendOnlyVec;
+use super::index_table::read_field;
 use crate::error::Corruption;
 use crate::types::{Offset, ProducerId};
 
@@ -118,15 +119,20 @@ impl TxnIndex {
         }
         let index = Self::new(base_offset);
         for (entry_index, entry) in bytes.chunks_exact(ENTRY_BYTES).enumerate() {
-            let byte = |position: usize| entry.get(position).copied().unwrap_or(0);
-            let version = i16::from_be_bytes([byte(0), byte(1)]);
+            let version = i16::from_be_bytes(read_field(entry, 0));
             if version != 0 {
                 return malformed(format!(
                     "entry {entry_index} of the transaction index has version {version}, expected 0"
                 ));
             }
-            let word = |word: usize| u64::from_be_bytes(std::array::from_fn(|i| byte(2 + word * 8 + i)));
-            if !index.push(AbortedTransaction::from_words(std::array::from_fn(word))) {
+            let transaction = AbortedTransaction {
+                producer_id: ProducerId(i64::from_be_bytes(read_field(entry, 2))),
+                first_offset: Offset(u64::from_be_bytes(read_field(entry, 10))),
+                last_offset: Offset(u64::from_be_bytes(read_field(entry, 18))),
+                last_stable_offset: Offset(u64::from_be_bytes(read_field(entry, 26))),
+            };
+            let is_accepted = index.push(transaction);
+            if !is_accepted {
                 return malformed(format!("entry {entry_index} of the transaction index is out of order"));
             }
         }
@@ -205,7 +211,10 @@ impl TxnIndex {
     /// Returns `true` if `entry` is valid as the next entry.
     pub(super) fn accepts(&self, entry: &AbortedTransaction) -> bool {
         let offsets = [entry.first_offset, entry.last_offset, entry.last_stable_offset];
-        let in_order = self.last().is_none_or(|last| last.last_offset < entry.last_offset);
+        let in_order = match self.last() {
+            Some(previous) => previous.last_offset < entry.last_offset,
+            None => true,
+        };
         let in_range = entry.last_offset >= self.base_offset && entry.first_offset <= entry.last_offset;
         in_order && in_range && offsets.iter().all(|offset| *offset <= Offset::MAX)
     }
@@ -217,13 +226,18 @@ impl TxnIndex {
 
     pub(super) fn truncated(&self, offset: Offset) -> Self {
         let index = Self::new(self.base_offset);
-        (0..self.count_before(offset)).filter_map(|i| self.entries.get(i)).for_each(|words| index.entries.push(words));
+        for i in 0..self.count_before(offset) {
+            if let Some(words) = self.entries.get(i) {
+                index.entries.push(words);
+            }
+        }
         index
     }
 
     /// Returns the number of entries whose marker is before `offset`.
     fn count_before(&self, offset: Offset) -> usize {
-        let (mut low, mut high) = (0, self.len());
+        let mut low = 0;
+        let mut high = self.len();
         while low < high {
             let middle = usize::midpoint(low, high);
             match self.get(middle) {

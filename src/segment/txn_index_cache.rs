@@ -2,8 +2,6 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-
 use super::files::FileKind;
 use super::log_file::LogFile;
 use super::txn_index::{AbortedTransaction, ENTRY_BYTES, TxnIndex};
@@ -39,7 +37,8 @@ impl TxnIndexCache {
     pub(super) fn entries(&self, log: &LogFile) -> Result<Arc<Vec<AbortedTransaction>>> {
         let index = self.get(log)?;
         let loaded = self.loaded.load();
-        if !loaded.index.as_ref().is_some_and(|current| Arc::ptr_eq(current, &index)) {
+        let is_current = loaded.index.as_ref().is_some_and(|current| Arc::ptr_eq(current, &index));
+        if !is_current {
             // The writer has just replaced the index. Do not cache the old entries for the new one.
             return Ok(Arc::new(index.entries()));
         }
@@ -59,23 +58,7 @@ impl TxnIndexCache {
         if let Some(index) = &self.loaded.load().index {
             return Ok(Arc::clone(index));
         }
-        let corrupt_error = |reason| Error::CorruptFile { path: log.files.path(FileKind::TxnIndex), reason };
-        // The outer error is a failed read. The inner error means that the file is too large to be valid.
-        let bytes = log.files.open_index(FileKind::TxnIndex).and_then(|file| {
-            let Some(file) = file else { return Ok(Ok(Bytes::new())) };
-            let max_len =
-                log.files.max_index_entries()?.saturating_mul(ENTRY_BYTES as u64).max(MIN_TXN_INDEX_SIZE_LIMIT);
-            let len = file.len()?;
-            if len > max_len {
-                return Ok(Err(Corruption::Malformed(format!(
-                    "file size {len} exceeds the limit of {max_len} bytes for this segment"
-                ))));
-            }
-            file.read(0..len).map(Ok)
-        });
-        let bytes = bytes.map_err(|e| log.files.io_error("read", FileKind::TxnIndex, e))?.map_err(corrupt_error)?;
-        let index = TxnIndex::from_bytes(log.base_offset, &bytes).map_err(corrupt_error)?;
-        let index = Arc::new(index);
+        let index = Arc::new(load_txn_index(log)?);
         self.replace(Some(Arc::clone(&index)));
         Ok(index)
     }
@@ -84,4 +67,23 @@ impl TxnIndexCache {
     pub(super) fn replace(&self, index: Option<Arc<TxnIndex>>) {
         self.loaded.store(sync::Arc::new(LoadedTxnIndex { index, snapshot: Mutex::default() }));
     }
+}
+
+/// Reads and parses the `.txnindex` file. A missing file is an empty index.
+fn load_txn_index(log: &LogFile) -> Result<TxnIndex> {
+    let read_error = |error| log.files.io_error("read", FileKind::TxnIndex, error);
+    let corrupt_error = |reason| Error::CorruptFile { path: log.files.path(FileKind::TxnIndex), reason };
+
+    let Some(file) = log.files.open_index(FileKind::TxnIndex).map_err(read_error)? else {
+        return Ok(TxnIndex::new(log.base_offset));
+    };
+    let max_entries = log.files.max_index_entries().map_err(read_error)?;
+    let max_len = max_entries.saturating_mul(ENTRY_BYTES as u64).max(MIN_TXN_INDEX_SIZE_LIMIT);
+    let len = file.len().map_err(read_error)?;
+    if len > max_len {
+        let message = format!("file size {len} exceeds the limit of {max_len} bytes for this segment");
+        return Err(corrupt_error(Corruption::Malformed(message)));
+    }
+    let bytes = file.read(0..len).map_err(read_error)?;
+    TxnIndex::from_bytes(log.base_offset, &bytes).map_err(corrupt_error)
 }

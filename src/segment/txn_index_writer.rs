@@ -62,8 +62,13 @@ impl TxnIndexWriter {
             index = cache.get(log)?.truncated(end);
         }
         let length = (index.len() * ENTRY_BYTES) as u64;
-        let bytes: Vec<u8> =
-            aborted.iter().filter(|entry| index.push(**entry)).flat_map(|entry| entry.to_bytes()).collect();
+        let mut bytes = Vec::new();
+        for entry in aborted {
+            let is_accepted = index.push(*entry);
+            if is_accepted {
+                bytes.extend_from_slice(&entry.to_bytes());
+            }
+        }
         let files = &log.files;
         replace_entries(files, length, &bytes).map_err(|error| files.io_error("write", FileKind::TxnIndex, error))?;
         cache.replace(Some(Arc::new(index)));
@@ -84,11 +89,7 @@ impl TxnIndexWriter {
         self.is_torn = true;
         let length = (cache.get(log)?.len() * ENTRY_BYTES) as u64;
         let files = &log.files;
-        let trim = || match files.open_index(FileKind::TxnIndex)? {
-            Some(file) if file.len()? > length => file.truncate(length),
-            _ => Ok(()),
-        };
-        trim().map_err(|error| files.io_error("truncate", FileKind::TxnIndex, error))?;
+        truncate_if_longer(files, length).map_err(|error| files.io_error("truncate", FileKind::TxnIndex, error))?;
         self.is_torn = false;
         Ok(())
     }
@@ -99,6 +100,15 @@ impl TxnIndexWriter {
             cache.replace(None);
         }
     }
+}
+
+/// Truncates the transaction index to `length` bytes, if the file exists and is longer.
+fn truncate_if_longer(files: &SegmentFiles, length: u64) -> io::Result<()> {
+    let Some(file) = files.open_index(FileKind::TxnIndex)? else { return Ok(()) };
+    if file.len()? > length {
+        file.truncate(length)?;
+    }
+    Ok(())
 }
 
 /// Truncates the transaction index to `length` bytes, appends `bytes` and syncs it. The bytes are written even if the

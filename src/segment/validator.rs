@@ -69,8 +69,8 @@ impl<'a> BatchValidator<'a> {
         let base_offset = header.base_offset();
         let in_order = if expected.exact { base_offset == expected.offset } else { base_offset >= expected.offset };
         let in_range = header.last_offset().0.wrapping_sub(self.base_offset.0) <= i32::MAX.unsigned_abs().into();
-        let before_next = self.next_base_offset.is_none_or(|next| header.last_offset() < next);
-        if !(in_order && in_range && before_next) {
+        let overlaps_next_segment = self.next_base_offset.is_some_and(|next| header.last_offset() >= next);
+        if !in_order || !in_range || overlaps_next_segment {
             return Err(Corruption::UnexpectedBaseOffset { found: base_offset.to_i64(), expected: expected.offset });
         }
         self.validate_epoch(header, bytes)
@@ -80,12 +80,13 @@ impl<'a> BatchValidator<'a> {
     fn validate_epoch(&self, header: &BatchHeader, bytes: &[u8]) -> Result<(), Corruption> {
         let Some(epoch) = header.leader_epoch() else { return validate_absent_epoch(bytes) };
         let Some(epochs) = self.leader_epochs else { return Ok(()) };
-        let count = epochs.partition_point(|(_, start)| *start <= header.base_offset());
-        let expected = count.checked_sub(1).and_then(|i| epochs.get(i)).map(|(epoch, _)| *epoch);
-        match expected {
-            Some(expected) if expected != epoch => Err(Corruption::Epoch { found: epoch.0, expected: Some(expected) }),
-            _ => Ok(()),
+        // The batch belongs to the last epoch that starts at or before its base offset.
+        let started_epochs = epochs.partition_point(|(_, start)| *start <= header.base_offset());
+        let Some(&(expected, _)) = epochs[..started_epochs].last() else { return Ok(()) };
+        if epoch != expected {
+            return Err(Corruption::Epoch { found: epoch.0, expected: Some(expected) });
         }
+        Ok(())
     }
 }
 

@@ -126,7 +126,10 @@ impl Segment {
         let Some(base_offset) = parse_base_offset(&name) else {
             return Err(Error::InvalidName { name, reason: "expected a 20-digit base offset followed by .log" });
         };
-        let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let directory = match path.parent() {
+            Some(parent) if !parent.as_os_str().is_empty() => parent,
+            _ => Path::new("."),
+        };
         let storage: Arc<dyn Storage> = Arc::new(FileStorage::new());
         let len = storage.open(path, 0).and_then(|file| file.len()).map_err(|e| Error::io("open", path, e))?;
         Self::load(&storage, directory, base_offset, len, &SegmentConfig::default())
@@ -259,7 +262,8 @@ impl Segment {
         base_offset: Offset,
         config: &SegmentConfig,
     ) -> Result<Self> {
-        let (capacity, index_bytes) = (config.segment_bytes.into(), config.segment_index_bytes.into());
+        let capacity = config.segment_bytes.into();
+        let index_bytes = config.segment_index_bytes.into();
         let files = SegmentFiles::create_cleaned(storage, directory, base_offset, capacity, index_bytes)?;
         Ok(Self::from_files(files, base_offset, 0, config).init_empty(Timestamp::default()))
     }
@@ -329,19 +333,23 @@ impl Segment {
     /// Restores the file after a failed write of `size` bytes, and returns the error to report.
     fn roll_back_write(&mut self, position: u64, size: u64, error: io::Error) -> Error {
         self.has_rolled_back = true;
-        let rollback = if self.file_len > position {
-            self.reader
-                .log
-                .write_zeros(position..self.file_len.min(position + size))
-                .and_then(|()| self.truncate_file(self.file_len))
-        } else {
-            self.truncate_file(position)
-        };
+        let rollback = self.erase_partial_write(position, size);
         let error = self.files().io_error("write", FileKind::Log, error);
         match rollback {
             Ok(()) => error,
             Err(_) => Error::Poisoned { path: self.files().directory().to_owned(), cause: Arc::new(error) },
         }
+    }
+
+    /// Removes whatever a failed write of `size` bytes at `position` left in the file.
+    fn erase_partial_write(&self, position: u64, size: u64) -> io::Result<()> {
+        if self.file_len <= position {
+            return self.truncate_file(position);
+        }
+        // The write started in preallocated space, which must hold zeros again.
+        let zeros_end = self.file_len.min(position + size);
+        self.reader.log.write_zeros(position..zeros_end)?;
+        self.truncate_file(self.file_len)
     }
 
     fn truncate_file(&self, len: u64) -> io::Result<()> {
@@ -357,16 +365,23 @@ impl Segment {
         max_age: Option<Duration>,
         now: Timestamp,
     ) -> Option<RollReason> {
+        // If this fails, decide as if the indexes were empty. The append prepares again and reports the error.
         let prepared = self.prepare_for_append();
-        let state = self.active_indexes.as_ref().filter(|_| prepared.is_ok());
-        let segment = SegmentState {
+        let mut segment = SegmentState {
             base_offset: self.base_offset(),
             size: self.size(),
-            first_timestamp: state.and_then(|state| state.first_timestamp),
-            offset_entries: state.map_or(0, |state| state.offset_index.len()),
-            time_entries: state.map_or(0, |state| state.time_index.len()),
+            first_timestamp: None,
+            offset_entries: 0,
+            time_entries: 0,
             created: self.created(now),
         };
+        if prepared.is_ok()
+            && let Some(indexes) = &self.active_indexes
+        {
+            segment.first_timestamp = indexes.first_timestamp;
+            segment.offset_entries = indexes.offset_index.len();
+            segment.time_entries = indexes.time_index.len();
+        }
         roll::roll_reason(&segment, params, &self.config, max_age, now)
     }
 
@@ -382,7 +397,12 @@ impl Segment {
 
     /// Returns the creation time. For a loaded segment, this is the file's modification time at the first call.
     fn created(&mut self, now: Timestamp) -> Timestamp {
-        *self.created.get_or_insert_with(|| self.reader.modified().unwrap_or(now))
+        if let Some(created) = self.created {
+            return created;
+        }
+        let created = self.reader.modified().unwrap_or(now);
+        self.created = Some(created);
+        created
     }
 
     /// Preallocates zero-filled space after the data. If fewer than `min_remaining` preallocated bytes are left,
@@ -400,15 +420,16 @@ impl Segment {
             return Ok(false);
         }
         self.prepare_for_append()?;
-        let result = self.reader.log.file().extend(target_len);
-        if result.is_ok() {
-            self.file_len = target_len;
-        } else {
-            // The disk may be full, so release any space that was preallocated before the failure.
-            drop(self.truncate_file(self.file_len));
-            self.file_len = self.reader.log.file().len().unwrap_or(target_len).max(self.file_len);
+        if let Err(error) = self.reader.log.file().extend(target_len) {
+            // The disk may be full, so release any space that was preallocated before the failure. If that fails too,
+            // the length read below accounts for the space.
+            let _ = self.truncate_file(self.file_len);
+            let actual_len = self.reader.log.file().len().unwrap_or(target_len);
+            self.file_len = self.file_len.max(actual_len);
+            return Err(self.files().io_error("extend", FileKind::Log, error));
         }
-        result.map(|()| true).map_err(|e| self.files().io_error("extend", FileKind::Log, e))
+        self.file_len = target_len;
+        Ok(true)
     }
 
     /// Removes the preallocated space from the end of the file. Returns `true` if there was any.
@@ -469,13 +490,17 @@ impl Segment {
     /// then.
     pub(crate) fn hide_from(&mut self, offset: Offset) -> Result<()> {
         let position = self.reader.position_of(offset, &ReadBounds::default())?;
-        position.map_or(Ok(()), |position| self.shrink(position, self.file_len))
+        match position {
+            Some(position) => self.shrink(position, self.file_len),
+            None => Ok(()),
+        }
     }
 
     /// Reduces the data to `size` bytes and the file to `file_len` bytes.
     fn shrink(&mut self, size: u64, file_len: u64) -> Result<()> {
         let validator = BatchValidator::new(self.base_offset());
-        let (offset_index, time_index) = (self.reader.offset_index(&validator)?, self.reader.time_index(&validator)?);
+        let offset_index = self.reader.offset_index(&validator)?;
+        let time_index = self.reader.time_index(&validator)?;
         let txn_index = self.reader.txn_index()?;
         let end_offset = self.reader.end_offset_at(size, &offset_index, &validator)?;
         self.truncate_file(file_len).map_err(|e| self.files().io_error("truncate", FileKind::Log, e))?;
@@ -496,7 +521,10 @@ impl Segment {
         self.file_len = file_len;
         self.active_indexes = None;
         self.was_truncated = true;
-        if entries_removed { self.trim_txn_index_file() } else { Ok(()) }
+        if entries_removed {
+            self.trim_txn_index_file()?;
+        }
+        Ok(())
     }
 
     /// Reads the `.log` from byte position `from` to its end and writes it back unchanged, without syncing.
@@ -584,7 +612,8 @@ impl Segment {
 
     /// Sets the modification time of the `.log` to that of `other`.
     pub(crate) fn copy_modified_time(&self, other: &SegmentReader) -> Result<()> {
-        let (time, path) = (other.modified()?, self.reader.path());
+        let time = other.modified()?;
+        let path = self.reader.path();
         let storage = self.files().storage();
         storage.set_modified(&path, time).map_err(|e| Error::io("set the modification time of", path, e))
     }

@@ -32,14 +32,16 @@ impl Encoder {
 
 /// Deflates `input` into `out` at `start` and returns the end position.
 fn deflate_all(deflate: &mut Compress, input: &[u8], out: &mut Vec<u8>, start: usize) -> Result<usize, BatchError> {
-    let (mut read, mut written) = (0, 0);
+    let mut read = 0;
+    let mut written = 0;
     loop {
         let space = ensure_space(out, start + written, input.len() / 2 + 64);
-        let before = (deflate.total_in(), deflate.total_out());
+        let total_in_before = deflate.total_in();
+        let total_out_before = deflate.total_out();
         let status = deflate.compress(&input[read..], space, FlushCompress::Finish);
         let status = status.map_err(|error| Compression::Gzip.corrupt_error(error))?;
-        read += saturating_usize(deflate.total_in() - before.0);
-        written += saturating_usize(deflate.total_out() - before.1);
+        read += saturating_usize(deflate.total_in() - total_in_before);
+        written += saturating_usize(deflate.total_out() - total_out_before);
         if status == Status::StreamEnd {
             return Ok(start + written);
         }

@@ -53,12 +53,15 @@ impl Encoder {
             let space = ensure_space(out, position + 4, get_maximum_output_size(block.len()));
             let size =
                 compress_into_with_table(block, space, table).map_err(|error| Compression::Lz4.corrupt_error(error))?;
-            position = if size < block.len() {
-                write_at(out, position, &block_size(size).to_le_bytes()) + size
+            if size < block.len() {
+                // The compressed data is already in place, after the size field.
+                position = write_at(out, position, &block_size(size).to_le_bytes());
+                position += size;
             } else {
-                let position = write_at(out, position, &(block_size(block.len()) | UNCOMPRESSED_BIT).to_le_bytes());
-                write_at(out, position, block)
-            };
+                let size_field = block_size(block.len()) | UNCOMPRESSED_BIT;
+                position = write_at(out, position, &size_field.to_le_bytes());
+                position = write_at(out, position, block);
+            }
         }
         Ok(write_at(out, position, &[0; 4]))
     }
@@ -95,7 +98,8 @@ struct Block<'a> {
 
 impl FrameHeader {
     fn read(rest: &mut &[u8]) -> Result<Self, BatchError> {
-        if read_array::<4>(rest)? != MAGIC {
+        let magic = read_array::<4>(rest)?;
+        if magic != MAGIC {
             return Err(corrupt_error("invalid frame magic"));
         }
         let descriptor = *rest;
@@ -138,8 +142,11 @@ impl FrameHeader {
         }
         let (bytes, tail) = rest.split_at_checked(size).ok_or_else(|| corrupt_error("truncated block"))?;
         *rest = tail;
-        if self.has_block_checksums && u32::from_le_bytes(read_array::<4>(rest)?) != xxh32(bytes) {
-            return Err(corrupt_error("block checksum mismatch"));
+        if self.has_block_checksums {
+            let checksum = u32::from_le_bytes(read_array::<4>(rest)?);
+            if checksum != xxh32(bytes) {
+                return Err(corrupt_error("block checksum mismatch"));
+            }
         }
         Ok(Some(Block { bytes, is_uncompressed: word & UNCOMPRESSED_BIT != 0 }))
     }

@@ -36,8 +36,8 @@ impl Encoder {
             Some(context) => context,
             none => none.insert(new_context()?),
         };
-        let size =
-            context.compress2(ensure_space(out, start, compress_bound(input.len())), input).map_err(zstd_error)?;
+        let space = ensure_space(out, start, compress_bound(input.len()));
+        let size = context.compress2(space, input).map_err(zstd_error)?;
         Ok(start + size)
     }
 }
@@ -53,17 +53,22 @@ pub(super) fn decompress(input: &[u8], limit: usize) -> Result<Vec<u8>, BatchErr
     DECODER.with_borrow_mut(|slot| {
         let context = match slot {
             Some(context) => context,
-            none => none.insert(
-                DCtx::try_create().ok_or_else(|| Compression::Zstd.corrupt_error("cannot allocate a zstd context"))?,
-            ),
+            none => none.insert(new_decompression_context()?),
         };
         decompress_with(context, input, limit)
     })
 }
 
+fn new_decompression_context() -> Result<DCtx<'static>, BatchError> {
+    DCtx::try_create().ok_or_else(|| Compression::Zstd.corrupt_error("cannot allocate a zstd context"))
+}
+
 fn decompress_with(context: &mut DCtx<'static>, input: &[u8], limit: usize) -> Result<Vec<u8>, BatchError> {
-    let declared = get_frame_content_size(input).ok().flatten().and_then(|size| usize::try_from(size).ok());
-    let size_hint = declared.map_or(0, |size| size.min(MAX_SIZE_HINT));
+    let declared_size = match get_frame_content_size(input) {
+        Ok(Some(size)) => usize::try_from(size).unwrap_or(0),
+        Ok(None) | Err(_) => 0,
+    };
+    let size_hint = declared_size.min(MAX_SIZE_HINT);
     let mut capacity = size_hint.max(input.len().saturating_mul(ESTIMATED_EXPANSION)).min(limit);
     loop {
         let mut out = Vec::with_capacity(capacity);
