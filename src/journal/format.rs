@@ -67,26 +67,45 @@ impl Entry {
 
     /// Returns the valid entries in `file` whose marker id satisfies `is_wanted`.
     pub(crate) fn decode_all(file: &Bytes, is_wanted: impl Fn(u64) -> bool) -> Vec<Self> {
-        let (mut entries, mut start) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut start = 0;
         while let Some(skipped) = file[start..].windows(MAGIC.len()).position(|window| window == MAGIC) {
             start += skipped;
-            let entry = Self::decode(file, start, &is_wanted);
-            start += entry.as_ref().map_or(MAGIC.len(), |entry| ENTRY_HEADER_BYTES + entry.data.len());
-            entries.extend(entry);
+            if let Some(entry) = Self::decode(file, start, &is_wanted) {
+                start += ENTRY_HEADER_BYTES + entry.data.len();
+                entries.push(entry);
+            } else {
+                start += MAGIC.len();
+            }
         }
         entries
     }
 
     fn decode(file: &Bytes, start: usize, is_wanted: impl Fn(u64) -> bool) -> Option<Self> {
         let mut header = file.get(start + MAGIC.len()..start + ENTRY_HEADER_BYTES)?;
-        let (checksum, marker_id, base_offset) = (header.get_u32(), header.get_u64(), Offset(header.get_u64()));
-        let (position, len) = (header.get_u32(), header.get_u32());
+        let checksum = header.get_u32();
+        let marker_id = header.get_u64();
+        let base_offset = Offset(header.get_u64());
+        let position = header.get_u32();
+        let len = header.get_u32();
+
         // Positions in a segment have 31 bits.
-        i32::try_from(position.checked_add(len)?).ok()?;
-        let end = (start + ENTRY_HEADER_BYTES).checked_add(usize::try_from(len).ok()?)?;
+        let end_position = position.checked_add(len)?;
+        if i32::try_from(end_position).is_err() {
+            return None;
+        }
+        let data_start = start + ENTRY_HEADER_BYTES;
+        let data_len = usize::try_from(len).ok()?;
+        let end = data_start.checked_add(data_len)?;
         // Check the id first, so that records which resemble entries cannot make the search take quadratic time.
-        let is_valid = is_wanted(marker_id) && crc32fast::hash(file.get(start + CHECKSUMMED_START..end)?) == checksum;
-        is_valid.then(|| Self { marker_id, base_offset, position, data: file.slice(start + ENTRY_HEADER_BYTES..end) })
+        if !is_wanted(marker_id) {
+            return None;
+        }
+        let checksummed = file.get(start + CHECKSUMMED_START..end)?;
+        if crc32fast::hash(checksummed) != checksum {
+            return None;
+        }
+        Some(Self { marker_id, base_offset, position, data: file.slice(data_start..end) })
     }
 }
 

@@ -87,7 +87,43 @@ pub(crate) struct Tail {
 }
 
 /// The *dependents* of a journal file: the partitions that have entries in it, by marker id.
-type Dependents = BTreeMap<u64, (Marker, Weak<dyn JournalClient>)>;
+type Dependents = BTreeMap<u64, Dependent>;
+
+#[derive(Clone)]
+struct Dependent {
+    marker: Marker,
+    client: Weak<dyn JournalClient>,
+}
+
+/// The tails that one commit has collected, before they are written.
+struct Commit {
+    bytes: Vec<u8>,
+    participants: Vec<Participant>,
+    /// A segment of each partition that had no entry in the file yet.
+    new_sources: Vec<PathBuf>,
+}
+
+/// A partition whose tail is in a commit, with the arguments for its [`JournalClient::finish_commit`].
+struct Participant {
+    client: Arc<dyn JournalClient>,
+    end: Offset,
+    generation: u64,
+}
+
+impl Commit {
+    /// Adds the tail of a partition, if it has one to commit, and adds the partition to `dependents`.
+    fn add_tail(&mut self, weak_client: Weak<dyn JournalClient>, dependents: &mut Dependents) {
+        let Some(client) = weak_client.upgrade() else { return };
+        let Some(Tail { entry, end, generation }) = client.begin_commit() else { return };
+        entry.encode(&mut self.bytes);
+        if let btree_map::Entry::Vacant(slot) = dependents.entry(entry.marker_id) {
+            let marker = Marker::new(client.directory(), entry.marker_id);
+            slot.insert(Dependent { marker, client: weak_client });
+            self.new_sources.push(client.directory().join(format!("{:020}.log", entry.base_offset.0)));
+        }
+        self.participants.push(Participant { client, end, generation });
+    }
+}
 
 /// The journal of a log directory.
 pub(crate) struct Journal {
@@ -129,6 +165,14 @@ struct FileWriter {
     dependents: Dependents,
     /// Whether a write has been attempted, so that there may be journal files to remove on close.
     is_used: bool,
+}
+
+impl FileWriter {
+    /// Continues at the start of the other file.
+    const fn switch_file(&mut self) {
+        self.current = 1 - self.current;
+        self.position = 0;
+    }
 }
 
 impl Journal {
@@ -215,11 +259,19 @@ impl Journal {
         drop(state);
         let _guard = CommitGuard(self);
         let mut writer = self.writer.lock();
-        let is_full = writer.position > FILE_BYTES_PER_PARTITION * writer.dependents.len() as u64
-            || !self.fits_entry(self.file_bytes() - writer.position);
-        if !is_full || self.switch_files(&mut writer) {
-            self.commit_waiting(&mut writer, key);
+        if self.is_full(&writer) {
+            let has_switched = self.switch_files(&mut writer);
+            if !has_switched {
+                return;
+            }
         }
+        self.commit_waiting(&mut writer, key);
+    }
+
+    /// Returns whether the current file must not receive another commit.
+    fn is_full(&self, writer: &FileWriter) -> bool {
+        let allowed_bytes = FILE_BYTES_PER_PARTITION * writer.dependents.len() as u64;
+        writer.position > allowed_bytes || !self.fits_entry(self.file_bytes() - writer.position)
     }
 
     /// Returns whether `free_bytes` is enough for an entry of the maximum size.
@@ -233,39 +285,36 @@ impl Journal {
             self.record_failure(writer, &error);
             return;
         }
+        let commit = self.collect_tails(writer, key);
+        if commit.participants.is_empty() {
+            return;
+        }
+        let result = self.write(writer, &commit.bytes, &commit.new_sources);
+        match &result {
+            Ok(()) => writer.position += commit.bytes.len() as u64,
+            Err(error) => self.record_failure(writer, error),
+        }
+        for Participant { client, end, generation } in commit.participants {
+            client.finish_commit(end, generation, result.is_ok());
+        }
+    }
+
+    /// Collects the tails of the waiting partitions, starting with the one at `key`. Those that do not fit keep
+    /// waiting.
+    fn collect_tails(&self, writer: &mut FileWriter, key: u64) -> Commit {
         let mut waiting = std::mem::take(&mut self.state.lock().waiting);
-        let mut next = waiting.remove(&key);
-        let mut buffer = if writer.position == 0 { format::file_header() } else { Vec::new() };
+        let bytes = if writer.position == 0 { format::file_header() } else { Vec::new() };
+        let mut commit = Commit { bytes, participants: Vec::new(), new_sources: Vec::new() };
         let limit = MAX_COMMIT_BYTES.min(self.file_bytes() - writer.position);
-        let mut included = Vec::new();
-        let mut new_sources = Vec::new();
-        while let Some(weak) = next.take() {
-            if let Some(client) = weak.upgrade()
-                && let Some(Tail { entry, end, generation }) = client.begin_commit()
-            {
-                entry.encode(&mut buffer);
-                if let btree_map::Entry::Vacant(slot) = writer.dependents.entry(entry.marker_id) {
-                    slot.insert((Marker::new(client.directory(), entry.marker_id), weak));
-                    new_sources.push(client.directory().join(format!("{:020}.log", entry.base_offset.0)));
-                }
-                included.push((client, end, generation));
-            }
-            if self.fits_entry(limit - buffer.len() as u64) {
-                next = waiting.pop_first().map(|(_, client)| client);
+        if let Some(first) = waiting.remove(&key) {
+            commit.add_tail(first, &mut writer.dependents);
+            while self.fits_entry(limit - commit.bytes.len() as u64) {
+                let Some((_, client)) = waiting.pop_first() else { break };
+                commit.add_tail(client, &mut writer.dependents);
             }
         }
         self.state.lock().waiting.extend(waiting);
-        if included.is_empty() {
-            return;
-        }
-        let result = self.write(writer, &buffer, &new_sources);
-        match &result {
-            Ok(()) => writer.position += buffer.len() as u64,
-            Err(error) => self.record_failure(writer, error),
-        }
-        for (client, end, generation) in included {
-            client.finish_commit(end, generation, result.is_ok());
-        }
+        commit
     }
 
     fn record_failure(&self, writer: &mut FileWriter, error: &Error) {
@@ -319,8 +368,10 @@ impl Journal {
         for source in new_sources {
             self.restrict_access(source)?;
         }
-        for (chunk, position) in bytes.chunks(WRITE_BYTES).zip((writer.position..).step_by(WRITE_BYTES)) {
+        let mut position = writer.position;
+        for chunk in bytes.chunks(WRITE_BYTES) {
             file.write(position, &[IoSlice::new(chunk)]).map_err(|error| Error::io("write", &path, error))?;
+            position += chunk.len() as u64;
         }
         file.sync().map_err(|error| Error::io("sync", &path, error))
     }
@@ -333,35 +384,49 @@ impl Journal {
         if state.is_checkpointing {
             return false;
         }
-        let is_free = state.failed.is_empty();
-        state.unsynced = std::mem::take(if is_free { &mut writer.dependents } else { &mut state.failed });
+        let is_other_file_free = state.failed.is_empty();
+        if is_other_file_free {
+            state.unsynced = std::mem::take(&mut writer.dependents);
+            writer.switch_file();
+        } else {
+            // The other file is still needed, so retry its checkpoint.
+            state.unsynced = std::mem::take(&mut state.failed);
+        }
         state.is_checkpointing = true;
         drop(state);
-        if is_free {
-            (writer.current, writer.position) = (1 - writer.current, 0);
-        }
         (self.request_checkpoint)();
-        is_free
+        is_other_file_free
     }
 
     /// Syncs one partition that depends on the previous file. Returns `false` if the checkpoint is complete. Only one
     /// thread at a time may call this.
     pub(crate) fn checkpoint_one(&self) -> bool {
         let mut state = self.state.lock();
-        let Some((marker, client)) = state.unsynced.values().next().cloned() else {
+        let Some(dependent) = state.unsynced.values().next().cloned() else {
             state.is_checkpointing = false;
             return false;
         };
         drop(state);
-        let is_released = mutants::is_enabled(mutants::JOURNAL_RELEASED_EARLY)
-            || client.upgrade().is_some_and(|client| client.sync_segment())
-            || marker.is_removed(&*self.storage);
+        let is_released = mutants::is_enabled(mutants::JOURNAL_RELEASED_EARLY) || self.try_release(&dependent);
+        let marker_id = dependent.marker.id;
         let mut state = self.state.lock();
-        state.unsynced.remove(&marker.id);
+        state.unsynced.remove(&marker_id);
         if !is_released {
-            state.failed.insert(marker.id, (marker, client));
+            state.failed.insert(marker_id, dependent);
         }
         true
+    }
+
+    /// Asks a partition to sync its segment. Returns whether its entries are no longer needed, because the sync has
+    /// succeeded or the marker is gone.
+    fn try_release(&self, dependent: &Dependent) -> bool {
+        if let Some(client) = dependent.client.upgrade() {
+            let is_synced = client.sync_segment();
+            if is_synced {
+                return true;
+            }
+        }
+        dependent.marker.is_removed(&*self.storage)
     }
 
     /// Stops commits, and removes the files unless a partition may still have a marker. The partitions must be closed.
@@ -405,7 +470,9 @@ impl Drop for CommitGuard<'_> {
         state.is_committing = false;
         // Disable the journal after a panic. The partitions of the interrupted commit wrongly assume that their tails
         // were written, so their next entries would leave a gap.
-        state.is_enabled &= !std::thread::panicking();
+        if std::thread::panicking() {
+            state.is_enabled = false;
+        }
         self.0.commit_finished.notify_all();
     }
 }

@@ -22,6 +22,14 @@ pub(crate) struct JournalContents {
     is_file_missing: bool,
 }
 
+/// The entries of one marker for one segment.
+struct SegmentEntries<'a> {
+    base_offset: Offset,
+    /// The path of the segment's `.log` file.
+    path: PathBuf,
+    entries: &'a [Entry],
+}
+
 impl JournalContents {
     /// Reads the entries of `markers` from the journal in a log directory. A missing file counts as empty.
     pub(crate) fn read(storage: &dyn Storage, directory: &Path, markers: &[Marker]) -> Result<Self> {
@@ -36,9 +44,10 @@ impl JournalContents {
                 is_file_missing = true;
                 continue;
             };
-            let header = framed::unframe(&file.slice(..framed::HEADER_BYTES.min(file.len())), VERSION);
+            let header_bytes = file.slice(..framed::HEADER_BYTES.min(file.len()));
+            let header = framed::unframe(&header_bytes, VERSION).map_err(|error| error.with_path(&path));
             // The entries have their own checksums, so a torn or corrupt header does not matter.
-            if let Err(error @ Error::UnsupportedVersion { .. }) = header.map_err(|error| error.with_path(&path)) {
+            if let Err(error @ Error::UnsupportedVersion { .. }) = header {
                 return Err(error);
             }
             for entry in Entry::decode_all(&file, |id| entries.contains_key(&id)) {
@@ -64,21 +73,18 @@ impl JournalContents {
         marker: &Marker,
         open_file: &dyn Fn(Offset) -> Option<Arc<dyn StorageFile>>,
     ) -> Result<()> {
-        for (base_offset, path, entries) in self.segments(marker) {
-            let file = match open_file(base_offset).map_or_else(|| storage.open(&path, 0), Ok) {
+        for SegmentEntries { base_offset, path, entries } in self.segments(marker) {
+            let opened = match open_file(base_offset) {
+                Some(file) => Ok(file),
+                None => storage.open(&path, 0),
+            };
+            let file = match opened {
+                Ok(file) => file,
                 // Retention has deleted the segment. If the segment was lost instead, recovery reports the loss.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                result => result.map_err(|error| Error::io("open", &path, error))?,
+                Err(error) => return Err(Error::io("open", &path, error)),
             };
-            // Write even the bytes that read back correctly, because after a failed sync they may exist only in the
-            // page cache. A gap before an entry means that synced bytes were lost, which recovery reports when it finds
-            // the zeros.
-            let write = |entry: &Entry| {
-                file.extend(entry.position.into())?;
-                file.write(entry.position.into(), &[IoSlice::new(&entry.data)])
-            };
-            let result = entries.iter().try_for_each(write).and_then(|()| file.sync());
-            result.map_err(|error| Error::io("replay the journal into", &path, error))?;
+            write_and_sync(&*file, entries).map_err(|error| Error::io("replay the journal into", &path, error))?;
         }
         if self.is_file_missing && !marker.is_legacy {
             return Ok(());
@@ -88,7 +94,7 @@ impl JournalContents {
 
     /// Returns whether the segments have the data of all of a marker's entries.
     fn matches_segments(&self, storage: &dyn Storage, marker: &Marker) -> io::Result<bool> {
-        for (_, path, entries) in self.segments(marker) {
+        for SegmentEntries { path, entries, .. } in self.segments(marker) {
             let file = match storage.open_read_only(&path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 result => result?,
@@ -103,14 +109,30 @@ impl JournalContents {
         Ok(true)
     }
 
-    /// Returns the base offset, path and entries of each segment for which `marker` has entries.
-    fn segments<'a>(&'a self, marker: &'a Marker) -> impl Iterator<Item = (Offset, PathBuf, &'a [Entry])> {
-        let entries = self.entries.get(&marker.id).map_or(&[][..], Vec::as_slice);
+    /// Returns the entries of `marker`, grouped by segment.
+    fn segments<'a>(&'a self, marker: &'a Marker) -> impl Iterator<Item = SegmentEntries<'a>> {
+        let entries: &[Entry] = match self.entries.get(&marker.id) {
+            Some(entries) => entries,
+            None => &[],
+        };
         entries.chunk_by(|a, b| a.base_offset == b.base_offset).map(|entries| {
             let base_offset = entries[0].base_offset;
-            (base_offset, marker.directory.join(format!("{:020}.log", base_offset.0)), entries)
+            let path = marker.directory.join(format!("{:020}.log", base_offset.0));
+            SegmentEntries { base_offset, path, entries }
         })
     }
+}
+
+/// Writes `entries` into a segment's `.log` file, and syncs it.
+fn write_and_sync(file: &dyn StorageFile, entries: &[Entry]) -> io::Result<()> {
+    // Write even the bytes that read back correctly, because after a failed sync they may exist only in the page cache.
+    // A gap before an entry means that synced bytes were lost, which recovery reports when it finds the zeros.
+    for entry in entries {
+        let position = u64::from(entry.position);
+        file.extend(position)?;
+        file.write(position, &[IoSlice::new(&entry.data)])?;
+    }
+    file.sync()
 }
 
 /// The markers of all partitions in a log directory.
@@ -131,10 +153,13 @@ impl LogMarkers {
         }
         let mut found = Self { markers: Vec::new(), unmarked: Vec::new(), error: None };
         for entry in entries {
+            if TopicPartition::from_directory_name(&entry.name).is_err() {
+                continue;
+            }
             let path = directory.join(&entry.name);
             // A link to an unmounted disk is listed as a file, but may lead to a partition later.
-            let is_file = || !entry.is_directory && storage.modified(&path).is_ok();
-            if TopicPartition::from_directory_name(&entry.name).is_err() || is_file() {
+            let is_file = !entry.is_directory && storage.modified(&path).is_ok();
+            if is_file {
                 continue;
             }
             match list_partition(storage, &path) {
@@ -177,10 +202,12 @@ pub(crate) fn check_exists(storage: &dyn Storage, log_directory: &Path, markers:
 
 /// Durably removes the journal's files. The entries of all markers must have been replayed.
 pub(crate) fn remove_files(storage: &dyn Storage, directory: &Path) -> Result<()> {
-    for path in FILE_NAMES.map(|name| directory.join(name)) {
-        match storage.remove(&path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(Error::io("remove", path, error)),
-            _ => {}
+    for name in FILE_NAMES {
+        let path = directory.join(name);
+        if let Err(error) = storage.remove(&path)
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            return Err(Error::io("remove", path, error));
         }
     }
     sync_directory(storage, directory)
@@ -202,25 +229,37 @@ impl PendingReplays {
         if markers.is_empty() {
             return Ok(());
         }
-        if self.0.get().is_none() {
-            drop(self.0.set(Self::find(storage, log_directory)?));
-        }
+        let pending = self.get_or_find(storage, log_directory)?;
         // A marker that has since been removed needs no replay. The process that has the log open removes it after a
         // replay, and also before any change that makes the segments differ from the journal.
-        let is_pending = |marker: &Marker| {
-            self.0.get().into_iter().flatten().any(|pending| pending.id == marker.id) && !marker.is_removed(storage)
-        };
+        let is_pending =
+            |marker: &Marker| pending.iter().any(|other| other.id == marker.id) && !marker.is_removed(storage);
         if markers.iter().any(is_pending) {
             return Err(Error::InvalidLogDir { path: directory.to_owned(), reason: LogDirProblem::UnreplayedJournal });
         }
         Ok(())
     }
 
+    /// Returns the result of [`Self::find`], which is cached once it has succeeded.
+    fn get_or_find(&self, storage: &dyn Storage, log_directory: &Path) -> Result<&[Marker]> {
+        if let Some(pending) = self.0.get() {
+            return Ok(pending);
+        }
+        let found = Self::find(storage, log_directory)?;
+        Ok(self.0.get_or_init(|| found))
+    }
+
     /// Returns the markers whose entries differ from the segments.
     fn find(storage: &dyn Storage, log_directory: &Path) -> Result<Vec<Marker>> {
-        let mut markers = LogMarkers::find(storage, log_directory)?.map(|found| found.markers).unwrap_or_default();
+        let Some(LogMarkers { mut markers, .. }) = LogMarkers::find(storage, log_directory)? else {
+            return Ok(Vec::new());
+        };
         let contents = JournalContents::read(storage, log_directory, &markers)?;
-        markers.retain(|marker| !contents.matches_segments(storage, marker).unwrap_or(false));
+        markers.retain(|marker| match contents.matches_segments(storage, marker) {
+            Ok(matches) => !matches,
+            // A segment that cannot be read may lack data too.
+            Err(_) => true,
+        });
         Ok(markers)
     }
 }

@@ -154,8 +154,8 @@ impl Partition {
         expected_end: Option<Offset>,
         batch: &mut BatchBuilder,
     ) -> Result<AppendInfo<'_>> {
-        let info =
-            self.seal_and_append(origin, AppendPreconditions { log_end: expected_end, leader_epoch: None }, batch)?;
+        let expected = AppendPreconditions { log_end: expected_end, leader_epoch: None };
+        let info = self.seal_and_append(origin, expected, batch)?;
         batch.clear();
         Ok(info)
     }
@@ -195,8 +195,8 @@ impl Partition {
             inner.health.check_open()?;
             let leadership = writer.check_leader(expected.leader_epoch)?;
             let original = writer.check_producer(check, &header)?;
-            let (duplicate, append_time) =
-                (original.is_some(), original.as_ref().and_then(|original| original.timestamp));
+            let duplicate = original.is_some();
+            let append_time = original.as_ref().and_then(|original| original.timestamp);
             let offsets = match original {
                 Some(original) => Ok(Some(original.offsets)),
                 None => writer.append_as_leader(expected.log_end, header, bytes),
@@ -235,7 +235,10 @@ impl Partition {
     #[cold]
     pub(super) fn free_space(&self, bytes: u64, error: &Error) -> bool {
         let Some(handler) = self.inner.disk_full_handler.get().and_then(Weak::upgrade) else { return false };
-        error.is_disk_full() && handler.free_space(bytes, error)
+        if !error.is_disk_full() {
+            return false;
+        }
+        handler.free_space(bytes, error)
     }
 
     /// Seals the active segment and starts a new one at the log end offset. Does nothing if the active segment is
@@ -253,6 +256,7 @@ impl Partition {
         }
         let mut result = writer.try_roll(inner.published.log_end());
         drop(writer);
+        // `Ok(false)` means that the active segment must be synced before it can roll.
         while matches!(result, Ok(false)) {
             inner.flusher.sync_for_roll()?;
             result = inner.lock_writer().and_then(|mut writer| writer.resume_roll());

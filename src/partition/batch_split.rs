@@ -60,7 +60,9 @@ impl BatchSplit {
         let original = batch.header().base_offset()..batch.header().next_offset();
         let mut rewriter = BatchRewriter::default();
         rewriter.begin(&batch.header().with_next_offset(end), None);
-        batch.records().take_while(|record| record.offset() < end).try_for_each(|record| rewriter.push(&record))?;
+        for record in batch.records().take_while(|record| record.offset() < end) {
+            rewriter.push(&record)?;
+        }
         rewriter.skip_compression_above(config.max_decompressed_bytes);
         let bytes = rewriter.finish()?;
         let header = BatchHeader::parse(bytes).map_err(|reason| Error::InvalidBatch { position: 0, reason })?;
@@ -92,7 +94,7 @@ pub(super) fn remove_original(mut segment: Segment, base: Offset) -> Result<()> 
 /// Returns whether the bytes at `position` are, as far as they go, those of a batch with the base offset `base`.
 fn starts_with_offset(segment: &Segment, position: u64, base: Offset) -> Result<bool> {
     let reader = segment.reader();
-    let bytes = reader.log_file().read(position..reader.size().min(position + 8));
-    let bytes = bytes.map_err(|error| Error::io("read", reader.path(), error))?;
+    let end = reader.size().min(position + 8);
+    let bytes = reader.log_file().read(position..end).map_err(|error| Error::io("read", reader.path(), error))?;
     Ok(base.0.to_be_bytes().starts_with(&bytes))
 }

@@ -49,8 +49,29 @@ impl fmt::Display for CleanupStall {
 pub(super) struct StallTracker {
     /// The name of the blocked task, for the warning.
     task: &'static str,
-    /// The base offset and largest timestamp of the blocking segment, if any.
-    segment: Mutex<Option<(Offset, Timestamp)>>,
+    segment: Mutex<Option<BlockingSegment>>,
+}
+
+/// A segment whose largest timestamp is too far in the future.
+#[derive(Clone, Copy)]
+struct BlockingSegment {
+    base_offset: Offset,
+    largest_timestamp: Timestamp,
+}
+
+impl BlockingSegment {
+    /// Returns `None` unless `segment` has a timestamp more than [`MAX_AHEAD_MS`] after `now`.
+    fn detect(segment: &SegmentReader, now: Timestamp) -> Option<Self> {
+        if segment.size() == 0 {
+            return None;
+        }
+        // Ignore read errors, because the task itself reports them.
+        let Ok(Some(largest_timestamp)) = segment.largest_timestamp() else { return None };
+        if largest_timestamp.0 <= now.0.saturating_add(MAX_AHEAD_MS) {
+            return None;
+        }
+        Some(Self { base_offset: segment.base_offset(), largest_timestamp })
+    }
 }
 
 impl StallTracker {
@@ -59,19 +80,16 @@ impl StallTracker {
     }
 
     pub(super) fn stall(&self) -> Option<CleanupStall> {
-        self.segment.lock().map(|(base_offset, timestamp)| CleanupStall::FutureTimestamp { base_offset, timestamp })
+        let segment = (*self.segment.lock())?;
+        Some(CleanupStall::FutureTimestamp { base_offset: segment.base_offset, timestamp: segment.largest_timestamp })
     }
 
     /// Records whether `next` has a future timestamp. `next` is the segment that must become old enough before the task
     /// can continue.
     pub(super) fn update(&self, directory: &Path, next: Option<&SegmentReader>, now: Timestamp) {
-        let current = next.filter(|segment| segment.size() > 0).and_then(|segment| {
-            // Ignore read errors, because the task itself reports them.
-            let timestamp = segment.largest_timestamp().ok()??;
-            (timestamp.0 > now.0.saturating_add(MAX_AHEAD_MS)).then_some((segment.base_offset(), timestamp))
-        });
+        let current = next.and_then(|segment| BlockingSegment::detect(segment, now));
         let previous = std::mem::replace(&mut *self.segment.lock(), current);
-        let is_new = previous.map(|(base_offset, _)| base_offset) != current.map(|(base_offset, _)| base_offset);
+        let is_new = previous.map(|segment| segment.base_offset) != current.map(|segment| segment.base_offset);
         if is_new && let Some(stall) = self.stall() {
             trace::warn(directory, || format!("{} is stalled: {stall}", self.task));
         }

@@ -20,7 +20,8 @@ pub(crate) struct ClockMonitor {
 impl ClockMonitor {
     pub(crate) fn new(directory: &Path, now: ClockReading) -> Self {
         let mut detector = JumpDetector::default();
-        let latest = AtomicI64::new(detector.observe(now).latest.0);
+        let bounds = detector.observe(now);
+        let latest = AtomicI64::new(bounds.latest.0);
         Self { directory: directory.to_path_buf(), detector: Mutex::new(detector), latest }
     }
 

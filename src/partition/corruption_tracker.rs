@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::findings::Findings;
@@ -48,10 +49,28 @@ pub(super) struct CorruptionState {
     pub(super) unrepairable: BTreeMap<Offset, bool>,
 }
 
+impl CorruptionState {
+    /// Returns whether `range` is in a segment that no replica can repair.
+    pub(super) fn is_unrepairable(&self, range: &CorruptRange) -> bool {
+        range.segment().is_some_and(|base| self.unrepairable.contains_key(&base))
+    }
+
+    /// Removes the segments that no longer have a corrupt range from `unrepairable`.
+    fn prune_unrepairable(&mut self) {
+        let ranges = &self.findings.ranges;
+        self.unrepairable.retain(|base, _| ranges.iter().any(|range| range.segment() == Some(*base)));
+    }
+}
+
 impl CorruptionTracker {
     pub(super) fn new(handling: CorruptionHandling, topic: &str) -> Self {
-        let (needs_repair, rejects_clients) = Default::default();
-        Self { handling, topic: topic.to_owned(), state: Mutex::new(None), needs_repair, rejects_clients }
+        Self {
+            handling,
+            topic: topic.to_owned(),
+            state: Mutex::new(None),
+            needs_repair: AtomicBool::new(false),
+            rejects_clients: AtomicBool::new(false),
+        }
     }
 
     pub(super) const fn handling(&self) -> CorruptionHandling {
@@ -78,21 +97,27 @@ impl CorruptionTracker {
         let mut guard = self.state.lock();
         let state = &mut **guard.get_or_insert_default();
         let result = operation(state);
-        let CorruptionState { findings: Findings { ranges, replay_from, .. }, unrepairable, .. } = state;
-        unrepairable.retain(|base, _| ranges.iter().any(|range| range.segment() == Some(*base)));
-        let is_unrepairable =
-            |range: &CorruptRange| range.segment().is_some_and(|base| unrepairable.contains_key(&base));
+        state.prune_unrepairable();
+
+        let ranges = &state.findings.ranges;
         let is_corrupt = ranges.iter().any(|range| range.was_durable);
+        let needs_replay = state.findings.replay_from.is_some();
         // A replica rejects clients until it has rebuilt its producer state, unless none of its corrupt ranges can be
         // repaired, in which case it would wait forever.
         let rejects_clients = match self.handling {
             CorruptionHandling::Fail => false,
-            CorruptionHandling::Repair => replay_from.is_some() && !(is_corrupt && ranges.iter().all(is_unrepairable)),
+            CorruptionHandling::Repair => {
+                let is_beyond_repair = is_corrupt && ranges.iter().all(|range| state.is_unrepairable(range));
+                needs_replay && !is_beyond_repair
+            }
             CorruptionHandling::Report(policy) => is_corrupt && policy == CorruptionPolicy::Offline,
         };
-        self.needs_repair.store(is_corrupt || replay_from.is_some(), Ordering::Release);
+        self.needs_repair.store(is_corrupt || needs_replay, Ordering::Release);
         self.rejects_clients.store(rejects_clients, Ordering::Release);
-        guard.take_if(|state| **state == CorruptionState::default());
+
+        if *state == CorruptionState::default() {
+            *guard = None;
+        }
         result
     }
 
@@ -108,36 +133,50 @@ impl CorruptionTracker {
 
     /// Returns the range to restore, if this is a replica and a copy from another replica can resolve `error`.
     pub(super) fn repairable_range(&self, error: &Error) -> Option<CorruptRange> {
-        let (path, position, offsets, reason) = match error {
-            _ if self.handling != CorruptionHandling::Repair => return None,
+        if self.handling != CorruptionHandling::Repair {
+            return None;
+        }
+        match error {
             // The checksum is valid, so every replica has the same bad records and copying would not help.
-            Error::Corrupt { reason: Corruption::Record { .. } | Corruption::Compression { .. }, .. } => return None,
-            Error::Corrupt { path, position, offsets, reason } => (path, *position, Some(offsets), reason.clone()),
-            Error::CorruptFile { path, reason } => (path, 0, None, reason.clone()),
-            Error::Io { path, source, .. } if source.kind() == io::ErrorKind::NotFound => {
-                (path, 0, None, Corruption::Malformed(source.to_string()))
+            Error::Corrupt { reason: Corruption::Record { .. } | Corruption::Compression { .. }, .. } => None,
+            Error::Corrupt { path, position, offsets, reason } => {
+                let range = range_at_segment_start(path, reason.clone())?;
+                Some(CorruptRange { position: *position, offsets: offsets.clone(), ..range })
             }
-            _ => return None,
-        };
-        let range = CorruptRange {
-            path: path.clone(),
-            position,
-            offsets: Offset::ZERO..Offset::ZERO,
-            reason,
-            was_durable: true,
-        };
-        let base = range.segment()?;
-        Some(CorruptRange { offsets: offsets.cloned().unwrap_or(base..base), ..range })
+            Error::CorruptFile { path, reason } => range_at_segment_start(path, reason.clone()),
+            Error::Io { path, source, .. } if source.kind() == io::ErrorKind::NotFound => {
+                range_at_segment_start(path, Corruption::Malformed(source.to_string()))
+            }
+            _ => None,
+        }
     }
 
     /// Makes a replica rebuild its producer state once the known ranges are restored.
     pub(super) fn require_replay_after_repair(&self) {
-        self.with_state(|CorruptionState { findings, .. }| {
-            let first =
-                findings.ranges.iter().filter(|range| range.was_durable).filter_map(CorruptRange::segment).min();
-            if let Some(base) = first.filter(|_| self.handling == CorruptionHandling::Repair) {
-                findings.require_replay(base);
+        self.with_state(|state| {
+            if self.handling != CorruptionHandling::Repair {
+                return;
+            }
+            let durable_ranges = state.findings.ranges.iter().filter(|range| range.was_durable);
+            let first_corrupt_segment = durable_ranges.filter_map(CorruptRange::segment).min();
+            if let Some(base) = first_corrupt_segment {
+                state.findings.require_replay(base);
             }
         });
     }
+}
+
+/// Returns an empty range at the base offset of the segment that the file at `path` belongs to, or `None` if the file
+/// belongs to no segment.
+fn range_at_segment_start(path: &Path, reason: Corruption) -> Option<CorruptRange> {
+    let mut range = CorruptRange {
+        path: path.to_owned(),
+        position: 0,
+        offsets: Offset::ZERO..Offset::ZERO,
+        reason,
+        was_durable: true,
+    };
+    let base = range.segment()?;
+    range.offsets = base..base;
+    Some(range)
 }

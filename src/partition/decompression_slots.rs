@@ -22,18 +22,24 @@ impl DecompressionSlots {
     /// Calls `decode` once or twice, with a limit on the decompressed size of at most `max_bytes`. Blocks while no slot
     /// is free. If all are taken, `hash` selects the one to wait for.
     pub(super) fn run<T>(&self, hash: usize, max_bytes: usize, decode: impl Fn(usize) -> Result<T>) -> Result<T> {
-        let slot = acquire(&self.small, hash);
-        match decode(max_bytes.min(SMALL_BATCH_BYTES)) {
-            Err(Error::DecompressedSizeExceeded { .. }) if max_bytes > SMALL_BATCH_BYTES => drop(slot),
-            result => return result,
+        let small_slot = acquire(&self.small, hash);
+        let result = decode(max_bytes.min(SMALL_BATCH_BYTES));
+        let needs_large_slot =
+            max_bytes > SMALL_BATCH_BYTES && matches!(result, Err(Error::DecompressedSizeExceeded { .. }));
+        if !needs_large_slot {
+            return result;
         }
-        let _slot = acquire(&self.large, hash);
+        drop(small_slot);
+        let _large_slot = acquire(&self.large, hash);
         decode(max_bytes)
     }
 }
 
 fn acquire(slots: &[Mutex<()>], hash: usize) -> MutexGuard<'_, ()> {
-    slots.iter().find_map(Mutex::try_lock).unwrap_or_else(|| slots[hash % slots.len()].lock())
+    if let Some(free_slot) = slots.iter().find_map(Mutex::try_lock) {
+        return free_slot;
+    }
+    slots[hash % slots.len()].lock()
 }
 
 #[cfg(all(test, not(loom)))]

@@ -16,7 +16,7 @@
 //! the writer lock, after checking that no truncation has happened, and the check is repeated after copying. A later
 //! truncation makes a private copy of a linked file before modifying it.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::Partition;
@@ -90,7 +90,8 @@ impl Partition {
 
     /// Captures the state to export, with a pin that protects its segments from deletion.
     fn capture_export_source(&self) -> (ExportSource, RetentionPin) {
-        let (_removal, writer) = (self.inner.removal_lock.lock(), self.inner.writer.lock());
+        let _removal = self.inner.removal_lock.lock();
+        let writer = self.inner.writer.lock();
         let LogMetadata { epochs, epoch, flags, .. } = writer.metadata();
         let view = self.inner.published.view();
         let pin = self.inner.retention.pin_log_start();
@@ -125,23 +126,25 @@ struct ExportSource {
 
 impl ExportSource {
     fn check_unchanged(&self, writer: &Writer) -> Result<()> {
-        if writer.rewind_count() == self.rewind_count { Ok(()) } else { Err(Error::LogChanged { offset: self.end }) }
+        if writer.rewind_count() != self.rewind_count {
+            return Err(Error::LogChanged { offset: self.end });
+        }
+        Ok(())
     }
 
     fn export_segments(&self, target: &PartitionDir, writer: &Mutex<Writer>) -> Result<()> {
         let storage = &target.storage;
-        let target_path =
-            |segment: &SegmentReader, suffix| target.join(&format!("{:020}.{suffix}", segment.base_offset().0));
         let Some(active) = self.view.segments.last() else { return Ok(()) };
-        for segment in self.view.segments.range(0..self.view.segments.len() - 1) {
-            let link_path = target_path(segment, "log");
+        let sealed_count = self.view.segments.len() - 1;
+        for segment in self.view.segments.range(0..sealed_count) {
+            let link_path = segment_file_path(target, segment, "log");
             let writer = writer.lock();
             self.check_unchanged(&writer)?;
             storage.link(&segment.path(), &link_path).map_err(|error| Error::io("link", segment.path(), error))?;
         }
-        active.copy_range(0..self.active_bytes, &target_path(active, "log"), storage)?;
+        active.copy_range(0..self.active_bytes, &segment_file_path(target, active, "log"), storage)?;
         for segment in self.view.segments.iter() {
-            segment.copy_txn_index(self.end, &target_path(segment, "txnindex"), storage)?;
+            segment.copy_txn_index(self.end, &segment_file_path(target, segment, "txnindex"), storage)?;
         }
         Ok(())
     }
@@ -151,7 +154,7 @@ impl ExportSource {
         if let Some(bytes) = &self.producer_snapshot {
             target.write_file(&snapshot_files::file_name(self.end), bytes)?;
         }
-        // These two files reveal it if a segment or a transaction index of the copy is lost.
+        // These two files let recovery detect that a segment or a transaction index of the copy is lost.
         let (name, manifest) = manifest_for_copy(self.view.segments.sizes(), self.view.log_start, self.end);
         target.write_file(name, &manifest)?;
         if self.flags.has_transactions {
@@ -172,4 +175,9 @@ impl ExportSource {
         target.sync_directory()?;
         target.write_clean_shutdown_file()
     }
+}
+
+/// Returns the path that one of the files of `segment` has in `dir`.
+fn segment_file_path(dir: &PartitionDir, segment: &SegmentReader, extension: &str) -> PathBuf {
+    dir.join(&format!("{:020}.{extension}", segment.base_offset().0))
 }

@@ -32,6 +32,14 @@ const MAX_FILE_BYTES: u64 = 64 << 20;
 /// Beyond this many ranges in one segment, a new range is merged into an existing range.
 const MAX_RANGES_PER_SEGMENT: usize = 64;
 
+// The entry types of the file.
+const CORRUPT_RANGE: u8 = 0;
+const TRUNCATED_TAIL: u8 = 1;
+const LOST_OFFSETS: u8 = 2;
+const RESTART: u8 = 3;
+const PENDING_REPLAY: u8 = 4;
+const DISCARDING: u8 = 5;
+
 /// The content of `corruption.taffrail`. Most fields have a counterpart in the recovery report.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Findings {
@@ -95,12 +103,16 @@ impl Findings {
         let is_comparable =
             |known: &CorruptRange| known.path == range.path && (known.is_missing() || !range.is_missing());
         let mut comparable: Vec<_> = self.ranges.iter_mut().filter(|known| is_comparable(known)).collect();
-        if comparable.iter().any(|known| known.offsets == range.offsets || known.offsets.contains(&range.offsets.start))
-        {
+        let is_known = comparable
+            .iter()
+            .any(|known| known.offsets == range.offsets || known.offsets.contains(&range.offsets.start));
+        if is_known {
             return false;
         }
         if let Some(last) = comparable.get_mut(MAX_RANGES_PER_SEGMENT - 1) {
-            last.offsets = last.offsets.start.min(range.offsets.start)..last.offsets.end.max(range.offsets.end);
+            // The segment has reached its limit, so widen an existing range instead.
+            last.offsets.start = last.offsets.start.min(range.offsets.start);
+            last.offsets.end = last.offsets.end.max(range.offsets.end);
         } else {
             self.ranges.push(range);
         }
@@ -110,50 +122,85 @@ impl Findings {
 
     /// Records that the producer state and the transaction indexes must be rebuilt, starting at or before `offset`.
     pub(super) fn require_replay(&mut self, offset: Offset) {
-        self.replay_from = Some(self.replay_from.map_or(offset, |earlier| earlier.min(offset)));
+        self.replay_from = match self.replay_from {
+            Some(earlier) => Some(earlier.min(offset)),
+            None => Some(offset),
+        };
     }
 
     /// Returns the bytes of the file, or `None` if there should be no file.
     pub(super) fn encode(&self) -> Option<Vec<u8>> {
-        let number = |value: u64| value.to_be_bytes().to_vec();
-        let offsets = |range: &Range<Offset>| [number(range.start.0), number(range.end.0)].concat();
+        let entries = self.encode_entries();
+        if entries.is_empty() {
+            return None;
+        }
+        let count = u32::try_from(entries.len()).unwrap_or(u32::MAX);
+        let mut payload = count.to_be_bytes().to_vec();
+        payload.extend(entries.concat());
+        Some(framed::frame(VERSION, &payload))
+    }
+
+    fn encode_entries(&self) -> Vec<Vec<u8>> {
         let mut entries = Vec::new();
         for range in &self.ranges {
-            let location = encode_location(&range.path, range.position, &range.reason);
-            entries.push([vec![0], location, offsets(&range.offsets), vec![range.was_durable.into()]].concat());
+            let mut entry = vec![CORRUPT_RANGE];
+            put_location(&range.path, range.position, &range.reason, &mut entry);
+            put_offsets(&range.offsets, &mut entry);
+            entry.push(u8::from(range.was_durable));
+            entries.push(entry);
         }
-        if let Some(TruncatedTail { path, position, bytes, reason, saved_to: Some(copy) }) = &self.truncated_tail {
-            entries
-                .push([vec![1], encode_location(path, *position, reason), number(*bytes), encode_name(copy)].concat());
+        if let Some(tail) = &self.truncated_tail
+            && let Some(copy) = &tail.saved_to
+        {
+            let mut entry = vec![TRUNCATED_TAIL];
+            put_location(&tail.path, tail.position, &tail.reason, &mut entry);
+            entry.extend(tail.bytes.to_be_bytes());
+            put_file_name(copy, &mut entry);
+            entries.push(entry);
         }
-        entries.extend(self.lost_offsets.iter().map(|lost| [vec![2], offsets(lost)].concat()));
-        entries.extend(self.restarted_at.map(|offset| [vec![3], number(offset.0)].concat()));
-        entries.extend(self.replay_from.map(|offset| [vec![4], number(offset.0)].concat()));
-        entries.extend(self.is_discarding.then(|| vec![5]));
-        let count = u32::try_from(entries.len()).unwrap_or(u32::MAX);
-        (count > 0).then(|| framed::frame(VERSION, &[count.to_be_bytes().to_vec(), entries.concat()].concat()))
+        if let Some(lost) = &self.lost_offsets {
+            let mut entry = vec![LOST_OFFSETS];
+            put_offsets(lost, &mut entry);
+            entries.push(entry);
+        }
+        if let Some(offset) = self.restarted_at {
+            let mut entry = vec![RESTART];
+            entry.extend(offset.0.to_be_bytes());
+            entries.push(entry);
+        }
+        if let Some(offset) = self.replay_from {
+            let mut entry = vec![PENDING_REPLAY];
+            entry.extend(offset.0.to_be_bytes());
+            entries.push(entry);
+        }
+        if self.is_discarding {
+            entries.push(vec![DISCARDING]);
+        }
+        entries
     }
 
     fn decode(bytes: &[u8], directory: &Path) -> std::result::Result<Self, String> {
-        let (reader, mut findings) = (&mut FieldReader::new(bytes), Self::default());
-        for _ in 0..reader.u32("the entry count")? {
+        let reader = &mut FieldReader::new(bytes);
+        let mut findings = Self::default();
+        let count = reader.u32("the entry count")?;
+        for _ in 0..count {
             match reader.u8("the entry type")? {
-                0 => {
+                CORRUPT_RANGE => {
                     let (path, position, reason) = decode_location(reader, directory)?;
                     let offsets = read_offset(reader)?..read_offset(reader)?;
                     let was_durable = reader.flag("the durability flag")?;
                     findings.ranges.push(CorruptRange { path, position, offsets, reason, was_durable });
                 }
-                1 => {
+                TRUNCATED_TAIL => {
                     let (path, position, reason) = decode_location(reader, directory)?;
                     let bytes = reader.u64("the number of bytes")?;
                     let saved_to = Some(directory.join(reader.string("the file name")?));
                     findings.truncated_tail = Some(TruncatedTail { path, position, bytes, reason, saved_to });
                 }
-                2 => findings.lost_offsets = Some(read_offset(reader)?..read_offset(reader)?),
-                3 => findings.restarted_at = Some(read_offset(reader)?),
-                4 => findings.replay_from = Some(read_offset(reader)?),
-                5 => findings.is_discarding = true,
+                LOST_OFFSETS => findings.lost_offsets = Some(read_offset(reader)?..read_offset(reader)?),
+                RESTART => findings.restarted_at = Some(read_offset(reader)?),
+                PENDING_REPLAY => findings.replay_from = Some(read_offset(reader)?),
+                DISCARDING => findings.is_discarding = true,
                 other => return Err(format!("unknown entry type {other}")),
             }
         }
@@ -168,24 +215,29 @@ impl CorruptRange {
     }
 }
 
-fn encode_name(path: &Path) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    put_string(&path.file_name().unwrap_or_default().to_string_lossy(), &mut bytes);
-    bytes
+fn put_offsets(offsets: &Range<Offset>, bytes: &mut Vec<u8>) {
+    bytes.extend(offsets.start.0.to_be_bytes());
+    bytes.extend(offsets.end.0.to_be_bytes());
 }
 
-fn encode_location(path: &Path, position: u64, reason: &Corruption) -> Vec<u8> {
-    let mut bytes = encode_name(path);
+fn put_file_name(path: &Path, bytes: &mut Vec<u8>) {
+    let name = path.file_name().unwrap_or_default();
+    put_string(&name.to_string_lossy(), bytes);
+}
+
+fn put_location(path: &Path, position: u64, reason: &Corruption, bytes: &mut Vec<u8>) {
+    put_file_name(path, bytes);
     bytes.extend(position.to_be_bytes());
-    put_string(&if *reason == Corruption::Missing { String::new() } else { reason.to_string() }, &mut bytes);
-    bytes
+    let text = if *reason == Corruption::Missing { String::new() } else { reason.to_string() };
+    put_string(&text, bytes);
 }
 
 fn decode_location(
     reader: &mut FieldReader<'_>,
     directory: &Path,
 ) -> std::result::Result<(PathBuf, u64, Corruption), String> {
-    let (path, position) = (directory.join(reader.string("the file name")?), reader.u64("the position")?);
+    let path = directory.join(reader.string("the file name")?);
+    let position = reader.u64("the position")?;
     let reason = match reader.string("the reason")? {
         "" => Corruption::Missing,
         text => Corruption::Malformed(text.to_owned()),

@@ -37,7 +37,16 @@ impl Partition {
     ///
     /// Returns the first error from [`Partition::sync`]. The remaining partitions are still synced.
     pub fn sync_many<'p>(partitions: impl IntoIterator<Item = &'p Self>) -> Result<()> {
-        partitions.into_iter().map(Self::sync).fold(Ok(()), Result::and)
+        let mut first_error = None;
+        for partition in partitions {
+            if let Err(error) = partition.sync() {
+                first_error.get_or_insert(error);
+            }
+        }
+        match first_error {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     }
 
     /// Advances the high watermark to `offset` under
@@ -61,7 +70,8 @@ impl Partition {
         inner.health.check_open()?;
         let log_end_offset = inner.published.log_end();
         if offset > log_end_offset {
-            let (partition, log_start_offset) = (self.name().clone(), self.log_start_offset());
+            let partition = self.name().clone();
+            let log_start_offset = self.log_start_offset();
             return Err(Error::OffsetOutOfRange { partition, requested: offset, log_start_offset, log_end_offset });
         }
         inner.high_watermark.request(offset);

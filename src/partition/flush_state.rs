@@ -123,7 +123,8 @@ impl FlushState {
     /// Waits for the syncs of the active segment that are in progress. The operating system may report a failure to
     /// only one of several concurrent syncs, so a successful sync proves nothing until the others have finished.
     pub(super) fn wait_for_segment_syncs(&self) {
-        drop(self.segment_syncs.write());
+        let exclusive = self.segment_syncs.write();
+        drop(exclusive);
     }
 
     /// Returns the group commit generation, which changes on truncation and reopen.
@@ -158,8 +159,11 @@ impl FlushState {
 
     /// Returns the time at which the oldest unsynced append must be flushed, or `None` if no sync is needed.
     pub(super) fn flush_deadline(&self) -> Option<MonotonicTime> {
-        let since = self.unsynced_since.load(Ordering::Acquire);
-        let since = MonotonicTime(since.checked_sub(1)?);
+        let timer = self.unsynced_since.load(Ordering::Acquire);
+        if timer == 0 {
+            return None;
+        }
+        let since = MonotonicTime(timer - 1);
         Some(since.after(self.settings.flush_interval()))
     }
 
@@ -182,7 +186,8 @@ impl FlushState {
     }
 
     fn set_timer(&self) {
-        self.unsynced_since.store(self.clock.monotonic().0.saturating_add(1), Ordering::Release);
+        let now = self.clock.monotonic();
+        self.unsynced_since.store(now.0.saturating_add(1), Ordering::Release);
     }
 
     /// Stops the flush timer, and withdraws the partition from the journal's next commit.
@@ -210,7 +215,8 @@ impl FlushState {
 
     /// Starts a new generation for a log truncated to `new_end`.
     pub(super) fn truncate(&self, new_end: Offset) {
-        self.group_commit.reset(self.synced_offset().min(new_end).0, new_end.0);
+        let synced_offset = self.synced_offset().min(new_end);
+        self.group_commit.reset(synced_offset.0, new_end.0);
         self.clear_timer();
     }
 
@@ -218,7 +224,8 @@ impl FlushState {
     /// that append was already synced.
     pub(super) fn reset(&self, synced_offset: Offset, log_end: Offset) {
         self.clear_timer();
-        self.group_commit.reset(synced_offset.0, self.synced_offset().min(log_end).0);
+        let retained_end = self.synced_offset().min(log_end);
+        self.group_commit.reset(synced_offset.0, retained_end.0);
     }
 
     /// Counts a reopen, once the recovered log has been published.

@@ -42,6 +42,14 @@ pub(super) struct Flusher {
     high_watermark: Arc<HighWatermark>,
 }
 
+/// The offset that a flush must reach, and the state of the log in which that offset was observed.
+struct FlushTarget {
+    end: Offset,
+    /// The group commit generation of `end`, or an earlier one.
+    generation: u64,
+    reopen_count: u64,
+}
+
 impl Flusher {
     pub(super) fn new(handles: &Handles, writer: &Arc<Mutex<Writer>>) -> Self {
         Self {
@@ -79,10 +87,12 @@ impl Flusher {
         // Check the health before the synced offset, so that records synced by a concurrent close are reported as
         // durable.
         let readable = self.health.check_readable();
-        match self.state.group_commit().try_result(end.0, generation) {
-            Some(Ok(())) => Some(Ok(())),
-            other => readable.err().map(Err).or(other),
+        let outcome = self.state.group_commit().try_result(end.0, generation);
+        let is_synced = matches!(outcome, Some(Ok(())));
+        if !is_synced && let Err(error) = readable {
+            return Some(Err(error));
         }
+        outcome
     }
 
     /// Syncs up to `offset`, which was observed in the given group commit generation.
@@ -110,7 +120,8 @@ impl Flusher {
 
     /// Publishes a sync that ran outside the group commit.
     fn publish_synced(&self, end: Offset, generation: u64) {
-        if self.state.group_commit().publish_synced(end.0, generation, || self.on_synced(end)) {
+        let is_published = self.state.group_commit().publish_synced(end.0, generation, || self.on_synced(end));
+        if is_published {
             self.published.notify();
         } else {
             self.resume_timer();
@@ -133,44 +144,54 @@ impl Flusher {
             // Let the group commit report the result, because closing may have synced the requested offset.
             return Ok(());
         }
-        writer.flush_flags().map_err(|error| {
-            if !error.is_disk_full() {
-                return self.health.poison(error);
-            }
-            self.health.record_failed_write(0, &error);
-            self.state.restart_timer();
-            if self.needs_flush() {
-                // Records appended before syncs became required have not started the timer.
-                self.state.start_timer();
-            }
-            error
-        })
+        let Err(error) = writer.flush_flags() else { return Ok(()) };
+        if !error.is_disk_full() {
+            return Err(self.health.poison(error));
+        }
+        self.health.record_failed_write(0, &error);
+        self.state.restart_timer();
+        if self.needs_flush() {
+            // Records appended before syncs became required have not started the timer.
+            self.state.start_timer();
+        }
+        Err(error)
     }
 
     /// Syncs all records appended before this call, unless they are truncated in the meantime. Later appends are not
     /// waited for, so concurrent writers cannot starve the caller.
     pub(super) fn flush(&self) -> Result<()> {
-        let (mut target, mut generation, mut reopens) = self.flush_target();
+        let mut target = self.flush_target();
         loop {
-            match self.sync_to(target, generation) {
+            match self.sync_to(target.end, target.generation) {
                 Err(Error::LogChanged { .. } | Error::LogEndOffsetMismatch { .. }) => {}
                 result => return result,
             }
-            let _truncation_guard = self.writer.lock();
-            let (end, current_generation, current_reopens) = self.flush_target();
-            let retained_end =
-                self.state.group_commit().retained_since(generation).filter(|_| reopens == current_reopens);
-            // After a reopen it is unknown which records predate this call, so sync all of them.
-            target = retained_end.map_or(end, |retained_end| target.min(Offset(retained_end)).min(end));
-            (generation, reopens) = (current_generation, current_reopens);
+            target = self.flush_target_after_log_change(&target);
         }
+    }
+
+    /// Returns what remains to be synced of `previous` after a truncation or reopen.
+    fn flush_target_after_log_change(&self, previous: &FlushTarget) -> FlushTarget {
+        let _truncation_guard = self.writer.lock();
+        let mut target = self.flush_target();
+        let retained_end = self.state.group_commit().retained_since(previous.generation);
+        // After a reopen it is unknown which records predate the flush, so sync all of them.
+        let was_reopened = target.reopen_count != previous.reopen_count;
+        if !was_reopened && let Some(retained_end) = retained_end {
+            target.end = target.end.min(previous.end).min(Offset(retained_end));
+        }
+        target
     }
 
     /// Syncs the active segment so that it can be rolled. Call this when [`Writer::try_roll`] returns `false`.
     pub(super) fn sync_for_roll(&self) -> Result<()> {
         // Sync through the group commit first, so that a failure reaches everyone who is waiting for these records.
         self.flush()?;
-        if self.writer.lock().is_roll_waiting() { self.sync_own_files() } else { Ok(()) }
+        let is_roll_waiting = self.writer.lock().is_roll_waiting();
+        if is_roll_waiting {
+            self.sync_own_files()?;
+        }
+        Ok(())
     }
 
     /// Syncs the partition's own files, bypassing the journal and the group commit, even if the synced offset is at the
@@ -179,17 +200,19 @@ impl Flusher {
         if self.state.has_dirty_flags() {
             self.flush_flags_before_sync()?;
         }
-        self.run_sync().map(|synced| self.publish_synced(synced.end, synced.generation))
+        let synced = self.run_sync()?;
+        self.publish_synced(synced.end, synced.generation);
+        Ok(())
     }
 
-    /// Returns the log end offset, its group commit generation (or an earlier one), and the number of reopens.
-    fn flush_target(&self) -> (Offset, u64, u64) {
+    /// Returns a target that covers the whole log.
+    fn flush_target(&self) -> FlushTarget {
         loop {
-            let reopens = self.state.reopen_count();
+            let reopen_count = self.state.reopen_count();
             let generation = self.state.generation();
             let end = self.published.log_end();
             if self.state.generation() == generation {
-                return (end, generation, reopens);
+                return FlushTarget { end, generation, reopen_count };
             }
         }
     }
@@ -206,11 +229,12 @@ impl Flusher {
 
     /// Syncs everything written so far in the partition's own files, and returns what was synced.
     fn run_sync(&self) -> Result<PendingSync> {
-        let (mut pending, in_progress) = {
-            let mut writer = self.writer.lock();
-            self.health.check_writable()?;
-            (writer.prepare_sync()?, self.state.begin_segment_sync())
-        };
+        let mut writer = self.writer.lock();
+        self.health.check_writable()?;
+        let mut pending = writer.prepare_sync()?;
+        let in_progress = self.state.begin_segment_sync();
+        drop(writer);
+
         self.sync_pending(&mut pending)?;
         drop(in_progress);
         // The sync for a roll or a journal checkpoint can overlap with that of a group commit.
@@ -235,7 +259,8 @@ impl Flusher {
         };
         self.sync_pending(&mut pending)?;
         let mut writer = self.writer.lock();
-        if writer.complete_sync(&pending) && !pending.sealed.is_empty() {
+        let is_completed = writer.complete_sync(&pending);
+        if is_completed && !pending.sealed.is_empty() {
             self.state.mark_synced(pending.end);
             if pending.end >= self.published.log_end() {
                 self.state.clear_timer();
@@ -249,20 +274,29 @@ impl Flusher {
     }
 
     fn sync_pending(&self, pending: &mut PendingSync) -> Result<()> {
-        pending.snapshots.retain(|offset| {
-            let result = snapshot_files::sync(&self.dir, *offset);
-            if let Err(error) = &result {
-                snapshot_files::record_failure(&self.dir, error);
-            }
-            result.is_ok()
-        });
-        for segment in pending.sealed.iter().chain(&pending.active) {
+        // A snapshot whose sync fails is left out, so that it is not marked as synced.
+        pending.snapshots.retain(|offset| self.sync_snapshot(*offset));
+        for segment in &pending.sealed {
             segment.sync().map_err(|error| self.health.poison(error))?;
+        }
+        if let Some(active) = &pending.active {
+            active.sync().map_err(|error| self.health.poison(error))?;
         }
         if pending.directory_version.is_some() {
             self.dir.sync_directory().map_err(|error| self.health.poison(error))?;
         }
         Ok(())
+    }
+
+    /// Syncs a producer snapshot. On failure, records the error and returns `false`, but does not poison the partition.
+    fn sync_snapshot(&self, offset: Offset) -> bool {
+        match snapshot_files::sync(&self.dir, offset) {
+            Ok(_) => true,
+            Err(error) => {
+                snapshot_files::record_failure(&self.dir, &error);
+                false
+            }
+        }
     }
 }
 
@@ -277,7 +311,9 @@ impl JournalClient for Flusher {
             self.state.offer_to_journal();
             return None;
         };
-        self.health.check_open().ok()?;
+        if self.health.check_open().is_err() {
+            return None;
+        }
         writer.take_journal_tail()
     }
 
@@ -292,7 +328,10 @@ impl JournalClient for Flusher {
     }
 
     fn sync_segment(&self) -> bool {
-        let is_synced = !self.writer.lock().has_journal_only_records();
-        is_synced || self.sync_own_files().is_ok()
+        let needs_sync = self.writer.lock().has_journal_only_records();
+        if !needs_sync {
+            return true;
+        }
+        self.sync_own_files().is_ok()
     }
 }

@@ -53,16 +53,16 @@ impl Partition {
                 self.free_space(batches.len() as u64, error);
             }
             if let Some(first_offset) = first_offset? {
-                let (offsets, leadership, append_time) = (first_offset..end, None, None);
                 return Ok(AppendInfo {
-                    offsets,
+                    offsets: first_offset..end,
                     duplicate: false,
                     partition: self,
                     generation,
-                    leadership,
-                    append_time,
+                    leadership: None,
+                    append_time: None,
                 });
             }
+            // The active segment must be synced before it can roll.
             self.inner.flusher.sync_for_roll()?;
         }
     }
@@ -95,7 +95,8 @@ pub(super) fn parse_fetched_batches(bytes: &[u8], epoch: LeaderEpoch) -> Result<
                 expected: next_offset,
             }));
         }
-        if let (Some(found), Some(expected)) = (header.leader_epoch(), latest)
+        if let Some(found) = header.leader_epoch()
+            && let Some(expected) = latest
             && found < expected
         {
             return Err(invalid(Corruption::Epoch { found: found.0, expected: latest }));
@@ -110,7 +111,8 @@ pub(super) fn parse_fetched_batches(bytes: &[u8], epoch: LeaderEpoch) -> Result<
 /// Rejects negative leader epochs other than −1, which means no epoch.
 fn check_epoch(batch: &[u8], header: &BatchHeader) -> std::result::Result<(), Corruption> {
     // The leader epoch is at bytes 12..16 of the batch header.
-    let raw = i32::from_be_bytes(std::array::from_fn(|index| batch.get(12 + index).copied().unwrap_or_default()));
+    let epoch_bytes = std::array::from_fn(|index| batch.get(12 + index).copied().unwrap_or_default());
+    let raw = i32::from_be_bytes(epoch_bytes);
     if header.leader_epoch().is_none() && raw != -1 {
         return Err(Corruption::Epoch { found: raw, expected: None });
     }

@@ -46,14 +46,17 @@ impl Handles {
         synced_offset: Offset,
         listener: Option<Arc<dyn FlushListener>>,
     ) -> Self {
-        let (dir, published, producers) = (Arc::new(dir), Arc::new(published), Arc::new(Mutex::new(producers)));
+        let dir = Arc::new(dir);
+        let published = Arc::new(published);
+        let producers = Arc::new(Mutex::new(producers));
         let settings = Arc::new(settings);
         let flush = Arc::new(FlushState::new(synced_offset, listener, &clock, &settings, &published));
         let health = Arc::new(Health::new(&dir, &published, &flush));
         let high_watermark =
             Arc::new(HighWatermark::new(settings.high_watermark_mode(), &published, &flush, &producers));
-        let role = settings.is_replicated().then(|| Arc::new(Role::new(&published)));
-        let (pins, pending_deletes) = (Arc::new(PinRegistry::new()), Arc::new(PendingDeletes::new()));
+        let role = if settings.is_replicated() { Some(Arc::new(Role::new(&published))) } else { None };
+        let pins = Arc::new(PinRegistry::new());
+        let pending_deletes = Arc::new(PendingDeletes::new());
         let clock_monitor = Arc::new(ClockMonitor::new(&dir.path, clock.now()));
         Self {
             dir,

@@ -127,6 +127,7 @@ impl Health {
             Error::Poisoned { cause, .. } => cause,
             other => Arc::new(other),
         };
+        // Only the first cause is kept and reported.
         let cause = Arc::clone(self.poison_cause.lock().get_or_insert(cause));
         trace::warn(&self.dir.path, || format!("partition poisoned, rejecting writes until it is reopened: {cause}"));
         let error = Error::Poisoned { path: self.dir.path.clone(), cause };
@@ -151,7 +152,8 @@ impl Health {
     }
 
     fn closed_error(&self) -> Error {
-        Error::closed(&self.dir.path, self.close_reason.get().copied().unwrap_or(CloseReason::PartitionClosed))
+        let reason = self.close_reason.get().copied().unwrap_or(CloseReason::PartitionClosed);
+        Error::closed(&self.dir.path, reason)
     }
 
     fn poisoned_error(&self) -> Error {
@@ -172,7 +174,7 @@ impl Health {
     /// Returns the first error since the last reopen, if the partition is poisoned.
     pub(super) fn poison_cause(&self) -> Option<Arc<Error>> {
         let cause = self.poison_cause.lock().clone();
-        cause.filter(|_| self.status() == Status::Poisoned)
+        if cause.is_some() && self.status() == Status::Poisoned { cause } else { None }
     }
 
     pub(super) fn mark_recovered(&self) {

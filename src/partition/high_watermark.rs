@@ -79,7 +79,8 @@ impl HighWatermark {
         if request.is_suspended || !self.is_manual() {
             return false;
         }
-        request.offset = request.offset.max(offset.min(self.published.log_end()));
+        let offset = offset.min(self.published.log_end());
+        request.offset = request.offset.max(offset);
         self.advance_if_durable(request.offset)
     }
 
@@ -111,18 +112,20 @@ impl HighWatermark {
     /// too high, because a change to the config or the ISR can make unsynced records stop counting as durable.
     fn advance_if_durable(&self, offset: Offset) -> bool {
         let offset = offset.min(self.flush.durable_offset());
-        let moves = offset > self.published.high_watermark();
-        if moves {
-            self.advance(offset);
+        if offset <= self.published.high_watermark() {
+            return false;
         }
-        moves
+        self.advance(offset);
+        true
     }
 
     fn advance(&self, high_watermark: Offset) {
         self.published.advance_high_watermark(high_watermark);
         let high_watermark = self.published.high_watermark();
         let last_stable = if self.has_transactions() {
-            self.producers.lock().update_last_stable(high_watermark).max(self.published.view().log_start)
+            let mut producers = self.producers.lock();
+            let last_stable = producers.update_last_stable(high_watermark);
+            last_stable.max(self.published.view().log_start)
         } else {
             high_watermark
         };

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::Partition;
 use super::findings::Findings;
 use super::published::{LogOffsets, LogSegments};
-use super::recovery_report::{CorruptRange, RecoveryReport};
+use super::recovery_report::CorruptRange;
 use super::segment_repair::{CHUNK_BYTES, RepairStep, SegmentRepair, WantedRange};
 use crate::error::{Error, Result};
 use crate::segment::{Decoding, ReadBounds, SegmentBatches};
@@ -40,10 +40,37 @@ impl Partition {
     /// instead starts to restore the file, and the call returns either the segment's range or
     /// [`Error::ReplicaUnderRepair`].
     pub fn verify(&self) -> Result<Vec<CorruptRange>> {
-        let (mut offset, end, mut found) = (self.log_start_offset(), self.log_end_offset(), Findings::default());
+        let mut found = self.find_unreadable_ranges()?;
+        let _writer = self.inner.lock_writer()?;
+        // Reads succeed on a deleted file that is still open or mapped, so check that each file still exists.
+        let view = self.inner.published.view();
+        for (index, segment) in view.segments.iter().enumerate() {
+            if segment.size() == 0 {
+                continue;
+            }
+            if let Err(error) = segment.modified() {
+                let Some(range) = self.inner.dir.corruption.repairable_range(&error) else { return Err(error) };
+                let end = view.next_base(index).unwrap_or_else(|| self.inner.published.log_end());
+                found.add(CorruptRange { offsets: segment.base_offset()..end, ..range });
+            }
+        }
+        for range in &found.ranges {
+            self.inner.dir.corruption.add(range);
+        }
+        self.inner.published.notify();
+        self.inner.dir.save_findings()?;
+        Ok(found.ranges)
+    }
+
+    /// Reads the whole log, and returns the ranges that are corrupt.
+    fn find_unreadable_ranges(&self) -> Result<Findings> {
+        let mut offset = self.log_start_offset();
+        let end = self.log_end_offset();
+        let mut found = Findings::default();
         while offset < end {
-            match self.with_consistent_view(|view, offsets| read_chunk(view, offsets, offset.max(view.log_start), end))
-            {
+            let result =
+                self.with_consistent_view(|view, offsets| read_chunk(view, offsets, offset.max(view.log_start), end));
+            match result {
                 Ok(read) if read.next_offset > offset => offset = read.next_offset,
                 Ok(_) => break,
                 Err(Error::Corrupt { path, position, offsets, reason }) => {
@@ -53,21 +80,7 @@ impl Partition {
                 Err(error) => return Err(self.on_read_error(error)),
             }
         }
-        let _writer = self.inner.lock_writer()?;
-        // Check that each file still exists. The reads above succeed on a deleted file that is still open or mapped.
-        let view = self.inner.published.view();
-        for (index, segment) in view.segments.iter().enumerate().filter(|(_, segment)| segment.size() > 0) {
-            if let Err(error) = segment.modified() {
-                let range = self.inner.dir.corruption.repairable_range(&error).ok_or(error)?;
-                let end = view.next_base(index).unwrap_or_else(|| self.inner.published.log_end());
-                found.add(CorruptRange { offsets: segment.base_offset()..end, ..range });
-            }
-        }
-        for range in &found.ranges {
-            self.inner.dir.corruption.add(range);
-        }
-        self.inner.published.notify();
-        self.inner.dir.save_findings().map(|()| found.ranges)
+        Ok(found)
     }
 
     /// Accepts the loss that [`Partition::recovery`] reports, clears the report, and brings the partition online.
@@ -89,12 +102,16 @@ impl Partition {
         inner.health.check_writable()?;
         if self.is_replicated() {
             inner.dir.corruption.with_state(|state| {
-                state.unrepairable.values_mut().for_each(|is_acknowledged| *is_acknowledged = true);
+                for is_acknowledged in state.unrepairable.values_mut() {
+                    *is_acknowledged = true;
+                }
             });
         } else {
             let mut cleaner = inner.cleaner.pause();
             cleaner.reset();
-            self.corrupt_segments().into_iter().try_for_each(|base| self.discard_unreadable(base))?;
+            for base in self.corrupt_segments() {
+                self.discard_unreadable(base)?;
+            }
             drop(cleaner);
             self.replay_after_repair()?;
         }
@@ -107,12 +124,16 @@ impl Partition {
         inner.dir.corruption.with_state(|state| {
             let findings = &mut state.findings;
             findings.ranges.retain(|range| !range.is_stand_in());
-            (findings.truncated_tail, findings.lost_offsets, findings.restarted_at) = (None, None, None);
+            findings.truncated_tail = None;
+            findings.lost_offsets = None;
+            findings.restarted_at = None;
         });
         inner.dir.save_findings()?;
-        let mut report = inner.recovery.lock();
-        let RecoveryReport { truncated_tail, lost_offsets, restarted_at, .. } = Arc::make_mut(&mut report);
-        (*truncated_tail, *lost_offsets, *restarted_at) = (None, None, None);
+        let mut recovery = inner.recovery.lock();
+        let report = Arc::make_mut(&mut recovery);
+        report.truncated_tail = None;
+        report.lost_offsets = None;
+        report.restarted_at = None;
         Ok(())
     }
 
@@ -145,7 +166,11 @@ impl Partition {
     /// Marks all known corrupt ranges as durable data, so that they are restored from other replicas, not truncated.
     pub(crate) fn repair_remaining_ranges(&self) {
         let tracker = &self.inner.dir.corruption;
-        tracker.with_state(|state| state.findings.ranges.iter_mut().for_each(|range| range.was_durable = true));
+        tracker.with_state(|state| {
+            for range in &mut state.findings.ranges {
+                range.was_durable = true;
+            }
+        });
         tracker.require_replay_after_repair();
     }
 
@@ -154,14 +179,15 @@ impl Partition {
     /// This is needed because parts of two replicas' compacted logs cannot be combined. One replica may have removed a
     /// tombstone or a transaction marker, while the other still has the records that it applies to.
     pub(crate) fn discard_log(&self) -> Result<()> {
-        let set_discarding = |is_discarding| {
-            let _writer = self.inner.lock_writer()?;
-            self.inner.dir.corruption.with_state(|state| state.findings.is_discarding = is_discarding);
-            self.inner.dir.save_findings()
-        };
-        set_discarding(true)?;
+        self.save_discarding_flag(true)?;
         self.truncate_fully_and_start_at(Offset::ZERO)?;
-        set_discarding(false)
+        self.save_discarding_flag(false)
+    }
+
+    fn save_discarding_flag(&self, is_discarding: bool) -> Result<()> {
+        let _writer = self.inner.lock_writer()?;
+        self.inner.dir.corruption.with_state(|state| state.findings.is_discarding = is_discarding);
+        self.inner.dir.save_findings()
     }
 
     /// Returns whether [`Self::discard_log`] was interrupted, and must be called again.
@@ -220,16 +246,9 @@ impl Partition {
     pub(crate) fn read_for_repair(&self, wanted: &WantedRange) -> Result<(Bytes, Offset)> {
         let requested = wanted.offsets.start;
         let result = self.with_consistent_view(|view, offsets| {
-            // Serve only records that must match the requester's: those in the same leader epoch or, if the epoch is
-            // unknown, committed ones.
-            let end = match wanted.leader_epoch {
-                None => offsets.high_watermark,
-                epoch if epoch == view.epoch_before(requested.min(offsets.log_end).plus(1)) => {
-                    view.epoch_end(requested)
-                }
-                Some(_) => view.log_start,
-            };
-            let (log_start_offset, log_end_offset) = (view.log_start, end.min(offsets.log_end));
+            let end = matching_end_offset(view, offsets, wanted);
+            let log_start_offset = view.log_start;
+            let log_end_offset = end.min(offsets.log_end);
             if (log_start_offset..log_end_offset).contains(&requested) {
                 let read = read_chunk(view, offsets, requested, end.min(wanted.offsets.end))?;
                 if read.next_offset > requested {
@@ -238,7 +257,11 @@ impl Partition {
             }
             Err(Error::OffsetOutOfRange { partition: self.name().clone(), requested, log_start_offset, log_end_offset })
         });
-        result.inspect_err(|error| drop(self.on_read_error(error.clone())))
+        if let Err(error) = &result {
+            // Schedule this replica's own repair. The requester gets the original error, not the one for clients.
+            let _ = self.on_read_error(error.clone());
+        }
+        result
     }
 
     /// Schedules a repair if a replica's read found corruption. Returns the error for the reader.
@@ -246,19 +269,30 @@ impl Partition {
     pub(super) fn on_read_error(&self, error: Error) -> Error {
         let tracker = &self.inner.dir.corruption;
         let Some(range) = tracker.repairable_range(&error) else { return error };
-        if tracker.add(&range) {
+        let is_new = tracker.add(&range);
+        if is_new {
             self.inner.published.notify();
         }
-        if tracker.with_state(|state| range.segment().is_some_and(|base| state.unrepairable.contains_key(&base))) {
+        if tracker.with_state(|state| state.is_unrepairable(&range)) {
             return error;
         }
         Error::ReplicaUnderRepair { partition: self.name().clone() }
     }
 }
 
+/// Returns the end of the records that must match those of the replica that asks for `wanted`: the records in the same
+/// leader epoch or, if the epoch is unknown, the committed ones.
+fn matching_end_offset(view: &LogSegments, offsets: LogOffsets, wanted: &WantedRange) -> Offset {
+    let Some(wanted_epoch) = wanted.leader_epoch else { return offsets.high_watermark };
+    let requested = wanted.offsets.start;
+    let local_epoch = view.epoch_before(requested.min(offsets.log_end).plus(1));
+    if local_epoch == Some(wanted_epoch) { view.epoch_end(requested) } else { view.log_start }
+}
+
 /// Reads batches below `up_to` from the segment that contains `offset`, without decoding their records.
 fn read_chunk(view: &LogSegments, offsets: LogOffsets, offset: Offset, up_to: Offset) -> Result<SegmentBatches> {
-    let (index, up_to) = (view.segment_index(offset), up_to.min(offsets.log_end));
+    let index = view.segment_index(offset);
+    let up_to = up_to.min(offsets.log_end);
     let Some(segment) = view.segments.get(index) else { return Ok(SegmentBatches::default()) };
     let bounds = ReadBounds { log_end_offset: offsets.log_end, ..view.read_bounds(index, up_to) };
     let read = segment.read_with(offset, CHUNK_BYTES, &bounds, Decoding::ChecksumOnly)?;

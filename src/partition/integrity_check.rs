@@ -5,9 +5,10 @@
 use std::ops::Range;
 
 use super::corruption_tracker::{CorruptionHandling, CorruptionState};
+use super::findings::Findings;
 use super::manifest::Manifest;
 use super::partition_dir::{CheckpointedOffsets, PartitionDir};
-use super::recovery_report::CorruptRange;
+use super::recovery_report::{CorruptRange, RecoveryReport};
 use super::replay::{RecoveryState, readers_of};
 use crate::error::{Corruption, Error, Result};
 
@@ -52,20 +53,35 @@ impl<'a> IntegrityCheck<'a> {
             checkpoints.log_start = Some(manifest.log_start);
         }
         if !is_reopen && let Some(writer) = &dir.manifest {
-            let first_unwritten = files.last().map_or(Offset::ZERO, |(base, len)| base.plus(u64::from(*len > 0)));
+            let first_unwritten = match files.last() {
+                None => Offset::ZERO,
+                Some(&(base, 0)) => base,
+                Some(&(base, _)) => base.plus(1),
+            };
             writer.set_boot_start(manifest.boot_start(&*dir.storage).unwrap_or(first_unwritten));
         }
         let synced_end = manifest.synced_offset.max(checkpoints.recovery_point.unwrap_or_default());
         let unsynced_writes_survived =
             !is_reopen && manifest.is_from_current_boot(&*dir.storage) && !dir.has_failed_sync();
-        let active_base = manifest.active_base_offset().filter(|_| unsynced_writes_survived);
         let is_replica = dir.corruption.handling() == CorruptionHandling::Repair;
-        let committed = checkpoints.high_watermark.filter(|_| unsynced_writes_survived && is_replica);
-        let known_ends = [checkpoints.recovery_point, active_base, committed];
-        let durable_end = known_ends.into_iter().flatten().fold(manifest.synced_offset, Offset::max);
-        let is_active_segment_missing = active_base > files.last().map(|(base, _)| *base);
-        let mut incomplete =
-            manifest.incomplete_segments(files, checkpoints.log_start.unwrap_or_default()..durable_end);
+
+        let mut durable_end = synced_end;
+        let mut is_active_segment_missing = false;
+        if unsynced_writes_survived {
+            if let Some(active_base) = manifest.active_base_offset() {
+                durable_end = durable_end.max(active_base);
+                is_active_segment_missing = match files.last() {
+                    Some(&(last_base, _)) => last_base < active_base,
+                    None => true,
+                };
+            }
+            if is_replica && let Some(high_watermark) = checkpoints.high_watermark {
+                durable_end = durable_end.max(high_watermark);
+            }
+        }
+
+        let log_start = checkpoints.log_start.unwrap_or_default();
+        let mut incomplete = manifest.incomplete_segments(files, log_start..durable_end);
         if is_replica && let Some(&(first, _)) = files.first() {
             // A power loss can leave an outdated manifest or none. A gap before the first segment may therefore be a
             // deliberate deletion or a lost file. Treat it as lost. Otherwise the other replicas could adopt the higher
@@ -75,13 +91,7 @@ impl<'a> IntegrityCheck<'a> {
                 incomplete.push(start..first);
             }
         }
-        for base in incomplete.iter().map(|offsets| offsets.start) {
-            if let Err(index) = files.binary_search_by_key(&base, |file| file.0) {
-                let path = dir.join(&format!("{:020}.log", base.0));
-                dir.storage.create(&path, 0).map_err(|error| Error::io("create", path, error))?;
-                files.insert(index, (base, 0));
-            }
-        }
+        create_missing_segments(dir, files, &incomplete)?;
         Ok(Self {
             dir,
             manifest,
@@ -105,7 +115,9 @@ impl<'a> IntegrityCheck<'a> {
             if is_restored(state, &range)? {
                 tracker.with_state(|CorruptionState { findings, .. }| {
                     findings.ranges.retain(|other| *other != range);
-                    findings.lost_offsets.take_if(|lost| *lost == range.offsets);
+                    if findings.lost_offsets.as_ref() == Some(&range.offsets) {
+                        findings.lost_offsets = None;
+                    }
                     findings.require_replay(range.segment().unwrap_or_default());
                 });
             }
@@ -115,9 +127,14 @@ impl<'a> IntegrityCheck<'a> {
                 continue;
             };
             let reader = segment.reader();
-            let offsets = reader.valid_end_offset(offsets.end)?.max(state.log_start)..offsets.end;
-            let (path, position) = (reader.path(), reader.size());
-            tracker.add(&CorruptRange { path, position, offsets, reason: Corruption::Missing, was_durable: true });
+            let first_missing = reader.valid_end_offset(offsets.end)?.max(state.log_start);
+            tracker.add(&CorruptRange {
+                path: reader.path(),
+                position: reader.size(),
+                offsets: first_missing..offsets.end,
+                reason: Corruption::Missing,
+                was_durable: true,
+            });
         }
         state.replay_from = tracker.findings().replay_from;
         state.durable_end = self.durable_end;
@@ -150,17 +167,14 @@ impl<'a> IntegrityCheck<'a> {
     /// Merges the report with the earlier findings and saves them. Call this before updating the checkpoints or the
     /// manifest. Once they are updated, another recovery can no longer detect the loss.
     pub(super) fn save_findings(&self, state: &mut RecoveryState) -> Result<()> {
-        let (tracker, report) = (&self.dir.corruption, &mut state.report);
+        let tracker = &self.dir.corruption;
+        let report = &state.report;
         let active_base = state.segments.last().map(Segment::base_offset);
         tracker.with_state(|CorruptionState { findings, .. }| {
             findings.replay_from = None;
             findings.ranges.retain(|range| range.offsets.start < state.end || range.segment() < active_base);
             if matches!(tracker.handling(), CorruptionHandling::Report(_)) {
-                let saved_tail = report.truncated_tail.clone().filter(|tail| tail.saved_to.is_some());
-                findings.truncated_tail = saved_tail.or(findings.truncated_tail.take());
-                findings.restarted_at = report.restarted_at.or(findings.restarted_at);
-                let lost = findings.lost_offsets.take().into_iter().chain(report.lost_offsets.clone());
-                findings.lost_offsets = lost.reduce(|a, b| a.start.min(b.start)..a.end.max(b.end));
+                copy_losses_to_findings(report, findings);
             }
         });
         tracker.require_replay_after_repair();
@@ -168,14 +182,14 @@ impl<'a> IntegrityCheck<'a> {
         // its recovery point has passed the gap, it would forget the gap and rejoin the ISR without those records.
         let is_replica_with_gap =
             tracker.handling() == CorruptionHandling::Repair && !tracker.findings().ranges.is_empty();
-        match self.dir.save_findings() {
-            Err(error) if error.is_disk_full() && !tracker.needs_repair() && !is_replica_with_gap => {}
-            result => result?,
+        if let Err(error) = self.dir.save_findings() {
+            let can_open_anyway = error.is_disk_full() && !tracker.needs_repair() && !is_replica_with_gap;
+            if !can_open_anyway {
+                return Err(error);
+            }
         }
-        if !report.clean_shutdown
-            && (!self.unsynced_writes_survived || !report.is_intact())
-            && let Some(writer) = &self.dir.manifest
-        {
+        let has_all_writes = report.clean_shutdown || (self.unsynced_writes_survived && report.is_intact());
+        if !has_all_writes && let Some(writer) = &self.dir.manifest {
             writer.retract(sizes_of(&state.segments), &[], self.manifest.synced_offset.min(state.end))?;
         }
         Ok(())
@@ -183,26 +197,70 @@ impl<'a> IntegrityCheck<'a> {
 
     /// Completes the report, makes reads fail at the missing ranges, and writes the manifest of the recovered log.
     pub(super) fn finish(self, state: &mut RecoveryState, synced_offset: Offset) {
-        let (findings, readers, report) =
-            (self.dir.corruption.findings(), readers_of(&state.segments), &mut state.report);
-        for base in findings.ranges.iter().filter(|range| range.is_missing()).filter_map(CorruptRange::segment) {
-            if let Some(sealed) = readers.iter().rev().skip(1).find(|reader| reader.base_offset() == base) {
+        let findings = self.dir.corruption.findings();
+        let readers = readers_of(&state.segments);
+        let missing_ranges = findings.ranges.iter().filter(|range| range.is_missing());
+        for base in missing_ranges.filter_map(CorruptRange::segment) {
+            let mut sealed_readers = readers.iter().rev().skip(1);
+            if let Some(sealed) = sealed_readers.find(|reader| reader.base_offset() == base) {
                 sealed.mark_incomplete();
             }
         }
-        report.corrupt_ranges = findings.ranges;
-        report.truncated_tail = findings.truncated_tail.or(report.truncated_tail.take());
-        report.lost_offsets = findings.lost_offsets.or(report.lost_offsets.take());
-        report.restarted_at = findings.restarted_at.or(report.restarted_at);
+        copy_findings_to_report(findings, &mut state.report);
         if let Some(writer) = &self.dir.manifest {
             let synced_offset = synced_offset.max(self.manifest.synced_offset.min(state.end));
-            writer.record_segments(
-                sizes_of(&state.segments),
-                state.log_start,
-                synced_offset,
-                Some(&self.manifest).filter(|_| report.clean_shutdown),
-            );
+            let clean_manifest = if state.report.clean_shutdown { Some(&self.manifest) } else { None };
+            writer.record_segments(sizes_of(&state.segments), state.log_start, synced_offset, clean_manifest);
         }
+    }
+}
+
+/// Creates an empty file for each of the `incomplete` segments that has none, and adds it to `files`.
+fn create_missing_segments(
+    dir: &PartitionDir,
+    files: &mut Vec<(Offset, u64)>,
+    incomplete: &[Range<Offset>],
+) -> Result<()> {
+    for offsets in incomplete {
+        let base = offsets.start;
+        if let Err(index) = files.binary_search_by_key(&base, |&(file_base, _)| file_base) {
+            let path = dir.join(&format!("{:020}.log", base.0));
+            dir.storage.create(&path, 0).map_err(|error| Error::io("create", path, error))?;
+            files.insert(index, (base, 0));
+        }
+    }
+    Ok(())
+}
+
+/// Adds the losses in `report` to `findings`. The lost offsets are combined, and the other losses replace earlier ones.
+fn copy_losses_to_findings(report: &RecoveryReport, findings: &mut Findings) {
+    if let Some(tail) = &report.truncated_tail
+        && tail.saved_to.is_some()
+    {
+        findings.truncated_tail = Some(tail.clone());
+    }
+    if report.restarted_at.is_some() {
+        findings.restarted_at = report.restarted_at;
+    }
+    if let Some(lost) = &report.lost_offsets {
+        findings.lost_offsets = match &findings.lost_offsets {
+            Some(earlier) => Some(earlier.start.min(lost.start)..earlier.end.max(lost.end)),
+            None => Some(lost.clone()),
+        };
+    }
+}
+
+/// Puts `findings` in `report`, which keeps the losses that the findings do not have.
+fn copy_findings_to_report(findings: Findings, report: &mut RecoveryReport) {
+    report.corrupt_ranges = findings.ranges;
+    if findings.truncated_tail.is_some() {
+        report.truncated_tail = findings.truncated_tail;
+    }
+    if findings.lost_offsets.is_some() {
+        report.lost_offsets = findings.lost_offsets;
+    }
+    if findings.restarted_at.is_some() {
+        report.restarted_at = findings.restarted_at;
     }
 }
 
@@ -215,18 +273,23 @@ pub(super) fn end_of_lost_directory(recovery_point: Offset, log_start: Offset, w
 /// Returns whether a previously corrupt range now contains at least one batch and no corruption.
 fn is_restored(state: &RecoveryState, range: &CorruptRange) -> Result<bool> {
     let mut segments = state.segments.iter().peekable();
-    let (mut offset, mut has_batches) = (range.offsets.start, false);
+    let mut offset = range.offsets.start;
+    let mut has_batches = false;
     while let Some(segment) = segments.next() {
         let next_base_offset = segments.peek().map(|next| next.base_offset());
-        let (up_to, leader_epochs) = (range.offsets.end, Some(state.epochs.entries()));
+        let up_to = range.offsets.end;
         let bounds = ReadBounds {
             up_to,
             next_base_offset,
-            leader_epochs,
+            leader_epochs: Some(state.epochs.entries()),
             contiguous: state.contiguous,
             ..ReadBounds::default()
         };
-        while offset < up_to.min(next_base_offset.unwrap_or(up_to)) {
+        let end_in_segment = match next_base_offset {
+            Some(next_base_offset) => up_to.min(next_base_offset),
+            None => up_to,
+        };
+        while offset < end_in_segment {
             match segment.reader().read_with(offset, READ_BYTES, &bounds, Decoding::ChecksumOnly) {
                 Ok(read) if read.next_offset > offset => {
                     has_batches |= !read.batches.is_empty();

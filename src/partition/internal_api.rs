@@ -72,7 +72,10 @@ impl Partition {
 
     /// Blocks until the append is durable, like [`AppendInfo::wait`].
     pub(crate) fn wait_durable(&self, ticket: AppendTicket) -> Result<()> {
-        self.poll_durable(ticket).unwrap_or_else(|| self.wait_synced(ticket))
+        match self.poll_durable(ticket) {
+            Some(result) => result,
+            None => self.wait_synced(ticket),
+        }
     }
 
     /// Blocks until the append is synced, even if the partition's durability requires no syncs.
@@ -107,9 +110,9 @@ impl Partition {
 
     /// Returns the highest coordinator epoch among the latest markers of the producers, or 0 if there are none.
     pub(crate) fn max_coordinator_epoch(&self) -> LeaderEpoch {
-        LeaderEpoch(
-            self.inner.producers.lock().iter().filter_map(|(_, entry)| entry.coordinator_epoch).max().unwrap_or(0),
-        )
+        let producers = self.inner.producers.lock();
+        let max_epoch = producers.iter().filter_map(|(_, entry)| entry.coordinator_epoch).max();
+        LeaderEpoch(max_epoch.unwrap_or(0))
     }
 
     /// Returns the transactions that have no marker yet.
@@ -124,7 +127,9 @@ impl Partition {
 
     /// Returns the first offset of the producer's open transaction, if any.
     pub(crate) fn open_transaction_offset(&self, id: ProducerId) -> Option<Offset> {
-        self.inner.producers.lock().iter().find(|(other, _)| *other == id)?.1.txn_first_offset
+        let producers = self.inner.producers.lock();
+        let (_, entry) = producers.iter().find(|(other, _)| *other == id)?;
+        entry.txn_first_offset
     }
 
     /// Returns a handle that does not keep the partition open.
@@ -154,7 +159,10 @@ impl Partition {
     /// Earlier changes are not signalled, so check the partition after this call.
     pub(crate) fn listen(&self, signal: &Arc<Signal>, token: usize) -> ListenerGuard {
         let inner = std::sync::Arc::downgrade(&self.inner);
-        let is_writer_idle = move || inner.upgrade().is_none_or(|inner| inner.writer.try_lock().is_some());
+        let is_writer_idle = move || match inner.upgrade() {
+            Some(inner) => inner.writer.try_lock().is_some(),
+            None => true,
+        };
         self.inner.published.changed().listen_with_token(is_writer_idle, signal, Some(token));
         ListenerGuard { partition: self.clone(), signal: Arc::clone(signal), token }
     }

@@ -4,6 +4,8 @@
 
 use std::ops::Range;
 
+use bytes::Bytes;
+
 use super::partition_dir::PartitionDir;
 use crate::error::Result;
 use crate::journal::{Entry, Journal, Marker};
@@ -56,11 +58,8 @@ impl JournalState {
         unsynced: Range<Offset>,
     ) -> Result<Option<Entry>> {
         let len = self.tail_bytes(active);
-        let data = active.log_file().read(self.tail_start..active.size()).ok();
-        // If writing back the tail has failed, the operating system may have discarded it. The segment's own sync then
-        // reports the error.
-        let data = data.filter(|data| len > 0 && data.len() as u64 == len && has_only_valid_batches(data));
-        let (Some(data), Ok(position)) = (data, u32::try_from(self.tail_start)) else { return Ok(None) };
+        let Some(data) = self.read_tail(active, len) else { return Ok(None) };
+        let Ok(position) = u32::try_from(self.tail_start) else { return Ok(None) };
         let marker_id = if let Some(marker) = &self.marker {
             marker.id
         } else {
@@ -69,31 +68,50 @@ impl JournalState {
                 return Ok(None);
             }
             dir.sync_directory()?;
-            self.marker.insert(marker).id
+            let id = marker.id;
+            self.marker = Some(marker);
+            id
         };
         self.tail_start += len;
-        self.journal_only = Some(self.journal_only_start().unwrap_or(unsynced.start)..unsynced.end);
+        let journal_only_start = self.journal_only_start().unwrap_or(unsynced.start);
+        self.journal_only = Some(journal_only_start..unsynced.end);
         Ok(Some(Entry { marker_id, base_offset: active.base_offset(), position, data }))
+    }
+
+    /// Reads the tail of `active`, which should have `len` bytes. Returns `None` if it is empty, unreadable or corrupt.
+    fn read_tail(&self, active: &SegmentReader, len: u64) -> Option<Bytes> {
+        let data = active.log_file().read(self.tail_start..active.size()).ok()?;
+        // If writing back the tail has failed, the operating system may have discarded it. The segment's own sync then
+        // reports the error.
+        let is_intact = len > 0 && data.len() as u64 == len && has_only_valid_batches(&data);
+        if is_intact { Some(data) } else { None }
     }
 
     /// Records that the segments are synced below `end`.
     pub(super) fn mark_synced(&mut self, end: Offset) {
-        let remaining = self.journal_only.take().map(|offsets| offsets.start.max(end)..offsets.end);
-        self.journal_only = remaining.filter(|offsets| !offsets.is_empty());
+        let Some(offsets) = &self.journal_only else { return };
+        let remaining = offsets.start.max(end)..offsets.end;
+        self.journal_only = if remaining.is_empty() { None } else { Some(remaining) };
     }
 
     /// Removes the marker, so that the existing entries are never replayed. The segments must already be synced.
     pub(super) fn remove_marker(&mut self, dir: &PartitionDir) -> Result<()> {
-        self.marker.take().map_or(Ok(()), |marker| marker.remove(&*dir.storage))
+        match self.marker.take() {
+            Some(marker) => marker.remove(&*dir.storage),
+            None => Ok(()),
+        }
     }
 }
 
 fn has_only_valid_batches(mut bytes: &[u8]) -> bool {
-    while let Ok(header) = BatchHeader::parse(bytes)
-        && let Some((batch, rest)) = usize::try_from(header.size()).ok().and_then(|size| bytes.split_at_checked(size))
-        && verify_checksum(batch, &header).is_ok()
-    {
+    while !bytes.is_empty() {
+        let Ok(header) = BatchHeader::parse(bytes) else { return false };
+        let Ok(size) = usize::try_from(header.size()) else { return false };
+        let Some((batch, rest)) = bytes.split_at_checked(size) else { return false };
+        if verify_checksum(batch, &header).is_err() {
+            return false;
+        }
         bytes = rest;
     }
-    bytes.is_empty()
+    true
 }

@@ -57,30 +57,17 @@ pub(super) fn clean_up_directory(
 ) -> Result<DirectoryContents> {
     let entries = dir.take_listing()?;
     dir.check_no_unfinished_export(&entries)?;
-    let is_compaction_file = |name: &str| {
-        let name = name.strip_suffix(".cleaned").or_else(|| name.strip_suffix(".swap"));
-        name.and_then(file_base_offset).is_some()
-    };
     if entries.iter().any(|entry| is_compaction_file(&entry.name)) {
         // The previous process may not have synced its renames. Make them durable before acting on them.
         dir.sync_directory()?;
     }
-    let mut changed = remove_leftovers(dir, &entries)?;
-    let entries = if changed { dir.list()? } else { entries };
+    let removed_leftovers = remove_leftovers(dir, &entries)?;
+    let entries = if removed_leftovers { dir.list()? } else { entries };
     let swapped = complete_interrupted_swap(dir, &entries, replaced, open_segment)?;
-    changed |= swapped;
     let entries = if swapped { dir.list()? } else { entries };
     let segment_files: Vec<_> = entries.iter().filter_map(as_segment_file).collect();
-    let log_bases: BTreeSet<_> = segment_files.iter().map(|(base, _)| *base).collect();
-    for entry in &entries {
-        let index_base =
-            [".index", ".timeindex", ".txnindex"].iter().find_map(|suffix| parse_base_offset(&entry.name, suffix));
-        if index_base.is_some_and(|base| !log_bases.contains(&base)) {
-            dir.remove(&entry.name)?;
-            changed = true;
-        }
-    }
-    if changed {
+    let removed_indexes = remove_orphaned_indexes(dir, &entries, &segment_files)?;
+    if removed_leftovers || swapped || removed_indexes {
         dir.sync_directory()?;
     }
     let has_flags = entries.iter().any(|entry| entry.name == FLAGS_FILE);
@@ -96,27 +83,64 @@ pub(super) fn clean_up_directory(
 
 /// Returns the base offset and size of a `.log` file, or `None` for any other entry.
 fn as_segment_file(entry: &DirEntry) -> Option<(Offset, u64)> {
-    parse_base_offset(&entry.name, ".log").filter(|_| !entry.is_directory).map(|base| (base, entry.len))
+    if entry.is_directory {
+        return None;
+    }
+    let base = parse_base_offset(&entry.name, ".log")?;
+    Some((base, entry.len))
+}
+
+/// Returns the names of the entries that are not directories.
+fn file_names(entries: &[DirEntry]) -> impl Iterator<Item = &str> {
+    entries.iter().filter(|entry| !entry.is_directory).map(|entry| entry.name.as_str())
+}
+
+/// Returns the base offset of a `.cleaned` file, or `None` for any other name.
+fn cleaned_base_offset(name: &str) -> Option<Offset> {
+    file_base_offset(name.strip_suffix(".cleaned")?)
+}
+
+/// Returns the base offset of a `.swap` file, or `None` for any other name.
+fn swap_base_offset(name: &str) -> Option<Offset> {
+    file_base_offset(name.strip_suffix(".swap")?)
+}
+
+fn is_compaction_file(name: &str) -> bool {
+    cleaned_base_offset(name).is_some() || swap_base_offset(name).is_some()
+}
+
+/// Removes the indexes that have no `.log` file. Returns whether there were any.
+fn remove_orphaned_indexes(dir: &PartitionDir, entries: &[DirEntry], segment_files: &[(Offset, u64)]) -> Result<bool> {
+    let log_bases: BTreeSet<_> = segment_files.iter().map(|(base, _)| *base).collect();
+    let mut changed = false;
+    for entry in entries {
+        let index_base =
+            [".index", ".timeindex", ".txnindex"].iter().find_map(|suffix| parse_base_offset(&entry.name, suffix));
+        if index_base.is_some_and(|base| !log_bases.contains(&base)) {
+            dir.remove(&entry.name)?;
+            changed = true;
+        }
+    }
+    Ok(changed)
 }
 
 /// Removes temporary files and uncommitted `.swap` files. Returns whether anything was removed.
 fn remove_leftovers(dir: &PartitionDir, entries: &[DirEntry]) -> Result<bool> {
-    let files = || entries.iter().filter(|entry| !entry.is_directory).map(|entry| entry.name.as_str());
-    let min_cleaned = files().filter_map(|name| file_base_offset(name.strip_suffix(".cleaned")?)).min();
-    let is_unfinished = |name: &&str| {
-        let swap_base = name.strip_suffix(".swap").and_then(file_base_offset);
-        swap_base.is_some_and(|base| min_cleaned.is_some_and(|min_cleaned| base >= min_cleaned))
-    };
     let mut changed = false;
-    for name in files().filter(is_unfinished) {
-        dir.remove(name)?;
-        changed = true;
+    if let Some(min_cleaned) = file_names(entries).filter_map(cleaned_base_offset).min() {
+        for name in file_names(entries) {
+            let is_uncommitted = swap_base_offset(name).is_some_and(|base| base >= min_cleaned);
+            if is_uncommitted {
+                dir.remove(name)?;
+                changed = true;
+            }
+        }
     }
     if changed {
         // A `.swap` file that outlived the `.cleaned` file would look committed.
         dir.sync_directory()?;
     }
-    for name in files().filter(|name| is_leftover(name)) {
+    for name in file_names(entries).filter(|name| is_leftover(name)) {
         dir.remove(name)?;
         changed = true;
     }
@@ -130,57 +154,117 @@ fn complete_interrupted_swap(
     replaced: &mut BTreeSet<Offset>,
     open_segment: OpenSegment<'_>,
 ) -> Result<bool> {
-    let files = || entries.iter().filter(|entry| !entry.is_directory).map(|entry| entry.name.as_str());
-    let swaps: Vec<(&str, Offset)> =
-        files().filter_map(|name| Some((name, file_base_offset(name.strip_suffix(".swap")?)?))).collect();
-    if swaps.is_empty() {
+    let swaps = SwapFiles::find(entries);
+    if swaps.all.is_empty() {
         return Ok(false);
     }
-    replaced.extend(swaps.iter().map(|(_, base)| *base));
-    let log_bases: Vec<Offset> = swaps.iter().filter_map(|(name, _)| parse_base_offset(name, ".log.swap")).collect();
-    let last_segment = entries.iter().filter_map(as_segment_file).max();
-    if let (&[swap], Some((last, len))) = (log_bases.as_slice(), last_segment)
-        && last < swap
+    replaced.extend(swaps.all.iter().map(|file| file.base));
+    // A single new segment that follows all others holds a shortened batch.
+    if let &[swap_base] = swaps.log_bases.as_slice()
+        && let Some((last_base, last_len)) = entries.iter().filter_map(as_segment_file).max()
+        && last_base < swap_base
     {
-        batch_split::remove_original(open_segment(last, len)?, swap)?;
+        let last_segment = open_segment(last_base, last_len)?;
+        batch_split::remove_original(last_segment, swap_base)?;
     }
-    let segments: Vec<Offset> = entries.iter().filter_map(as_segment_file).map(|(base, _)| base).collect();
-    let mut range: Option<Range<Offset>> = None;
-    for base in &log_bases {
-        let next = swap_end_offset(&*dir.storage, &dir.path, *base, &segments)?;
-        let covered = range.unwrap_or(*base..next);
-        range = Some(covered.start.min(*base)..covered.end.max(next));
-    }
-    // Indexes are renamed last, so a `.swap` index without a `.log.swap` means that the new `.log` file is in place.
-    let is_installed = |base: &Offset| !log_bases.contains(base) && swaps.iter().any(|(_, swap)| swap == base);
-    for name in files() {
-        let Some(base) = file_base_offset(name).filter(|base| !is_installed(base)) else { continue };
-        let is_old = log_bases.contains(&base) || range.as_ref().is_some_and(|range| range.contains(&base));
-        // Producer snapshots remain valid, because they describe the state before their offset.
-        let should_remove = is_old && !name.ends_with(".snapshot");
-        if should_remove {
-            dir.remove(name)?;
-        }
-    }
+    swaps.remove_replaced_files(dir, entries)?;
     dir.sync_directory()?;
-    let swap_files = |is_log: bool| swaps.iter().filter(move |(name, _)| name.ends_with(".log.swap") == is_log);
-    // After a crash, a renamed `.log` file is recognized as new only by its `.swap` index. If any new segment has no
-    // index, sync after each rename, so that the renames become durable in order.
-    let has_index = |base: &Offset| swap_files(false).any(|(_, swap)| swap == base);
-    let batch_renames = log_bases.iter().all(has_index);
-    for base in log_bases.iter().copied().collect::<BTreeSet<_>>() {
-        remove_swap_suffix(dir, &format!("{:020}.log.swap", base.0))?;
-        if !batch_renames {
-            dir.sync_directory()?;
-        }
-    }
+    swaps.rename_logs(dir)?;
     dir.sync_directory()?;
-    swap_files(false).try_for_each(|(name, _)| remove_swap_suffix(dir, name))?;
+    for index in swaps.indexes() {
+        remove_swap_suffix(dir, index.name)?;
+    }
     Ok(true)
 }
 
+/// The `.swap` files of a committed swap.
+struct SwapFiles<'a> {
+    all: Vec<SwapFile<'a>>,
+    /// The base offsets of the `.log.swap` files.
+    log_bases: Vec<Offset>,
+}
+
+struct SwapFile<'a> {
+    name: &'a str,
+    base: Offset,
+}
+
+impl<'a> SwapFiles<'a> {
+    fn find(entries: &'a [DirEntry]) -> Self {
+        let mut all = Vec::new();
+        for name in file_names(entries) {
+            if let Some(base) = swap_base_offset(name) {
+                all.push(SwapFile { name, base });
+            }
+        }
+        let log_bases = all.iter().filter_map(|file| parse_base_offset(file.name, ".log.swap")).collect();
+        Self { all, log_bases }
+    }
+
+    fn indexes(&self) -> impl Iterator<Item = &SwapFile<'a>> {
+        self.all.iter().filter(|file| !file.name.ends_with(".log.swap"))
+    }
+
+    fn has_index(&self, base: Offset) -> bool {
+        self.indexes().any(|index| index.base == base)
+    }
+
+    /// Returns whether the new `.log` file at `base` is already in place. Indexes are renamed last, so a `.swap` index
+    /// without a `.log.swap` file shows that it is.
+    fn is_installed(&self, base: Offset) -> bool {
+        !self.log_bases.contains(&base) && self.all.iter().any(|file| file.base == base)
+    }
+
+    /// Returns the combined offset range of the `.log.swap` files, or `None` if there are none.
+    fn covered_offsets(&self, dir: &PartitionDir, entries: &[DirEntry]) -> Result<Option<Range<Offset>>> {
+        let segments: Vec<Offset> = entries.iter().filter_map(as_segment_file).map(|(base, _)| base).collect();
+        let mut covered: Option<Range<Offset>> = None;
+        for &base in &self.log_bases {
+            let end = swap_end_offset(&*dir.storage, &dir.path, base, &segments)?;
+            covered = match covered {
+                Some(covered) => Some(covered.start.min(base)..covered.end.max(end)),
+                None => Some(base..end),
+            };
+        }
+        Ok(covered)
+    }
+
+    /// Removes the files of the old segments that the `.log.swap` files replace.
+    fn remove_replaced_files(&self, dir: &PartitionDir, entries: &[DirEntry]) -> Result<()> {
+        let Some(covered) = self.covered_offsets(dir, entries)? else { return Ok(()) };
+        for name in file_names(entries) {
+            let Some(base) = file_base_offset(name) else { continue };
+            if self.is_installed(base) {
+                continue;
+            }
+            let is_old = self.log_bases.contains(&base) || covered.contains(&base);
+            // Producer snapshots remain valid, because they describe the state before their offset.
+            if is_old && !name.ends_with(".snapshot") {
+                dir.remove(name)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives the `.log.swap` files their final names, in ascending order.
+    fn rename_logs(&self, dir: &PartitionDir) -> Result<()> {
+        // After a crash, a renamed `.log` file is recognized as new only by its `.swap` index. If any new segment has
+        // no index, sync after each rename, so that the renames become durable in order.
+        let sync_each_rename = self.log_bases.iter().any(|base| !self.has_index(*base));
+        let sorted_bases: BTreeSet<Offset> = self.log_bases.iter().copied().collect();
+        for base in sorted_bases {
+            remove_swap_suffix(dir, &format!("{:020}.log.swap", base.0))?;
+            if sync_each_rename {
+                dir.sync_directory()?;
+            }
+        }
+        Ok(())
+    }
+}
+
 fn remove_swap_suffix(dir: &PartitionDir, name: &str) -> Result<()> {
-    let (from, to) = (dir.join(name), dir.join(name.strip_suffix(".swap").unwrap_or(name)));
+    let from = dir.join(name);
+    let to = dir.join(name.strip_suffix(".swap").unwrap_or(name));
     // Rename through a handle, because readers may have the file open after a failed truncation.
     dir.storage.open(&from, 0).and_then(|file| file.rename(&to)).map_err(|error| Error::io("rename", from, error))
 }

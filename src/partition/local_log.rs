@@ -42,8 +42,10 @@ pub(super) struct LocalLog {
     delete_sequence: u64,
     /// The number of bytes appended since the partition was opened, or since [`Self::restart_preallocation`].
     appended_bytes: u64,
-    /// The log end offset that maintenance last saw, and the time it first saw that value.
-    last_activity: (Offset, MonotonicTime),
+    /// The log end offset that maintenance last saw.
+    last_seen_end: Offset,
+    /// The time at which maintenance first saw `last_seen_end`.
+    idle_since: MonotonicTime,
     index_unloaded: bool,
     dir: Arc<PartitionDir>,
     clock: Arc<dyn Clock>,
@@ -71,7 +73,8 @@ impl LocalLog {
             may_have_stray_segments: false,
             delete_sequence: 0,
             appended_bytes: 0,
-            last_activity: (handles.published.log_end(), now),
+            last_seen_end: handles.published.log_end(),
+            idle_since: now,
             index_unloaded: false,
             dir: Arc::clone(&handles.dir),
             clock: Arc::clone(&handles.clock),
@@ -118,7 +121,10 @@ impl LocalLog {
             if indexed_abort.is_some() {
                 self.files.active.remove_last_txn_entry().map_err(|error| self.health.poison(error))?;
             }
-            return Err(if matches!(error, Error::Poisoned { .. }) { self.health.poison(error) } else { error });
+            if matches!(error, Error::Poisoned { .. }) {
+                return Err(self.health.poison(error));
+            }
+            return Err(error);
         }
         self.appended_bytes += bytes.len() as u64;
         self.index_unloaded = false;
@@ -142,7 +148,7 @@ impl LocalLog {
         // A failed append may have left an empty segment that starts after this batch, or below the log end offset.
         let active = &self.files.active;
         let is_misplaced = active.base_offset() > base
-            || active.size() == 0 && active.base_offset() < base.min(self.published.log_end());
+            || (active.size() == 0 && active.base_offset() < base.min(self.published.log_end()));
         is_misplaced || self.files.active.roll_reason(&roll_params, max_age, now).is_some()
     }
 
@@ -151,10 +157,17 @@ impl LocalLog {
         let is_empty = self.files.active.reader().size() == 0;
         let dir = &self.dir;
         let created = self.clock.wall();
-        let next = Segment::create(&dir.storage, &dir.path, base, &self.segment_config, created);
-        self.may_have_stray_segments |= next.is_err();
-        // If the empty segment was deleted, no segment is left to append to.
-        let next = next.map_err(|error| if is_empty { self.health.poison(error) } else { error })?;
+        let next = match Segment::create(&dir.storage, &dir.path, base, &self.segment_config, created) {
+            Ok(next) => next,
+            Err(error) => {
+                self.may_have_stray_segments = true;
+                if is_empty {
+                    // The empty segment was deleted, so no segment is left to append to.
+                    return Err(self.health.poison(error));
+                }
+                return Err(error);
+            }
+        };
         self.files.directory_dirty = !mutants::is_enabled(mutants::SKIPPED_DIRECTORY_SYNC);
         let reader = Arc::clone(next.reader());
         self.files.active = next;
@@ -175,10 +188,11 @@ impl LocalLog {
     /// Unloads the active segment's indexes after `timeout` without an append. Returns whether this call did so.
     pub(super) fn unload_index_if_idle(&mut self, now: MonotonicTime, timeout: Duration) -> bool {
         let end = self.published.log_end();
-        if self.last_activity.0 != end {
-            self.last_activity = (end, now);
+        if self.last_seen_end != end {
+            self.last_seen_end = end;
+            self.idle_since = now;
         }
-        if self.index_unloaded || now.since(self.last_activity.1) < timeout {
+        if self.index_unloaded || now.since(self.idle_since) < timeout {
             return false;
         }
         self.files.active.release_index_memory();
@@ -189,7 +203,8 @@ impl LocalLog {
     /// Extends the zero-filled preallocation of the active segment if less than half of it remains. Its size grows
     /// with the data appended, so that partitions with little traffic take little space.
     pub(super) fn preallocate(&mut self) -> Result<()> {
-        let (size, wanted) = (self.files.active.size(), self.appended_bytes.min(MAX_PREALLOCATION_BYTES));
+        let size = self.files.active.size();
+        let wanted = self.appended_bytes.min(MAX_PREALLOCATION_BYTES);
         let bytes = (size + wanted).next_multiple_of(BLOCK_BYTES) - size;
         // Preallocation is only an optimization. A full disk must not fail the sync of existing records.
         let result = self.files.active.preallocate(wanted / 2, bytes);
@@ -215,7 +230,10 @@ impl LocalLog {
     }
 
     pub(super) fn sync_sealed(&mut self) -> Result<()> {
-        self.files.unsynced.drain(..).try_for_each(|segment| segment.sync())
+        for segment in self.files.unsynced.drain(..) {
+            segment.sync()?;
+        }
+        Ok(())
     }
 
     pub(super) fn sync_segments(&mut self) -> Result<()> {
@@ -225,7 +243,10 @@ impl LocalLog {
 
     /// Returns a value that changes whenever a segment is created or deleted, or `None` if the directory is synced.
     pub(super) fn unsynced_directory_version(&self) -> Option<(Offset, u64)> {
-        self.files.directory_dirty.then(|| (self.files.active.base_offset(), self.delete_sequence))
+        if !self.files.directory_dirty {
+            return None;
+        }
+        Some((self.files.active.base_offset(), self.delete_sequence))
     }
 
     pub(super) fn mark_directory_synced(&mut self) {
@@ -284,7 +305,9 @@ impl LocalLog {
     /// Renames the segments' files to `.deleted`, and returns the first error after trying all of them. Recovery
     /// removes any that remain below the log start offset.
     fn mark_segments_deleted(&mut self, deleted: &[Arc<SegmentReader>]) -> Result<()> {
-        self.files.directory_dirty |= !deleted.is_empty();
+        if !deleted.is_empty() {
+            self.files.directory_dirty = true;
+        }
         let now = self.clock.monotonic();
         let mut result = Ok(());
         for segment in deleted {
@@ -292,9 +315,13 @@ impl LocalLog {
             self.delete_sequence += 1;
             let base = segment.base_offset();
             trace::info(&self.dir.path, || format!("deleting segment at offset {base}"));
-            result = result.and(segment.mark_deleted(self.delete_sequence));
+            if let Err(error) = segment.mark_deleted(self.delete_sequence) {
+                self.may_have_stray_segments = true;
+                if result.is_ok() {
+                    result = Err(error);
+                }
+            }
         }
-        self.may_have_stray_segments |= result.is_err();
         result
     }
 
@@ -302,13 +329,19 @@ impl LocalLog {
     /// itself if it precedes all segments.
     pub(super) fn truncation_point(&self, view: &LogSegments, offset: Offset) -> Result<Offset> {
         let index = view.segment_index(offset);
-        let Some(segment) = view.segments.get(index).filter(|segment| segment.base_offset() <= offset) else {
+        let Some(segment) = view.segments.get(index) else { return Ok(offset) };
+        if offset < segment.base_offset() {
             return Ok(offset);
-        };
+        }
         let limit = view.read_bounds(index, self.published.log_end());
         match segment.header_for_offset(offset, &limit) {
-            Ok(batch) => segment.end_offset_before(batch.map_or(offset, |batch| batch.base_offset().min(offset))),
-            Err(Error::Corrupt { .. }) => Ok(segment.valid_end_offset(offset)?.max(view.log_start.min(offset))),
+            Ok(Some(batch)) => segment.end_offset_before(batch.base_offset().min(offset)),
+            Ok(None) => segment.end_offset_before(offset),
+            Err(Error::Corrupt { .. }) => {
+                let valid_end = segment.valid_end_offset(offset)?;
+                let lower_bound = view.log_start.min(offset);
+                Ok(valid_end.max(lower_bound))
+            }
             Err(error) => Err(error),
         }
     }
@@ -370,7 +403,10 @@ impl LocalLog {
                 removed_any = true;
             }
         }
-        if removed_any { self.dir.sync_directory() } else { Ok(()) }
+        if removed_any {
+            self.dir.sync_directory()?;
+        }
+        Ok(())
     }
 
     /// Deletes segments in descending order, syncing the directory after each.
@@ -406,11 +442,13 @@ impl LocalLog {
         segment_swap::remove_stale_files(&self.dir, new)?;
         if let Err(error) = segment_swap::commit(&self.dir, new) {
             let rollback = segment_swap::roll_back(&self.dir, new);
-            return Err(if rollback.is_ok() { error } else { self.health.poison(error) });
+            if rollback.is_err() {
+                return Err(self.health.poison(error));
+            }
+            return Err(error);
         }
-        self.mark_segments_deleted(old)
-            .and_then(|()| segment_swap::install(&self.dir, new))
-            .map_err(|error| self.health.poison(error))?;
+        self.mark_segments_deleted(old).map_err(|error| self.health.poison(error))?;
+        segment_swap::install(&self.dir, new).map_err(|error| self.health.poison(error))?;
         self.publish_swapped(old, new);
         self.remove_from_unsynced(old);
         self.mark_directory_synced();
@@ -420,7 +458,8 @@ impl LocalLog {
     fn publish_swapped(&self, old: &[Arc<SegmentReader>], new: &[Segment]) {
         self.published.update_view(|view| {
             if let Some(index) = old.first().and_then(|first| view.segments.index_of(first)) {
-                view.segments.replace(index..index + old.len(), new.iter().map(|segment| Arc::clone(segment.reader())));
+                let new_readers = new.iter().map(|segment| Arc::clone(segment.reader()));
+                view.segments.replace(index..index + old.len(), new_readers);
             }
         });
     }

@@ -28,12 +28,19 @@ pub(super) struct ValidatedBatch {
     pub(super) append_time: Option<Timestamp>,
 }
 
+/// The smallest and the largest timestamp of a batch's records.
+#[derive(Clone, Copy)]
+struct TimestampRange {
+    min: Timestamp,
+    max: Timestamp,
+}
+
 impl LogValidator<'_> {
     pub(super) fn validate(&self, bytes: &[u8]) -> Result<ValidatedBatch> {
         let mut header = BatchHeader::parse(bytes).map_err(|reason| Error::InvalidBatch { position: 0, reason })?;
         self.settings.check_batch_size(&header)?;
         check_header(&header, bytes.len())?;
-        let append_time = self.settings.uses_log_append_time().then(|| self.clock.wall());
+        let append_time = if self.settings.uses_log_append_time() { Some(self.clock.wall()) } else { None };
         let copy = Bytes::copy_from_slice(bytes);
         let decode = |max_bytes| self.check_records(&Batches::parse(copy.clone(), max_bytes)?);
         let max_bytes = self.settings.max_decompressed_bytes();
@@ -46,9 +53,11 @@ impl LogValidator<'_> {
         if let Some(time) = append_time {
             header::set_log_append_time(&mut bytes, &mut header, time);
         } else {
-            timestamps.map_or(Ok(()), |(min, max)| self.settings.check_timestamps(min, max, self.clock))?;
+            if let Some(range) = timestamps {
+                self.settings.check_timestamps(range.min, range.max, self.clock)?;
+            }
             // Retention and the time index rely on this field. Some clients leave it for the server to fill in.
-            let max_timestamp = timestamps.map(|(_, max)| max);
+            let max_timestamp = timestamps.map(|range| range.max);
             if header.max_timestamp() != max_timestamp {
                 header::set_max_timestamp(&mut bytes, &mut header, max_timestamp);
             }
@@ -57,15 +66,19 @@ impl LogValidator<'_> {
     }
 
     /// Checks the keys. Returns the smallest and the largest timestamp, or `None` if no record has one.
-    fn check_records(&self, batches: &Batches) -> Result<Option<(Timestamp, Timestamp)>> {
+    fn check_records(&self, batches: &Batches) -> Result<Option<TimestampRange>> {
         let requires_keys = self.settings.is_compacted();
-        let mut range: Option<(Timestamp, Timestamp)> = None;
-        for (index, record) in (0..).zip(batches.iter().flat_map(|batch| batch.records())) {
+        let mut range: Option<TimestampRange> = None;
+        let records = batches.iter().flat_map(|batch| batch.records());
+        for (index, record) in (0..).zip(records) {
             if requires_keys && record.key().is_none() {
                 return Err(Error::NullKey { index });
             }
             if let Some(time) = record.timestamp() {
-                range = Some(range.map_or((time, time), |(min, max)| (min.min(time), max.max(time))));
+                range = match range {
+                    Some(range) => Some(TimestampRange { min: range.min.min(time), max: range.max.max(time) }),
+                    None => Some(TimestampRange { min: time, max: time }),
+                };
             }
         }
         Ok(range)
@@ -74,16 +87,21 @@ impl LogValidator<'_> {
 
 fn check_header(header: &BatchHeader, len: usize) -> Result<()> {
     let offset_count = header.next_offset().0 - header.base_offset().0;
-    let reason = match () {
-        () if header.size() < len as u64 => "expected exactly one batch",
-        () if header.is_control() => "clients cannot append control batches",
-        () if header.has_log_attributes() => "clients cannot set the log append time or the delete horizon",
-        // Decoding checks that the offset deltas increase, so a matching count means that they are consecutive.
-        () if u64::from(header.record_count()) != offset_count => "the batch must have one record for each offset",
-        () if header.producer_id().is_some() && header.base_sequence().is_none() => {
-            "a batch with a producer id requires a sequence number"
-        }
-        () => return Ok(()),
-    };
-    Err(Error::InvalidRecord(reason))
+    if header.size() < len as u64 {
+        return Err(Error::InvalidRecord("expected exactly one batch"));
+    }
+    if header.is_control() {
+        return Err(Error::InvalidRecord("clients cannot append control batches"));
+    }
+    if header.has_log_attributes() {
+        return Err(Error::InvalidRecord("clients cannot set the log append time or the delete horizon"));
+    }
+    // Decoding checks that the offset deltas increase, so a matching count means that they are consecutive.
+    if u64::from(header.record_count()) != offset_count {
+        return Err(Error::InvalidRecord("the batch must have one record for each offset"));
+    }
+    if header.producer_id().is_some() && header.base_sequence().is_none() {
+        return Err(Error::InvalidRecord("a batch with a producer id requires a sequence number"));
+    }
+    Ok(())
 }

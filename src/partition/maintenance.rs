@@ -10,7 +10,7 @@ use super::compact::CompactionReport;
 use super::retention::{DeletedSegment, GroupProgress, RetentionPolicy};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
-use crate::storage::checkpoint::skip_if_disk_full;
+use crate::storage::checkpoint::{lacked_space, skip_if_disk_full};
 use crate::types::Offset;
 
 /// The work done by one call to [`Partition::maintain`].
@@ -100,7 +100,11 @@ impl Partition {
         writer.retry_failed_deletes();
         if writer.is_checkpoint_due(now.monotonic) {
             drop(writer);
-            skip_if_disk_full(inner.flusher.sync_sealed().map(|count| report.segments_synced = count))?;
+            match inner.flusher.sync_sealed() {
+                Ok(count) => report.segments_synced = count,
+                Err(error) if lacked_space(&error) => {}
+                Err(error) => return Err(error),
+            }
             report.checkpointed = skip_if_disk_full(self.write_checkpoints(now.monotonic))?;
             writer = inner.lock_writer()?;
             if report.checkpointed {
@@ -115,7 +119,9 @@ impl Partition {
         let deletes_by_age = !writer.is_follower() && RetentionPolicy::from(writer.config()).max_age.is_some();
         drop(writer);
         report.deleted_segments = inner.retention.apply_retention(wall.earliest, progress)?;
-        let oldest = inner.published.view().segments.first().filter(|_| deletes_by_age).cloned();
+        let view = inner.published.view();
+        let oldest = if deletes_by_age { view.segments.first().cloned() } else { None };
+        drop(view);
         inner.retention_stall.update(&inner.dir.path, oldest.as_deref(), wall.latest);
         drop(oldest); // compaction can remove the segment only once it is unreferenced
         report.compaction = inner.cleaner.compact_standalone(now);
@@ -144,9 +150,15 @@ impl Partition {
     /// Returns the errors that keep space from being freed although [`Self::maintain`] succeeds: those of compaction,
     /// and of renaming the files of deleted segments.
     pub(crate) fn cleanup_errors(&self) -> Vec<Error> {
-        let mut errors = Vec::from_iter(self.inner.writer.lock().delete_error());
-        if self.inner.settings.is_compacted() {
-            errors.extend(self.compaction_error());
+        let mut errors = Vec::new();
+        let delete_error = self.inner.writer.lock().delete_error();
+        if let Some(error) = delete_error {
+            errors.push(error);
+        }
+        if self.inner.settings.is_compacted()
+            && let Some(error) = self.compaction_error()
+        {
+            errors.push(error);
         }
         errors
     }

@@ -43,13 +43,15 @@ const FIRST_FRAME_BYTES: usize = framed::HEADER_BYTES + 8;
 /// Enough for four million segments.
 const MAX_FILE_BYTES: u64 = 64 << 20;
 const MAX_BOOT_ID_BYTES: usize = 1024;
+/// The encoded size of a segment's base offset and size.
+const SEGMENT_ENTRY_BYTES: usize = 16;
 
 /// The content of `segments.taffrail`.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Manifest {
     pub(crate) synced_offset: Offset,
     boot_id: String,
-    /// The base offset and size of each segment, in ascending order.
+    /// The base offset and size of each segment, in ascending order. A size of 0 allows the file to have any size.
     segments: Vec<(Offset, u64)>,
     /// The log start offset, or zero if it is unknown.
     pub(super) log_start: Offset,
@@ -71,12 +73,14 @@ pub(crate) fn manifest_for_copy(
 impl Manifest {
     /// Reads the file in a partition directory. A missing or invalid frame counts as empty.
     pub(crate) fn read(storage: &dyn Storage, directory: &Path) -> Result<Self> {
-        let mut first = match read_all(storage, &directory.join(FILE_NAME), MAX_FILE_BYTES) {
-            Err(Error::CorruptFile { .. }) => Bytes::new(),
-            other => other?.unwrap_or_default(),
+        let mut bytes = match read_all(storage, &directory.join(FILE_NAME), MAX_FILE_BYTES) {
+            Ok(Some(bytes)) => bytes,
+            Ok(None) | Err(Error::CorruptFile { .. }) => Bytes::new(),
+            Err(error) => return Err(error),
         };
-        let second = first.split_off(FIRST_FRAME_BYTES.min(first.len()));
-        let [first, second] = [first, second].map(|frame| framed::unframe(&frame, VERSION).unwrap_or_default());
+        let rest = bytes.split_off(FIRST_FRAME_BYTES.min(bytes.len()));
+        let first = framed::unframe(&bytes, VERSION).unwrap_or_default();
+        let second = framed::unframe(&rest, VERSION).unwrap_or_default();
         let synced_offset = read_offset(&mut FieldReader::new(&first)).unwrap_or_default();
         Ok(Self { synced_offset, ..Self::decode_segments(&second).unwrap_or_default() })
     }
@@ -95,10 +99,8 @@ impl Manifest {
 
     /// Returns whether the segment at `base` is sealed, and was smaller than `len` bytes then.
     pub(super) fn has_grown(&self, base: Offset, len: u64) -> bool {
-        match self.segments.binary_search_by_key(&base, |(base, _)| *base) {
-            Ok(index) => (1..len).contains(&self.segments[index].1),
-            Err(_) => false,
-        }
+        let recorded_size = size_of_segment(&self.segments, base);
+        recorded_size > 0 && recorded_size < len
     }
 
     pub(super) fn first_base_offset(&self) -> Option<Offset> {
@@ -112,12 +114,14 @@ impl Manifest {
     /// Returns the offset ranges of the sealed segments that are absent from `files` or too short. Considers only the
     /// segments that end within `expected`. `files` holds base offsets and sizes in ascending order.
     pub(crate) fn incomplete_segments(&self, files: &[(Offset, u64)], expected: Range<Offset>) -> Vec<Range<Offset>> {
-        let file_size = |base| files.binary_search_by_key(&base, |file| file.0).map_or(0, |index| files[index].1);
-        let sealed = self.segments.iter().zip(self.segments.iter().skip(1));
-        sealed
-            .filter(|&(&(base, size), &(end, _))| expected.start < end && end <= expected.end && file_size(base) < size)
-            .map(|((base, _), (end, _))| *base..*end)
-            .collect()
+        let mut incomplete = Vec::new();
+        for (&(base, size), &(end, _)) in self.segments.iter().zip(self.segments.iter().skip(1)) {
+            let is_expected = expected.start < end && end <= expected.end;
+            if is_expected && size_of_segment(files, base) < size {
+                incomplete.push(base..end);
+            }
+        }
+        incomplete
     }
 
     fn new(mut segments: Vec<(Offset, u64)>, synced_offset: Offset) -> Self {
@@ -130,8 +134,11 @@ impl Manifest {
     fn decode_segments(bytes: &[u8]) -> std::result::Result<Self, String> {
         let mut reader = FieldReader::new(bytes);
         let mut manifest = Self { boot_id: reader.string("the boot id")?.to_owned(), ..Self::default() };
-        for _ in 0..reader.u32("the segment count")? {
-            manifest.segments.push((read_offset(&mut reader)?, reader.u64("the segment size")?));
+        let count = reader.u32("the segment count")?;
+        for _ in 0..count {
+            let base = read_offset(&mut reader)?;
+            let size = reader.u64("the segment size")?;
+            manifest.segments.push((base, size));
         }
         // An older file ends here, or continues with zeros.
         manifest.log_start = read_offset(&mut reader).unwrap_or_default();
@@ -145,13 +152,19 @@ impl Manifest {
         put_string(&self.boot_id, &mut bytes);
         bytes.extend(u32::try_from(self.segments.len()).unwrap_or(u32::MAX).to_be_bytes());
         let start = bytes.len();
-        bytes.resize(start + self.segments.len() * 16, 0);
-        for (entry, (base, size)) in bytes[start..].as_chunks_mut().0.iter_mut().zip(&self.segments) {
-            *entry = (u128::from(base.0) << 64 | u128::from(*size)).to_be_bytes();
+        // The list can be long, so it is sized once and filled in place.
+        bytes.resize(start + self.segments.len() * SEGMENT_ENTRY_BYTES, 0);
+        let (entries, _) = bytes[start..].as_chunks_mut::<SEGMENT_ENTRY_BYTES>();
+        for (entry, (base, size)) in entries.iter_mut().zip(&self.segments) {
+            entry[..8].copy_from_slice(&base.0.to_be_bytes());
+            entry[8..].copy_from_slice(&size.to_be_bytes());
         }
         bytes.extend(self.log_start.0.to_be_bytes());
         bytes.extend(self.boot_start.0.to_be_bytes());
-        bytes.resize(bytes.len().max(min_size.saturating_sub(FIRST_FRAME_BYTES + framed::HEADER_BYTES)), 0);
+        let padded_len = min_size.saturating_sub(FIRST_FRAME_BYTES + framed::HEADER_BYTES);
+        if bytes.len() < padded_len {
+            bytes.resize(padded_len, 0);
+        }
         [first_frame(self.synced_offset), framed::frame(VERSION, &bytes)]
     }
 }
@@ -197,9 +210,10 @@ impl ManifestWriter {
         let mut synced_offset = self.synced_offset.lock();
         *synced_offset = synced.max(*synced_offset);
         let manifest = Manifest { log_start, ..self.new_manifest(segments, *synced_offset) };
-        if stored != Some(&manifest)
-            && let Err(error) = self.write(&manifest)
-        {
+        if stored == Some(&manifest) {
+            return;
+        }
+        if let Err(error) = self.write(&manifest) {
             trace::warn(&self.path(), || format!("failed to record the list of segments: {error}"));
         }
     }
@@ -216,13 +230,14 @@ impl ManifestWriter {
         let mut manifest = self.new_manifest(segments, synced);
         for segment in replaced {
             if let Ok(index) = manifest.segments.binary_search_by_key(&segment.base_offset(), |(base, _)| *base) {
-                manifest.segments[index].1 = 0;
+                let (_, size) = &mut manifest.segments[index];
+                *size = 0;
             }
         }
         let mut synced_offset = self.synced_offset.lock();
         *synced_offset = synced;
 
-        let result = self.write(&manifest).and_then(|file| file.sync());
+        let result = self.write_and_sync(&manifest);
         drop(synced_offset);
         if result.is_ok() { sync_directory(&*self.storage, &self.directory) } else { self.invalidate() }
     }
@@ -230,7 +245,7 @@ impl ManifestWriter {
     /// Durably sets the synced offset of a closed partition.
     pub(super) fn set_synced_offset(&self, synced_offset: Offset) -> Result<()> {
         let manifest = Manifest { synced_offset, ..Manifest::read(&*self.storage, &self.directory)? };
-        self.write(&manifest).and_then(|file| file.sync()).map_err(|error| Error::io("write", self.path(), error))
+        self.write_and_sync(&manifest).map_err(|error| Error::io("write", self.path(), error))
     }
 
     /// Durably stops expecting the segments that the merged segment at `base` replaces, which will have `len` bytes.
@@ -241,22 +256,33 @@ impl ManifestWriter {
         if let Some((_, size)) = manifest.segments.iter_mut().find(|(other, _)| *other == base) {
             *size = len.min(1);
         }
-        self.write(&manifest).and_then(|file| file.sync()).map_err(|error| Error::io("write", self.path(), error))
+        self.write_and_sync(&manifest).map_err(|error| Error::io("write", self.path(), error))
     }
 
     /// Records a completed sync. The log must not be truncated during the call.
     pub(super) fn record_sync(&self, end: Offset) {
         let mut synced_offset = self.synced_offset.lock();
-        if end > *synced_offset {
-            *synced_offset = end;
-            let open = || self.storage.open(&self.path(), 0).ok().filter(|file| file.unshare().is_ok());
-            let mut cached = self.file.lock();
-            if let Some(file) = cached.take().or_else(open)
-                && file.write_hint(0, &first_frame(end)).is_ok()
-            {
-                *cached = Some(file);
-            }
+        if end <= *synced_offset {
+            return;
         }
+        *synced_offset = end;
+        let mut cached = self.file.lock();
+        if cached.is_none() {
+            *cached = self.open_unshared();
+        }
+        let Some(file) = cached.take() else { return };
+        // The handle stays cached only if the write succeeds.
+        let result = file.write_hint(0, &first_frame(end));
+        if result.is_ok() {
+            *cached = Some(file);
+        }
+    }
+
+    /// Opens the file for overwriting in place. Returns `None` if that fails.
+    fn open_unshared(&self) -> Option<Arc<dyn StorageFile>> {
+        let file = self.storage.open(&self.path(), 0).ok()?;
+        file.unshare().ok()?;
+        Some(file)
     }
 
     /// Closes the cached handle. The next `record_sync` opens the file again.
@@ -281,14 +307,22 @@ impl ManifestWriter {
     fn write(&self, manifest: &Manifest) -> io::Result<Arc<dyn StorageFile>> {
         self.release_file();
         let file = match self.storage.open(&self.path(), 0) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => self.storage.create(&self.path(), 0),
-            result => result,
-        }?;
+            Ok(file) => file,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => self.storage.create(&self.path(), 0)?,
+            Err(error) => return Err(error),
+        };
         if file.len()? > MAX_FILE_BYTES {
             file.truncate(0)?;
         }
         let size = usize::try_from(file.len()?).unwrap_or_default();
-        file.write(0, &manifest.encode(size).each_ref().map(|frame| IoSlice::new(frame))).map(|()| file)
+        let [first, second] = manifest.encode(size);
+        file.write(0, &[IoSlice::new(&first), IoSlice::new(&second)])?;
+        Ok(file)
+    }
+
+    fn write_and_sync(&self, manifest: &Manifest) -> io::Result<()> {
+        let file = self.write(manifest)?;
+        file.sync()
     }
 
     fn remove(&self) -> io::Result<()> {
@@ -308,10 +342,20 @@ pub(super) fn read_offset(reader: &mut FieldReader<'_>) -> std::result::Result<O
     Offset::from_i64(reader.i64("an offset")?).ok_or_else(|| "negative offset".to_owned())
 }
 
+/// Returns the size that `segments` lists for the segment at `base`, or 0 if it is not listed.
+fn size_of_segment(segments: &[(Offset, u64)], base: Offset) -> u64 {
+    let Ok(index) = segments.binary_search_by_key(&base, |(base, _)| *base) else { return 0 };
+    let (_, size) = segments[index];
+    size
+}
+
 fn first_frame(synced_offset: Offset) -> Vec<u8> {
     framed::frame(VERSION, &synced_offset.0.to_be_bytes())
 }
 
 fn boot_id(storage: &dyn Storage) -> String {
-    storage.boot_id().map(|id| id.0).filter(|id| id.len() <= MAX_BOOT_ID_BYTES).unwrap_or_default()
+    match storage.boot_id() {
+        Some(id) if id.0.len() <= MAX_BOOT_ID_BYTES => id.0,
+        _ => String::new(),
+    }
 }

@@ -8,7 +8,7 @@
 //! ```text
 //!  0.log    | 0 ........................ 199 |                 merged
 //!  50.log            | 50 .. 99 |                              replaced
-//!  100.log                      | 100 .............. 249 |     kept, because it goes on; 0.log is cut at offset 100
+//!  100.log                      | 100 .............. 249 |     kept, because it ends later; 0.log is cut at offset 100
 //! ```
 
 use std::path::{Path, PathBuf};
@@ -70,8 +70,12 @@ pub(super) fn find_merges(
     let mut merges: Vec<Merge> = Vec::new();
     for (index, &(base, len)) in files.iter().enumerate() {
         let is_replaced = merges.last().is_some_and(|merge| merge.replaces(base));
-        if !is_replaced && (!has_flags || manifest.has_grown(base, len)) {
-            merges.extend(find_merge(storage, directory, (base, len), &files[index + 1..])?);
+        let may_be_merged = !has_flags || manifest.has_grown(base, len);
+        if is_replaced || !may_be_merged {
+            continue;
+        }
+        if let Some(merge) = find_merge(storage, directory, base, len, &files[index + 1..])? {
+            merges.push(merge);
         }
     }
     Ok(merges)
@@ -82,7 +86,8 @@ pub(super) fn find_merges(
 fn find_merge(
     storage: &dyn Storage,
     directory: &Path,
-    (base_offset, file_len): (Offset, u64),
+    base_offset: Offset,
+    file_len: u64,
     later: &[(Offset, u64)],
 ) -> Result<Option<Merge>> {
     let Some(&(next_base, _)) = later.first() else { return Ok(None) };
@@ -94,8 +99,12 @@ fn find_merge(
     let mut merged_count = 0;
     let mut has_unique_original = false;
     for (index, &(source_base, _)) in later.iter().enumerate() {
-        let Some(start) = merged.current.as_ref().map(|batch| batch.position) else { break };
-        let end = later.get(index + 1).map_or(Offset::MAX, |(base, _)| *base);
+        let Some(first_batch) = &merged.current else { break };
+        let start = first_batch.position;
+        let end = match later.get(index + 1) {
+            Some((base, _)) => *base,
+            None => Offset::MAX,
+        };
         let source = ScannedFile::open(storage, directory, source_base, "")?;
         let Some(overlap) = compare(&mut merged, &source, end)? else { return Ok(None) };
         merged_count += overlap.copied + overlap.unmatched;
@@ -206,18 +215,23 @@ pub(super) fn replace_sources(
         dir.sync_directory()?;
     }
     if merge.len < merge.file_len {
-        // A power loss can tear a truncation, so the file is replaced instead.
-        let segment = Segment::load(&dir.storage, &dir.path, base, merge.file_len, config)?;
-        let path = segment.reader().path();
-        let copy = path.with_extension("log.cleaned");
-        segment.reader().copy_range(0..merge.len, &copy, &dir.storage)?;
-        drop(segment);
-        dir.remove(&format!("{:020}.txnindex", base.0))?;
-        dir.sync_directory()?;
-        dir.storage.rename(&copy, &path).map_err(|error| Error::io("rename", copy, error))?;
-        dir.sync_directory()?;
+        shorten_merged_segment(dir, merge, config)?;
     }
     Ok(())
+}
+
+/// Cuts the merged segment to `merge.len` bytes. A power loss can tear a truncation, so the file is replaced instead.
+fn shorten_merged_segment(dir: &PartitionDir, merge: &Merge, config: &SegmentConfig) -> Result<()> {
+    let base = merge.base_offset;
+    let segment = Segment::load(&dir.storage, &dir.path, base, merge.file_len, config)?;
+    let path = segment.reader().path();
+    let copy = path.with_extension("log.cleaned");
+    segment.reader().copy_range(0..merge.len, &copy, &dir.storage)?;
+    drop(segment);
+    dir.remove(&format!("{:020}.txnindex", base.0))?;
+    dir.sync_directory()?;
+    dir.storage.rename(&copy, &path).map_err(|error| Error::io("rename", copy, error))?;
+    dir.sync_directory()
 }
 
 /// Returns the offset up to which the `.log.swap` file at `base` replaces segments. `segments` holds the base offsets
@@ -277,7 +291,10 @@ impl ScannedFile {
     fn batches_from(&self, storage: &dyn Storage, offset: Offset) -> Result<BatchPosition<'_>> {
         let mut scan = self.scan()?;
         // The index is only a hint, so an unreadable one counts as empty.
-        let bytes = read_all(storage, &self.index_path, MAX_INDEX_BYTES).unwrap_or_default().unwrap_or_default();
+        let bytes = match read_all(storage, &self.index_path, MAX_INDEX_BYTES) {
+            Ok(Some(bytes)) => bytes,
+            Ok(None) | Err(_) => Bytes::new(),
+        };
         if let Ok(index) = OffsetIndex::from_bytes(self.base_offset, &bytes) {
             let entry = index.lookup(Offset(offset.0.saturating_sub(1)));
             scan.seek(entry).map_err(|error| Error::io("read", &self.path, error))?;
@@ -294,7 +311,9 @@ impl ScannedFile {
         let mut batches = self.batches()?;
         let mut count = 0;
         while let Some(batch) = &batches.current {
-            count += u64::from(batch.header.checksum() == checksum);
+            if batch.header.checksum() == checksum {
+                count += 1;
+            }
             batches.advance()?;
         }
         Ok(count)
@@ -388,7 +407,7 @@ impl StoredBatch {
             let Some(candidate) = candidates.find(|candidate| candidate.offset() == record.offset()) else {
                 return false;
             };
-            if (candidate.key(), candidate.value()) != (record.key(), record.value()) {
+            if candidate.key() != record.key() || candidate.value() != record.value() {
                 return false;
             }
         }

@@ -112,7 +112,8 @@ impl MetadataStore {
         if epoch <= self.current.epoch {
             return Err(Error::PolicyViolation("a new leader epoch must be greater than the current one"));
         }
-        self.begin_or_resume_epoch(epoch).map(drop)
+        self.begin_or_resume_epoch(epoch)?;
+        Ok(())
     }
 
     /// Like [`Self::begin_epoch`], but also accepts the current epoch. Returns the epoch's start offset.
@@ -120,19 +121,27 @@ impl MetadataStore {
         if epoch < self.current.epoch {
             return Err(Error::PolicyViolation("cannot lead in an epoch that is older than the current one"));
         }
-        let (mut epochs, end) = (self.current.epochs.clone(), self.published.log_end());
-        if epochs.assign(epoch, end) {
+        let mut epochs = self.current.epochs.clone();
+        let end = self.published.log_end();
+        let has_changed = epochs.assign(epoch, end);
+        if has_changed {
             self.replace_empty_epochs(epochs)?;
         }
         self.current.epoch = epoch;
-        Ok(self.current.epochs.entries().last().map_or(end, |(_, start)| *start))
+        match self.current.epochs.entries().last() {
+            Some((_, start)) => Ok(*start),
+            None => Ok(end),
+        }
     }
 
     /// Returns the epoch for a leader append at `start`, after checkpointing it if necessary.
     pub(super) fn ensure_epoch(&mut self, start: Offset) -> Result<LeaderEpoch> {
         let epoch = self.current.epoch;
-        let is_current = |(latest, latest_start): &(LeaderEpoch, Offset)| *latest == epoch && *latest_start <= start;
-        if !self.current.epochs.entries().last().is_some_and(is_current) {
+        let is_checkpointed = match self.current.epochs.entries().last() {
+            Some(&(latest, latest_start)) => latest == epoch && latest_start <= start,
+            None => false,
+        };
+        if !is_checkpointed {
             let mut epochs = self.current.epochs.clone();
             epochs.assign(epoch, start);
             self.replace_epochs(epochs)?;
@@ -154,21 +163,26 @@ impl MetadataStore {
         let first = chunk.iter().find_map(BatchHeader::leader_epoch);
         // A failed append may have left an epoch that starts after the log end offset.
         epochs.truncate_from_end(self.published.log_end().plus(1));
-        if first.is_some_and(|first| epochs.latest().is_some_and(|latest| first < latest)) {
+        if let Some(first) = first
+            && let Some(latest) = epochs.latest()
+            && first < latest
+        {
             epochs.truncate_from_end(self.end_of_records()?);
         }
         // The first batch of an empty log can start below the log start offset, where no epochs are kept.
         let start_of = |header: &BatchHeader| header.base_offset().max(self.published.log_end());
         for header in chunk {
-            let is_later = |epoch: &LeaderEpoch| epochs.latest().is_none_or(|latest| *epoch > latest);
-            if let Some(epoch) = header.leader_epoch().filter(is_later) {
+            if let Some(epoch) = header.leader_epoch()
+                && Some(epoch) > epochs.latest()
+            {
                 epochs.assign(epoch, start_of(header));
             }
         }
-        for header in chunk.iter().filter(|header| header.leader_epoch().is_some()) {
-            let (found, expected) = (header.leader_epoch(), epochs.epoch_for_offset(start_of(header)));
-            if found != expected {
-                let reason = Corruption::Epoch { found: found.map_or(-1, |epoch| epoch.0), expected };
+        for header in chunk {
+            let Some(found) = header.leader_epoch() else { continue };
+            let expected = epochs.epoch_for_offset(start_of(header));
+            if Some(found) != expected {
+                let reason = Corruption::Epoch { found: found.0, expected };
                 return Err(Error::InvalidBatch { position: 0, reason });
             }
         }
@@ -178,14 +192,15 @@ impl MetadataStore {
     /// Returns the offset after the last record. This is below the log end offset if an empty active segment follows a
     /// gap.
     fn end_of_records(&self) -> Result<Offset> {
-        let (view, end) = (self.published.view(), self.published.log_end());
-        let mut newest = view.segments.iter().rev();
-        match (newest.next(), newest.next()) {
-            (Some(active), Some(previous)) if active.size() == 0 => {
-                Ok(previous.end_offset_before(end)?.max(view.log_start))
-            }
-            _ => Ok(end),
+        let view = self.published.view();
+        let end = self.published.log_end();
+        let mut newest_first = view.segments.iter().rev();
+        let Some(active) = newest_first.next() else { return Ok(end) };
+        let Some(previous) = newest_first.next() else { return Ok(end) };
+        if active.size() > 0 {
+            return Ok(end);
         }
+        Ok(previous.end_offset_before(end)?.max(view.log_start))
     }
 
     /// Persists and applies the result of [`Self::epochs_after_append`].
@@ -247,8 +262,12 @@ impl MetadataStore {
     /// Removes a trailing leader epoch without records, if the high watermark is manual, in which case the application
     /// or the node manages the epochs.
     pub(super) fn remove_empty_epoch(&mut self, end: Offset) -> Result<()> {
+        if !self.high_watermark.is_manual() {
+            return Ok(());
+        }
         let mut epochs = self.current.epochs.clone();
-        if self.high_watermark.is_manual() && epochs.truncate_from_end(end) {
+        let has_changed = epochs.truncate_from_end(end);
+        if has_changed {
             self.replace_empty_epochs(epochs)?;
         }
         Ok(())
@@ -271,7 +290,9 @@ impl MetadataStore {
 
     /// Adds a new epoch at `start`, unless the application manages epochs.
     fn with_next_epoch(&self, mut epochs: LeaderEpochCache, start: Offset) -> LeaderEpochCache {
-        if let Some(next) = self.current.epoch.0.checked_add(1).filter(|_| !self.high_watermark.is_manual()) {
+        if let Some(next) = self.current.epoch.0.checked_add(1)
+            && !self.high_watermark.is_manual()
+        {
             epochs.assign(LeaderEpoch(next), start);
         }
         epochs
@@ -308,7 +329,10 @@ impl MetadataStore {
     pub(super) fn truncate_cleaner_checkpoint(&mut self, view: &LogSegments, new_end: Offset) -> Result<()> {
         if self.current.cleaned_offset.is_some_and(|cleaned| cleaned > new_end) {
             let new_active = view.segments.iter().rev().find(|segment| segment.base_offset() <= new_end);
-            let lowered = new_active.map_or(new_end, |segment| segment.base_offset());
+            let lowered = match new_active {
+                Some(segment) => segment.base_offset(),
+                None => new_end,
+            };
             self.dir.write_checkpoint(CheckpointKind::Cleaner, lowered)?;
             self.current.cleaned_offset = Some(lowered);
         }

@@ -292,8 +292,11 @@ impl Partition {
     /// repaired nor [acknowledged](Self::acknowledge_corruption), and its corrupt ranges are kept up to date.
     #[must_use]
     pub fn recovery(&self) -> Arc<RecoveryReport> {
-        let (mut report, ranges) =
-            (Arc::clone(&self.inner.recovery.lock()), self.inner.dir.corruption.findings().ranges);
+        // The lock keeps a concurrent reopen from replacing the report before the findings are read.
+        let recovery = self.inner.recovery.lock();
+        let mut report = Arc::clone(&recovery);
+        let ranges = self.inner.dir.corruption.findings().ranges;
+        drop(recovery);
         if report.corrupt_ranges != ranges {
             Arc::make_mut(&mut report).corrupt_ranges = ranges;
         }
@@ -444,11 +447,16 @@ impl Components {
         if self.health.status() == Status::Closed {
             return Ok(());
         }
-        let result = self.health.check_open().and_then(|()| writer.shut_down());
+        let result = match self.health.check_open() {
+            Ok(()) => writer.shut_down(),
+            Err(error) => Err(error),
+        };
         self.health.mark_closed(reason);
         writer.set_quota(None);
         // Handles to the partition may outlive its files, and must not keep their space in use.
-        self.published.view().segments.iter().for_each(|segment| segment.release_file());
+        for segment in self.published.view().segments.iter() {
+            segment.release_file();
+        }
         if let Some(manifest) = &self.dir.manifest {
             manifest.release_file();
         }
@@ -467,7 +475,8 @@ impl Drop for Components {
     /// Closes the partition when the last handle is dropped. Errors are only logged.
     fn drop(&mut self) {
         if self.health.status() != Status::Closed {
-            drop(self.close(CloseReason::PartitionClosed));
+            // There is no caller to return an error to, and `close` logs a failed shutdown.
+            let _ = self.close(CloseReason::PartitionClosed);
         }
     }
 }

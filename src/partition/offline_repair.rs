@@ -19,8 +19,10 @@ use crate::types::Offset;
 
 /// Returns whether a repair of `partition` may discard data from the file called `name`.
 pub(crate) fn is_affected_by_repair(partition: &VerifiedPartition, name: &str) -> bool {
-    let mut affected = partition.problems.iter().map(|problem| &problem.path).chain(partition.segments.last());
-    file_base_offset(name).is_none_or(|base| affected.any(|path| base_offset(path) == Some(base)))
+    let Some(base) = file_base_offset(name) else { return true };
+    let has_problem = partition.problems.iter().any(|problem| base_offset(&problem.path) == Some(base));
+    let is_last_segment = partition.segments.last().is_some_and(|path| base_offset(path) == Some(base));
+    has_problem || is_last_segment
 }
 
 /// Repairs the problems in `verified`. `log` is `None` for a standalone partition.
@@ -29,26 +31,32 @@ pub(crate) fn repair_partition(
     verified: &VerifiedPartition,
     log: Option<LogContext>,
 ) -> Result<()> {
-    let (path, policy) = (&verified.path, CorruptionPolicy::Offline);
+    let path = &verified.path;
+    let policy = CorruptionPolicy::Offline;
     let dir = match &log {
         Some(log) => PartitionDir::open_in_log(
             Arc::clone(storage),
             path,
             Arc::clone(&log.checkpoints),
             CorruptionHandling::Report(policy),
-        ),
-        None => PartitionDir::open_standalone(Arc::clone(storage), path, policy),
-    }?;
+        )?,
+        None => PartitionDir::open_standalone(Arc::clone(storage), path, policy)?,
+    };
     prepare_recovery(&dir, verified)?;
     drop(dir);
 
     // The application may manage the high watermark and the leader epoch. In `Manual` mode, recovery changes neither.
     let config = PartitionConfig { high_watermark_mode: HighWatermarkMode::Manual, ..PartitionConfig::new() };
-    let builder = PartitionBuilder::new(path).config(config).storage(Arc::clone(storage));
-    let partition = log.into_iter().fold(builder, PartitionBuilder::in_log).open()?;
+    let mut builder = PartitionBuilder::new(path).config(config).storage(Arc::clone(storage));
+    if let Some(log) = log {
+        builder = builder.in_log(log);
+    }
+    let partition = builder.open()?;
     // Recovery does not scan the whole log, so add the corruption that the verifier has found.
     for problem in verified.problems.iter().filter(|problem| problem.kind == ProblemKind::Records) {
-        if let Some((base, position)) = base_offset(&problem.path).zip(problem.position) {
+        if let Some(base) = base_offset(&problem.path)
+            && let Some(position) = problem.position
+        {
             partition.inner.dir.corruption.add(&CorruptRange {
                 path: problem.path.clone(),
                 position,
@@ -76,34 +84,56 @@ pub(crate) fn repair_partition(
 
 /// Deletes the invalid files that recovery can rebuild, and keeps recovery from truncating valid batches.
 fn prepare_recovery(dir: &PartitionDir, verified: &VerifiedPartition) -> Result<()> {
-    let invalid = || verified.problems.iter().filter(|problem| problem.kind == ProblemKind::DerivedFile);
-    let is_txn_index = |problem: &&Problem| problem.path.extension().is_some_and(|name| name == "txnindex");
-    let has_invalid_findings = invalid().any(|problem| problem.path.ends_with(FINDINGS_FILE));
+    remove_invalid_files(dir, verified)?;
+    if !verified.is_clean {
+        record_log_as_synced(dir, verified)?;
+    }
+    dir.sync_directory()
+}
+
+fn remove_invalid_files(dir: &PartitionDir, verified: &VerifiedPartition) -> Result<()> {
+    let invalid: Vec<&Problem> =
+        verified.problems.iter().filter(|problem| problem.kind == ProblemKind::DerivedFile).collect();
+    let has_invalid_findings = invalid.iter().any(|problem| problem.path.ends_with(FINDINGS_FILE));
     // A missing transaction index would expose aborted records. Before deleting one, record that recovery must replay
     // the log to rebuild it. If the findings are invalid, recovery replays the whole log anyway.
-    let first_txn_index = invalid().filter(is_txn_index).filter_map(|problem| base_offset(&problem.path)).min();
+    let first_txn_index = invalid
+        .iter()
+        .filter(|problem| problem.path.extension().is_some_and(|extension| extension == "txnindex"))
+        .filter_map(|problem| base_offset(&problem.path))
+        .min();
     if !has_invalid_findings && let Some(base) = first_txn_index {
         let mut findings = read_findings(&*dir.storage, &dir.path)?;
         findings.require_replay(base);
         dir.write_file(FINDINGS_FILE, &findings.encode().unwrap_or_default())?;
     }
-    let names = invalid().filter_map(|problem| problem.path.file_name()?.to_str());
-    names.filter(|name| *name != FINDINGS_FILE).try_for_each(|name| dir.remove(name))?;
-    if !verified.is_clean {
-        // Sync the whole log and record that. Otherwise, recovery would treat a corrupt batch as the start of an
-        // unsynced tail, and truncate the valid batches after it.
-        for path in &verified.segments {
-            dir.storage.open(path, 0).and_then(|file| file.sync()).map_err(|error| Error::io("sync", path, error))?;
+    for problem in invalid {
+        let Some(name) = problem.path.file_name().and_then(|name| name.to_str()) else { continue };
+        if name != FINDINGS_FILE {
+            dir.remove(name)?;
         }
-        dir.sync_directory()?;
-        // Recovery may still have to shorten the last batch, which the verifier has counted in full (see
-        // `batch_split.rs`).
-        let last_base = verified.segments.last().and_then(|path| base_offset(path));
-        let swaps = dir.list()?.into_iter().filter_map(|entry| parse_base_offset(&entry.name, ".log.swap"));
-        let end = swaps.filter(|base| Some(*base) >= last_base).fold(verified.summary.offsets.end, Offset::min);
-        ManifestWriter::new(&dir.storage, &dir.path).set_synced_offset(end)?;
     }
-    dir.sync_directory()
+    Ok(())
+}
+
+/// Syncs the whole log and records that. Otherwise, recovery would treat a corrupt batch as the start of an unsynced
+/// tail, and truncate the valid batches after it.
+fn record_log_as_synced(dir: &PartitionDir, verified: &VerifiedPartition) -> Result<()> {
+    for path in &verified.segments {
+        dir.storage.open(path, 0).and_then(|file| file.sync()).map_err(|error| Error::io("sync", path, error))?;
+    }
+    dir.sync_directory()?;
+    // Recovery may still have to shorten the last batch, which the verifier has counted in full (see `batch_split.rs`).
+    let last_base = verified.segments.last().and_then(|path| base_offset(path));
+    let mut end = verified.summary.offsets.end;
+    for entry in dir.list()? {
+        if let Some(swap_base) = parse_base_offset(&entry.name, ".log.swap")
+            && Some(swap_base) >= last_base
+        {
+            end = end.min(swap_base);
+        }
+    }
+    ManifestWriter::new(&dir.storage, &dir.path).set_synced_offset(end)
 }
 
 fn base_offset(path: &Path) -> Option<Offset> {

@@ -69,6 +69,7 @@ pub(crate) struct OffsetCheckpoints {
     directory: PathBuf,
     /// Whether the previous process shut the log down cleanly.
     pub(super) clean_shutdown: bool,
+    /// Indexed by [`CheckpointKind`], in the order of its variants.
     by_kind: [Mutex<CheckpointState>; 4],
     /// Partitions whose directory this process started to create but has not finished.
     creating: Mutex<BTreeSet<TopicPartition>>,
@@ -88,14 +89,18 @@ struct CheckpointState {
 impl OffsetCheckpoints {
     /// Loads the checkpoint files. Missing and corrupt files are treated as empty.
     pub(crate) fn open(storage: Arc<dyn Storage>, directory: &Path, clean_shutdown: bool) -> Result<Self> {
-        let [a, b, c, d] =
-            CheckpointKind::ALL.map(|kind| read_entries(&*storage, kind, &directory.join(kind.file_name())));
-        let states = [a?, b?, c?, d?].map(|entries| Mutex::new(CheckpointState { entries, is_dirty: false }));
+        let read = |kind: CheckpointKind| read_state(&*storage, kind, &directory.join(kind.file_name()));
+        // Every file is read before an error is returned.
+        let recovery_point = read(CheckpointKind::RecoveryPoint);
+        let log_start = read(CheckpointKind::LogStart);
+        let high_watermark = read(CheckpointKind::HighWatermark);
+        let cleaner = read(CheckpointKind::Cleaner);
+        let by_kind = [recovery_point?, log_start?, high_watermark?, cleaner?].map(Mutex::new);
         Ok(Self {
             storage,
             directory: directory.to_owned(),
             clean_shutdown,
-            by_kind: states,
+            by_kind,
             creating: Mutex::default(),
             opened: Mutex::default(),
             closed_uncleanly: Mutex::default(),
@@ -109,11 +114,12 @@ impl OffsetCheckpoints {
         to: &Path,
         filter: &dyn Fn(&TopicPartition) -> bool,
     ) -> Result<()> {
-        CheckpointKind::ALL.into_iter().try_for_each(|kind| {
+        for kind in CheckpointKind::ALL {
             let mut entries = kind.read(storage, &from.join(kind.file_name()))?.unwrap_or_default();
             entries.retain(|partition, _| filter(partition));
-            OffsetCheckpoint::write(storage, &to.join(kind.file_name()), &entries)
-        })
+            OffsetCheckpoint::write(storage, &to.join(kind.file_name()), &entries)?;
+        }
+        Ok(())
     }
 
     /// Returns whether the partition can skip recovery.
@@ -167,7 +173,10 @@ impl OffsetCheckpoints {
         for partition in partitions {
             state.entries.entry(partition.clone()).or_default();
         }
-        if state.entries.len() == count { Ok(()) } else { self.write_file(CheckpointKind::RecoveryPoint, &mut state) }
+        if state.entries.len() > count {
+            self.write_file(CheckpointKind::RecoveryPoint, &mut state)?;
+        }
+        Ok(())
     }
 
     fn state(&self, kind: CheckpointKind) -> &Mutex<CheckpointState> {
@@ -212,7 +221,10 @@ impl OffsetCheckpoints {
         self.creating.lock().remove(partition);
         for kind in CheckpointKind::ALL {
             let mut state = self.state(kind).lock();
-            state.is_dirty |= state.entries.remove(partition).is_some();
+            let removed = state.entries.remove(partition);
+            if removed.is_some() {
+                state.is_dirty = true;
+            }
         }
     }
 
@@ -242,6 +254,7 @@ impl OffsetCheckpoints {
     }
 }
 
-fn read_entries(storage: &dyn Storage, kind: CheckpointKind, path: &Path) -> Result<BTreeMap<TopicPartition, Offset>> {
-    Ok(kind.read(storage, path)?.unwrap_or_default())
+fn read_state(storage: &dyn Storage, kind: CheckpointKind, path: &Path) -> Result<CheckpointState> {
+    let entries = kind.read(storage, path)?.unwrap_or_default();
+    Ok(CheckpointState { entries, is_dirty: false })
 }

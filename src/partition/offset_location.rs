@@ -58,18 +58,18 @@ impl AppendCounter {
 
     /// Adds the growth since the last sample. Data that was appended and removed in between is missed.
     fn sample(&mut self, view: &LogSegments, end: Offset) {
-        let recent_segments =
-            view.segments.iter().rev().take_while(|segment| segment.base_offset() >= self.active_base);
-        let growth = recent_segments.map(|segment| {
+        for segment in view.segments.iter().rev() {
+            if segment.base_offset() < self.active_base {
+                break;
+            }
             let previous_size = if segment.base_offset() == self.active_base { self.active_size } else { 0 };
-            segment.size().saturating_sub(previous_size)
-        });
-        self.total.bytes += growth.sum::<u64>();
+            self.total.bytes += segment.size().saturating_sub(previous_size);
+        }
         self.total.records += end.0.saturating_sub(self.end.0);
-        (self.active_base, self.active_size) = view
-            .segments
-            .last()
-            .map_or((self.active_base, self.active_size), |active| (active.base_offset(), active.size()));
+        if let Some(active) = view.segments.last() {
+            self.active_base = active.base_offset();
+            self.active_size = active.size();
+        }
         self.end = end;
     }
 }
@@ -88,19 +88,18 @@ impl Partition {
                 truncated_at,
                 ..OffsetLocation::default()
             };
-            let offset =
-                truncated_at.unwrap_or(offset).max(view.log_start).min(offsets.last_stable.max(view.log_start));
+            let max_offset = offsets.last_stable.max(view.log_start);
+            let offset = truncated_at.unwrap_or(offset).clamp(view.log_start, max_offset);
             let index = view.segment_index(offset);
             let Some(segment) = view.segments.get(index) else { return Ok(location) };
-            let bytes_before =
-                |offset| if offset < offsets.log_end { byte_position(view, offset) } else { Ok(view.size_bytes()) };
-            let lag = bytes_before(offsets.last_stable)?.saturating_sub(bytes_before(offset)?);
+            let last_stable_position = byte_position(view, offsets.last_stable, offsets.log_end)?;
+            let position = byte_position(view, offset, offsets.log_end)?;
             let max_timestamp = match segment.largest_timestamp()? {
                 Some(max_timestamp) => max_timestamp,
                 None => segment.modified()?,
             };
             Ok(OffsetLocation {
-                lag_bytes: lag,
+                lag_bytes: last_stable_position.saturating_sub(position),
                 bytes_after_segment: view.size_bytes().saturating_sub(view.segments.bytes_before(index + 1)),
                 segment_bytes: segment.size(),
                 segment_max_timestamp: Some(max_timestamp),
@@ -124,7 +123,10 @@ impl Partition {
 }
 
 /// Returns the number of log bytes before `offset`, rounded down to an index entry.
-fn byte_position(view: &LogSegments, offset: Offset) -> Result<u64> {
+fn byte_position(view: &LogSegments, offset: Offset, log_end: Offset) -> Result<u64> {
+    if offset >= log_end {
+        return Ok(view.size_bytes());
+    }
     let index = view.segment_index(offset);
     let preceding_bytes = view.segments.bytes_before(index);
     let Some(segment) = view.segments.get(index) else { return Ok(preceding_bytes) };

@@ -72,14 +72,12 @@ pub(crate) struct LogContext {
 
 impl PartitionBuilder {
     pub(super) fn new(directory: &Path) -> Self {
-        let (config, clock) = (PartitionConfig::default(), Arc::new(SystemClock));
-        let cleaner = CleanerConfig::new();
         Self {
             directory: directory.to_owned(),
-            config,
+            config: PartitionConfig::default(),
             storage: None,
-            clock,
-            cleaner,
+            clock: Arc::new(SystemClock),
+            cleaner: CleanerConfig::new(),
             corruption_policy: CorruptionPolicy::default(),
             log: None,
             clock_monitor: None,
@@ -168,10 +166,12 @@ impl PartitionBuilder {
         let (dir, listener) = match self.log {
             None => (PartitionDir::open_standalone(storage, &self.directory, self.corruption_policy)?, None),
             Some(log) => {
-                let handling = match (log.fail_on_corruption, replicated) {
-                    (true, _) => CorruptionHandling::Fail,
-                    (false, true) => CorruptionHandling::Repair,
-                    (false, false) => CorruptionHandling::Report(self.corruption_policy),
+                let handling = if log.fail_on_corruption {
+                    CorruptionHandling::Fail
+                } else if replicated {
+                    CorruptionHandling::Repair
+                } else {
+                    CorruptionHandling::Report(self.corruption_policy)
                 };
                 let dir = PartitionDir::open_in_log(storage, &self.directory, log.checkpoints, handling)?;
                 dir.ensure_topic_id(log.topic_id)?;
@@ -216,7 +216,9 @@ impl Partition {
         dir.stage_checkpoint(CheckpointKind::RecoveryPoint, self.inner.writer.lock().recovery_point())?;
         dir.stage_checkpoint(CheckpointKind::LogStart, self.log_start_offset())?;
         let cleaned = self.inner.writer.lock().metadata().cleaned_offset;
-        cleaned.map_or(Ok(()), |cleaned| dir.stage_checkpoint(CheckpointKind::Cleaner, cleaned))?;
+        if let Some(cleaned) = cleaned {
+            dir.stage_checkpoint(CheckpointKind::Cleaner, cleaned)?;
+        }
         dir.stage_checkpoint(CheckpointKind::HighWatermark, self.high_watermark())
     }
 

@@ -97,6 +97,10 @@ const EXPORT_VERSION: u16 = 1;
 pub(super) const FLAGS_VERSION: u16 = 1;
 /// Larger than the current format needs, so that a newer file is reported as unsupported rather than corrupt.
 pub(super) const MAX_FLAGS_BYTES: u64 = 4096;
+const HAS_GAPS_BIT: u8 = 1 << 0;
+const HAS_TRANSACTIONS_BIT: u8 = 1 << 1;
+const HAS_PRODUCERS_BIT: u8 = 1 << 2;
+const HAS_USER_METADATA_BIT: u8 = 1 << 3;
 /// Bit 4 of the flags. It is not part of [`PartitionFlags`], because it describes one directory and not its copies.
 const REQUIRES_FINDINGS_BIT: u8 = 1 << 4;
 
@@ -142,21 +146,40 @@ impl PartitionFlags {
     pub(super) fn parse(bytes: &[u8]) -> Self {
         let Some((flags, rest)) = bytes.split_first() else { return Self::UNKNOWN };
         let highest_epoch = rest.first_chunk().and_then(|bytes| LeaderEpoch::from_i32(i32::from_be_bytes(*bytes)));
-        // Transactions imply producers, even if bit 2 is clear.
-        let (has_gaps, has_transactions, has_producers) = (flags & 1 != 0, flags & 2 != 0, flags & 6 != 0);
         let replica = rest.get(4..).and_then(ReplicaHistory::decode).unwrap_or(ReplicaHistory::NONE);
-        Self { has_gaps, has_transactions, has_producers, has_user_metadata: flags & 8 != 0, highest_epoch, replica }
+        Self {
+            has_gaps: flags & HAS_GAPS_BIT != 0,
+            has_transactions: flags & HAS_TRANSACTIONS_BIT != 0,
+            // Transactions imply producers, even if the bit for producers is clear.
+            has_producers: flags & (HAS_PRODUCERS_BIT | HAS_TRANSACTIONS_BIT) != 0,
+            has_user_metadata: flags & HAS_USER_METADATA_BIT != 0,
+            highest_epoch,
+            replica,
+        }
     }
 
     fn to_bytes(self) -> Vec<u8> {
-        let flags = u8::from(self.has_gaps)
-            | u8::from(self.has_transactions) << 1
-            | u8::from(self.has_producers) << 2
-            | u8::from(self.has_user_metadata) << 3;
+        let mut flags = 0;
+        if self.has_gaps {
+            flags |= HAS_GAPS_BIT;
+        }
+        if self.has_transactions {
+            flags |= HAS_TRANSACTIONS_BIT;
+        }
+        if self.has_producers {
+            flags |= HAS_PRODUCERS_BIT;
+        }
+        if self.has_user_metadata {
+            flags |= HAS_USER_METADATA_BIT;
+        }
         let mut bytes = vec![flags];
         let has_replica_history = self.replica != ReplicaHistory::NONE;
         if self.highest_epoch.is_some() || has_replica_history {
-            bytes.extend(self.highest_epoch.map_or(-1, |epoch| epoch.0).to_be_bytes());
+            let epoch = match self.highest_epoch {
+                Some(epoch) => epoch.0,
+                None => -1,
+            };
+            bytes.extend(epoch.to_be_bytes());
         }
         if has_replica_history {
             self.replica.encode(&mut bytes);
@@ -264,7 +287,10 @@ impl PartitionDir {
             sync_ancestors(&*storage, directory)?;
         }
         let local_lock = lock_standalone_partition(&*storage, directory, &entries)?;
-        let locks: Vec<_> = std::iter::once(local_lock).chain(parent_lock).collect();
+        let locks = match parent_lock {
+            Some(parent_lock) => vec![local_lock, parent_lock],
+            None => vec![local_lock],
+        };
         if !had_lock_file {
             sync_directory(&*storage, directory)?;
         }
@@ -299,23 +325,28 @@ impl PartitionDir {
         let had_lock_file = entries.iter().any(|entry| entry.name == LOCK_FILE_NAME);
         if had_lock_file {
             // Take the lock only to check that the partition is not open standalone elsewhere.
-            drop(acquire_lock(&*storage, &directory.join(LOCK_FILE_NAME), LockMode::Exclusive)?);
+            let lock = acquire_lock(&*storage, &directory.join(LOCK_FILE_NAME), LockMode::Exclusive)?;
+            drop(lock);
         }
-        let lock = lock_partition_in_log(&*storage, directory)?;
+        let locks = match lock_partition_in_log(&*storage, directory)? {
+            Some(lock) => vec![lock],
+            None => Vec::new(),
+        };
         // Resume a creation that an earlier attempt left unfinished.
         let is_creating = !entries.iter().any(is_own_file) || checkpoints.is_creating(&name);
         if is_creating {
             checkpoints.begin_creation(&name);
         }
         let store = CheckpointStore::Log { checkpoints };
+        let uses_manifest = handling != CorruptionHandling::Fail;
         Ok(Self {
             corruption: CorruptionTracker::new(handling, &name.topic),
-            manifest: (handling != CorruptionHandling::Fail).then(|| ManifestWriter::new(&storage, directory)),
+            manifest: if uses_manifest { Some(ManifestWriter::new(&storage, directory)) } else { None },
             storage,
             path: directory.to_owned(),
             name,
             store,
-            locks: Mutex::new(lock.into_iter().collect()),
+            locks: Mutex::new(locks),
             had_lock_file,
             has_deferred_epochs: AtomicBool::new(false),
             is_creating: AtomicBool::new(is_creating),
@@ -337,7 +368,12 @@ impl PartitionDir {
     /// Fails if the partition rejects clients because of corruption.
     #[inline]
     pub(super) fn check_online(&self) -> Result<()> {
-        if self.corruption.rejects_clients() { self.offline_error().map_or(Ok(()), Err) } else { Ok(()) }
+        if self.corruption.rejects_clients()
+            && let Some(error) = self.offline_error()
+        {
+            return Err(error);
+        }
+        Ok(())
     }
 
     #[cold]
@@ -363,7 +399,9 @@ impl PartitionDir {
             Err(Error::CorruptFile { path, reason }) => {
                 trace::warn(&path, || format!("verifying the whole log: {reason}"));
                 let ranges = vec![Findings::stand_in(path, &reason)];
-                (Some(Vec::new()), Findings { ranges, replay_from: Some(Offset::ZERO), ..Findings::default() })
+                let findings = Findings { ranges, replay_from: Some(Offset::ZERO), ..Findings::default() };
+                // The encoded findings are never empty, so the next save replaces or removes the file.
+                (Some(Vec::new()), findings)
             }
             Err(error) => return Err(error),
         };
@@ -390,7 +428,9 @@ impl PartitionDir {
                 Some(bytes) => self.write_file(FINDINGS_FILE, bytes),
                 None => self.remove_findings_file(),
             };
-            self.corruption.with_state(|state| state.stored = if result.is_ok() { bytes } else { Some(Vec::new()) });
+            // After a failure, the content of the file is unknown, so the next call must not skip the write.
+            let stored = if result.is_ok() { bytes } else { Some(Vec::new()) };
+            self.corruption.with_state(|state| state.stored = stored);
             result?;
         }
         if has_findings {
@@ -424,7 +464,10 @@ impl PartitionDir {
     /// Durably removes the manifest (`segments.taffrail`), so that recovery does not report deliberately removed
     /// segments as lost.
     pub(super) fn invalidate_manifest(&self) -> Result<()> {
-        self.manifest.as_ref().map_or(Ok(()), ManifestWriter::invalidate)
+        match &self.manifest {
+            Some(manifest) => manifest.invalidate(),
+            None => Ok(()),
+        }
     }
 
     pub(super) fn unlock(&self) {
@@ -461,7 +504,10 @@ impl PartitionDir {
     /// Lists the directory. The first call reuses the listing made on open.
     pub(super) fn take_listing(&self) -> Result<Vec<DirEntry>> {
         let entries = self.initial_entries.lock().take();
-        entries.map_or_else(|| self.list(), Ok)
+        match entries {
+            Some(entries) => Ok(entries),
+            None => self.list(),
+        }
     }
 
     /// Performs the directory sync that was deferred during creation, if any.
@@ -514,11 +560,10 @@ impl PartitionDir {
     /// Creates the file that tells the next recovery that unsynced data may be lost. If the file cannot be created,
     /// closing the partition tries again.
     pub(super) fn mark_failed_sync(&self) {
-        match self.storage.create(&self.join(SYNC_FAILED_FILE), 0) {
-            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
-                trace::warn(&self.path, || format!("failed to create the sync failure marker: {error}"));
-            }
-            _ => {}
+        if let Err(error) = self.storage.create(&self.join(SYNC_FAILED_FILE), 0)
+            && error.kind() != io::ErrorKind::AlreadyExists
+        {
+            trace::warn(&self.path, || format!("failed to create the sync failure marker: {error}"));
         }
     }
 
@@ -553,14 +598,20 @@ impl PartitionDir {
 
     /// Returns whether the last shutdown was clean, and durably removes the local clean-shutdown file.
     pub(super) fn take_clean_shutdown_file(&self) -> Result<bool> {
-        let remove_local = || clean_shutdown_file::remove(&*self.storage, &self.join(clean_shutdown_file::NAME));
-        match (&self.store, self.had_lock_file) {
-            (_, true) => remove_local(),
-            (CheckpointStore::Log { checkpoints }, false) => Ok(checkpoints.had_clean_shutdown(&self.name)),
-            (CheckpointStore::Standalone, false) => {
-                let marker = self.parent_path(clean_shutdown_file::NAME);
-                let in_parent = marker.map_or(Ok(false), |path| clean_shutdown_file::is_present(&*self.storage, &path));
-                Ok(remove_local()? || in_parent?)
+        let local_path = self.join(clean_shutdown_file::NAME);
+        if self.had_lock_file {
+            return clean_shutdown_file::remove(&*self.storage, &local_path);
+        }
+        match &self.store {
+            CheckpointStore::Log { checkpoints } => Ok(checkpoints.had_clean_shutdown(&self.name)),
+            CheckpointStore::Standalone => {
+                let parent_result = match self.parent_path(clean_shutdown_file::NAME) {
+                    Some(path) => clean_shutdown_file::is_present(&*self.storage, &path),
+                    None => Ok(false),
+                };
+                let had_local_file = clean_shutdown_file::remove(&*self.storage, &local_path)?;
+                // An error from the parent directory matters only if there was no local file.
+                if had_local_file { Ok(true) } else { parent_result }
             }
         }
     }
@@ -605,19 +656,16 @@ impl PartitionDir {
     /// Reads an offset from the local checkpoint file, falling back to the parent's. A corrupt file counts as missing.
     fn read_checkpoint(&self, kind: CheckpointKind) -> Result<Option<Offset>> {
         let name = kind.file_name();
-        let (local_path, parent_path) = match &self.store {
-            CheckpointStore::Standalone => (Some(self.join(name)), self.parent_path(name)),
-            CheckpointStore::Log { .. } => (Some(self.join(name)).filter(|_| self.had_lock_file), None),
-        };
-        let read = |path: Option<PathBuf>| path.map_or(Ok(None), |path| kind.read(&*self.storage, &path));
-        if let Some(offsets) = read(local_path)? {
+        let may_have_local_file = self.is_standalone() || self.had_lock_file;
+        if may_have_local_file && let Some(offsets) = kind.read(&*self.storage, &self.join(name))? {
             return Ok(local_entry(&offsets, &self.name));
         }
-        if let Some(offsets) = read(parent_path)? {
-            return Ok(offsets.get(&self.name).copied());
-        }
         match &self.store {
-            CheckpointStore::Standalone => Ok(None),
+            CheckpointStore::Standalone => {
+                let Some(parent_path) = self.parent_path(name) else { return Ok(None) };
+                let Some(offsets) = kind.read(&*self.storage, &parent_path)? else { return Ok(None) };
+                Ok(offsets.get(&self.name).copied())
+            }
             CheckpointStore::Log { checkpoints } => Ok(checkpoints.get(kind, &self.name)),
         }
     }
@@ -626,7 +674,7 @@ impl PartitionDir {
     pub(super) fn write_checkpoint(&self, kind: CheckpointKind, offset: Offset) -> Result<()> {
         match &self.store {
             CheckpointStore::Standalone => {
-                let entries = std::iter::once((self.name.clone(), offset)).collect();
+                let entries = BTreeMap::from([(self.name.clone(), offset)]);
                 OffsetCheckpoint::write(&*self.storage, &self.join(kind.file_name()), &entries)
             }
             CheckpointStore::Log { checkpoints } => checkpoints.write(kind, &self.name, offset),
@@ -774,20 +822,27 @@ impl PartitionDir {
 
 /// Returns the parent of a partition's directory, unless the directory's name shows that it is not part of a log.
 pub(crate) fn enclosing_log(directory: &Path) -> Option<&Path> {
-    TopicPartition::from_directory_name(directory.file_name()?.to_str()?).ok().and(parent_of(directory))
+    let name = directory.file_name()?.to_str()?;
+    let is_partition_name = TopicPartition::from_directory_name(name).is_ok();
+    if is_partition_name { parent_of(directory) } else { None }
 }
 
 /// Returns the partition's entry in its own checkpoint file. A sole entry is accepted under any name, because the
 /// directory may have been renamed.
 pub(super) fn local_entry(entries: &BTreeMap<TopicPartition, Offset>, name: &TopicPartition) -> Option<Offset> {
-    if entries.len() == 1 { entries.values().next() } else { entries.get(name) }.copied()
+    let entry = if entries.len() == 1 { entries.values().next() } else { entries.get(name) };
+    entry.copied()
 }
 
 /// Parses a file name that consists of a 20-digit offset followed by `suffix`.
 pub(super) fn parse_base_offset(name: &str, suffix: &str) -> Option<Offset> {
     let digits = name.strip_suffix(suffix)?;
     let is_well_formed = digits.len() == 20 && digits.bytes().all(|byte| byte.is_ascii_digit());
-    digits.parse::<u64>().ok().filter(|_| is_well_formed).map(Offset).filter(|base| *base <= Offset::MAX)
+    if !is_well_formed {
+        return None;
+    }
+    let base = Offset(digits.parse().ok()?);
+    if base <= Offset::MAX { Some(base) } else { None }
 }
 
 /// Returns the offset in the name of a log, index or producer snapshot file.
@@ -831,19 +886,31 @@ pub(super) fn is_leftover(name: &str) -> bool {
         return true;
     }
     if let Some(rest) = name.strip_suffix(".deleted") {
-        let is_number = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
-        let is_known_infix = |part: &str| matches!(part, "copy" | "cleaned" | "swap") || is_number(part);
-        return file_base_offset(rest).is_some()
-            || rest
-                .rsplit_once('.')
-                .is_some_and(|(file, part)| is_known_infix(part) && file_base_offset(file).is_some());
+        if file_base_offset(rest).is_some() {
+            return true;
+        }
+        let Some((file, infix)) = rest.rsplit_once('.') else { return false };
+        let is_number = !infix.is_empty() && infix.bytes().all(|byte| byte.is_ascii_digit());
+        let is_known_infix = is_number || matches!(infix, "copy" | "cleaned" | "swap");
+        return is_known_infix && file_base_offset(file).is_some();
     }
-    if let Some(rest) = name.strip_suffix(".tmp") {
-        return [clean_shutdown_file::NAME, EPOCH_CHECKPOINT_FILE, partition_metadata::NAME, FLAGS_FILE, FINDINGS_FILE]
-            .contains(&rest)
-            || rest == USER_METADATA_FILE
-            || CheckpointKind::ALL.iter().any(|kind| kind.file_name() == rest)
-            || parse_base_offset(rest, ".snapshot").is_some();
+    if let Some(file) = name.strip_suffix(".tmp") {
+        return is_written_atomically(file);
     }
     name.strip_suffix(".cleaned").is_some_and(|file| file_base_offset(file).is_some())
+}
+
+/// Returns whether the file called `name` is written as `<name>.tmp` and then renamed.
+fn is_written_atomically(name: &str) -> bool {
+    const NAMES: [&str; 6] = [
+        clean_shutdown_file::NAME,
+        EPOCH_CHECKPOINT_FILE,
+        partition_metadata::NAME,
+        FLAGS_FILE,
+        FINDINGS_FILE,
+        USER_METADATA_FILE,
+    ];
+    NAMES.contains(&name)
+        || CheckpointKind::ALL.iter().any(|kind| kind.file_name() == name)
+        || parse_base_offset(name, ".snapshot").is_some()
 }

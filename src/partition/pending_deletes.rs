@@ -17,6 +17,12 @@ struct PendingDelete {
     deleted_at: MonotonicTime,
 }
 
+impl PendingDelete {
+    fn is_referenced(&self) -> bool {
+        self.reader.strong_count() > 0
+    }
+}
+
 impl PendingDeletes {
     pub(super) fn new() -> Self {
         Self { segments: Mutex::new(Vec::new()) }
@@ -28,20 +34,22 @@ impl PendingDeletes {
         // Prune only when the vector would otherwise have to grow. Pruning on every call would make the deletion of
         // many segments take quadratic time.
         if segments.len() == segments.capacity() {
-            segments.retain(|segment| segment.reader.strong_count() > 0);
+            segments.retain(PendingDelete::is_referenced);
         }
         segments.push(pending);
     }
 
     /// Forgets the segments whose last reader has been dropped.
     pub(super) fn prune(&self) {
-        self.segments.lock().retain(|segment| segment.reader.strong_count() > 0);
+        self.segments.lock().retain(PendingDelete::is_referenced);
     }
 
     /// Returns the total size of the segments that are still referenced, and when the oldest was deleted.
     pub(super) fn size_and_oldest(&self) -> (u64, Option<MonotonicTime>) {
         let segments = self.segments.lock();
-        let referenced = || segments.iter().filter(|segment| segment.reader.strong_count() > 0);
-        (referenced().map(|segment| segment.bytes).sum(), referenced().map(|segment| segment.deleted_at).min())
+        let referenced = || segments.iter().filter(|segment| segment.is_referenced());
+        let bytes = referenced().map(|segment| segment.bytes).sum();
+        let oldest = referenced().map(|segment| segment.deleted_at).min();
+        (bytes, oldest)
     }
 }

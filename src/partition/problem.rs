@@ -11,7 +11,7 @@ use crate::types::{Offset, TopicPartition};
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Problem {
-    /// What is affected.
+    /// The kind of data that is affected.
     pub kind: ProblemKind,
     /// The file or directory.
     pub path: PathBuf,
@@ -19,11 +19,11 @@ pub struct Problem {
     pub position: Option<u64>,
     /// The offsets that cannot be read, if any.
     pub offsets: Option<Range<Offset>>,
-    /// What is wrong, without the path, position and offsets.
+    /// A description of the problem, without the path, position and offsets.
     pub description: String,
 }
 
-/// What a [`Problem`] affects, which determines how it is repaired.
+/// The kind of data that a [`Problem`] affects, which determines how it is repaired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ProblemKind {
@@ -72,9 +72,7 @@ impl Problem {
             Err(Error::CorruptFile { path, reason }) => (path, reason.to_string()),
             // In Kafka's text files, an unknown version cannot be distinguished from corruption, so it is reported as a
             // problem too.
-            Err(Error::UnsupportedVersion { path, found, .. })
-                if path.extension().is_none_or(|name| name != "taffrail") =>
-            {
+            Err(Error::UnsupportedVersion { path, found, .. }) if !is_taffrail_file(&path) => {
                 (path, format!("unsupported version {found}"))
             }
             other => return other,
@@ -91,8 +89,13 @@ impl fmt::Display for Problem {
             write!(f, " at byte {position}")?;
         }
         write!(f, ": {}", self.description)?;
-        self.offsets
-            .iter()
-            .try_for_each(|offsets| write!(f, "; offsets {}..{} are unreadable", offsets.start, offsets.end))
+        if let Some(offsets) = &self.offsets {
+            write!(f, "; offsets {}..{} are unreadable", offsets.start, offsets.end)?;
+        }
+        Ok(())
     }
+}
+
+fn is_taffrail_file(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == "taffrail")
 }

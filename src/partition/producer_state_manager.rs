@@ -103,7 +103,7 @@ impl ProducerStateManager {
                 let is_new = producers.check_marker(marker, version)?;
                 drop(producers);
                 let end = self.published.log_end();
-                Ok((!is_new).then_some(DuplicateBatch { offsets: end..end, timestamp: None }))
+                if is_new { Ok(None) } else { Ok(Some(DuplicateBatch { offsets: end..end, timestamp: None })) }
             }
         }
     }
@@ -121,13 +121,12 @@ impl ProducerStateManager {
             return Ok(None);
         }
         let aborted = self.producers.lock().preview_abort(header, parse_control_record(header, bytes));
-        if let Some(aborted) = aborted
-            && let Err(error) = active.append_aborted_transaction(aborted)
-        {
+        let Some(aborted) = aborted else { return Ok(None) };
+        if let Err(error) = active.append_aborted_transaction(aborted) {
             let rollback = active.trim_txn_index_file();
             return Err(if rollback.is_ok() { error } else { self.health.poison(error) });
         }
-        Ok(aborted)
+        Ok(Some(aborted))
     }
 
     /// Applies written batches to the producer state, and adds the transactions that they abort to the transaction
@@ -147,7 +146,9 @@ impl ProducerStateManager {
             let batch = bytes.get(position..position.saturating_add(size)).unwrap_or_default();
             position = position.saturating_add(size);
             let aborted = producers.apply(header, parse_control_record(header, batch), now);
-            if let Some(aborted) = aborted.filter(|aborted| Some(*aborted) != indexed) {
+            if let Some(aborted) = aborted
+                && Some(aborted) != indexed
+            {
                 active.append_aborted_transaction(aborted).map_err(|error| self.health.poison(error))?;
             }
         }
@@ -156,7 +157,8 @@ impl ProducerStateManager {
 
     /// Expires inactive producers if the check interval has elapsed. Returns the number expired.
     pub(super) fn expire(&mut self, now: ClockReading, expiration: Duration) -> usize {
-        if now.monotonic < self.last_expiration_check.after(expiration.min(PRODUCER_EXPIRATION_CHECK_INTERVAL)) {
+        let interval = expiration.min(PRODUCER_EXPIRATION_CHECK_INTERVAL);
+        if now.monotonic < self.last_expiration_check.after(interval) {
             return 0;
         }
         self.last_expiration_check = now.monotonic;
@@ -169,14 +171,16 @@ impl ProducerStateManager {
         if !flags.has_producers {
             return Ok(());
         }
-        let (readers, now) = (&self.published.view().segments, self.clock.wall());
+        let view = self.published.view();
+        let now = self.clock.wall();
         let high_watermark = self.published.high_watermark().min(new_end);
         let mut producers =
-            rebuild_producers(&self.dir, &mut self.files.snapshots, readers, new_end, high_watermark, now)?;
+            rebuild_producers(&self.dir, &mut self.files.snapshots, &view.segments, new_end, high_watermark, now)?;
         let last_stable = producers.update_last_stable(high_watermark);
         *self.producers.lock() = producers;
         if flags.has_transactions {
-            self.published.lower_last_stable(last_stable.max(self.published.view().log_start.min(new_end)));
+            let new_start = self.published.view().log_start.min(new_end);
+            self.published.lower_last_stable(last_stable.max(new_start));
         }
         Ok(())
     }
@@ -203,9 +207,12 @@ impl ProducerStateManager {
     /// segments.
     pub(super) fn ensure_durable_snapshot(&mut self, start: Offset) -> Result<()> {
         // An existing snapshot may come from a previous process that never synced it.
-        if !self.files.snapshots.contains(start) || !snapshot_files::sync(&self.dir, start)? {
+        let is_synced =
+            if self.files.snapshots.contains(start) { snapshot_files::sync(&self.dir, start)? } else { false };
+        if !is_synced {
             self.files.snapshots.untrack(start);
-            let (view, now) = (self.published.view(), self.clock.wall());
+            let view = self.published.view();
+            let now = self.clock.wall();
             let producers = rebuild_producers(&self.dir, &mut self.files.snapshots, &view.segments, start, start, now)?;
             // On a full disk, freeing space takes priority over the producer state.
             if let Err(error) = self.files.snapshots.try_write(&self.dir, start, &producers)

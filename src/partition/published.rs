@@ -46,8 +46,12 @@ impl LogSegments {
     /// Fails if `offset` is below the log start offset.
     pub(super) fn check_not_deleted(&self, partition: &TopicPartition, offset: Offset, log_end: Offset) -> Result<()> {
         if offset < self.log_start {
-            let (partition, log_start_offset, log_end_offset) = (partition.clone(), self.log_start, log_end);
-            return Err(Error::OffsetOutOfRange { partition, requested: offset, log_start_offset, log_end_offset });
+            return Err(Error::OffsetOutOfRange {
+                partition: partition.clone(),
+                requested: offset,
+                log_start_offset: self.log_start,
+                log_end_offset: log_end,
+            });
         }
         Ok(())
     }
@@ -60,13 +64,18 @@ impl LogSegments {
     /// Returns the leader epoch of `offset - 1`, if known.
     pub(super) fn epoch_before(&self, offset: Offset) -> Option<LeaderEpoch> {
         let count = self.epochs.partition_point(|(_, start)| *start < offset);
-        count.checked_sub(1).and_then(|index| self.epochs.get(index)).map(|(epoch, _)| *epoch)
+        let index = count.checked_sub(1)?;
+        let (epoch, _) = self.epochs.get(index)?;
+        Some(*epoch)
     }
 
     /// Returns the start of the first leader epoch after `offset`, or [`Offset::MAX`] if there is none.
     pub(super) fn epoch_end(&self, offset: Offset) -> Offset {
-        let next = self.epochs.get(self.epochs.partition_point(|(_, start)| *start <= offset));
-        next.map_or(Offset::MAX, |(_, start)| *start)
+        let next_index = self.epochs.partition_point(|(_, start)| *start <= offset);
+        match self.epochs.get(next_index) {
+            Some((_, start)) => *start,
+            None => Offset::MAX,
+        }
     }
 
     /// Returns the bounds for reading the segment at `index` below `up_to`.
@@ -91,17 +100,16 @@ impl LogSegments {
         now: Timestamp,
     ) -> Result<Timestamp> {
         let Some(segment) = self.segments.get(index) else { return Ok(now) };
-        let indexed = segment.largest_timestamp()?;
-        if indexed.is_some_and(|largest| largest >= cutoff) {
-            return Ok(indexed.unwrap_or(now));
+        if let Some(indexed) = segment.largest_timestamp()?
+            && indexed >= cutoff
+        {
+            return Ok(indexed);
         }
-        match segment.scan_largest_timestamp()? {
-            Some(largest) => Ok(largest),
-            None => dir
-                .storage
-                .modified(&segment.path())
-                .map_err(|error| Error::io("read the modification time of", segment.path(), error)),
+        if let Some(largest) = segment.scan_largest_timestamp()? {
+            return Ok(largest);
         }
+        let modified = dir.storage.modified(&segment.path());
+        modified.map_err(|error| Error::io("read the modification time of", segment.path(), error))
     }
 
     /// Returns the total size of the segments, excluding indexes.

@@ -68,14 +68,17 @@ impl QuotaShare {
     pub(super) fn try_add(&mut self, bytes: u64, are_markers: bool) -> io::Result<()> {
         let max_bytes = self.usage.quota.max_bytes;
         let may_exceed = are_markers || self.is_exempt || !self.usage.rejects_excess.load(Ordering::Relaxed);
-        let add = |used: u64| Some(used + bytes).filter(|total| may_exceed || *total <= max_bytes);
-        self.usage.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).map_err(|used| {
+        let add = |used: u64| {
+            let total = used + bytes;
+            if may_exceed || total <= max_bytes { Some(total) } else { None }
+        };
+        if let Err(used) = self.usage.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add) {
             let message = format!(
                 "the log holds {used} bytes, and {bytes} more would exceed its disk quota of {max_bytes} bytes; \
                  delete records or raise the quota"
             );
-            io::Error::new(io::ErrorKind::QuotaExceeded, message)
-        })?;
+            return Err(io::Error::new(io::ErrorKind::QuotaExceeded, message));
+        }
         self.bytes += bytes;
         Ok(())
     }

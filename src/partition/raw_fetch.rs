@@ -1,5 +1,7 @@
 //! The undecoded result of a read, as it is sent between nodes, and its validation by the receiver.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 
 use crate::error::{Corruption, Error, Result};
@@ -49,21 +51,14 @@ impl RawFetch {
         };
         let mut batches = Batches::new(self.records.clone());
         let mut next_offset = fetch_offset;
-        while let Some(rest) = self.records.get(batches.size_bytes()..).filter(|rest| !rest.is_empty()) {
+        while let Some(rest) = self.records.get(batches.size_bytes()..)
+            && !rest.is_empty()
+        {
             let is_first = batches.is_empty();
             if !is_first && batches.decompressed_bytes() >= max_decompressed_bytes {
                 return Ok((batches, next_offset));
             }
-            let pushed = BatchHeader::parse(rest).map_err(BatchError::from).and_then(|header| {
-                // Only the first batch can start below the requested offset.
-                let lowest = if is_first { header.last_offset() } else { header.base_offset() };
-                if lowest < next_offset || header.next_offset() > max_offset {
-                    let found = header.base_offset().to_i64();
-                    return Err(Corruption::UnexpectedBaseOffset { found, expected: next_offset }.into());
-                }
-                batches.push(batches.size_bytes(), header, max_decompressed_bytes).map(|()| header.next_offset())
-            });
-            match pushed {
+            match push_batch(&mut batches, rest, next_offset..max_offset, max_decompressed_bytes) {
                 Ok(end) => next_offset = end,
                 Err(error) if is_first => {
                     return Err(error.into_error(|reason| Error::InvalidBatch { position: 0, reason }));
@@ -71,6 +66,27 @@ impl RawFetch {
                 Err(_) => return Ok((batches, next_offset)),
             }
         }
-        Ok((batches, next_offset.max(self.next_offset.min(max_offset))))
+        // The sender's next offset also skips any gap after the last batch.
+        let end_of_gap = self.next_offset.min(max_offset);
+        Ok((batches, next_offset.max(end_of_gap)))
     }
+}
+
+/// Validates the batch at the start of `bytes`, which must be within `expected`, and adds it to `batches`. Returns the
+/// offset after the batch.
+fn push_batch(
+    batches: &mut Batches,
+    bytes: &[u8],
+    expected: Range<Offset>,
+    max_decompressed_bytes: usize,
+) -> std::result::Result<Offset, BatchError> {
+    let header = BatchHeader::parse(bytes)?;
+    // Only the first batch can start below the requested offset.
+    let lowest = if batches.is_empty() { header.last_offset() } else { header.base_offset() };
+    if lowest < expected.start || header.next_offset() > expected.end {
+        let found = header.base_offset().to_i64();
+        return Err(Corruption::UnexpectedBaseOffset { found, expected: expected.start }.into());
+    }
+    batches.push(batches.size_bytes(), header, max_decompressed_bytes)?;
+    Ok(header.next_offset())
 }

@@ -54,8 +54,12 @@ impl Default for ReadOptions {
 impl ReadOptions {
     /// Creates the default options: read up to 256 KiB of committed records without waiting.
     pub const fn new() -> Self {
-        let (isolation_level, up_to) = (IsolationLevel::ReadCommitted, ReadLimit::HighWatermark);
-        Self { max_bytes: 256 << 10, isolation_level, up_to, max_wait: Duration::ZERO }
+        Self {
+            max_bytes: 256 << 10,
+            isolation_level: IsolationLevel::ReadCommitted,
+            up_to: ReadLimit::HighWatermark,
+            max_wait: Duration::ZERO,
+        }
     }
 
     /// Sets the maximum number of bytes to return (`max.partition.fetch.bytes`). The first batch is returned even if it
@@ -146,8 +150,9 @@ impl FetchData {
         let RawFetch { high_watermark, log_start_offset, .. } = raw;
         let mut fetched =
             Self { fetch_offset, next_offset, high_watermark, log_start_offset, batches, ..Self::default() };
-        fetched.leader_epoch =
-            last_fetched_epoch(&fetched, || raw.leader_epoch.filter(|_| next_offset == raw.next_offset));
+        // The sender's epoch applies only if decoding has reached the end of the sender's read.
+        let epoch_of_gap = if next_offset == raw.next_offset { raw.leader_epoch } else { None };
+        fetched.leader_epoch = last_fetched_epoch(&fetched, || epoch_of_gap);
         if fetched.may_have_aborted_batches(isolation_level) {
             fetched.aborted = aborted_batches(raw.aborted, &fetched);
         }
@@ -255,12 +260,15 @@ impl Iterator for IntoFetchedRecords {
     fn next(&mut self) -> Option<OwnedRecord> {
         let FetchData { batches, aborted, fetch_offset, .. } = &self.fetched;
         loop {
-            if let Some(record) = self.current.as_mut().and_then(|records| records.next_from(*fetch_offset)) {
+            if let Some(records) = &mut self.current
+                && let Some(record) = records.next_from(*fetch_offset)
+            {
                 return Some(record);
             }
             let batch = batches.get(self.next_batch)?;
-            let is_visible = aborted.get(self.next_batch) != Some(&true) && !batch.header().is_control();
-            self.current = is_visible.then(|| batch.owned_records());
+            let is_aborted = aborted.get(self.next_batch) == Some(&true);
+            let is_visible = !is_aborted && !batch.header().is_control();
+            self.current = if is_visible { Some(batch.owned_records()) } else { None };
             self.next_batch += 1;
         }
     }
@@ -286,29 +294,36 @@ impl FetchSplitter {
     /// next offset and leader epoch are those of a read that ended after its last record. Callers must use only the
     /// part's records, not its batches.
     pub(crate) fn split(mut self, max_records: usize) -> (FetchData, Option<Self>) {
-        let (batches, segment) = (self.rest.batches.empty_clone(), self.rest.segment.clone());
-        let mut part = FetchData { batches, aborted: Vec::new(), segment, ..self.rest };
+        let mut part = FetchData {
+            batches: self.rest.batches.empty_clone(),
+            aborted: Vec::new(),
+            segment: self.rest.segment.clone(),
+            ..self.rest
+        };
         let mut wanted = max_records;
-        while let Some(header) = self.rest.batches.get(self.next_batch).map(|batch| *batch.header()) {
-            if header.record_count() == 0
-                || header.is_control()
-                || self.rest.aborted.get(self.next_batch) == Some(&true)
-            {
+        while let Some(batch) = self.rest.batches.get(self.next_batch) {
+            let header = *batch.header();
+            let is_aborted = self.rest.aborted.get(self.next_batch) == Some(&true);
+            if header.record_count() == 0 || header.is_control() || is_aborted {
                 self.next_batch += 1;
-            } else if wanted == 0 {
-                return (part, Some(self));
-            } else if let Some((count, last)) =
-                self.rest.batches.move_records(self.next_batch, part.fetch_offset, wanted, &mut part.batches)
-            {
-                wanted -= count;
-                self.rest.fetch_offset = last.plus(1);
-                (part.next_offset, part.leader_epoch) = (last.plus(1), header.leader_epoch());
-            } else {
-                self.next_batch += 1;
+                continue;
             }
+            if wanted == 0 {
+                return (part, Some(self));
+            }
+            let moved = self.rest.batches.move_records(self.next_batch, part.fetch_offset, wanted, &mut part.batches);
+            let Some((count, last_offset)) = moved else {
+                self.next_batch += 1;
+                continue;
+            };
+            wanted -= count;
+            self.rest.fetch_offset = last_offset.plus(1);
+            part.next_offset = last_offset.plus(1);
+            part.leader_epoch = header.leader_epoch();
         }
         // The last part also covers any markers, aborted records and gaps after its records.
-        (part.next_offset, part.leader_epoch) = (self.rest.next_offset, self.rest.leader_epoch);
+        part.next_offset = self.rest.next_offset;
+        part.leader_epoch = self.rest.leader_epoch;
         (part, None)
     }
 }
@@ -344,9 +359,12 @@ impl FetchedRecords<'_> {
     /// Moves to the next visible batch. Returns `false` if there is none.
     #[inline(never)]
     fn advance(&mut self) -> bool {
-        let batch = self.visible.next();
-        self.current = batch.map_or(Records::empty(), |batch| batch.records());
-        batch.is_some()
+        let Some(batch) = self.visible.next() else {
+            self.current = Records::empty();
+            return false;
+        };
+        self.current = batch.records();
+        true
     }
 }
 
@@ -360,8 +378,11 @@ impl<'a> Iterator for FetchedRecords<'a> {
             match self.current.next() {
                 Some(record) if record.offset() >= self.fetch_offset => return Some(record),
                 Some(_) => {}
-                None if self.advance() => {}
-                None => return None,
+                None => {
+                    if !self.advance() {
+                        return None;
+                    }
+                }
             }
         }
     }
@@ -369,7 +390,8 @@ impl<'a> Iterator for FetchedRecords<'a> {
     fn fold<B, F: FnMut(B, RecordView<'a>) -> B>(mut self, initial: B, mut visit: F) -> B {
         let mut folded = initial;
         loop {
-            for record in std::mem::replace(&mut self.current, Records::empty()) {
+            let records = std::mem::replace(&mut self.current, Records::empty());
+            for record in records {
                 if record.offset() >= self.fetch_offset {
                     folded = visit(folded, record);
                 }
@@ -450,9 +472,13 @@ impl Partition {
             check_epoch(self.name(), view, offsets, offset, epoch)?;
             check_range(self.name(), view, offsets, offset)?;
             let fetched = read_segments(view, offsets, offset, options, Decoding::ChecksumOnly)?;
-            let may_have_aborted = fetched.may_have_aborted_batches(options.isolation_level);
+            let aborted = if fetched.may_have_aborted_batches(options.isolation_level) {
+                collect_aborted_transactions(view, &fetched)?
+            } else {
+                Vec::new()
+            };
             Ok(RawFetch {
-                aborted: if may_have_aborted { collect_aborted_transactions(view, &fetched)? } else { Vec::new() },
+                aborted,
                 records: fetched.batches.into_bytes(),
                 next_offset: fetched.next_offset,
                 leader_epoch: fetched.leader_epoch,
@@ -509,7 +535,8 @@ impl Partition {
             let (current_view, current_offsets) = self.inner.published.load();
             if sync::Arc::ptr_eq(&view, &current_view) && current_offsets.all_at_least(offsets) {
                 // The partition may have been closed and deleted during the read.
-                return self.inner.health.check_readable().and(result);
+                self.inner.health.check_readable()?;
+                return result;
             }
         }
     }
@@ -519,29 +546,37 @@ impl Partition {
     fn wait_for_data(&self, offset: Offset, options: ReadOptions) -> Result<()> {
         let deadline = self.inner.clock.monotonic().after(options.max_wait);
         loop {
-            let ready = || {
-                let (view, offsets) = self.inner.published.load();
-                let in_range = view.log_start <= offset && offset <= offsets.log_end;
-                let has_stopped = self.inner.health.status() == Status::Closed || self.inner.health.has_log_failed();
-                options.max_offset(offsets) > offset || !in_range || has_stopped
-            };
+            let ready = || self.is_ready_to_read(offset, options);
             let mut flush_is_due = false;
+            // Runs before each sleep, and returns `None` to end the wait.
             let remaining = || {
                 self.expedite_flush();
                 let now = self.inner.clock.monotonic();
-                let flush_deadline =
-                    self.inner.flusher.state().flush_deadline().filter(|_| self.inner.health.status() == Status::Open);
-                flush_is_due = flush_deadline.is_some_and(|flush_at| flush_at <= now);
-                let wake_at = flush_deadline.map_or(deadline, |flush_at| flush_at.min(deadline));
-                Some(wake_at.since(now)).filter(|timeout| !timeout.is_zero() && !flush_is_due)
+                let mut wake_at = deadline;
+                flush_is_due = false;
+                if let Some(flush_at) = self.inner.flusher.state().flush_deadline()
+                    && self.inner.health.status() == Status::Open
+                {
+                    flush_is_due = flush_at <= now;
+                    wake_at = flush_at.min(deadline);
+                }
+                let timeout = wake_at.since(now);
+                if timeout.is_zero() || flush_is_due { None } else { Some(timeout) }
             };
-            if self.inner.published.changed().wait_until(|| self.inner.writer.try_lock(), ready, remaining)
-                || !flush_is_due
-            {
+            let is_ready = self.inner.published.changed().wait_until(|| self.inner.writer.try_lock(), ready, remaining);
+            if is_ready || !flush_is_due {
                 return Ok(());
             }
             self.inner.flusher.flush()?;
         }
+    }
+
+    /// Returns whether a read at `offset` would make progress or fail.
+    fn is_ready_to_read(&self, offset: Offset, options: ReadOptions) -> bool {
+        let (view, offsets) = self.inner.published.load();
+        let in_range = view.log_start <= offset && offset <= offsets.log_end;
+        let has_stopped = self.inner.health.status() == Status::Closed || self.inner.health.has_log_failed();
+        options.max_offset(offsets) > offset || !in_range || has_stopped
     }
 }
 
@@ -556,7 +591,8 @@ pub(super) fn read_view(
     check_range(partition, view, offsets, offset)?;
     let mut fetched = read_segments(view, offsets, offset, options, Decoding::Records)?;
     if fetched.may_have_aborted_batches(options.isolation_level) {
-        fetched.aborted = aborted_batches(collect_aborted_transactions(view, &fetched)?, &fetched);
+        let transactions = collect_aborted_transactions(view, &fetched)?;
+        fetched.aborted = aborted_batches(transactions, &fetched);
     }
     Ok(fetched)
 }
@@ -579,7 +615,9 @@ fn read_segments(
         ..FetchData::default()
     };
     let mut index = view.segment_index(offset);
-    while let Some(segment) = view.segments.get(index).filter(|_| fetched.next_offset < max_offset) {
+    while let Some(segment) = view.segments.get(index)
+        && fetched.next_offset < max_offset
+    {
         let limits = ReadBounds { log_end_offset: offsets.log_end, ..view.read_bounds(index, max_offset) };
         let read = segment.read_with(fetched.next_offset, options.max_bytes, &limits, decoding)?;
         fetched.next_offset = read.next_offset.max(fetched.next_offset);
@@ -633,13 +671,19 @@ pub(super) fn find_truncation(
     position: Offset,
     epoch: Option<LeaderEpoch>,
 ) -> Option<(LeaderEpoch, Offset)> {
-    epoch.zip(divergent_offset(&view.epochs, offsets.log_end, position, epoch?))
+    let epoch = epoch?;
+    let diverges_at = divergent_offset(&view.epochs, offsets.log_end, position, epoch)?;
+    Some((epoch, diverges_at))
 }
 
 fn check_range(partition: &TopicPartition, view: &LogSegments, offsets: LogOffsets, offset: Offset) -> Result<()> {
     if offset < view.log_start || offset > offsets.log_end {
-        let (partition, log_start_offset, log_end_offset) = (partition.clone(), view.log_start, offsets.log_end);
-        return Err(Error::OffsetOutOfRange { partition, requested: offset, log_start_offset, log_end_offset });
+        return Err(Error::OffsetOutOfRange {
+            partition: partition.clone(),
+            requested: offset,
+            log_start_offset: view.log_start,
+            log_end_offset: offsets.log_end,
+        });
     }
     Ok(())
 }
@@ -672,7 +716,7 @@ fn aborted_batches(mut entries: Vec<AbortedRange>, fetched: &FetchData) -> Vec<b
 fn apply_abort_markers(fetched: &FetchData, aborted: &mut [bool]) {
     let mut aborted_producers: Vec<ProducerId> = Vec::new();
     let mut batches = fetched.batches.iter();
-    for aborted in aborted.iter_mut().rev() {
+    for is_aborted in aborted.iter_mut().rev() {
         let Some(batch) = batches.next_back() else { return };
         let Some(producer) = batch.header().producer_id() else { continue };
         match batch.control() {
@@ -681,14 +725,21 @@ fn apply_abort_markers(fetched: &FetchData, aborted: &mut [bool]) {
             }
             Some(ControlRecord::Commit { .. }) => aborted_producers.retain(|other| *other != producer),
             Some(_) => {}
-            None => *aborted |= batch.header().is_transactional() && aborted_producers.contains(&producer),
+            None => {
+                if batch.header().is_transactional() && aborted_producers.contains(&producer) {
+                    *is_aborted = true;
+                }
+            }
         }
     }
 }
 
 /// Returns the aborted transactions that overlap the fetched offsets.
 fn collect_aborted_transactions(view: &LogSegments, fetched: &FetchData) -> Result<Vec<AbortedRange>> {
-    let first_offset = fetched.batches.iter().next().map_or(fetched.fetch_offset, |batch| batch.header().base_offset());
+    let first_offset = match fetched.batches.iter().next() {
+        Some(batch) => batch.header().base_offset(),
+        None => fetched.fetch_offset,
+    };
     let mut entries = Vec::new();
     let mut index = view.segments.skip_without_aborts(view.segment_index(first_offset))?;
     while let Some(segment) = view.segments.get(index) {
@@ -714,7 +765,9 @@ fn search_by_timestamp(
     timestamp: Timestamp,
 ) -> Result<Option<OffsetAndTimestamp>> {
     let mut index = view.segments.skip_older(0, timestamp)?;
-    while let Some(segment) = view.segments.get(index).filter(|segment| segment.base_offset() < max_offset) {
+    while let Some(segment) = view.segments.get(index)
+        && segment.base_offset() < max_offset
+    {
         let limits = ReadBounds { log_end_offset: offsets.log_end, ..view.read_bounds(index, max_offset) };
         if segment.largest_timestamp()?.is_some_and(|largest| largest >= timestamp)
             && let Some((timestamp, offset, leader_epoch)) =

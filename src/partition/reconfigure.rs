@@ -53,7 +53,10 @@ impl Partition {
         inner.published.notify();
         // `needs_flush` is also set if an earlier call required syncs but failed to flush, so that flush is retried
         // here.
-        if needs_flush? { inner.flusher.flush() } else { Ok(()) }
+        if needs_flush? {
+            inner.flusher.flush()?;
+        }
+        Ok(())
     }
 }
 

@@ -48,12 +48,15 @@ impl Partition {
         let fetched = self.with_view(|view, offsets| {
             // During `reset_to`, the log end offset can be below the log start offset.
             let is_beyond_log = offset >= offsets.log_end.max(view.log_start);
-            (!is_beyond_log).then(|| self.read_below(view, offsets, offset..offsets.log_end, 0)).transpose()
+            if is_beyond_log {
+                return Ok(None);
+            }
+            let fetched = self.read_below(view, offsets, offset..offsets.log_end, 0)?;
+            Ok(Some(fetched))
         })?;
+        let Some(fetched) = fetched else { return Ok(None) };
         let mut found = None;
-        if let Some(fetched) = fetched {
-            for_each_record(&fetched, &(offset..offset.plus(1)), |record| found = Some(record));
-        }
+        for_each_record(&fetched, &(offset..offset.plus(1)), |record| found = Some(record));
         Ok(found)
     }
 
@@ -119,8 +122,16 @@ impl Partition {
         };
         let generation = self.inner.flusher.state().generation();
         let end = end.min(self.log_end_offset());
-        let (front, back) = (VecDeque::new(), VecDeque::new());
-        RecordRange { partition: self, front, start, end, back, fetch_bytes: 0, generation, original_end: end }
+        RecordRange {
+            partition: self,
+            front: VecDeque::new(),
+            start,
+            end,
+            back: VecDeque::new(),
+            fetch_bytes: 0,
+            generation,
+            original_end: end,
+        }
     }
 
     /// Reads the batches from `range.start` that are entirely below `range.end`. If there are none, reads the batch
@@ -139,7 +150,10 @@ impl Partition {
             read_view(self.name(), view, LogOffsets { last_stable, ..offsets }, range.start, options)
         };
         let fetched = read(range.end, max_bytes)?;
-        if fetched.next_offset() > range.start { Ok(fetched) } else { read(offsets.log_end, 0) }
+        if fetched.next_offset() > range.start {
+            return Ok(fetched);
+        }
+        read(offsets.log_end, 0)
     }
 
     /// Repeats `read` until no truncation or deletion has interfered with it.
@@ -193,17 +207,34 @@ enum Side {
     Back,
 }
 
+/// The result of one fetch for a [`RecordRange`].
+struct RangeFetch {
+    fetched: FetchData,
+    /// The offsets of the range that the fetch covers. Its batches can extend beyond them.
+    covered: Range<Offset>,
+}
+
 impl RecordRange<'_> {
     /// Fetches until the buffer on `side` has a record, or the whole range is fetched.
     #[inline(never)]
     fn fill(&mut self, side: Side) -> Result<()> {
-        while self.start.is_none_or(|start| start < self.end) && self.buffer(side).is_empty() {
+        while self.has_unfetched_offsets() && self.buffer(side).is_empty() {
             if let Err(error) = self.fetch(side) {
-                (self.start, self.front, self.back) = (Some(self.end), VecDeque::new(), VecDeque::new());
+                // The iterator ends after an error.
+                self.start = Some(self.end);
+                self.front = VecDeque::new();
+                self.back = VecDeque::new();
                 return Err(error);
             }
         }
         Ok(())
+    }
+
+    fn has_unfetched_offsets(&self) -> bool {
+        match self.start {
+            Some(start) => start < self.end,
+            None => true,
+        }
     }
 
     fn buffer(&mut self, side: Side) -> &mut VecDeque<OwnedRecord> {
@@ -216,7 +247,7 @@ impl RecordRange<'_> {
     fn fetch(&mut self, side: Side) -> Result<()> {
         let result = self.partition.with_view(|view, offsets| self.read(view, offsets, side));
         self.check_unchanged()?;
-        let Some((fetched, covered)) = result? else {
+        let Some(RangeFetch { fetched, covered }) = result? else {
             self.start = Some(self.end);
             return Ok(());
         };
@@ -230,36 +261,59 @@ impl RecordRange<'_> {
         Ok(())
     }
 
-    /// Reads batches at one side of the remaining offsets. Returns them with the offsets that they cover, or `None` if
-    /// nothing remains.
-    fn read(&self, view: &LogSegments, offsets: LogOffsets, side: Side) -> Result<Option<(FetchData, Range<Offset>)>> {
-        let (start, end) = (self.start.unwrap_or(view.log_start), self.end.min(offsets.log_end));
+    /// Reads batches at one side of the remaining offsets. Returns `None` if nothing remains.
+    fn read(&self, view: &LogSegments, offsets: LogOffsets, side: Side) -> Result<Option<RangeFetch>> {
+        let start = self.start.unwrap_or(view.log_start);
+        let end = self.end.min(offsets.log_end);
         view.check_not_deleted(self.partition.name(), start, offsets.log_end)?;
         if start >= end {
             return Ok(None);
         }
-        let read = |from| self.partition.read_below(view, offsets, from..end, self.fetch_bytes);
-        if matches!(side, Side::Front) {
-            let fetched = read(start)?;
-            let next = fetched.next_offset().min(end);
-            return Ok((next > start).then_some((fetched, start..next)));
+        match side {
+            Side::Front => self.read_front(view, offsets, start..end),
+            Side::Back => self.read_back(view, offsets, start..end).map(Some),
         }
+    }
+
+    /// Reads the first batches in `range`. Returns `None` if the read makes no progress.
+    fn read_front(&self, view: &LogSegments, offsets: LogOffsets, range: Range<Offset>) -> Result<Option<RangeFetch>> {
+        let Range { start, end } = range;
+        let fetched = self.partition.read_below(view, offsets, start..end, self.fetch_bytes)?;
+        let next = fetched.next_offset().min(end);
+        if next <= start {
+            return Ok(None);
+        }
+        Ok(Some(RangeFetch { fetched, covered: start..next }))
+    }
+
+    /// Reads the last batches in `range`, which must not be empty.
+    fn read_back(&self, view: &LogSegments, offsets: LogOffsets, range: Range<Offset>) -> Result<RangeFetch> {
+        let Range { start, end } = range;
         // Batches can only be read forwards. Start early enough that one read usually reaches the end.
         let last = Offset(end.0 - 1);
-        let segment = view.segments.get(view.segment_index(last)).filter(|_| self.fetch_bytes > 0);
-        let from = segment.map_or(Ok(last), |segment| segment.offset_before(last, self.fetch_bytes as u64 / 2))?;
-        let mut from = from.clamp(start, last);
+        let estimate = match view.segments.get(view.segment_index(last)) {
+            Some(segment) if self.fetch_bytes > 0 => segment.offset_before(last, self.fetch_bytes as u64 / 2)?,
+            _ => last,
+        };
+        let mut from = estimate.clamp(start, last);
         loop {
-            from = match read(from) {
-                Ok(fetched) if (from.plus(1)..end).contains(&fetched.next_offset()) => fetched.next_offset(),
+            let later_offsets = from.plus(1)..end;
+            match self.partition.read_below(view, offsets, from..end, self.fetch_bytes) {
+                // The read stopped before the end, so there are later batches.
+                Ok(fetched) if later_offsets.contains(&fetched.next_offset()) => from = fetched.next_offset(),
                 Ok(fetched) => {
-                    let first = fetched.batches().iter().next().map_or(from, |batch| batch.header().base_offset());
-                    return Ok(Some((fetched, first.clamp(start, from)..end)));
+                    let first = match fetched.batches().iter().next() {
+                        Some(batch) => batch.header().base_offset(),
+                        None => from,
+                    };
+                    return Ok(RangeFetch { fetched, covered: first.clamp(start, from)..end });
                 }
                 // Return the records after the corruption first.
-                Err(Error::Corrupt { offsets, .. }) if (from.plus(1)..end).contains(&offsets.end) => offsets.end,
+                Err(Error::Corrupt { offsets: corrupt, .. }) if later_offsets.contains(&corrupt.end) => {
+                    from = corrupt.end;
+                }
                 Err(error) => return Err(error),
-            };
+            }
         }
     }
 
@@ -282,7 +336,10 @@ impl Iterator for RecordRange<'_> {
         {
             return Some(Err(error));
         }
-        self.front.pop_front().or_else(|| self.back.pop_front()).map(Ok)
+        if let Some(record) = self.front.pop_front() {
+            return Some(Ok(record));
+        }
+        self.back.pop_front().map(Ok)
     }
 }
 
@@ -294,7 +351,10 @@ impl DoubleEndedIterator for RecordRange<'_> {
         {
             return Some(Err(error));
         }
-        self.back.pop_back().or_else(|| self.front.pop_back()).map(Ok)
+        if let Some(record) = self.back.pop_back() {
+            return Some(Ok(record));
+        }
+        self.front.pop_back().map(Ok)
     }
 }
 

@@ -33,7 +33,7 @@ use super::producer_state::ProducerState;
 use super::producer_state_manager::ProducerFiles;
 use super::published::{LogOffsets, LogSegments};
 use super::recovery_report::{RecoveryReport, TruncatedTail};
-use super::replay::{RecoveryState, readers_of};
+use super::replay::{LogPosition, RecoveryState, readers_of};
 use super::segment_list::SegmentList;
 use super::segment_split;
 use super::snapshot_files::SnapshotFiles;
@@ -65,6 +65,15 @@ pub(super) struct LoadedLog {
     pub(super) report: RecoveryReport,
 }
 
+/// The offsets that recovery has determined.
+#[derive(Clone, Copy)]
+struct RecoveredOffsets {
+    log_end: Offset,
+    synced_offset: Offset,
+    /// The cleaner checkpoint.
+    cleaned_offset: Option<Offset>,
+}
+
 /// The inputs for one run of recovery.
 pub(super) struct LogLoader<'a> {
     pub(super) dir: &'a PartitionDir,
@@ -87,12 +96,12 @@ pub(super) struct LogLoader<'a> {
 impl LogLoader<'_> {
     pub(super) fn load(self) -> Result<LoadedLog> {
         let dir = self.dir;
-        self.recover().inspect_err(|error| {
-            // The failed operation may have been an fsync.
-            if matches!(error, Error::Io { .. } | Error::Poisoned { .. }) {
-                dir.mark_failed_sync();
-            }
-        })
+        let result = self.recover();
+        // The failed operation may have been an fsync.
+        if matches!(result, Err(Error::Io { .. } | Error::Poisoned { .. })) {
+            dir.mark_failed_sync();
+        }
+        result
     }
 
     fn recover(mut self) -> Result<LoadedLog> {
@@ -103,37 +112,31 @@ impl LogLoader<'_> {
         if segment_files.is_empty() && !has_flags {
             self.expect_lost_directory(&mut checkpoints);
         }
-        let integrity =
-            IntegrityCheck::start(self.dir, &mut segment_files, &mut checkpoints, !self.open_segments.is_empty())?;
-        let is_new = segment_files.is_empty() && checkpoints.log_start.is_none();
+        let is_reopen = !self.open_segments.is_empty();
+        let integrity = IntegrityCheck::start(self.dir, &mut segment_files, &mut checkpoints, is_reopen)?;
         let (previous_start, obsolete) = Self::split_at_log_start(&mut segment_files, &checkpoints);
+        let previous_end = integrity.durable_end();
+        let has_lost_all_segments = segment_files.is_empty() && previous_end > previous_start;
+        let is_new = segment_files.is_empty() && checkpoints.log_start.is_none() && !has_lost_all_segments;
         // If all segments are missing, continue after the last synced offset.
-        let previous_end = Some(integrity.durable_end())
-            .filter(|previous_end| segment_files.is_empty() && *previous_end > previous_start);
-        let log_start = previous_end
-            .filter(|_| !self.dir.fails_on_corruption() && !self.reserves_lost_offsets())
-            .unwrap_or(previous_start);
-        let mut state =
-            self.load_state(&segment_files, snapshots, &checkpoints, log_start, is_new && previous_end.is_none())?;
-        state.record_lost(
-            previous_end.filter(|_| log_start > previous_start).map(|previous_end| previous_start..previous_end),
-        );
+        let starts_after_loss =
+            has_lost_all_segments && !self.dir.fails_on_corruption() && !self.reserves_lost_offsets();
+        let log_start = if starts_after_loss { previous_end } else { previous_start };
+        let mut state = self.load_state(&segment_files, snapshots, &checkpoints, log_start, is_new)?;
+        if starts_after_loss {
+            state.record_lost(previous_start..previous_end);
+        }
         if state.segments.is_empty() {
             state.segments.push(self.create_segment(log_start)?);
             if !mutants::is_enabled(mutants::SKIPPED_DIRECTORY_SYNC) {
                 self.dir.sync_unless_creating()?;
             }
         }
+
         integrity.prepare(&mut state)?;
         let verified_from = self.verify_segments(&mut state)?;
         if self.has_fatal_data_loss(&state) {
-            return Err(self.data_loss_error(
-                &state,
-                Corruption::Malformed(format!(
-                    "the log ends here but was synced up to offset {}",
-                    state.recovery_point
-                )),
-            ));
+            return Err(self.data_loss_error(&state));
         }
         if mutants::is_enabled(mutants::REUSED_OFFSET) {
             state.discard_verified(verified_from)?;
@@ -143,13 +146,16 @@ impl LogLoader<'_> {
             state.durable_end = state.durable_end.max(state.end.max(state.log_start).plus(1));
         }
         let missing = state.end.max(state.log_start)..state.durable_end;
-        state.record_lost(Some(missing.clone()).filter(|lost| !lost.is_empty()));
-        if !missing.is_empty() && self.reserves_lost_offsets() {
-            integrity.record_lost_tail(&mut state, missing)?;
-            state.end = state.durable_end;
-            state.segments.push(self.create_segment(state.end)?);
-            self.dir.sync_directory()?;
+        if !missing.is_empty() {
+            state.record_lost(missing.clone());
+            if self.reserves_lost_offsets() {
+                integrity.record_lost_tail(&mut state, missing)?;
+                state.end = state.durable_end;
+                state.segments.push(self.create_segment(state.end)?);
+                self.dir.sync_directory()?;
+            }
         }
+
         let end = self.resolve_log_end(&mut state, &obsolete)?;
         integrity.save_findings(&mut state)?;
         if let Some(lost) = &state.report.lost_offsets {
@@ -166,12 +172,13 @@ impl LogLoader<'_> {
             self.dir.clear_failed_sync()?;
             self.dir.sync_directory()?;
         }
-        let cleaned = self.repair_cleaner_checkpoint(&checkpoints, log_start, end)?;
+
+        let cleaned_offset = self.repair_cleaner_checkpoint(&checkpoints, log_start, end)?;
         self.repair_high_watermark_checkpoint(&checkpoints, end)?;
         self.recover_leader_epoch(&mut state, end)?;
         self.dir.finish_creation()?;
         integrity.finish(&mut state, synced);
-        self.finish(state, verified_from, (end, synced, cleaned))
+        self.finish(state, verified_from, RecoveredOffsets { log_end: end, synced_offset: synced, cleaned_offset })
     }
 
     /// Makes recovery report a loss if the directory is empty, although its log has checkpointed it. A replica's node
@@ -195,6 +202,7 @@ impl LogLoader<'_> {
     /// Journal markers remain only if a file of the journal is missing.
     fn prepare_directory(&mut self) -> Result<DirectoryContents> {
         let mut is_replayed = false;
+        // Each step that changes the segments starts over, with a new listing of the directory.
         loop {
             let mut replaced = BTreeSet::new();
             let result = clean_up_directory(self.dir, &mut replaced, &|base, len| self.open_segment(base, len));
@@ -205,13 +213,22 @@ impl LogLoader<'_> {
                 is_replayed = true;
                 continue;
             }
-            if self.open_segments.is_empty() && self.replace_merged_sources(&mut contents)? {
-                continue;
-            }
-            let is_import = self.open_segments.is_empty() && !contents.has_flags;
-            if !is_import || !segment_split::split_next(self.dir, &mut contents, self.segment_config)? {
+            let is_reopen = !self.open_segments.is_empty();
+            if is_reopen {
                 return Ok(contents);
             }
+            let has_replaced_sources = self.replace_merged_sources(&mut contents)?;
+            if has_replaced_sources {
+                continue;
+            }
+            let is_import = !contents.has_flags;
+            if is_import {
+                let has_split_segment = segment_split::split_next(self.dir, &mut contents, self.segment_config)?;
+                if has_split_segment {
+                    continue;
+                }
+            }
+            return Ok(contents);
         }
     }
 
@@ -255,7 +272,10 @@ impl LogLoader<'_> {
             let is_current = |reader: &&Arc<SegmentReader>| reader.base_offset() == base && !reader.is_deleted();
             self.open_segments.iter().find(is_current).map(|reader| Arc::clone(reader.log_file()))
         };
-        markers.iter().try_for_each(|marker| contents.replay(storage, marker, &open_file))
+        for marker in markers {
+            contents.replay(storage, marker, &open_file)?;
+        }
+        Ok(())
     }
 
     /// Returns whether new records must skip the offsets lost from the end of the log, so that the lost records can
@@ -274,19 +294,28 @@ impl LogLoader<'_> {
         segment_files: &mut Vec<(Offset, u64)>,
         checkpoints: &CheckpointedOffsets,
     ) -> (Offset, Vec<(Offset, u64)>) {
-        let first = segment_files.first().map_or(FIRST_OFFSET, |(base, _)| *base);
-        let log_start = checkpoints.log_start.map_or(first, |start| start.max(first));
-        let obsolete_count = segment_files.windows(2).take_while(|pair| pair[1].0 <= log_start).count();
-        (log_start, segment_files.drain(..obsolete_count).collect())
+        let first_base = match segment_files.first() {
+            Some((base, _)) => *base,
+            None => FIRST_OFFSET,
+        };
+        let log_start = checkpoints.log_start.unwrap_or(first_base).max(first_base);
+        // A segment ends at the base offset of the next one.
+        let segment_ends = segment_files.iter().skip(1).map(|(base, _)| *base);
+        let obsolete_count = segment_ends.take_while(|end| *end <= log_start).count();
+        let obsolete = segment_files.drain(..obsolete_count).collect();
+        (log_start, obsolete)
     }
 
     fn delete_below_log_start(&self, obsolete: &[(Offset, u64)]) -> Result<()> {
+        if obsolete.is_empty() {
+            return Ok(());
+        }
         for (base, _) in obsolete {
             for suffix in [".log", ".index", ".timeindex", ".txnindex"] {
                 self.dir.remove(&format!("{:020}{suffix}", base.0))?;
             }
         }
-        if obsolete.is_empty() { Ok(()) } else { self.dir.sync_directory() }
+        self.dir.sync_directory()
     }
 
     /// Sets a segment aside by renaming it to `.kept`.
@@ -297,14 +326,14 @@ impl LogLoader<'_> {
             if !names.contains(&name) {
                 continue;
             }
-            let mut to = format!("{name}.kept");
-            for attempt in 2.. {
-                if !names.contains(&to) {
-                    break;
-                }
-                to = format!("{name}.{attempt}.kept");
+            let mut kept_name = format!("{name}.kept");
+            let mut attempt = 1;
+            while names.contains(&kept_name) {
+                attempt += 1;
+                kept_name = format!("{name}.{attempt}.kept");
             }
-            let (from, to) = (self.dir.join(&name), self.dir.join(&to));
+            let from = self.dir.join(&name);
+            let to = self.dir.join(&kept_name);
             // Renaming through a handle works even if readers have the file open.
             let file = self.dir.storage.open(&from, 0).map_err(|error| Error::io("open", &from, error))?;
             file.rename(&to).map_err(|error| Error::io("rename", &from, error))?;
@@ -323,15 +352,13 @@ impl LogLoader<'_> {
     ) -> Result<RecoveryState> {
         let stored_flags = self.read_flags()?;
         // A crash during creation can leave an empty first segment without a flags file.
-        let is_unwritten = is_new || log_start == FIRST_OFFSET && segment_files.iter().all(|(_, len)| *len == 0);
-        // Most partitions in a log get an idempotent producer. Setting the flag later would cost three more fsyncs.
-        let expects_producers = !self.dir.is_standalone() && !self.dir.fails_on_corruption();
-        let initial_flags = PartitionFlags { has_producers: expects_producers, ..PartitionFlags::NONE };
-        let flags = stored_flags.unwrap_or(if is_unwritten { initial_flags } else { PartitionFlags::UNKNOWN });
-        if stored_flags.is_none() {
-            self.dir.write_flags(flags)?;
-        }
-        let entries = self.dir.read_epochs()?.filter(|entries| self.validate_epochs(entries));
+        let has_only_empty_segments = segment_files.iter().all(|(_, len)| *len == 0);
+        let is_unwritten = is_new || (log_start == FIRST_OFFSET && has_only_empty_segments);
+        let flags = match stored_flags {
+            Some(flags) => flags,
+            None => self.write_initial_flags(is_unwritten)?,
+        };
+        let entries = self.read_valid_epochs()?;
         let imported = stored_flags.is_none() && !is_unwritten;
         let rebuild_epochs = imported || entries.is_none();
         let epochs = LeaderEpochCache::from_entries(entries.unwrap_or_default()).unwrap_or_default();
@@ -370,6 +397,19 @@ impl LogLoader<'_> {
         })
     }
 
+    /// Creates the flags file of a partition that has none, and returns the flags.
+    fn write_initial_flags(&self, is_unwritten: bool) -> Result<PartitionFlags> {
+        let flags = if is_unwritten {
+            // Most partitions in a log get an idempotent producer. Setting the flag later would cost three more fsyncs.
+            let expects_producers = !self.dir.is_standalone() && !self.dir.fails_on_corruption();
+            PartitionFlags { has_producers: expects_producers, ..PartitionFlags::NONE }
+        } else {
+            PartitionFlags::UNKNOWN
+        };
+        self.dir.write_flags(flags)?;
+        Ok(flags)
+    }
+
     /// Returns the offset below which any recovered record is committed.
     fn known_high_watermark(&self, checkpoints: &CheckpointedOffsets) -> Offset {
         match self.config.high_watermark_mode {
@@ -389,15 +429,16 @@ impl LogLoader<'_> {
         Ok(())
     }
 
-    /// Returns whether the epoch checkpoint is valid. If not, it is rebuilt from the log.
-    fn validate_epochs(&self, entries: &[(LeaderEpoch, Offset)]) -> bool {
-        let result = LeaderEpochCache::from_entries(entries.to_vec());
-        if let Err(reason) = &result {
+    /// Reads the epoch checkpoint. Returns `None` if it is missing or invalid, and must be rebuilt from the log.
+    fn read_valid_epochs(&self) -> Result<Option<Vec<(LeaderEpoch, Offset)>>> {
+        let Some(entries) = self.dir.read_epochs()? else { return Ok(None) };
+        if let Err(reason) = LeaderEpochCache::from_entries(entries.clone()) {
             trace::warn(&self.dir.path, || {
                 format!("rebuilding invalid leader epoch checkpoint from the log: {reason}")
             });
+            return Ok(None);
         }
-        result.is_ok()
+        Ok(Some(entries))
     }
 
     /// Reads the flags, replacing a corrupt file with [`PartitionFlags::UNKNOWN`].
@@ -414,52 +455,62 @@ impl LogLoader<'_> {
 
     /// Opens a segment, reusing an existing reader unless its file was replaced or deleted.
     fn open_segment(&self, base: Offset, len: u64) -> Result<Segment> {
-        let index = self.open_segments.binary_search_by_key(&base, |reader| reader.base_offset()).ok();
-        let open = index.map(|index| &self.open_segments[index]);
-        match open.filter(|reader| !self.replaced.contains(&base) && !reader.is_deleted()) {
-            Some(reader) => Segment::reopen_for_append(reader),
-            None => Segment::load(&self.dir.storage, &self.dir.path, base, len, self.segment_config),
+        if let Ok(index) = self.open_segments.binary_search_by_key(&base, |reader| reader.base_offset()) {
+            let reader = &self.open_segments[index];
+            if !self.replaced.contains(&base) && !reader.is_deleted() {
+                return Segment::reopen_for_append(reader);
+            }
         }
+        Segment::load(&self.dir.storage, &self.dir.path, base, len, self.segment_config)
     }
 
     fn create_segment(&self, base: Offset) -> Result<Segment> {
         Segment::create(&self.dir.storage, &self.dir.path, base, self.segment_config, self.clock.wall())
     }
 
-    /// Verifies the part of the log that needs it. Returns the segment index and byte position from which the log
-    /// may be unsynced.
-    fn verify_segments(&self, state: &mut RecoveryState) -> Result<(usize, u64)> {
+    /// Verifies the part of the log that needs it. Returns the position from which the log may be unsynced.
+    fn verify_segments(&self, state: &mut RecoveryState) -> Result<LogPosition> {
         let last = state.segments.len() - 1;
         let epochs_are_unknown = state.epochs.entries().is_empty() && state.rebuild_epochs;
         if state.report.clean_shutdown && !epochs_are_unknown && state.replay_from.is_none() {
             // The log end offset is read from unverified batch headers, so it must match the offset that was recorded
             // on close.
             let is_recorded = state.durable_end > Offset::ZERO;
-            let is_expected =
-                |end: &Offset| *end >= state.recovery_point && (!is_recorded || *end == state.durable_end);
-            if let Some(end) = state.segments[last].clean_end_offset()?.filter(is_expected) {
+            if let Some(end) = state.segments[last].clean_end_offset()?
+                && end >= state.recovery_point
+                && (!is_recorded || end == state.durable_end)
+            {
                 state.end = end;
                 self.rebuild_producers(state, end)?;
-                return Ok((last, state.segments[last].size()));
+                return Ok(LogPosition { segment: last, byte: state.segments[last].size() });
             }
             trace::warn(&self.dir.path, || "active segment changed after a clean shutdown, running recovery");
         }
-        state.report.clean_shutdown &= state.segments[last].size() == 0;
-        let unsynced_from = if epochs_are_unknown { (0, 0) } else { state.verification_start()? };
-        let segment_of =
-            |offset| state.segments.partition_point(|segment| segment.base_offset() <= offset).saturating_sub(1);
-        let from = state.replay_from.map_or(unsynced_from, |offset| unsynced_from.min((segment_of(offset), 0)));
+        if state.segments[last].size() > 0 {
+            state.report.clean_shutdown = false;
+        }
+        let unsynced_from =
+            if epochs_are_unknown { LogPosition::start_of_segment(0) } else { state.verification_start()? };
+        let mut from = unsynced_from;
+        if let Some(offset) = state.replay_from {
+            from = from.min(LogPosition::start_of_segment(state.segment_index(offset)));
+        }
+        self.scan_segments(state, from)?;
+        Ok(unsynced_from)
+    }
+
+    /// Verifies and replays every batch at or after `from`, and truncates an invalid tail.
+    fn scan_segments(&self, state: &mut RecoveryState, from: LogPosition) -> Result<()> {
         let start = state.offset_at(from)?;
         // Later snapshots may describe records lost to a truncation or power loss.
         state.snapshots.remove_above(self.dir, start)?;
         self.rebuild_producers(state, start)?;
         let had_producers = state.flags.has_producers;
-        for index in from.0..state.segments.len() {
-            let position = if index == from.0 { from.1 } else { 0 };
-            if index > from.0 {
+        for index in from.segment..state.segments.len() {
+            if index > from.segment {
                 state.write_snapshot(self.dir, index);
             }
-            let scan = state.verify_segment(self.dir, index, position)?;
+            let scan = state.verify_segment(self.dir, index, from.first_byte_in(index))?;
             if let Some(tail) = scan.invalid_tail {
                 self.truncate_tail(state, index, &tail)?;
             }
@@ -472,7 +523,7 @@ impl LogLoader<'_> {
         if state.replay_from.is_some() {
             self.dir.sync_directory()?;
         }
-        Ok(unsynced_from)
+        Ok(())
     }
 
     /// Rebuilds the producer state up to `end`, if the partition has ever had a producer.
@@ -491,29 +542,38 @@ impl LogLoader<'_> {
         if let Some(magic) = tail.legacy_magic {
             return Err(Error::LegacyFormat { path, position: tail.position, magic });
         }
-        if self.dir.fails_on_corruption() && !tail.all_zeros && tail.next_valid_position.is_some() || is_fatal_loss {
+        let precedes_valid_batch = tail.next_valid_position.is_some();
+        let is_fatal_corruption = self.dir.fails_on_corruption() && !tail.all_zeros && precedes_valid_batch;
+        if is_fatal_corruption || is_fatal_loss {
             let offsets = state.end..state.end.max(state.recovery_point);
             return Err(Error::Corrupt { path, position: tail.position, offsets, reason: tail.reason.clone() });
         }
+        if tail.all_zeros {
+            return segment.truncate_bytes(tail.position);
+        }
         let was_durable = state.end.max(state.log_start) < state.durable_end;
-        if !tail.all_zeros {
-            if was_durable && self.reserves_lost_offsets() {
-                state.corrupt_tail = Some((tail.position, tail.reason.clone()));
-                return Ok(());
-            }
-            state.report.may_have_lost_tail |= tail.is_complete_batch && self.config.durability != Durability::Sync;
-            let bytes = segment.reader().size().saturating_sub(tail.position);
-            let should_save = was_durable || tail.next_valid_position.is_some();
-            let saved_to = match should_save.then(|| self.save_tail(segment, tail.position)).transpose() {
+        if was_durable && self.reserves_lost_offsets() {
+            state.corrupt_tail = Some((tail.position, tail.reason.clone()));
+            return Ok(());
+        }
+        if tail.is_complete_batch && self.config.durability != Durability::Sync {
+            state.report.may_have_lost_tail = true;
+        }
+        let bytes = segment.reader().size().saturating_sub(tail.position);
+        let saved_to = if was_durable || precedes_valid_batch {
+            match self.save_tail(segment, tail.position) {
+                Ok(copy) => Some(copy),
                 // Opening on a full disk takes priority over keeping a copy of unsynced data.
                 Err(error) if lacked_space(&error) && !was_durable => None,
-                result => result?,
-            };
-            trace::warn(&path, || format!("truncating {bytes} bytes at position {}: {}", tail.position, tail.reason));
-            let (position, reason) = (tail.position, tail.reason.clone());
-            state.report.truncated_tail = Some(TruncatedTail { path, position, bytes, reason, saved_to });
-            state.report.clean_shutdown = false;
-        }
+                Err(error) => return Err(error),
+            }
+        } else {
+            None
+        };
+        trace::warn(&path, || format!("truncating {bytes} bytes at position {}: {}", tail.position, tail.reason));
+        state.report.truncated_tail =
+            Some(TruncatedTail { path, position: tail.position, bytes, reason: tail.reason.clone(), saved_to });
+        state.report.clean_shutdown = false;
         segment.truncate_bytes(tail.position)
     }
 
@@ -522,25 +582,30 @@ impl LogLoader<'_> {
         self.dir.fails_on_corruption() && state.end < state.recovery_point
     }
 
-    fn data_loss_error(&self, state: &RecoveryState, reason: Corruption) -> Error {
-        let last = state.segments.last();
-        let path = last.map_or_else(|| self.dir.path.clone(), |segment| segment.reader().path());
-        let position = last.map_or(0, Segment::size);
+    fn data_loss_error(&self, state: &RecoveryState) -> Error {
+        let reason =
+            Corruption::Malformed(format!("the log ends here but was synced up to offset {}", state.recovery_point));
+        let (path, position) = match state.segments.last() {
+            Some(segment) => (segment.reader().path(), segment.size()),
+            None => (self.dir.path.clone(), 0),
+        };
         Error::Corrupt { path, position, offsets: state.end..state.recovery_point, reason }
     }
 
     /// Copies the bytes from `position` onwards to a file next to the segment.
     fn save_tail(&self, segment: &Segment, position: u64) -> Result<PathBuf> {
         let path = self.dir.join(&format!("{:020}.cut-{position}", segment.base_offset().0));
-        match self.dir.storage.remove(&path) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(Error::io("remove", path, error)),
-            _ => {}
+        if let Err(error) = self.dir.storage.remove(&path)
+            && error.kind() != std::io::ErrorKind::NotFound
+        {
+            return Err(Error::io("remove", path, error));
         }
         let end = segment.reader().size();
-        segment
-            .reader()
-            .copy_range(position..end, &path, &self.dir.storage)
-            .inspect_err(|_| drop(self.dir.storage.remove(&path)))?;
+        if let Err(error) = segment.reader().copy_range(position..end, &path, &self.dir.storage) {
+            // The error of the copy is the one to report, even if the partial file cannot be removed.
+            let _ = self.dir.storage.remove(&path);
+            return Err(error);
+        }
         self.dir.sync_directory()?;
         Ok(path)
     }
@@ -589,8 +654,8 @@ impl LogLoader<'_> {
 
     /// Makes the recovered data durable if the partition requires syncs. Returns the synced offset.
     ///
-    /// `from` is the segment index and byte position from which the log may be unsynced.
-    fn sync_recovered(&self, state: &mut RecoveryState, from: (usize, u64), end: Offset) -> Result<Offset> {
+    /// `from` is the position from which the log may be unsynced.
+    fn sync_recovered(&self, state: &mut RecoveryState, from: LogPosition, end: Offset) -> Result<Offset> {
         if state.report.clean_shutdown {
             return Ok(end);
         }
@@ -598,8 +663,8 @@ impl LogLoader<'_> {
         let had_failed_sync = self.dir.has_failed_sync();
         // After a failed fsync, later fsyncs only cover data that is written again. Always assume such a failure,
         // because the previous process may have been unable to record it.
-        for (index, segment) in state.segments.iter_mut().enumerate().skip(from.0) {
-            segment.rewrite(if index == from.0 { from.1 } else { 0 })?;
+        for (index, segment) in state.segments.iter_mut().enumerate().skip(from.segment) {
+            segment.rewrite(from.first_byte_in(index))?;
             if requires_sync {
                 segment.sync()?;
             }
@@ -608,17 +673,18 @@ impl LogLoader<'_> {
         if had_failed_sync {
             self.dir.clear_failed_sync()?;
         }
-        if requires_sync {
-            self.dir.sync_directory()?;
-            let result = self.dir.stage_checkpoint(CheckpointKind::RecoveryPoint, end);
-            // Lowering the recovery point is required. Raising it only shortens the next recovery.
-            if end < state.recovery_point {
-                result?;
-            } else {
-                skip_if_disk_full(result)?;
-            }
+        if !requires_sync {
+            return Ok(state.recovery_point.min(end));
         }
-        Ok(if requires_sync { end } else { state.recovery_point.min(end) })
+        self.dir.sync_directory()?;
+        let result = self.dir.stage_checkpoint(CheckpointKind::RecoveryPoint, end);
+        // Lowering the recovery point is required. Raising it only shortens the next recovery.
+        if end < state.recovery_point {
+            result?;
+        } else {
+            skip_if_disk_full(result)?;
+        }
+        Ok(end)
     }
 
     /// Resets a cleaner checkpoint that is beyond the log end, so that new records are not treated as compacted.
@@ -628,9 +694,10 @@ impl LogLoader<'_> {
         log_start: Offset,
         end: Offset,
     ) -> Result<Option<Offset>> {
-        let Some(cleaned) = checkpoints.cleaned_offset.filter(|cleaned| *cleaned > end) else {
-            return Ok(checkpoints.cleaned_offset);
-        };
+        let Some(cleaned) = checkpoints.cleaned_offset else { return Ok(None) };
+        if cleaned <= end {
+            return Ok(Some(cleaned));
+        }
         trace::warn(&self.dir.path, || {
             format!("resetting cleaner checkpoint {cleaned}, which is beyond log end offset {end}")
         });
@@ -649,7 +716,8 @@ impl LogLoader<'_> {
         state.epochs.truncate_from_start(state.log_start);
         let manages_epochs = self.config.high_watermark_mode == HighWatermarkMode::Automatic;
         let next = match highest_epoch {
-            None => (!self.replicated).then_some(LeaderEpoch(0)),
+            None if self.replicated => None,
+            None => Some(LeaderEpoch(0)),
             Some(LeaderEpoch(latest)) if manages_epochs && !state.report.clean_shutdown => {
                 latest.checked_add(1).map(LeaderEpoch)
             }
@@ -658,28 +726,22 @@ impl LogLoader<'_> {
         };
         if let Some(epoch) = next {
             state.epochs.assign(epoch, end);
-            state.report.new_leader_epoch = Some(epoch).filter(|_| !state.report.clean_shutdown);
+            state.report.new_leader_epoch = if state.report.clean_shutdown { None } else { Some(epoch) };
         }
         let is_persisted = state.epochs.latest() >= highest_epoch || state.flags.highest_epoch >= highest_epoch;
         if !is_persisted {
             state.flags.highest_epoch = highest_epoch;
             self.dir.write_flags(state.flags)?;
         }
-        if state.epochs.entries() == previous_entries {
-            Ok(())
-        } else {
-            self.dir.write_or_defer_epochs(state.epochs.entries())
+        if state.epochs.entries() != previous_entries {
+            self.dir.write_or_defer_epochs(state.epochs.entries())?;
         }
+        Ok(())
     }
 
-    /// Assembles the result of recovery. `from` is the segment index and byte position from which the log may be
-    /// unsynced.
-    fn finish(
-        self,
-        state: RecoveryState,
-        from: (usize, u64),
-        (log_end, synced_offset, cleaned_offset): (Offset, Offset, Option<Offset>),
-    ) -> Result<LoadedLog> {
+    /// Assembles the result of recovery. `from` is the position from which the log may be unsynced.
+    fn finish(self, state: RecoveryState, from: LogPosition, recovered: RecoveredOffsets) -> Result<LoadedLog> {
+        let RecoveredOffsets { log_end, synced_offset, cleaned_offset } = recovered;
         let RecoveryState {
             mut segments,
             high_watermark,
@@ -701,7 +763,7 @@ impl LogLoader<'_> {
         if flags.has_transactions {
             txn_checksums.record_missing(self.dir, &readers, log_end);
         }
-        let sealed = from.0..readers.len().saturating_sub(1);
+        let sealed = from.segment..readers.len().saturating_sub(1);
         let unsynced = if synced_offset < log_end { readers.range(sealed).cloned().collect() } else { Vec::new() };
         // A clean shutdown syncs the directory, and so does `sync_recovered` except under `Durability::Os`.
         let directory_dirty = !report.clean_shutdown && self.config.durability == Durability::Os;

@@ -99,7 +99,8 @@ pub struct CorruptRange {
 impl CorruptRange {
     /// Returns the base offset of the segment.
     pub(super) fn segment(&self) -> Option<Offset> {
-        self.path.file_stem()?.to_str()?.parse().ok().and_then(Offset::from_i64)
+        let digits = self.path.file_stem()?.to_str()?;
+        Offset::from_i64(digits.parse().ok()?)
     }
 
     pub(super) fn is_missing(&self) -> bool {

@@ -55,37 +55,68 @@ pub(super) struct RecoveryState {
     pub(super) report: RecoveryReport,
 }
 
+/// A byte position in one of the segments. Positions are ordered as in the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct LogPosition {
+    /// An index into [`RecoveryState::segments`].
+    pub(super) segment: usize,
+    pub(super) byte: u64,
+}
+
+impl LogPosition {
+    pub(super) const fn start_of_segment(segment: usize) -> Self {
+        Self { segment, byte: 0 }
+    }
+
+    /// Returns the byte at which a scan from this position starts in `segment`, which is this segment or a later one.
+    pub(super) const fn first_byte_in(self, segment: usize) -> u64 {
+        if segment == self.segment { self.byte } else { 0 }
+    }
+}
+
 impl RecoveryState {
-    /// If `lost` is set, marks the shutdown as unclean and reports those offsets as lost. Only the first range is kept.
-    pub(super) fn record_lost(&mut self, lost: Option<Range<Offset>>) {
-        self.report.clean_shutdown &= lost.is_none();
-        self.report.lost_offsets = self.report.lost_offsets.take().or(lost);
+    /// Marks the shutdown as unclean and reports the offsets in `lost` as lost. Only the first range is kept.
+    pub(super) fn record_lost(&mut self, lost: Range<Offset>) {
+        self.report.clean_shutdown = false;
+        if self.report.lost_offsets.is_none() {
+            self.report.lost_offsets = Some(lost);
+        }
     }
 
-    /// Returns the segment index and the indexed byte position at or before the recovery point. Falls back to the start
-    /// of the segment if there is no valid header at that position.
-    pub(super) fn verification_start(&self) -> Result<(usize, u64)> {
-        let starts_at_or_before = |segment: &Segment| segment.base_offset() <= self.recovery_point;
-        let index = self.segments.partition_point(starts_at_or_before).saturating_sub(1);
-        let Some(segment) = self.segments.get(index) else { return Ok((index, 0)) };
-        let position = segment.reader().indexed_position(self.recovery_point)?;
-        let is_batch_start = position == 0 || segment.reader().header_at(position)?.is_some();
-        Ok((index, if is_batch_start { position } else { 0 }))
+    /// Returns the index of the segment that contains `offset`, or 0 if it precedes all segments.
+    pub(super) fn segment_index(&self, offset: Offset) -> usize {
+        self.segments.partition_point(|segment| segment.base_offset() <= offset).saturating_sub(1)
     }
 
-    /// Returns the base offset of the batch at a segment index and byte position.
-    pub(super) fn offset_at(&self, (index, position): (usize, u64)) -> Result<Offset> {
-        let Some(segment) = self.segments.get(index) else { return Ok(self.end) };
-        let header = if position == 0 { None } else { segment.reader().header_at(position)? };
-        Ok(header.map_or(segment.base_offset(), |header| header.base_offset()))
+    /// Returns the indexed position at or before the recovery point. Falls back to the start of the segment if there is
+    /// no valid header at that position.
+    pub(super) fn verification_start(&self) -> Result<LogPosition> {
+        let index = self.segment_index(self.recovery_point);
+        let Some(segment) = self.segments.get(index) else { return Ok(LogPosition::start_of_segment(index)) };
+        let byte = segment.reader().indexed_position(self.recovery_point)?;
+        if byte > 0 && segment.reader().header_at(byte)?.is_some() {
+            return Ok(LogPosition { segment: index, byte });
+        }
+        Ok(LogPosition::start_of_segment(index))
+    }
+
+    /// Returns the base offset of the batch at `position`.
+    pub(super) fn offset_at(&self, position: LogPosition) -> Result<Offset> {
+        let Some(segment) = self.segments.get(position.segment) else { return Ok(self.end) };
+        if position.byte > 0
+            && let Some(header) = segment.reader().header_at(position.byte)?
+        {
+            return Ok(header.base_offset());
+        }
+        Ok(segment.base_offset())
     }
 
     /// Discards the active segment's batches from `start` onwards after an unclean shutdown. This is a deliberate bug,
     /// used only by the `REUSED_OFFSET` mutant to check that the tests detect it.
-    pub(super) fn discard_verified(&mut self, start: (usize, u64)) -> Result<()> {
-        if !self.report.clean_shutdown && start.0 + 1 == self.segments.len() {
+    pub(super) fn discard_verified(&mut self, start: LogPosition) -> Result<()> {
+        if !self.report.clean_shutdown && start.segment + 1 == self.segments.len() {
             self.end = self.offset_at(start)?;
-            self.segments[start.0].truncate_bytes(start.1)?;
+            self.segments[start.segment].truncate_bytes(start.byte)?;
         }
         Ok(())
     }
@@ -131,10 +162,15 @@ impl RecoveryState {
         self.report.bytes_verified += scan.valid_bytes.saturating_sub(start_position);
         let path = segment.reader().path();
         for corruption in &scan.corrupt_ranges {
-            let (position, offsets, reason) =
-                (corruption.position, corruption.offsets.clone(), corruption.reason.clone());
+            let offsets = corruption.offsets.clone();
             let was_durable = offsets.start.max(self.log_start) < offsets.end.min(self.holes_possible_from);
-            dir.corruption.add(&CorruptRange { path: path.clone(), position, offsets, reason, was_durable });
+            dir.corruption.add(&CorruptRange {
+                path: path.clone(),
+                position: corruption.position,
+                offsets,
+                reason: corruption.reason.clone(),
+                was_durable,
+            });
         }
         Ok(scan)
     }
@@ -172,7 +208,7 @@ impl BatchReplayer<'_> {
     fn check_epoch(&mut self, header: &BatchHeader) -> std::result::Result<(), Corruption> {
         let Some(found) = header.leader_epoch() else { return Ok(()) };
         let base = header.base_offset();
-        if self.rebuild_epochs && self.epochs.latest().is_none_or(|latest| found > latest) {
+        if self.rebuild_epochs && Some(found) > self.epochs.latest() {
             self.epochs.assign(found, base);
         }
         match self.epochs.epoch_for_offset(base) {
@@ -204,14 +240,16 @@ impl RecoveryState {
         max_snapshot_offset: Offset,
         end: Offset,
     ) -> Result<()> {
-        let (snapshot_offset, mut producers) =
-            self.snapshots.read_newest(dir, max_snapshot_offset)?.unwrap_or_default();
+        let snapshot = self.snapshots.read_newest(dir, max_snapshot_offset)?;
+        let (snapshot_offset, mut producers) = snapshot.unwrap_or_default();
         producers.reset_last_seen(self.now);
         let uncommitted = self.high_watermark..snapshot_offset;
         restore_uncommitted(&mut producers, dir, &mut self.snapshots, readers, uncommitted, self.now)?;
         for index in segment_index(readers, snapshot_offset)..readers.len() {
-            let Some((segment, reader)) = self.segments.get_mut(index).zip(readers.get(index)) else { break };
-            if index + 1 == readers.len() && (snapshot_offset..end).contains(&reader.base_offset()) {
+            let Some(segment) = self.segments.get_mut(index) else { break };
+            let Some(reader) = readers.get(index) else { break };
+            let is_active = index + 1 == readers.len();
+            if is_active && (snapshot_offset..end).contains(&reader.base_offset()) {
                 self.snapshots.write(dir, reader.base_offset(), &producers);
             }
             let aborted = replay_segment(dir, &mut producers, reader, snapshot_offset..end, self.now)?;
@@ -233,7 +271,10 @@ impl RecoveryState {
 
     /// Returns the base offset of the first segment whose transaction index needs rebuilding.
     fn first_invalid_txn_index(&self, readers: &SegmentList) -> Result<Option<Offset>> {
-        for reader in readers.iter().filter(|_| self.flags.has_transactions) {
+        if !self.flags.has_transactions {
+            return Ok(None);
+        }
+        for reader in readers.iter() {
             if self.txn_checksums.needs_rebuild(reader)? {
                 return Ok(Some(reader.base_offset()));
             }
@@ -243,7 +284,10 @@ impl RecoveryState {
 
     /// Writes a producer snapshot at the base offset of segment `index`, to shorten the next recovery.
     pub(super) fn write_snapshot(&mut self, dir: &PartitionDir, index: usize) {
-        let Some(segment) = self.segments.get(index).filter(|_| self.flags.has_producers) else { return };
+        if !self.flags.has_producers {
+            return;
+        }
+        let Some(segment) = self.segments.get(index) else { return };
         self.snapshots.write(dir, segment.base_offset(), &self.producers);
     }
 }
@@ -255,15 +299,15 @@ fn segment_index(readers: &SegmentList, offset: Offset) -> usize {
 
 /// Returns whether the segment's transaction index contains every entry in `aborted`.
 fn is_indexed(reader: &SegmentReader, aborted: &[AbortedTransaction]) -> Result<bool> {
-    match reader.aborted_transactions() {
-        Ok(indexed) => Ok(aborted.iter().all(|entry| {
-            indexed
-                .binary_search_by_key(&entry.last_offset, |other| other.last_offset)
-                .is_ok_and(|index| indexed[index] == *entry)
-        })),
-        Err(Error::CorruptFile { .. }) => Ok(false),
-        Err(error) => Err(error),
-    }
+    let indexed = match reader.aborted_transactions() {
+        Ok(indexed) => indexed,
+        Err(Error::CorruptFile { .. }) => return Ok(false),
+        Err(error) => return Err(error),
+    };
+    Ok(aborted.iter().all(|entry| {
+        let found = indexed.binary_search_by_key(&entry.last_offset, |other| other.last_offset);
+        found.is_ok_and(|index| indexed[index] == *entry)
+    }))
 }
 
 /// Applies a segment's batches in `range` to `producers`, and returns the transactions they abort.
@@ -275,27 +319,37 @@ fn replay_segment(
     now: Timestamp,
 ) -> Result<Vec<AbortedTransaction>> {
     let mut aborted = Vec::new();
-    let (is_replica, mut has_bad_checksum) = (dir.corruption.handling() == CorruptionHandling::Repair, false);
+    let is_replica = dir.corruption.handling() == CorruptionHandling::Repair;
+    let mut has_bad_checksum = false;
     let has_bad_header = reader.for_each_batch(range.start, range.end, &mut |header, bytes| {
-        has_bad_checksum |= is_replica && verify_checksum(bytes, header).is_err();
-        aborted.extend(producers.apply(header, parse_control_record(header, bytes), now));
+        if is_replica && verify_checksum(bytes, header).is_err() {
+            has_bad_checksum = true;
+        }
+        if let Some(transaction) = producers.apply(header, parse_control_record(header, bytes), now) {
+            aborted.push(transaction);
+        }
     })?;
     if is_replica && (has_bad_header || has_bad_checksum) {
-        // Report the segment with an empty offset range. The repair scans it to find the unreadable offsets.
-        let (base, reason) =
-            (reader.base_offset(), Corruption::Malformed("the segment has an invalid batch".to_owned()));
-        if !dir.corruption.findings().ranges.iter().any(|range| range.segment() == Some(base)) {
-            dir.corruption.add(&CorruptRange {
-                path: reader.path(),
-                position: 0,
-                offsets: base..base,
-                reason,
-                was_durable: true,
-            });
-        }
+        report_invalid_segment(dir, reader);
         dir.corruption.require_replay_after_repair();
     }
     Ok(aborted)
+}
+
+/// Reports a segment with an empty offset range, unless it is already reported. The repair scans the segment to find
+/// the unreadable offsets.
+fn report_invalid_segment(dir: &PartitionDir, reader: &SegmentReader) {
+    let base = reader.base_offset();
+    let is_reported = dir.corruption.findings().ranges.iter().any(|range| range.segment() == Some(base));
+    if !is_reported {
+        dir.corruption.add(&CorruptRange {
+            path: reader.path(),
+            position: 0,
+            offsets: base..base,
+            reason: Corruption::Malformed("the segment has an invalid batch".to_owned()),
+            was_durable: true,
+        });
+    }
 }
 
 /// Returns the producer state as of `end`, by replaying the log from the newest valid snapshot at or below it.
@@ -330,25 +384,33 @@ fn restore_uncommitted(
     if range.is_empty() {
         return Ok(());
     }
-    // Returns the state at `range.end`, and whether a transaction marker was replayed.
-    let replay = |from: Offset, mut state: ProducerState| -> Result<(ProducerState, bool)> {
-        let mut has_marker = false;
-        for reader in readers.range(segment_index(readers, from)..readers.len()) {
-            reader.for_each_batch(from, range.end, &mut |header, bytes| {
-                has_marker |= header.is_control();
-                state.apply(header, parse_control_record(header, bytes), now);
-            })?;
-        }
-        Ok((state, has_marker))
-    };
-    let (mut replayed, has_marker) = replay(range.start, ProducerState::default())?;
+    let mut replayed = ProducerState::default();
+    let has_marker = replay_range(&mut replayed, readers, range.clone(), now)?;
     if has_marker {
         // A marker's transaction may have started below the high watermark, so replay again from an earlier snapshot.
-        let (offset, state) = snapshots.read_newest(dir, range.start)?.unwrap_or_default();
-        (replayed, _) = replay(offset, state)?;
+        let (snapshot_offset, snapshot) = snapshots.read_newest(dir, range.start)?.unwrap_or_default();
+        replayed = snapshot;
+        replay_range(&mut replayed, readers, snapshot_offset..range.end, now)?;
     }
     producers.restore_from_replay(replayed);
     Ok(())
+}
+
+/// Applies the batches in `range` to `producers`. Returns whether any of them is a transaction marker.
+fn replay_range(
+    producers: &mut ProducerState,
+    readers: &SegmentList,
+    range: Range<Offset>,
+    now: Timestamp,
+) -> Result<bool> {
+    let mut has_marker = false;
+    for reader in readers.range(segment_index(readers, range.start)..readers.len()) {
+        reader.for_each_batch(range.start, range.end, &mut |header, bytes| {
+            has_marker |= header.is_control();
+            producers.apply(header, parse_control_record(header, bytes), now);
+        })?;
+    }
+    Ok(has_marker)
 }
 
 pub(super) fn readers_of(segments: &[Segment]) -> Vec<Arc<SegmentReader>> {

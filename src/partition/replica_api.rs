@@ -10,6 +10,7 @@ use super::health::FailedWrite;
 use super::internal_api::AppendTicket;
 use super::published::LogSegments;
 use super::replica_history::CatchUpPoint;
+use super::role::CommitStatus;
 use crate::error::{Error, Result};
 use crate::sync::Arc;
 use crate::types::{LeaderEpoch, Offset};
@@ -79,7 +80,9 @@ impl Partition {
 
     /// Returns the epoch in which this replica leads, or `None` if it is a follower or not replicated.
     pub(crate) fn leading_epoch(&self) -> Option<LeaderEpoch> {
-        self.inner.role.as_ref()?.leadership().map(|(_, epoch)| epoch)
+        let role = self.inner.role.as_ref()?;
+        let (_, epoch) = role.leadership()?;
+        Some(epoch)
     }
 
     /// Returns `Some(Ok(()))` if the append was committed while this replica was the leader, or `None` if it is still
@@ -93,13 +96,17 @@ impl Partition {
         let Some(role) = &self.inner.role else { return self.poll_durable(ticket) };
         // Check the health first, so that records committed by a concurrent close are reported as committed.
         let health = self.inner.health.check_writable();
-        match (ticket.leadership.map_or(Some(false), |id| role.has_committed(id, ticket.end())), health) {
-            (Some(true), _) => Some(Ok(())),
-            (None, Ok(())) => None,
-            (Some(false), _) | (None, Err(Error::Poisoned { .. })) => {
+        let status = match ticket.leadership {
+            Some(id) => role.commit_status(id, ticket.end()),
+            None => CommitStatus::LeadershipLost,
+        };
+        match (status, health) {
+            (CommitStatus::Committed, _) => Some(Ok(())),
+            (CommitStatus::Pending, Ok(())) => None,
+            (CommitStatus::LeadershipLost, _) | (CommitStatus::Pending, Err(Error::Poisoned { .. })) => {
                 Some(Err(Error::LeadershipLost { partition: self.name().clone() }))
             }
-            (None, Err(error)) => Some(Err(error)),
+            (CommitStatus::Pending, Err(error)) => Some(Err(error)),
         }
     }
 
@@ -108,7 +115,11 @@ impl Partition {
     ///
     /// Does nothing if the partition is not writable, or while it is being truncated or recovered.
     pub(crate) fn update_high_watermark(&self, offset: Offset) {
-        if self.is_writable() && self.inner.high_watermark.request(offset) {
+        if !self.is_writable() {
+            return;
+        }
+        let has_advanced = self.inner.high_watermark.request(offset);
+        if has_advanced {
             self.inner.published.notify();
         }
     }
@@ -125,7 +136,8 @@ impl Partition {
     /// required, this call requests a flush, and the high watermark does not advance until the flush has synced all
     /// earlier records.
     pub(crate) fn set_sole_replica(&self, is_sole: bool) {
-        if self.inner.settings.set_sole_replica(is_sole) {
+        let has_changed = self.inner.settings.set_sole_replica(is_sole);
+        if has_changed {
             self.inner.high_watermark.mark_durable(self.durable_offset());
             self.request_flush();
             self.inner.published.notify();

@@ -116,9 +116,16 @@ impl GroupHold {
         if retention.held_groups.is_empty() {
             return None;
         }
-        let matching = progress.filter(|progress| *progress.groups == retention.held_groups);
-        let offset = matching.and_then(|progress| progress.min_offset).filter(|offset| *offset <= high_watermark);
-        Some(Self { first_unread: offset.unwrap_or(Offset::ZERO), max_bytes: retention.max_held_bytes })
+        let first_unread = if let Some(progress) = progress
+            && *progress.groups == retention.held_groups
+            && let Some(offset) = progress.min_offset
+            && offset <= high_watermark
+        {
+            offset
+        } else {
+            Offset::ZERO
+        };
+        Some(Self { first_unread, max_bytes: retention.max_held_bytes })
     }
 }
 
@@ -134,7 +141,8 @@ pub(super) struct DeletionLimits {
 
 impl DeletionLimits {
     fn can_delete(self, segment: &SegmentSummary) -> bool {
-        segment.end_offset <= self.high_watermark && self.pinned.is_none_or(|pinned| segment.end_offset <= pinned)
+        let is_pinned = self.pinned.is_some_and(|pinned| pinned < segment.end_offset);
+        segment.end_offset <= self.high_watermark && !is_pinned
     }
 }
 
@@ -146,8 +154,14 @@ pub(super) fn deletable(
     let count = segments.len();
     segments.enumerate().map_while(move |(index, segment)| {
         let is_empty_active = index + 1 == count && segment.bytes == 0;
-        (!is_empty_active && limits.can_delete(&segment)).then_some(segment)
+        if !is_empty_active && limits.can_delete(&segment) { Some(segment) } else { None }
     })
+}
+
+/// Returns the timestamp below which a record is older than `max_age`.
+pub(super) fn age_cutoff(now: Timestamp, max_age: Duration) -> Timestamp {
+    let millis = i64::try_from(max_age.as_millis()).unwrap_or(i64::MAX);
+    Timestamp(now.0.saturating_sub(millis))
 }
 
 /// Selects the segments to delete. `total_bytes` is the size of all of `segments`. `max_timestamp` returns the largest
@@ -163,28 +177,30 @@ pub(super) fn plan(
     let mut plan = DeletionPlan::new();
     let mut remaining_bytes = total_bytes;
     let mut excess = policy.max_bytes.and_then(|retention_bytes| remaining_bytes.checked_sub(retention_bytes));
-    let cutoff = policy.max_age.map(|age| now.0.saturating_sub(i64::try_from(age.as_millis()).unwrap_or(i64::MAX)));
+    let cutoff = policy.max_age.map(|age| age_cutoff(now, age));
     for (index, segment) in deletable(segments, limits).enumerate() {
+        // This is `None` if deleting the segment would take the log below `retention.bytes`.
         let remaining_excess = excess.and_then(|excess| excess.checked_sub(segment.bytes));
-        let reason = if segment.end_offset <= limits.log_start {
+        let mut reason = if segment.end_offset <= limits.log_start {
             DeletionReason::BelowLogStart
         } else if remaining_excess.is_some() {
             DeletionReason::Size
         } else if let Some(cutoff) = cutoff
-            && max_timestamp(index)?.0 < cutoff
+            && max_timestamp(index)? < cutoff
         {
             DeletionReason::Age
         } else {
             break;
         };
-        let active_hold = limits.group_hold.filter(|group_hold| {
-            group_hold.first_unread < segment.end_offset && reason != DeletionReason::BelowLogStart
-        });
-        let reason = match active_hold {
-            Some(group_hold) if remaining_bytes <= group_hold.max_bytes => break,
-            Some(_) => DeletionReason::HoldExceeded,
-            None => reason,
-        };
+        if let Some(group_hold) = limits.group_hold
+            && group_hold.first_unread < segment.end_offset
+            && reason != DeletionReason::BelowLogStart
+        {
+            if remaining_bytes <= group_hold.max_bytes {
+                break;
+            }
+            reason = DeletionReason::HoldExceeded;
+        }
         excess = remaining_excess;
         remaining_bytes -= segment.bytes;
         plan.push(reason);

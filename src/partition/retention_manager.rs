@@ -60,7 +60,8 @@ impl RetentionManager {
     /// Implements [`crate::Partition::pin`].
     pub(super) fn pin(&self, offset: Offset) -> Result<RetentionPin> {
         self.health.check_readable()?;
-        let (_removal, _writer) = (self.removal_lock.lock(), self.writer.lock());
+        let _removal = self.removal_lock.lock();
+        let _writer = self.writer.lock();
         self.check_offset_in_range(offset)?;
         Ok(self.pins.add(offset))
     }
@@ -98,7 +99,9 @@ impl RetentionManager {
         }
         let requested = offset.unwrap_or_else(|| self.published.high_watermark());
         self.check_deletable(requested)?;
-        if let Some(pinned) = self.pins.min_offset().filter(|pinned| *pinned < requested) {
+        if let Some(pinned) = self.pins.min_offset()
+            && pinned < requested
+        {
             return Err(Error::OffsetPinned { pinned, requested });
         }
         self.advance_log_start(writer, requested)?;
@@ -119,12 +122,11 @@ impl RetentionManager {
         writer.check_leader(/* expected epoch */ None)?;
         let view = self.published.view();
         let deletable = self.deletable_segments(&view, self.published.log_end());
-        let pairs = accepted.iter().zip(deletable).zip(old_view.segments.iter().zip(view.segments.iter()));
-        let count = pairs
-            .take_while(|((old_summary, summary), (old_segment, segment))| {
-                *old_summary == summary && Arc::ptr_eq(old_segment, segment)
-            })
-            .count();
+        // The predicate ran without locks, so delete only the leading segments that have not changed since.
+        let same_summaries = accepted.iter().zip(deletable).map(|(old, new)| *old == new);
+        let same_files = old_view.segments.iter().zip(view.segments.iter()).map(|(old, new)| Arc::ptr_eq(old, new));
+        let count =
+            same_summaries.zip(same_files).take_while(|&(same_summary, same_file)| same_summary && same_file).count();
         drop((old_view, view)); // lets each deletion free its space at once
 
         let start = self.published.view().log_start;
@@ -152,14 +154,10 @@ impl RetentionManager {
         }
         let start = self.published.view().log_start;
         let deleted = self.delete_oldest_segments(writer, &plan, start)?;
-        for DeletedSegment { base_offset, end_offset, bytes, .. } in
-            deleted.iter().filter(|segment| segment.is_unread())
-        {
+        for segment in deleted.iter().filter(|segment| segment.is_unread()) {
+            let DeletedSegment { base_offset, end_offset, bytes, .. } = segment;
             trace::warn(&self.dir.path, || {
-                format!(
-                    "group hold limit exceeded, deleted unread offsets {base_offset}..{end_offset} ({bytes} \
-                         bytes)"
-                )
+                format!("group hold limit exceeded, deleted unread offsets {base_offset}..{end_offset} ({bytes} bytes)")
             });
         }
         Ok(deleted)
@@ -170,13 +168,16 @@ impl RetentionManager {
         self.health.check_writable()?;
         self.dir.check_online()?;
         let (view, offsets) = self.published.load();
-        let (mut candidates, mut bytes, mut newest) = (Vec::new(), 0, Timestamp(i64::MIN));
+        let mut candidates = Vec::new();
+        let mut bytes = 0;
+        let mut newest = Timestamp(i64::MIN);
         for (index, summary) in self.deletable_segments(&view, offsets.log_end).enumerate() {
             if bytes >= max_bytes {
                 break;
             }
             bytes += summary.bytes;
-            newest = newest.max(view.largest_timestamp(&self.dir, index, Timestamp(i64::MIN), now)?.min(now));
+            let largest = view.largest_timestamp(&self.dir, index, Timestamp(i64::MIN), now)?;
+            newest = newest.max(largest.min(now));
             candidates.push((newest, summary));
         }
         Ok(candidates)
@@ -235,11 +236,10 @@ impl RetentionManager {
         let view = self.published.view();
         let summaries = summaries_of(&view, self.published.log_end());
         let age = config.retention.age.unwrap_or_default();
-        let cutoff = now.0.saturating_sub(i64::try_from(age.as_millis()).unwrap_or(i64::MAX));
-        let largest = |index: usize| view.largest_timestamp(&self.dir, index, Timestamp(cutoff), now);
-        let limits = self.deletion_limits();
-        let limits =
-            DeletionLimits { group_hold: GroupHold::from_config(config, progress, limits.high_watermark), ..limits };
+        let cutoff = retention::age_cutoff(now, age);
+        let largest = |index: usize| view.largest_timestamp(&self.dir, index, cutoff, now);
+        let mut limits = self.deletion_limits();
+        limits.group_hold = GroupHold::from_config(config, progress, limits.high_watermark);
         retention::plan(summaries, view.size_bytes(), policy, limits, now, largest)
     }
 
@@ -253,12 +253,16 @@ impl RetentionManager {
     }
 
     fn deletion_limits(&self) -> DeletionLimits {
-        DeletionLimits {
+        let mut limits = DeletionLimits {
             log_start: self.published.view().log_start,
             high_watermark: self.published.high_watermark(),
-            pinned: self.pins.min_offset().filter(|_| !mutants::is_enabled(mutants::RETENTION_IGNORES_PINS)),
+            pinned: self.pins.min_offset(),
             group_hold: None,
+        };
+        if limits.pinned.is_some() && mutants::is_enabled(mutants::RETENTION_IGNORES_PINS) {
+            limits.pinned = None;
         }
+        limits
     }
 
     /// Advances the log start offset to `start` and deletes the segments below it.
@@ -272,7 +276,8 @@ impl RetentionManager {
         if count == self.published.view().segments.len() && writer.active_size() == 0 {
             count -= 1; // keep an empty active segment
         }
-        self.delete_oldest_segments(writer, &vec![DeletionReason::BelowLogStart; count], start).map(drop)
+        self.delete_oldest_segments(writer, &vec![DeletionReason::BelowLogStart; count], start)?;
+        Ok(())
     }
 
     /// Deletes one of the oldest segments for each entry in `reasons`, and advances the log start offset to at least
@@ -291,8 +296,11 @@ impl RetentionManager {
         let first_kept = view.segments.first().map(|segment| segment.base_offset());
         let count = summaries.iter().take_while(|summary| Some(summary.base_offset) < first_kept).count();
         // If a full disk interrupted the deletion, report the segments that are gone. The next call deletes the rest.
-        if count == 0 || view.log_start < start || !result.as_ref().is_err_and(Error::is_disk_full) {
-            result?;
+        let has_made_progress = count > 0 && view.log_start >= start;
+        match result {
+            Ok(()) => {}
+            Err(error) if has_made_progress && error.is_disk_full() => {}
+            Err(error) => return Err(error),
         }
         let to_deleted = |(summary, reason): (&SegmentSummary, &DeletionReason)| DeletedSegment {
             base_offset: summary.base_offset,
@@ -315,7 +323,11 @@ impl RetentionManager {
                 result => return result,
             };
             let mut writer = self.lock_writer()?;
-            if self.count_unchanged(planned) == 0 || !writer.delete_first_segment()? {
+            if self.count_unchanged(planned) == 0 {
+                return Err(error);
+            }
+            let is_deleted = writer.delete_first_segment()?;
+            if !is_deleted {
                 return Err(error);
             }
             planned = planned.get(1..).unwrap_or_default();
@@ -335,7 +347,11 @@ impl RetentionManager {
         }
         let mut writer = self.lock_writer()?;
         let includes_active = || self.count_unchanged(planned) == self.published.view().segments.len();
-        while includes_active() && !writer.try_roll(self.published.log_end())? {
+        while includes_active() {
+            let has_rolled = writer.try_roll(self.published.log_end())?;
+            if has_rolled {
+                break;
+            }
             drop(writer);
             self.flusher.sync_for_roll()?;
             writer = self.lock_writer()?;
@@ -363,22 +379,28 @@ impl RetentionManager {
     fn persist_deletion(&self, deletion: &PendingDeletion, previous_start: Offset) -> Result<()> {
         // Sync the producer snapshot even if it is not listed as unsynced, because it may come from a previous process
         // that never synced it.
-        if let Some(offset) = deletion.snapshot
-            && !snapshot_files::sync(&self.dir, offset)?
-        {
-            self.lock_writer()?.ensure_durable_snapshot(offset)?;
+        if let Some(offset) = deletion.snapshot {
+            let is_synced = snapshot_files::sync(&self.dir, offset)?;
+            if !is_synced {
+                self.lock_writer()?.ensure_durable_snapshot(offset)?;
+            }
         }
         if deletion.needs_directory_sync {
             self.dir.sync_directory().map_err(|error| self.health.poison(error))?;
         } else if deletion.snapshot.is_some() {
             self.dir.sync_directory()?;
         }
-        self.dir.write_checkpoint(CheckpointKind::LogStart, deletion.start).map_err(|error| {
+        if let Err(error) = self.dir.write_checkpoint(CheckpointKind::LogStart, deletion.start) {
+            if lacked_space(&error) {
+                return Err(error);
+            }
             // The failed write may still have reached the disk, so restore the old checkpoint.
-            let is_unchanged =
-                lacked_space(&error) || self.dir.write_checkpoint(CheckpointKind::LogStart, previous_start).is_ok();
-            if is_unchanged { error } else { self.health.poison(error) }
-        })
+            return match self.dir.write_checkpoint(CheckpointKind::LogStart, previous_start) {
+                Ok(()) => Err(error),
+                Err(_) => Err(self.health.poison(error)),
+            };
+        }
+        Ok(())
     }
 
     fn lock_writer(&self) -> Result<MutexGuard<'_, Writer>> {
@@ -390,8 +412,10 @@ impl RetentionManager {
 
 fn summaries_of(view: &LogSegments, end: Offset) -> impl ExactSizeIterator<Item = SegmentSummary> {
     (0..view.segments.len()).map(move |index| {
-        let (base_offset, bytes) =
-            view.segments.get(index).map_or((end, 0), |segment| (segment.base_offset(), segment.size()));
+        let (base_offset, bytes) = match view.segments.get(index) {
+            Some(segment) => (segment.base_offset(), segment.size()),
+            None => (end, 0),
+        };
         SegmentSummary { base_offset, end_offset: view.next_base(index).unwrap_or(end), bytes }
     })
 }

@@ -28,8 +28,25 @@ struct RoleState {
     epoch: Option<LeaderEpoch>,
     /// The current leadership or, on a follower, the next one.
     id: LeadershipId,
-    /// The high watermark at the end of each recent leadership.
-    past: VecDeque<(LeadershipId, Offset)>,
+    /// The recent leaderships, oldest first.
+    past: VecDeque<PastLeadership>,
+}
+
+struct PastLeadership {
+    id: LeadershipId,
+    /// The high watermark at the end of the leadership.
+    high_watermark: Offset,
+}
+
+/// The outcome of an append by a leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum CommitStatus {
+    /// The high watermark passed the records during the leadership.
+    Committed,
+    /// The leadership is still current, and the high watermark has not passed the records yet.
+    Pending,
+    /// The leadership has ended, and is not known to have committed the records.
+    LeadershipLost,
 }
 
 impl Role {
@@ -47,7 +64,8 @@ impl Role {
     /// Returns the current leadership, if any, and a log end offset that was observed during it.
     pub(super) fn leadership_and_log_end(&self) -> (Option<LeadershipId>, Offset) {
         let state = self.state.lock();
-        (state.epoch.map(|_| state.id), self.published.log_end())
+        let leadership = if state.epoch.is_some() { Some(state.id) } else { None };
+        (leadership, self.published.log_end())
     }
 
     pub(super) fn become_leader(&self, epoch: LeaderEpoch) {
@@ -56,24 +74,26 @@ impl Role {
 
     pub(super) fn become_follower(&self) {
         let mut state = self.state.lock();
-        if state.epoch.take().is_none() {
+        if state.epoch.is_none() {
             return;
         }
+        state.epoch = None;
         if state.past.len() == MAX_PAST_LEADERSHIPS {
             state.past.pop_front();
         }
         let id = state.id;
-        state.past.push_back((id, self.published.high_watermark()));
+        state.past.push_back(PastLeadership { id, high_watermark: self.published.high_watermark() });
         state.id = LeadershipId(id.0.wrapping_add(1));
     }
 
-    /// Returns whether the high watermark reached `end` during leadership `id`. Returns `None` if that leadership is
-    /// still current and has not reached `end` yet.
-    pub(super) fn has_committed(&self, id: LeadershipId, end: Offset) -> Option<bool> {
+    /// Returns the outcome of an append that ends at `end` and was made during leadership `id`.
+    pub(super) fn commit_status(&self, id: LeadershipId, end: Offset) -> CommitStatus {
         let state = self.state.lock();
         if state.id == id {
-            return (self.published.high_watermark() >= end).then_some(true);
+            let is_committed = self.published.high_watermark() >= end;
+            return if is_committed { CommitStatus::Committed } else { CommitStatus::Pending };
         }
-        Some(state.past.iter().any(|(past, high_watermark)| *past == id && *high_watermark >= end))
+        let was_committed = state.past.iter().any(|past| past.id == id && past.high_watermark >= end);
+        if was_committed { CommitStatus::Committed } else { CommitStatus::LeadershipLost }
     }
 }

@@ -58,7 +58,10 @@ impl SegmentList {
     }
 
     pub(super) fn get(&self, index: usize) -> Option<&Arc<SegmentReader>> {
-        if index == self.sealed_count { self.last() } else { self.entry(index).map(|entry| &entry.reader) }
+        if index == self.sealed_count {
+            return self.last();
+        }
+        self.entry(index).map(|entry| &entry.reader)
     }
 
     pub(super) fn first(&self) -> Option<&Arc<SegmentReader>> {
@@ -84,25 +87,31 @@ impl SegmentList {
 
     /// Returns the number of leading segments whose base offset satisfies `predicate`, like [`slice::partition_point`].
     pub(super) fn partition_point(&self, predicate: impl Fn(Offset) -> bool) -> usize {
-        if self.last().is_none_or(|last| predicate(last.base_offset())) {
+        let Some(last) = self.last() else { return self.len() };
+        if predicate(last.base_offset()) {
             return self.len();
         }
         let count = self.blocks.partition_point(|block| predicate(block.entries[0].base_offset));
-        count.checked_sub(1).map_or(0, |block| {
-            self.block_start(block) + self.blocks[block].entries.partition_point(|entry| predicate(entry.base_offset))
-        })
+        if count == 0 {
+            return 0;
+        }
+        let block = count - 1;
+        let position = self.blocks[block].entries.partition_point(|entry| predicate(entry.base_offset));
+        self.block_start(block) + position
     }
 
     /// Returns the index of the segment that starts at `base`.
     pub(super) fn find(&self, base: Offset) -> Option<usize> {
         let index = self.partition_point(|other| other < base);
-        self.get(index).is_some_and(|segment| segment.base_offset() == base).then_some(index)
+        let segment = self.get(index)?;
+        if segment.base_offset() == base { Some(index) } else { None }
     }
 
     /// Returns the index of `segment`, unless it has been deleted or replaced.
     pub(super) fn index_of(&self, segment: &Arc<SegmentReader>) -> Option<usize> {
-        let is_same = |index: &usize| self.get(*index).is_some_and(|current| Arc::ptr_eq(current, segment));
-        self.find(segment.base_offset()).filter(is_same)
+        let index = self.find(segment.base_offset())?;
+        let current = self.get(index)?;
+        if Arc::ptr_eq(current, segment) { Some(index) } else { None }
     }
 
     /// Returns the base offset and size of each segment.
@@ -112,18 +121,25 @@ impl SegmentList {
         for block in &self.blocks {
             sizes.extend(block.entries.iter().map(|entry| (entry.base_offset, entry.bytes)));
         }
-        sizes.extend(self.last().map(|last| (last.base_offset(), last.size())));
+        if let Some(last) = self.last() {
+            sizes.push((last.base_offset(), last.size()));
+        }
         sizes
     }
 
     /// Returns the total size of the first `count` segments, excluding indexes.
     pub(super) fn bytes_before(&self, count: usize) -> u64 {
-        if count >= self.sealed_count {
-            return self.sealed_bytes + self.last().filter(|_| count > self.sealed_count).map_or(0, |last| last.size());
+        if count == self.sealed_count {
+            return self.sealed_bytes;
+        }
+        if count > self.sealed_count {
+            let last_bytes = self.last().map_or(0, |last| last.size());
+            return self.sealed_bytes + last_bytes;
         }
         let (block, position) = self.locate(count);
-        let entries = self.blocks[block].entries[..position].iter().map(|entry| entry.bytes);
-        self.blocks[..block].iter().map(|block| block.bytes).chain(entries).sum()
+        let in_earlier_blocks: u64 = self.blocks[..block].iter().map(|block| block.bytes).sum();
+        let in_same_block: u64 = self.blocks[block].entries[..position].iter().map(|entry| entry.bytes).sum();
+        in_earlier_blocks + in_same_block
     }
 
     /// Returns the index of the first segment from `start` onwards that a search for `timestamp` must visit. Sealed
@@ -138,7 +154,9 @@ impl SegmentList {
 
     /// Returns the index of the first segment from `start` onwards that is not sealed or has aborted transactions.
     pub(super) fn skip_without_aborts(&self, start: usize) -> Result<usize> {
-        self.skip_below(start, true, |cache| &cache.has_aborts, |segment| Ok(!segment.txn_index()?.is_empty()))
+        let has_aborts = |segment: &SegmentReader| Ok(!segment.txn_index()?.is_empty());
+        // `false < true`, so this skips the segments for which `has_aborts` is `false`.
+        self.skip_below(start, true, |cache| &cache.has_aborts, has_aborts)
     }
 
     /// Skips the sealed segments from `start` onwards whose value is below `limit`, and returns the index of the next
@@ -162,9 +180,11 @@ impl SegmentList {
             let mut max = T::default();
             for (position, entry) in block.entries.iter().enumerate().skip(skipped) {
                 let cached = cell(&entry.cache);
-                let value = match cached.get() {
-                    Some(value) => *value,
-                    None => compute(&entry.reader).map(|value| *cached.get_or_init(|| value))?,
+                let value = if let Some(value) = cached.get() {
+                    *value
+                } else {
+                    let computed = compute(&entry.reader)?;
+                    *cached.get_or_init(|| computed)
                 };
                 if value >= limit {
                     return Ok(self.block_start(index) + position);
@@ -180,7 +200,8 @@ impl SegmentList {
 
     /// Appends a segment. The previous last segment must have been sealed.
     pub(super) fn push(&mut self, segment: Arc<SegmentReader>) {
-        if let Some(sealed) = self.last.replace(segment) {
+        let previous = self.last.replace(segment);
+        if let Some(sealed) = previous {
             self.extend_sealed([Entry::new(sealed)]);
         }
     }
@@ -192,7 +213,11 @@ impl SegmentList {
 
     /// Keeps the first `count` segments.
     pub(super) fn truncate(&mut self, count: usize) {
-        let Some(last) = count.checked_sub(1) else { return *self = Self::default() };
+        if count == 0 {
+            *self = Self::default();
+            return;
+        }
+        let last = count - 1;
         if last < self.sealed_count {
             self.last = self.split_off_sealed(last).next().map(|entry| entry.reader);
         }
@@ -200,8 +225,10 @@ impl SegmentList {
 
     /// Removes the first `count` segments.
     pub(super) fn remove_first(&mut self, count: usize) {
-        if count >= self.sealed_count {
-            let last = self.last.take().filter(|_| count == self.sealed_count);
+        if count > self.sealed_count {
+            *self = Self::default();
+        } else if count == self.sealed_count {
+            let last = self.last.take();
             *self = Self { last, ..Self::default() };
         } else if count > 0 {
             let (block, position) = self.locate(count);
@@ -217,7 +244,8 @@ impl SegmentList {
         let new = new.map(Entry::new);
         if new.len() != range.len() {
             let later = self.split_off_sealed(range.start).skip(range.len());
-            return self.extend_sealed(new.chain(later));
+            self.extend_sealed(new.chain(later));
+            return;
         }
         // The later segments keep their positions in the list, so their blocks need not be rebuilt.
         for (index, entry) in range.zip(new) {
@@ -232,7 +260,8 @@ impl SegmentList {
     /// Removes and returns the sealed segments from index `start` onwards, which must exist.
     fn split_off_sealed(&mut self, start: usize) -> impl Iterator<Item = Entry> + use<> {
         let (block, position) = self.locate(start);
-        (self.sealed_bytes, self.sealed_count) = (self.bytes_before(start), start);
+        self.sealed_bytes = self.bytes_before(start);
+        self.sealed_count = start;
         let removed = self.blocks.split_off(block);
         if position > 0 {
             self.blocks.push(Block::new(removed[0].entries[..position].to_vec()));
@@ -275,8 +304,11 @@ impl SegmentList {
 
     /// Returns the index of the first segment of a block.
     fn block_start(&self, block: usize) -> usize {
+        if block == 0 {
+            return 0;
+        }
         let first_len = self.blocks.first().map_or(0, |first| first.entries.len());
-        block.checked_sub(1).map_or(0, |full_blocks| first_len + full_blocks * BLOCK_LEN)
+        first_len + (block - 1) * BLOCK_LEN
     }
 }
 
@@ -291,7 +323,8 @@ impl From<Vec<Arc<SegmentReader>>> for SegmentList {
 impl Block {
     fn new(mut entries: Vec<Entry>) -> Arc<Self> {
         entries.shrink_to_fit();
-        Arc::new(Self { bytes: entries.iter().map(|entry| entry.bytes).sum(), entries, cache: Cache::default() })
+        let bytes = entries.iter().map(|entry| entry.bytes).sum();
+        Arc::new(Self { entries, bytes, cache: Cache::default() })
     }
 }
 

@@ -88,17 +88,22 @@ impl SegmentRepair {
         let view = inner.published.view();
         let index = view.segment_index(base);
         let original = view.segments.get(index).filter(|segment| segment.base_offset() == base);
-        let Some((original, end)) = original.cloned().zip(view.next_base(index)) else {
-            return forget_segment(partition, base).map(|()| None);
+        let (Some(original), Some(end)) = (original, view.next_base(index)) else {
+            forget_segment(partition, base)?;
+            return Ok(None);
         };
+        let original = Arc::clone(original);
         let config = SegmentConfig::from(writer.config());
         let mut output = CleanedSegmentWriter::new(&inner.dir, base, config, &[original.path()])?;
         let aborted = match original.aborted_transactions() {
             Err(Error::CorruptFile { .. }) => None,
             Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => None,
-            result => Some(result?),
+            Err(error) => return Err(error),
+            Ok(entries) => Some(entries),
         };
-        output.add_aborted(aborted.as_deref().map_or(&[], Vec::as_slice));
+        if let Some(entries) = &aborted {
+            output.add_aborted(entries);
+        }
         Ok(Some(Self {
             partition: partition.clone(),
             original,
@@ -115,27 +120,32 @@ impl SegmentRepair {
     pub(crate) fn advance(&mut self) -> Result<RepairStep> {
         self.partition.inner.health.check_writable()?;
         let view = self.partition.inner.published.view();
-        let (index, Range { start, end }) = (self.index_in(&view)?, self.remaining.clone());
+        let index = self.index_in(&view)?;
+        let Range { start, end } = self.remaining;
         if start >= end {
             return Ok(RepairStep::Complete);
         }
-        if start < self.unreadable_end.min(view.log_start) {
-            self.skip_to(self.unreadable_end.min(view.log_start));
-        } else if start < self.unreadable_end {
+        // Unreadable offsets below the log start offset are not needed.
+        let obsolete_end = self.unreadable_end.min(view.log_start);
+        if start < obsolete_end {
+            self.skip_to(obsolete_end);
+            return Ok(RepairStep::Copied);
+        }
+        if start < self.unreadable_end {
             let offsets = start..self.unreadable_end.min(view.epoch_end(start));
-            return Ok(RepairStep::Unreadable(WantedRange { offsets, leader_epoch: view.epoch_before(start.plus(1)) }));
-        } else {
-            match self.original.read_with(start, CHUNK_BYTES, &view.read_bounds(index, end), Decoding::ChecksumOnly) {
-                Ok(read) if read.next_offset > start => {
-                    let headers: Vec<_> = read.batches.iter().map(|batch| *batch.header()).collect();
-                    self.write(&headers, &read.batches.into_bytes())?;
-                    self.skip_to(read.next_offset);
-                }
-                Ok(_) => return Err(Error::LogChanged { offset: start }),
-                Err(Error::Corrupt { offsets, .. }) => self.unreadable_end = offsets.end.clamp(start.plus(1), end),
-                Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => self.unreadable_end = end,
-                Err(error) => return Err(error),
+            let leader_epoch = view.epoch_before(start.plus(1));
+            return Ok(RepairStep::Unreadable(WantedRange { offsets, leader_epoch }));
+        }
+        match self.original.read_with(start, CHUNK_BYTES, &view.read_bounds(index, end), Decoding::ChecksumOnly) {
+            Ok(read) if read.next_offset > start => {
+                let headers: Vec<_> = read.batches.iter().map(|batch| *batch.header()).collect();
+                self.write(&headers, &read.batches.into_bytes())?;
+                self.skip_to(read.next_offset);
             }
+            Ok(_) => return Err(Error::LogChanged { offset: start }),
+            Err(Error::Corrupt { offsets, .. }) => self.unreadable_end = offsets.end.clamp(start.plus(1), end),
+            Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => self.unreadable_end = end,
+            Err(error) => return Err(error),
         }
         Ok(RepairStep::Copied)
     }
@@ -154,12 +164,17 @@ impl SegmentRepair {
 
     /// Replaces the original with the complete copy.
     pub(crate) fn install(self) -> Result<()> {
-        let (inner, base) = (&*self.partition.inner, self.original.base_offset());
+        let inner = &*self.partition.inner;
+        let base = self.original.base_offset();
         let has_gaps = self.has_gaps || self.output.next_offset() < self.remaining.end;
         let copies = self.output.seal()?;
         // Ignore errors, because the original file may have been deleted. The modification time matters only for the
         // retention of records without timestamps.
-        drop(copies.iter().try_for_each(|copy| copy.copy_modified_time(&self.original)));
+        for copy in &copies {
+            if copy.copy_modified_time(&self.original).is_err() {
+                break;
+            }
+        }
         let _removal = inner.lock_removals()?;
         let mut writer = inner.lock_writer()?;
         let is_current = inner.published.view().segments.index_of(&self.original).is_some();
@@ -203,14 +218,26 @@ impl Patch {
     /// Validates the result of [`Partition::read_for_repair`] on another node. Returns `None` if it is unusable.
     pub(crate) fn new(wanted: &WantedRange, records: Bytes, next_offset: Offset) -> Option<Self> {
         let headers = parse_fetched_batches(&records, LeaderEpoch(i32::MAX)).ok()?;
-        let is_wanted = |header: &BatchHeader| {
-            (wanted.offsets.start..next_offset).contains(&header.last_offset())
-                && header.leader_epoch().zip(wanted.leader_epoch).is_none_or(|(found, expected)| found == expected)
-        };
-        let is_valid = (wanted.offsets.start.plus(1)..=wanted.offsets.end).contains(&next_offset)
-            && headers.iter().all(is_wanted)
-            && headers.iter().map(BatchHeader::size).sum::<u64>() == records.len() as u64;
-        is_valid.then_some(Self { headers, records, next_offset })
+        if next_offset < wanted.offsets.start.plus(1) || next_offset > wanted.offsets.end {
+            return None;
+        }
+        let covered = wanted.offsets.start..next_offset;
+        for header in &headers {
+            if !covered.contains(&header.last_offset()) {
+                return None;
+            }
+            if let Some(found) = header.leader_epoch()
+                && let Some(expected) = wanted.leader_epoch
+                && found != expected
+            {
+                return None;
+            }
+        }
+        let batch_bytes: u64 = headers.iter().map(BatchHeader::size).sum();
+        if batch_bytes != records.len() as u64 {
+            return None;
+        }
+        Some(Self { headers, records, next_offset })
     }
 
     pub(crate) fn size_bytes(&self) -> u64 {

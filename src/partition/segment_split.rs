@@ -16,7 +16,8 @@ use crate::types::Offset;
 pub(super) fn split_next(dir: &PartitionDir, contents: &mut DirectoryContents, config: &SegmentConfig) -> Result<bool> {
     for (index, &(base, size)) in contents.segment_files.iter().enumerate() {
         let end = contents.segment_files.get(index + 1).map_or(Offset::MAX, |(next, _)| *next);
-        if size == 0 || i32::try_from(end.0.saturating_sub(base.0)).is_ok() {
+        let offsets_fit = i32::try_from(end.0.saturating_sub(base.0)).is_ok();
+        if size == 0 || offsets_fit {
             continue;
         }
         let segment = Segment::load(&dir.storage, &dir.path, base, size, config)?;

@@ -48,9 +48,10 @@ pub(super) fn remove_stale_files(dir: &PartitionDir, new: &[Segment]) -> Result<
     }
     for entry in dir.list()? {
         let cleaned = entry.name.strip_suffix(".cleaned");
-        let base = cleaned.or_else(|| entry.name.strip_suffix(".swap")).and_then(file_base_offset);
-        let is_new_segment = base.is_some_and(|base| new.iter().any(|segment| segment.base_offset() == base));
-        if base.is_some() && !(is_new_segment && cleaned.is_some()) {
+        let swap = entry.name.strip_suffix(".swap");
+        let Some(base) = cleaned.or(swap).and_then(file_base_offset) else { continue };
+        let belongs_to_new = cleaned.is_some() && new.iter().any(|segment| segment.base_offset() == base);
+        if !belongs_to_new {
             dir.remove(&entry.name)?;
         }
     }
@@ -61,7 +62,9 @@ pub(super) fn remove_stale_files(dir: &PartitionDir, new: &[Segment]) -> Result<
 pub(super) fn commit(dir: &PartitionDir, new: &[Segment]) -> Result<()> {
     let Some((first, others)) = new.split_first() else { return Ok(()) };
     if !others.is_empty() {
-        others.iter().rev().try_for_each(Segment::rename_to_swap)?;
+        for segment in others.iter().rev() {
+            segment.rename_to_swap()?;
+        }
         dir.sync_directory()?;
     }
     first.rename_to_swap()?;
@@ -71,7 +74,9 @@ pub(super) fn commit(dir: &PartitionDir, new: &[Segment]) -> Result<()> {
 /// Undoes step 1. The first segment is renamed back before anything is removed, so that recovery never mistakes a
 /// partial set for a committed swap.
 pub(super) fn roll_back(dir: &PartitionDir, new: &[Segment]) -> Result<()> {
-    new.first().map_or(Ok(()), Segment::revert_to_cleaned)?;
+    if let Some(first) = new.first() {
+        first.revert_to_cleaned()?;
+    }
     dir.sync_directory()?;
     for entry in dir.list()? {
         if entry.name.strip_suffix(".swap").and_then(file_base_offset).is_some() {
@@ -92,7 +97,9 @@ pub(super) fn install(dir: &PartitionDir, new: &[Segment]) -> Result<()> {
         }
     }
     dir.sync_directory()?;
-    new.iter().try_for_each(Segment::install_indexes)?;
+    for segment in new {
+        segment.install_indexes()?;
+    }
     dir.cleaned_segments.store(0, Ordering::Relaxed);
     dir.sync_directory()
 }
@@ -106,7 +113,7 @@ fn can_batch_renames(dir: &PartitionDir, new: &[Segment]) -> Result<bool> {
     let names: BTreeSet<_> = dir.list()?.into_iter().map(|entry| entry.name).collect();
     let has_index = |segment: &Segment| {
         let swap_name = |extension: &str| format!("{:020}.{extension}.swap", segment.base_offset().0);
-        [swap_name("index"), swap_name("timeindex")].iter().any(|name| names.contains(name))
+        names.contains(&swap_name("index")) || names.contains(&swap_name("timeindex"))
     };
     Ok(new.iter().all(has_index))
 }

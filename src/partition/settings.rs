@@ -62,17 +62,23 @@ impl AtomicSettings {
     /// Applies `config`. The caller must hold the writer lock.
     pub(super) fn set(&self, config: &PartitionConfig) {
         let has_bounds = config.max_timestamp_before.is_some() || config.max_timestamp_after.is_some();
-        let flag = |enabled: bool, flag: u32| if enabled { flag } else { 0 };
-        let flags = flag(config.durability == Durability::Sync, DURABILITY_SYNC)
-            | flag(config.durability == Durability::Auto, DURABILITY_AUTO)
-            | flag(config.cleanup_policy.compacts(), COMPACTED)
-            | flag(config.timestamp_type == TimestampType::LogAppendTime, LOG_APPEND_TIME)
-            | flag(has_bounds, HAS_TIMESTAMP_BOUNDS);
+        let mut flags = match config.durability {
+            Durability::Sync => DURABILITY_SYNC,
+            Durability::Auto => DURABILITY_AUTO,
+            Durability::Os => 0,
+        };
+        if config.cleanup_policy.compacts() {
+            flags |= COMPACTED;
+        }
+        if config.timestamp_type == TimestampType::LogAppendTime {
+            flags |= LOG_APPEND_TIME;
+        }
+        if has_bounds {
+            flags |= HAS_TIMESTAMP_BOUNDS;
+        }
         let interval = u64::try_from(config.flush_interval.as_nanos()).unwrap_or(u64::MAX);
-        let millis =
-            |bound: Option<Duration>| bound.and_then(|bound| i64::try_from(bound.as_millis()).ok()).unwrap_or(i64::MAX);
-        self.max_timestamp_before_ms.store(millis(config.max_timestamp_before), Ordering::Release);
-        self.max_timestamp_after_ms.store(millis(config.max_timestamp_after), Ordering::Release);
+        self.max_timestamp_before_ms.store(bound_in_millis(config.max_timestamp_before), Ordering::Release);
+        self.max_timestamp_after_ms.store(bound_in_millis(config.max_timestamp_after), Ordering::Release);
         self.max_batch_bytes.store(config.max_batch_bytes(), Ordering::Release);
         self.max_decompressed_bytes.store(config.max_decompressed_bytes as u64, Ordering::Release);
         self.flush_interval_nanos.store(interval, Ordering::Release);
@@ -91,7 +97,10 @@ impl AtomicSettings {
     /// behaves as `Durability::Sync`.
     pub(super) fn requires_sync(&self) -> bool {
         let flags = self.flags.load(Ordering::Acquire);
-        flags & DURABILITY_SYNC != 0 || flags & DURABILITY_AUTO != 0 && self.is_sole_replica.load(Ordering::Acquire)
+        if flags & DURABILITY_SYNC != 0 {
+            return true;
+        }
+        flags & DURABILITY_AUTO != 0 && self.is_sole_replica.load(Ordering::Acquire)
     }
 
     /// Returns what [`Self::requires_sync`] would return under `durability`.
@@ -109,7 +118,11 @@ impl AtomicSettings {
 
     /// Sets whether this is the only in-sync replica. Returns whether the value changed.
     pub(super) fn set_sole_replica(&self, is_sole: bool) -> bool {
-        self.is_replicated && self.is_sole_replica.swap(is_sole, Ordering::AcqRel) != is_sole
+        if !self.is_replicated {
+            return false;
+        }
+        let was_sole = self.is_sole_replica.swap(is_sole, Ordering::AcqRel);
+        was_sole != is_sole
     }
 
     pub(super) fn fully_replicated_offset(&self) -> Offset {
@@ -129,15 +142,6 @@ impl AtomicSettings {
         self.has_flag(LOG_APPEND_TIME)
     }
 
-    /// Returns how many milliseconds a timestamp may be before and after the current time, or `None` if both are
-    /// unlimited.
-    fn timestamp_bounds(&self) -> Option<(i64, i64)> {
-        let bounds = || {
-            (self.max_timestamp_before_ms.load(Ordering::Acquire), self.max_timestamp_after_ms.load(Ordering::Acquire))
-        };
-        self.has_flag(HAS_TIMESTAMP_BOUNDS).then(bounds)
-    }
-
     pub(super) fn max_batch_bytes(&self) -> u64 {
         self.max_batch_bytes.load(Ordering::Acquire)
     }
@@ -152,14 +156,19 @@ impl AtomicSettings {
 
     /// Rejects a batch that is too large for a leader append.
     pub(super) fn check_batch_size(&self, header: &BatchHeader) -> Result<()> {
-        let (size, limit) = (header.size(), self.max_batch_bytes());
-        if size > limit { Err(Error::BatchTooLarge { size, limit }) } else { Ok(()) }
+        let size = header.size();
+        let limit = self.max_batch_bytes();
+        if size > limit {
+            return Err(Error::BatchTooLarge { size, limit });
+        }
+        Ok(())
     }
 
     /// Rejects a compressed batch that would exceed the decompression limit when read. `size` is the uncompressed size
     /// of the batch in bytes, including its header.
     pub(super) fn check_decompressed_size(&self, header: &BatchHeader, size: usize) -> Result<()> {
-        let (records_size, limit) = (size - HEADER_BYTES, self.max_decompressed_bytes());
+        let records_size = size - HEADER_BYTES;
+        let limit = self.max_decompressed_bytes();
         if header.compression() != Compression::None && records_size > limit {
             return Err(Error::DecompressedSizeExceeded { codec: header.compression().name(), limit });
         }
@@ -168,7 +177,9 @@ impl AtomicSettings {
 
     /// Checks a batch's keys and timestamps. Returns the append time if the partition uses `LogAppendTime`.
     pub(super) fn validate_client_batch(&self, batch: &BatchBuilder, clock: &dyn Clock) -> Result<Option<Timestamp>> {
-        if let Some(index) = batch.first_null_key().filter(|_| self.is_compacted()) {
+        if let Some(index) = batch.first_null_key()
+            && self.is_compacted()
+        {
             return Err(Error::NullKey { index });
         }
         if self.uses_log_append_time() {
@@ -185,7 +196,11 @@ impl AtomicSettings {
 
     /// Checks that `min..=max` is within the configured timestamp bounds.
     pub(super) fn check_timestamps(&self, min: Timestamp, max: Timestamp, clock: &dyn Clock) -> Result<()> {
-        let Some((max_before_ms, max_after_ms)) = self.timestamp_bounds() else { return Ok(()) };
+        if !self.has_flag(HAS_TIMESTAMP_BOUNDS) {
+            return Ok(());
+        }
+        let max_before_ms = self.max_timestamp_before_ms.load(Ordering::Acquire);
+        let max_after_ms = self.max_timestamp_after_ms.load(Ordering::Acquire);
         let cached_limit = self.cached_wall_time.load(Ordering::Relaxed).saturating_add(max_after_ms);
         if max_before_ms == i64::MAX && max.0 <= cached_limit {
             return Ok(());
@@ -206,5 +221,13 @@ impl AtomicSettings {
     /// Makes the next timestamp check read the clock, which may have moved backwards.
     pub(super) fn clear_cached_wall_time(&self) {
         self.cached_wall_time.store(i64::MIN, Ordering::Relaxed);
+    }
+}
+
+/// Converts a timestamp bound to milliseconds. `i64::MAX` means unlimited.
+fn bound_in_millis(bound: Option<Duration>) -> i64 {
+    match bound {
+        Some(bound) => i64::try_from(bound.as_millis()).unwrap_or(i64::MAX),
+        None => i64::MAX,
     }
 }

@@ -64,24 +64,25 @@ fn encode_entry(bytes: &mut Vec<u8>, id: ProducerId, producer: &ProducerStateEnt
 /// Parses a snapshot taken at offset `end`.
 pub(super) fn parse(bytes: &[u8], end: Offset) -> ParseResult<ProducerState> {
     let header = bytes.first_chunk::<HEADER_BYTES>().ok_or_else(|| malformed("is shorter than its header"))?;
-    let [v0, v1, c0, c1, c2, c3, n0, n1, n2, n3] = *header;
-    let version = i16::from_be_bytes([v0, v1]);
+    let version = i16::from_be_bytes(field(header, 0));
     if version != VERSION {
         return Err(Corruption::Malformed(format!("producer snapshot has unsupported version {version}, expected 1")));
     }
-    let stored = u32::from_be_bytes([c0, c1, c2, c3]);
+    let stored = u32::from_be_bytes(field(header, 2));
     let computed = header::crc32c(bytes.get(CHECKSUM_DATA_START..).unwrap_or_default());
     if stored != computed {
         return Err(Corruption::Checksum { stored, computed });
     }
     let (entries, rest) = bytes.get(HEADER_BYTES..).unwrap_or_default().as_chunks::<ENTRY_BYTES>();
-    if usize::try_from(i32::from_be_bytes([n0, n1, n2, n3])) != Ok(entries.len()) || !rest.is_empty() {
+    let entry_count = i32::from_be_bytes(field(header, 6));
+    if usize::try_from(entry_count) != Ok(entries.len()) || !rest.is_empty() {
         return Err(malformed("has an entry count that does not match its size"));
     }
     let mut producers = ProducerState::default();
     for entry in entries {
         let (id, producer) = parse_entry(entry, end)?;
-        if !producers.restore(id, producer) {
+        let is_new = producers.restore(id, producer);
+        if !is_new {
             return Err(malformed("contains a duplicate producer id"));
         }
     }
@@ -96,21 +97,30 @@ fn parse_entry(entry: &[u8; ENTRY_BYTES], end: Offset) -> ParseResult<(ProducerI
     let coordinator = i32::from_be_bytes(field(entry, 34));
     let last_offset = parse_offset(i64::from_be_bytes(field(entry, 14)), end)?;
     let txn_first_offset = parse_offset(i64::from_be_bytes(field(entry, 38)), end)?;
-    let delta = u32::try_from(delta).ok().filter(|delta| last_offset.is_none_or(|last| u64::from(*delta) <= last.0));
-    let Some(delta) = delta.filter(|_| id >= 0 && epoch >= 0 && sequence >= -1 && coordinator >= -1) else {
-        return Err(malformed("contains an invalid producer id, epoch, sequence or offset delta"));
-    };
+    let invalid = || malformed("contains an invalid producer id, epoch, sequence or offset delta");
+    if id < 0 || epoch < 0 || sequence < -1 || coordinator < -1 {
+        return Err(invalid());
+    }
+    let Ok(offset_delta) = u32::try_from(delta) else { return Err(invalid()) };
+    // The batch's base offset must not be negative.
+    if last_offset.is_some_and(|last| u64::from(offset_delta) > last.0) {
+        return Err(invalid());
+    }
     let last_timestamp = Timestamp::from_i64(i64::from_be_bytes(field(entry, 26)));
-    let last_sequence = Some(Sequence(sequence)).filter(|_| sequence >= 0);
-    let metadata =
-        |last_offset| BatchMetadata { last_sequence, last_offset, offset_delta: delta, timestamp: last_timestamp };
+    let last_sequence = if sequence >= 0 { Some(Sequence(sequence)) } else { None };
+    let last_batch = last_offset.map(|last_offset| BatchMetadata {
+        last_sequence,
+        last_offset,
+        offset_delta,
+        timestamp: last_timestamp,
+    });
     let producer = ProducerStateEntry {
         epoch: ProducerEpoch(epoch),
-        coordinator_epoch: Some(coordinator).filter(|epoch| *epoch >= 0),
+        coordinator_epoch: if coordinator >= 0 { Some(coordinator) } else { None },
         last_timestamp,
         last_seen: Timestamp::default(),
         txn_first_offset,
-        recent_batches: RecentBatches::from_last(last_offset.map(metadata)),
+        recent_batches: RecentBatches::from_last(last_batch),
     };
     Ok((ProducerId(id), producer))
 }
@@ -124,8 +134,9 @@ fn parse_offset(value: i64, end: Offset) -> ParseResult<Option<Offset>> {
     }
 }
 
-fn field<const N: usize>(entry: &[u8; ENTRY_BYTES], position: usize) -> [u8; N] {
-    std::array::from_fn(|byte| entry.get(position + byte).copied().unwrap_or_default())
+/// Returns the `N` bytes at `position` in a header or an entry.
+fn field<const N: usize>(bytes: &[u8], position: usize) -> [u8; N] {
+    std::array::from_fn(|byte| bytes.get(position + byte).copied().unwrap_or_default())
 }
 
 fn malformed(problem: &str) -> Corruption {

@@ -59,7 +59,10 @@ pub(super) struct RemovedMarker {
 impl RemovedMarker {
     /// Returns whether this marker ends a transaction that its producer had open at `offset`.
     fn ends_txn_open_at(&self, offset: Offset) -> bool {
-        self.previous_marker.is_none_or(|previous| previous < offset) && offset <= self.offset
+        match self.previous_marker {
+            Some(previous) => previous < offset && offset <= self.offset,
+            None => offset <= self.offset,
+        }
     }
 }
 
@@ -102,18 +105,20 @@ impl SnapshotFiles {
     /// Reads one snapshot. If it is missing or corrupt, discards it and returns `None`.
     fn read(&mut self, dir: &PartitionDir, offset: Offset) -> Result<Option<ProducerState>> {
         let path = file_path(dir, offset);
-        let bytes = match checkpoint::read_all(&*dir.storage, &path, MAX_SNAPSHOT_BYTES) {
-            Err(Error::CorruptFile { reason, .. }) => Err(reason),
-            other => Ok(other?),
-        };
-        match bytes.and_then(|bytes| bytes.map(|bytes| snapshot_codec::parse(&bytes, offset)).transpose()) {
-            Ok(Some(producers)) => return Ok(Some(producers)),
-            Ok(None) => {}
-            Err(reason) => {
-                trace::warn(&path, || format!("discarding corrupt producer snapshot and replaying the log: {reason}"));
-                dir.remove(&file_name(offset))?;
+        let corruption = match checkpoint::read_all(&*dir.storage, &path, MAX_SNAPSHOT_BYTES) {
+            Ok(Some(bytes)) => match snapshot_codec::parse(&bytes, offset) {
+                Ok(producers) => return Ok(Some(producers)),
+                Err(reason) => reason,
+            },
+            Ok(None) => {
+                self.untrack(offset);
+                return Ok(None);
             }
-        }
+            Err(Error::CorruptFile { reason, .. }) => reason,
+            Err(error) => return Err(error),
+        };
+        trace::warn(&path, || format!("discarding corrupt producer snapshot and replaying the log: {corruption}"));
+        dir.remove(&file_name(offset))?;
         self.untrack(offset);
         Ok(None)
     }
@@ -140,19 +145,26 @@ impl SnapshotFiles {
             }
             let mut producers = ProducerState::default();
             for (id, entry) in stored.iter() {
-                let txn_first_offset = entry.txn_first_offset.filter(|_| !has_ended(id, entry));
-                producers.restore(id, ProducerStateEntry { txn_first_offset, ..entry.clone() });
+                let mut entry = entry.clone();
+                if has_ended(id, &entry) {
+                    entry.txn_first_offset = None;
+                }
+                producers.restore(id, entry);
             }
             checkpoint::write_and_rename(&*dir.storage, &file_path(dir, offset), &snapshot_codec::encode(&producers))?;
             self.unsynced.remove(&offset);
             changed = true;
         }
-        if changed { dir.sync_directory() } else { Ok(()) }
+        if changed {
+            dir.sync_directory()?;
+        }
+        Ok(())
     }
 
     /// Writes a snapshot at `offset` unless one exists. A failure is only [recorded](record_failure).
     pub(super) fn write(&mut self, dir: &PartitionDir, offset: Offset, producers: &ProducerState) {
-        drop(self.try_write(dir, offset, producers));
+        // `try_write` has recorded the error, and maintenance writes another snapshot.
+        let _ = self.try_write(dir, offset, producers);
     }
 
     /// Writes a snapshot like [`Self::write`], but also returns the error.
@@ -172,7 +184,9 @@ impl SnapshotFiles {
 
     /// Deletes the snapshots above `end`, which would not match future appends.
     pub(super) fn remove_above(&mut self, dir: &PartitionDir, end: Offset) -> Result<()> {
-        while let Some(offset) = self.newest().filter(|offset| *offset > end) {
+        while let Some(offset) = self.newest()
+            && offset > end
+        {
             dir.remove(&file_name(offset))?;
             self.untrack(offset);
         }
@@ -192,22 +206,32 @@ impl SnapshotFiles {
     pub(super) fn prune(&mut self, dir: &PartitionDir, segments: &SegmentList) {
         let first = segments.first().map_or(Offset::MAX, |segment| segment.base_offset());
         self.unchecked.extend(self.offsets.range(..first));
-        self.unchecked.retain(|offset| segments.find(*offset).is_none_or(|index| index + 1 == segments.len()));
-        let newest_synced = || self.offsets.iter().copied().rfind(|offset| !self.unsynced.contains(offset));
-        let is_kept = |offset: Offset| {
-            segments.find(offset).is_some()
-                || self.newest() == Some(offset)
-                || !self.unsynced.contains(&offset) && newest_synced() == Some(offset)
-        };
-        let obsolete: Vec<_> = self.unchecked.iter().copied().filter(|offset| !is_kept(*offset)).collect();
+        self.unchecked.retain(|offset| !is_sealed_base_offset(segments, *offset));
+        let obsolete: Vec<_> =
+            self.unchecked.iter().copied().filter(|offset| !self.must_keep(*offset, segments)).collect();
         for offset in obsolete {
             self.remove(dir, offset);
         }
     }
 
+    /// Returns whether [`Self::prune`] keeps the snapshot at `offset`.
+    fn must_keep(&self, offset: Offset, segments: &SegmentList) -> bool {
+        if segments.find(offset).is_some() || self.newest() == Some(offset) {
+            return true;
+        }
+        let is_synced = !self.unsynced.contains(&offset);
+        is_synced && self.newest_synced() == Some(offset)
+    }
+
+    fn newest_synced(&self) -> Option<Offset> {
+        self.offsets.iter().copied().rfind(|offset| !self.unsynced.contains(offset))
+    }
+
     /// Makes [`Self::prune`] check the snapshot at `offset`, whose segment is being replaced.
     pub(super) fn recheck(&mut self, offset: Offset) {
-        self.unchecked.extend(self.offsets.get(&offset));
+        if self.offsets.contains(&offset) {
+            self.unchecked.insert(offset);
+        }
     }
 
     fn remove(&mut self, dir: &PartitionDir, offset: Offset) {
@@ -225,6 +249,11 @@ impl SnapshotFiles {
         self.unchecked.remove(&offset);
         self.unsynced.remove(&offset);
     }
+}
+
+/// Returns whether a sealed segment starts at `offset`.
+fn is_sealed_base_offset(segments: &SegmentList, offset: Offset) -> bool {
+    segments.find(offset).is_some_and(|index| index + 1 < segments.len())
 }
 
 /// Logs a failure to write or sync a snapshot, and keeps it for maintenance, which reports it and writes another one.

@@ -89,7 +89,8 @@ impl StoredState {
         parent: &StoredCheckpoints,
     ) -> Result<Self> {
         // Read the synced offsets before the listing, so that a running writer cannot make the log appear too short.
-        let (local, manifest) = (StoredCheckpoints::read(storage, path)?, Manifest::read(storage, path)?);
+        let local = StoredCheckpoints::read(storage, path)?;
+        let manifest = Manifest::read(storage, path)?;
         let entries = list_partition(storage, path)?;
         let exists = |name: &str| entries.iter().any(|entry| entry.name == name);
         let checkpoint = |kind: CheckpointKind| match &local.by_kind[kind as usize] {
@@ -101,19 +102,14 @@ impl StoredState {
             let description = "an export into this directory was not finished";
             problems.push(Problem::new(ProblemKind::Directory, &path.join(EXPORT_MARKER_FILE), description));
         }
-        let flags = read_framed(storage, &path.join(FLAGS_FILE), FLAGS_VERSION, MAX_FLAGS_BYTES);
-        let flags = PartitionFlags::parse(&Problem::record_if_invalid(&mut problems, flags)?.unwrap_or_default());
-        match user_metadata::read(storage, path, flags) {
-            Err(Error::CorruptFile { path, reason }) => {
-                problems.push(Problem::new(ProblemKind::UserMetadata, &path, reason.to_string()));
-            }
-            other => drop(other?),
-        }
+        let flags = read_flags(storage, path, &mut problems)?;
+        check_user_metadata(storage, path, flags, &mut problems)?;
         let boot_start = manifest.boot_start(storage);
         if boot_start.is_none() {
-            journal::check_exists(storage, parent_of(path).unwrap_or(Path::new(".")), &Marker::find(path, &entries))?;
+            let log_directory = parent_of(path).unwrap_or(Path::new("."));
+            journal::check_exists(storage, log_directory, &Marker::find(path, &entries))?;
         }
-        let is_clean = local.is_clean || parent.is_clean && !exists(LOCK_FILE_NAME);
+        let is_clean = local.is_clean || (parent.is_clean && !exists(LOCK_FILE_NAME));
         let is_imported = !exists(FLAGS_FILE);
         let topic_id = partition_metadata::read(storage, &path.join(partition_metadata::NAME));
         let epochs = read_epoch_cache(storage, path.join(EPOCH_CHECKPOINT_FILE));
@@ -127,23 +123,28 @@ impl StoredState {
         let logs: Vec<_> = files(&entries, ".log").collect();
         let recovery_point = match checkpoint(CheckpointKind::RecoveryPoint) {
             Some(offset) if is_imported && logs.is_empty() => end_of_lost_directory(offset, log_start, is_clean),
-            offset => offset.unwrap_or_default(),
+            Some(offset) => offset,
+            None => Offset::ZERO,
         };
-        let active_base = manifest.active_base_offset().filter(|_| manifest.is_from_current_boot(storage));
+        let mut durable_end = recovery_point.max(manifest.synced_offset);
+        if let Some(active_base) = manifest.active_base_offset()
+            && manifest.is_from_current_boot(storage)
+        {
+            durable_end = durable_end.max(active_base);
+        }
         let is_swapping = files(&entries, ".log.swap").next().is_some();
         let merges = if is_swapping { Vec::new() } else { find_merges(storage, path, &logs, !is_imported, &manifest)? };
+        let contiguous =
+            !flags.has_gaps && checkpoint(CheckpointKind::Cleaner).is_none() && !is_swapping && merges.is_empty();
         let mut state = Self {
             segments: BTreeMap::new(),
-            contiguous: !flags.has_gaps
-                && checkpoint(CheckpointKind::Cleaner).is_none()
-                && !is_swapping
-                && merges.is_empty(),
+            contiguous,
             merges,
             // A broker syncs its indexes.
             boot_start: if is_imported { Offset::ZERO } else { boot_start.unwrap_or(Offset::MAX) },
             log_start,
             recovery_point,
-            durable_end: recovery_point.max(manifest.synced_offset).max(active_base.unwrap_or_default()),
+            durable_end,
             is_clean,
             is_imported,
             topic_id: Problem::record_if_invalid(&mut problems, topic_id)?.map(TopicId),
@@ -163,11 +164,13 @@ impl StoredState {
         let incomplete = manifest.incomplete_segments(&logs, self.log_start..self.durable_end);
         self.segments.extend(incomplete.iter().map(|offsets| (offsets.start, true)));
         // A broker's directory has no manifest, but an index without a `.log` file also reveals a missing segment.
-        let indexed = files(entries, ".index").map(|(base, _)| base).filter(|_| self.is_clean);
-        for base in indexed.chain(manifest.active_base_offset()) {
-            if (self.log_start..self.durable_end).contains(&base) {
-                self.segments.entry(base).or_insert(true);
+        if self.is_clean {
+            for (base, _) in files(entries, ".index") {
+                self.expect_segment(base);
             }
+        }
+        if let Some(base) = manifest.active_base_offset() {
+            self.expect_segment(base);
         }
         self.segments.retain(|base, _| !self.merges.iter().any(|merge| merge.replaces(*base)));
         if self.segments.is_empty() {
@@ -179,15 +182,25 @@ impl StoredState {
         }
     }
 
+    /// Lists the segment at `base` as incomplete, if it should hold durable records and is not listed yet.
+    fn expect_segment(&mut self, base: Offset) {
+        if (self.log_start..self.durable_end).contains(&base) {
+            self.segments.entry(base).or_insert(true);
+        }
+    }
+
     /// Reports the invalid producer snapshots. After a crash, those from the recovery point onwards may be unsynced,
     /// and are not checked.
     fn check_snapshots(&mut self, storage: &dyn Storage, directory: &Path, entries: &[DirEntry]) -> Result<()> {
-        for (offset, _) in
-            files(entries, ".snapshot").filter(|(offset, _)| self.is_clean || *offset < self.recovery_point)
-        {
+        for (offset, _) in files(entries, ".snapshot") {
+            if !self.is_clean && offset >= self.recovery_point {
+                continue;
+            }
             let path = directory.join(format!("{:020}.snapshot", offset.0));
             let bytes = Problem::record_if_invalid(&mut self.problems, read_all(storage, &path, MAX_SNAPSHOT_BYTES))?;
-            if let Some(Err(reason)) = bytes.map(|bytes| snapshot_codec::parse(&bytes, offset)) {
+            if let Some(bytes) = bytes
+                && let Err(reason) = snapshot_codec::parse(&bytes, offset)
+            {
                 self.problems.push(Problem::new(ProblemKind::DerivedFile, &path, reason.to_string()));
             }
         }
@@ -201,7 +214,34 @@ fn files(entries: &[DirEntry], suffix: &str) -> impl Iterator<Item = (Offset, u6
     files.filter_map(move |entry| Some((parse_base_offset(&entry.name, suffix)?, entry.len)))
 }
 
+/// Reads the partition's flags. An invalid file is added to `problems`, and counts as empty.
+fn read_flags(storage: &dyn Storage, directory: &Path, problems: &mut Vec<Problem>) -> Result<PartitionFlags> {
+    let result = read_framed(storage, &directory.join(FLAGS_FILE), FLAGS_VERSION, MAX_FLAGS_BYTES);
+    let bytes = Problem::record_if_invalid(problems, result)?.unwrap_or_default();
+    Ok(PartitionFlags::parse(&bytes))
+}
+
+/// Adds a problem if the user metadata is corrupt or has been lost.
+fn check_user_metadata(
+    storage: &dyn Storage,
+    directory: &Path,
+    flags: PartitionFlags,
+    problems: &mut Vec<Problem>,
+) -> Result<()> {
+    match user_metadata::read(storage, directory, flags) {
+        Ok(_) => Ok(()),
+        Err(Error::CorruptFile { path, reason }) => {
+            problems.push(Problem::new(ProblemKind::UserMetadata, &path, reason.to_string()));
+            Ok(())
+        }
+        Err(error) => Err(error),
+    }
+}
+
 fn read_epoch_cache(storage: &dyn Storage, path: PathBuf) -> Result<Option<LeaderEpochCache>> {
-    let cache = read_epochs(storage, &path)?.map(LeaderEpochCache::from_entries).transpose();
-    cache.map_err(|reason| Error::CorruptFile { path, reason })
+    let Some(entries) = read_epochs(storage, &path)? else { return Ok(None) };
+    match LeaderEpochCache::from_entries(entries) {
+        Ok(cache) => Ok(Some(cache)),
+        Err(reason) => Err(Error::CorruptFile { path, reason }),
+    }
 }

@@ -28,7 +28,9 @@ impl UnstableTransactions {
     /// if there is none.
     pub(super) fn complete(&mut self, first_offset: Offset, marker_offset: Offset) -> Offset {
         self.ongoing.remove(&first_offset);
-        while self.unreplicated.pop_back_if(|(other, _)| *other >= first_offset).is_some() {}
+        while self.unreplicated.back().is_some_and(|(other, _)| *other >= first_offset) {
+            self.unreplicated.pop_back();
+        }
         self.unreplicated.push_back((first_offset, marker_offset));
         self.last_stable_after(first_offset, marker_offset)
     }
@@ -45,11 +47,19 @@ impl UnstableTransactions {
 
     /// Prunes transactions whose marker is below `high_watermark`, and returns the last stable offset.
     pub(super) fn update_last_stable(&mut self, high_watermark: Offset) -> Offset {
-        while self.unreplicated.pop_front_if(|(_, marker_offset)| *marker_offset < high_watermark).is_some() {}
-        let unreplicated = self.unreplicated.front().map(|(first_offset, _)| *first_offset);
-        let ongoing = self.ongoing.first().copied().filter(|_| !mutants::is_enabled(mutants::LSO_IGNORES_OPEN_TXN));
-        let first_unstable = ongoing.into_iter().chain(unreplicated).min();
-        first_unstable.map_or(high_watermark, |first_offset| first_offset.min(high_watermark))
+        while self.unreplicated.front().is_some_and(|(_, marker_offset)| *marker_offset < high_watermark) {
+            self.unreplicated.pop_front();
+        }
+        let mut last_stable = high_watermark;
+        if let Some(&(first_offset, _)) = self.unreplicated.front() {
+            last_stable = last_stable.min(first_offset);
+        }
+        if let Some(&first_offset) = self.ongoing.first()
+            && !mutants::is_enabled(mutants::LSO_IGNORES_OPEN_TXN)
+        {
+            last_stable = last_stable.min(first_offset);
+        }
+        last_stable
     }
 }
 

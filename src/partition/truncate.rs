@@ -62,7 +62,8 @@ impl Partition {
         let mut cleaner = self.inner.cleaner.pause();
         let removal = self.inner.lock_removals()?;
         self.inner.lock_writer()?.truncate_exactly(offset, mode, || cleaner.reset())?;
-        drop((removal, cleaner));
+        drop(removal);
+        drop(cleaner);
         self.inner.published.notify();
         Ok(self.log_end_offset())
     }

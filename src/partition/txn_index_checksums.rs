@@ -20,6 +20,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use bytes::Buf as _;
+
 use super::partition_dir::PartitionDir;
 use super::segment_list::SegmentList;
 use crate::error::{Error, Result};
@@ -57,6 +59,15 @@ impl IndexChecksum {
     }
 }
 
+/// Parses one entry of the file into a segment's base offset and its checksum.
+fn parse_entry(entry: &[u8; ENTRY_BYTES]) -> (Offset, IndexChecksum) {
+    let mut fields = entry.as_slice();
+    let base = Offset(fields.get_u64());
+    let count = fields.get_u32();
+    let checksum = fields.get_u32();
+    (base, IndexChecksum { count, checksum })
+}
+
 impl TxnIndexChecksums {
     /// Reads the file, treating a missing or corrupt one as empty.
     pub(super) fn read(dir: &PartitionDir) -> Result<Self> {
@@ -81,25 +92,24 @@ impl TxnIndexChecksums {
 
     fn parse(bytes: &[u8]) -> Self {
         let (entries, _) = bytes.as_chunks::<ENTRY_BYTES>();
-        let parse_entry = |[o0, o1, o2, o3, o4, o5, o6, o7, c0, c1, c2, c3, s0, s1, s2, s3]: &[u8; ENTRY_BYTES]| {
-            let base = u64::from_be_bytes([*o0, *o1, *o2, *o3, *o4, *o5, *o6, *o7]);
-            let count = u32::from_be_bytes([*c0, *c1, *c2, *c3]);
-            (Offset(base), IndexChecksum { count, checksum: u32::from_be_bytes([*s0, *s1, *s2, *s3]) })
-        };
         Self { by_segment: entries.iter().map(parse_entry).collect(), is_dirty: false }
     }
 
     fn encode(&self) -> Vec<u8> {
-        let encode_entry = |(base, checksum): (&Offset, &IndexChecksum)| {
-            (u128::from(base.0) << 64 | u128::from(checksum.count) << 32 | u128::from(checksum.checksum)).to_be_bytes()
-        };
-        self.by_segment.iter().map(encode_entry).collect::<Vec<_>>().into_flattened()
+        let mut bytes = Vec::with_capacity(self.by_segment.len() * ENTRY_BYTES);
+        for (base, entry) in &self.by_segment {
+            bytes.extend_from_slice(&base.0.to_be_bytes());
+            bytes.extend_from_slice(&entry.count.to_be_bytes());
+            bytes.extend_from_slice(&entry.checksum.to_be_bytes());
+        }
+        bytes
     }
 
     /// Returns whether `entries` match the checksum of the segment at `base`, or `None` if it has none.
     pub(super) fn matches(&self, base: Offset, entries: &[AbortedTransaction]) -> Option<bool> {
         let checksum = self.by_segment.get(&base)?;
-        Some(entries.get(..checksum.count as usize).is_some_and(|prefix| IndexChecksum::compute(prefix) == *checksum))
+        let Some(prefix) = entries.get(..checksum.count as usize) else { return Some(false) };
+        Some(IndexChecksum::compute(prefix) == *checksum)
     }
 
     /// Returns whether the segment's transaction index is corrupt or does not match its checksum.
@@ -132,21 +142,28 @@ impl TxnIndexChecksums {
 
     /// Sets the checksum of one segment. An empty index gets no entry.
     fn set(&mut self, base: Offset, entries: &[AbortedTransaction]) {
-        let checksum = (!entries.is_empty()).then(|| IndexChecksum::compute(entries));
-        let previous = match checksum {
-            Some(checksum) => self.by_segment.insert(base, checksum),
-            None => self.by_segment.remove(&base),
-        };
-        self.is_dirty |= previous != checksum;
+        if entries.is_empty() {
+            let previous = self.by_segment.remove(&base);
+            self.is_dirty |= previous.is_some();
+        } else {
+            let checksum = IndexChecksum::compute(entries);
+            let previous = self.by_segment.insert(base, checksum);
+            self.is_dirty |= previous != Some(checksum);
+        }
     }
 
     /// Records the checksum of the active segment, and drops those of segments deleted from either end of the log.
     pub(super) fn record_active(&mut self, dir: &PartitionDir, segments: &SegmentList) {
-        let (Some(first), Some(active)) = (segments.first(), segments.last()) else { return };
+        let Some(first) = segments.first() else { return };
+        let Some(active) = segments.last() else { return };
         let Ok(entries) = active.aborted_transactions() else { return };
         let count = self.by_segment.len();
-        self.by_segment.extract_if(..first.base_offset(), |_, _| true).for_each(drop);
-        self.by_segment.extract_if(active.base_offset().plus(1).., |_, _| true).for_each(drop);
+        while self.by_segment.first_key_value().is_some_and(|(base, _)| *base < first.base_offset()) {
+            self.by_segment.pop_first();
+        }
+        while self.by_segment.last_key_value().is_some_and(|(base, _)| *base > active.base_offset()) {
+            self.by_segment.pop_last();
+        }
         self.is_dirty |= self.by_segment.len() < count;
         self.set(active.base_offset(), &entries);
         self.write_if_dirty(dir);
@@ -171,8 +188,9 @@ impl TxnIndexChecksums {
             if let Some(checksum) = self.by_segment.get_mut(&segment.base_offset())
                 && let Ok(entries) = segment.aborted_transactions()
             {
-                let previous = std::mem::replace(checksum, IndexChecksum::compute(&entries));
-                self.is_dirty |= previous != *checksum;
+                let rebuilt = IndexChecksum::compute(&entries);
+                self.is_dirty |= rebuilt != *checksum;
+                *checksum = rebuilt;
             }
         }
         self.write_if_dirty(dir);
@@ -181,14 +199,13 @@ impl TxnIndexChecksums {
     /// Writes the file if there are unwritten changes. On failure, logs a warning and leaves the write to the next
     /// call.
     fn write_if_dirty(&mut self, dir: &PartitionDir) {
-        if self.is_dirty {
-            match dir.write_unsynced(FILE_NAME, &framed::frame(VERSION, &self.encode())) {
-                Ok(()) => self.is_dirty = false,
-                Err(error) => {
-                    trace::warn(&dir.join(FILE_NAME), || {
-                        format!("failed to write transaction index checksums: {error}")
-                    });
-                }
+        if !self.is_dirty {
+            return;
+        }
+        match dir.write_unsynced(FILE_NAME, &framed::frame(VERSION, &self.encode())) {
+            Ok(()) => self.is_dirty = false,
+            Err(error) => {
+                trace::warn(&dir.join(FILE_NAME), || format!("failed to write transaction index checksums: {error}"));
             }
         }
     }

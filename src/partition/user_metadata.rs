@@ -58,7 +58,8 @@ impl Partition {
     /// - [`Error::Io`] if a file operation fails.
     /// - [`Error::Closed`] or [`Error::Forked`] if the partition can no longer be used.
     pub fn user_metadata(&self) -> Result<Option<Bytes>> {
-        let (inner, dir) = (&*self.inner, &*self.inner.dir);
+        let inner = &*self.inner;
+        let dir = &*inner.dir;
         inner.health.check_readable()?;
         let mut writer = inner.writer.lock();
         let mut state = inner.user_metadata.lock();
@@ -110,7 +111,8 @@ impl Partition {
             ));
         }
         if value.len() > MAX_BYTES {
-            let (size, limit) = (value.len() as u64, MAX_BYTES as u64);
+            let size = value.len() as u64;
+            let limit = MAX_BYTES as u64;
             return Err(Error::RecordTooLarge { size, limit, container: "a partition's user metadata" });
         }
         let mut writer = self.inner.lock_writer()?;

@@ -55,7 +55,8 @@ impl PartitionVerifier<'_> {
     pub(crate) fn run(&self, parent: &StoredCheckpoints, on_bytes: &mut dyn FnMut(u64)) -> Result<VerifiedPartition> {
         let state = StoredState::read(self.storage, self.path, self.name, parent)?;
         let mut scan = Scan::run(self, &state, &state.epochs, on_bytes)?;
-        if let Some(mismatch) = scan.epoch_mismatch.take() {
+        let epoch_mismatch = scan.epoch_mismatch.take();
+        if let Some(mismatch) = epoch_mismatch {
             // Either a batch or the leader epoch checkpoint is corrupt. Scan again without the checkpoint. If the
             // batches' epochs are then in order, report the checkpoint instead of the batches.
             let without_checkpoint = Scan::run(self, &state, &LeaderEpochCache::new(), on_bytes)?;
@@ -93,7 +94,8 @@ impl<'a> Scan<'a> {
         epochs: &LeaderEpochCache,
         on_bytes: &mut dyn FnMut(u64),
     ) -> Result<Self> {
-        let (partition, offsets) = (verifier.name.clone(), state.log_start..state.log_start);
+        let partition = verifier.name.clone();
+        let offsets = state.log_start..state.log_start;
         let result = VerifiedPartition {
             path: verifier.path.to_owned(),
             summary: PartitionSummary { partition, segments: 0, batches: 0, records: 0, bytes: 0, offsets },
@@ -102,14 +104,13 @@ impl<'a> Scan<'a> {
             topic_id: verifier.topic_id.or(state.topic_id),
             is_clean: state.is_clean,
         };
-        let transactions = OpenTransactions::default();
         let mut scan = Self {
             verifier,
             state,
             next_offset: Offset::ZERO,
             epoch: None,
             epoch_mismatch: None,
-            transactions,
+            transactions: OpenTransactions::default(),
             result,
         };
         let mut segments = state.segments.iter().peekable();
@@ -133,8 +134,8 @@ impl<'a> Scan<'a> {
     /// Returns the offset at which the scanned segment should end, if it ends earlier.
     fn missing_end(&self, is_incomplete: bool, bounds: &ReadBounds<'_>) -> Option<Offset> {
         let may_have_gap = bounds.next_base_offset.is_some() && !bounds.contiguous && !is_incomplete;
-        Some(bounds.next_base_offset.unwrap_or(self.state.durable_end))
-            .filter(|end| self.next_offset < *end && !may_have_gap)
+        let end = bounds.next_base_offset.unwrap_or(self.state.durable_end);
+        if self.next_offset < end && !may_have_gap { Some(end) } else { None }
     }
 
     /// Checks the segment that starts at `next_offset`, and returns the byte position after its last valid batch.
@@ -145,8 +146,10 @@ impl<'a> Scan<'a> {
         bounds: &ReadBounds<'_>,
         on_bytes: &mut dyn FnMut(u64),
     ) -> Result<u64> {
-        let (storage, state, base, next_base) =
-            (self.verifier.storage, self.state, self.next_offset, bounds.next_base_offset);
+        let storage = self.verifier.storage;
+        let state = self.state;
+        let base = self.next_offset;
+        let next_base = bounds.next_base_offset;
         let read_error = |error| Error::io("read", path, error);
         let file = match storage.open_read_only(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
@@ -159,7 +162,7 @@ impl<'a> Scan<'a> {
         let is_final = state.is_clean || next_base.is_some_and(|next| next <= state.recovery_point);
         // Without a clean shutdown, check the indexes only if the offset index exists. A backup has no indexes until it
         // is opened, and its missing transaction indexes must not be reported.
-        let has_indexes = state.is_clean || is_final && storage.modified(&path.with_extension("index")).is_ok();
+        let has_indexes = state.is_clean || (is_final && storage.modified(&path.with_extension("index")).is_ok());
         let merge = state.merges.iter().find(|merge| merge.base_offset == base);
         let mut indexes = None;
         // Recovery rebuilds the indexes of a merged segment.
@@ -167,7 +170,8 @@ impl<'a> Scan<'a> {
             let may_be_torn = base < state.boot_start;
             indexes = Some(IndexVerifier::read(storage, path, base, &state.txn_checksums, may_be_torn)?);
         }
-        let (end, mut valid_bytes) = (next_base.unwrap_or(state.durable_end), 0);
+        let end = next_base.unwrap_or(state.durable_end);
+        let mut valid_bytes = 0;
         let len = match merge {
             Some(merge) => merge.len,
             None => file.len().map_err(read_error)?,
@@ -180,7 +184,8 @@ impl<'a> Scan<'a> {
             regions.set_synced_offset(state.durable_end);
         }
         while let Some((bytes, region)) = regions.next_region().map_err(read_error)? {
-            let (size, is_complete) = (bytes.end - bytes.start, self.next_offset >= end);
+            let size = bytes.end - bytes.start;
+            let is_complete = self.next_offset >= end;
             on_bytes(size);
             if let Region::Corrupt { reason: reason @ Corruption::Epoch { .. }, .. } = &region {
                 self.epoch_mismatch = Some(reason.clone());
@@ -207,10 +212,11 @@ impl<'a> Scan<'a> {
             indexes = None;
             self.report_unreadable(kind, path, bytes.start, resume_offset.unwrap_or(end), description);
         }
-        if let Some(indexes) = indexes.filter(|_| self.missing_end(is_incomplete, bounds).is_none()) {
-            for (extension, description) in
-                indexes.finish(end.max(self.next_offset), state.is_clean && next_base.is_some())
-            {
+        if let Some(indexes) = indexes
+            && self.missing_end(is_incomplete, bounds).is_none()
+        {
+            let is_cleanly_sealed = state.is_clean && next_base.is_some();
+            for (extension, description) in indexes.finish(end.max(self.next_offset), is_cleanly_sealed) {
                 self.report_file(&format!("{:020}.{extension}", base.0), &description);
             }
         }
@@ -219,10 +225,14 @@ impl<'a> Scan<'a> {
 
     fn add_batch(&mut self, path: &Path, position: u64, header: &BatchHeader, bytes: &[u8]) {
         self.next_offset = header.base_offset();
-        if let Some(found) = header.leader_epoch().filter(|found| Some(*found) < self.epoch) {
-            let reason =
-                self.epoch_mismatch.insert(Corruption::Epoch { found: found.0, expected: self.epoch }).to_string();
-            return self.report_unreadable(ProblemKind::Records, path, position, header.next_offset(), reason);
+        if let Some(found) = header.leader_epoch()
+            && self.epoch.is_some_and(|highest| found < highest)
+        {
+            let mismatch = Corruption::Epoch { found: found.0, expected: self.epoch };
+            let description = mismatch.to_string();
+            self.epoch_mismatch = Some(mismatch);
+            self.report_unreadable(ProblemKind::Records, path, position, header.next_offset(), description);
+            return;
         }
         if self.verifier.decode_records
             && let Err(error) = Batches::parse(Bytes::copy_from_slice(bytes), MAX_DECOMPRESSED_BYTES)
@@ -242,13 +252,22 @@ impl<'a> Scan<'a> {
 
     /// Reports the offsets from `next_offset` to `end`, and continues after them.
     fn report_unreadable(&mut self, kind: ProblemKind, path: &Path, position: u64, end: Offset, description: String) {
-        let offsets = Some(self.next_offset.max(self.state.log_start)..end).filter(|offsets| !offsets.is_empty());
+        let start = self.next_offset.max(self.state.log_start);
+        let offsets = if start < end { Some(start..end) } else { None };
         self.next_offset = self.next_offset.max(end);
         let problems = &mut self.result.problems;
-        if problems.iter().rev().nth(MAX_PROBLEMS_PER_SEGMENT - 1).is_none_or(|problem| problem.path != path) {
+        // A segment's problems are consecutive, and those of this segment are at the end of the list.
+        let oldest_counted = problems.iter().rev().nth(MAX_PROBLEMS_PER_SEGMENT - 1);
+        let has_reached_limit = oldest_counted.is_some_and(|problem| problem.path == path);
+        if !has_reached_limit {
             problems.push(Problem { position: Some(position), offsets, ..Problem::new(kind, path, description) });
         } else if let Some(last) = problems.last_mut() {
-            last.offsets = last.offsets.take().into_iter().chain(offsets).reduce(|first, last| first.start..last.end);
+            if let Some(offsets) = offsets {
+                match &mut last.offsets {
+                    Some(merged) => merged.end = offsets.end,
+                    None => last.offsets = Some(offsets),
+                }
+            }
             "many batches are invalid, although some in this range may be intact".clone_into(&mut last.description);
         }
     }
@@ -284,7 +303,8 @@ impl<'a> Scan<'a> {
 
     /// Adds the losses that an earlier open has recorded, unless the scan has found them too.
     fn add_findings(&mut self, findings: &Findings) {
-        let (path, problems) = (self.verifier.path.join(FINDINGS_FILE), &mut self.result.problems);
+        let path = self.verifier.path.join(FINDINGS_FILE);
+        let problems = &mut self.result.problems;
         let problem = Problem::new(ProblemKind::Records, &path, "an earlier loss has not been acknowledged");
         let mut losses = Vec::new();
         for range in &findings.ranges {
@@ -294,9 +314,11 @@ impl<'a> Scan<'a> {
                 losses.push(&range.offsets);
             }
         }
-        losses.extend(
-            findings.lost_offsets.iter().filter(|lost| findings.ranges.iter().all(|range| range.offsets != **lost)),
-        );
+        if let Some(lost) = &findings.lost_offsets
+            && !findings.ranges.iter().any(|range| range.offsets == *lost)
+        {
+            losses.push(lost);
+        }
         for offsets in losses {
             let overlaps = |other: &Range<Offset>| other.start < offsets.end && offsets.start < other.end;
             if !problems.iter().filter_map(|problem| problem.offsets.as_ref()).any(overlaps) {

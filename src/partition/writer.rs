@@ -183,14 +183,15 @@ impl Writer {
     /// Applies `config`, and returns whether the caller must flush. If a flush is needed but the partition is poisoned,
     /// applies everything except the durability and fails.
     pub(super) fn set_config(&mut self, mut config: PartitionConfig) -> Result<bool> {
-        let (was_sync_required, compacts) = (self.settings.requires_sync(), config.cleanup_policy.compacts());
+        let was_sync_required = self.settings.requires_sync();
+        let compacts = config.cleanup_policy.compacts();
         let requires_sync = self.settings.would_require_sync(config.durability);
         let enables_sync = !was_sync_required && requires_sync;
         // A poisoned partition cannot sync records that are already visible, so it keeps its old durability.
         let has_visible_unsynced = self.published.high_watermark() > self.flush.synced_offset();
         let needs_flush = requires_sync && (enables_sync || has_visible_unsynced);
-        let health_error = self.health.check_open().err().filter(|_| needs_flush);
-        if health_error.is_some() {
+        let health = self.health.check_open();
+        if needs_flush && health.is_err() {
             config.durability = self.config.durability;
         }
         self.log.set_config(&config);
@@ -203,7 +204,10 @@ impl Writer {
             self.flush.clear_timer();
             self.high_watermark.mark_durable(self.published.log_end());
         }
-        health_error.map_or(Ok(needs_flush), Err)
+        if needs_flush {
+            health?;
+        }
+        Ok(needs_flush)
     }
 
     /// Starts or stops counting the partition's size towards the log's disk quota.
@@ -227,8 +231,11 @@ impl Writer {
     /// Implements [`Partition::become_leader`](crate::Partition::become_leader).
     pub(super) fn become_leader(&mut self, epoch: LeaderEpoch) -> Result<Offset> {
         let role = self.role.as_ref().ok_or(Error::Internal("only a replicated partition has a role"))?;
-        let skips_entry = mutants::is_enabled(mutants::CLUSTER_SKIPPED_EPOCH_ENTRY);
-        let start = if skips_entry { self.published.log_end() } else { self.metadata.begin_or_resume_epoch(epoch)? };
+        let start = if mutants::is_enabled(mutants::CLUSTER_SKIPPED_EPOCH_ENTRY) {
+            self.published.log_end()
+        } else {
+            self.metadata.begin_or_resume_epoch(epoch)?
+        };
         if role.leadership().is_none() {
             // Drop any verification guards that were set on this follower, because replicated transaction markers do
             // not clear them.
@@ -265,10 +272,15 @@ impl Writer {
     #[inline]
     pub(super) fn check_leader(&self, expected: Option<LeaderEpoch>) -> Result<Option<LeadershipId>> {
         let Some(role) = &self.role else { return Ok(None) };
-        match role.leadership().filter(|_| !self.dir.corruption.rejects_clients()) {
-            Some((id, epoch)) if expected.is_none_or(|expected| expected == epoch) => Ok(Some(id)),
-            _ => Err(Error::NotLeader { partition: self.dir.name.clone() }),
+        let not_leader = || Error::NotLeader { partition: self.dir.name.clone() };
+        let Some((id, epoch)) = role.leadership() else { return Err(not_leader()) };
+        if self.dir.corruption.rejects_clients() {
+            return Err(not_leader());
         }
+        if expected.is_some_and(|expected| expected != epoch) {
+            return Err(not_leader());
+        }
+        Ok(Some(id))
     }
 
     /// Fails if a replicated partition is the leader.
@@ -309,7 +321,9 @@ impl Writer {
             self.dir.check_online()?;
         }
         let start = self.published.log_end();
-        if let Some(expected) = expected.filter(|expected| *expected != start) {
+        if let Some(expected) = expected
+            && expected != start
+        {
             return Err(Error::LogEndOffsetMismatch { expected, actual: start });
         }
         let epoch = self.metadata.ensure_epoch(start)?;
@@ -355,7 +369,8 @@ impl Writer {
                 self.roll(chunk.first().unwrap_or(first).base_offset())?;
             }
             self.write_and_publish(chunk_bytes, chunk)?;
-            (pending, rest) = (remaining, rest_bytes);
+            pending = remaining;
+            rest = rest_bytes;
         }
         Ok(Some(first.base_offset()))
     }
@@ -363,7 +378,8 @@ impl Writer {
     /// Returns whether the log is empty and `first` contains its start offset, as happens when the leader's log starts
     /// mid-batch. If so, prepares for the roll that replaces the empty segment with one at the batch's base offset.
     fn prepare_for_spanning_batch(&mut self, first: &BatchHeader) -> Result<bool> {
-        let (view, end) = (self.published.view(), self.published.log_end());
+        let view = self.published.view();
+        let end = self.published.log_end();
         let is_empty = view.log_start == end && view.segments.len() == 1 && self.active_size() == 0;
         if !is_empty || first.last_offset() < end {
             return Ok(false);
@@ -394,7 +410,9 @@ impl Writer {
             flags.has_producers = true;
         }
         self.metadata.update_flags(flags)?;
-        epochs.map_or(Ok(()), |epochs| self.metadata.update_epochs(epochs))?;
+        if let Some(epochs) = epochs {
+            self.metadata.update_epochs(epochs)?;
+        }
         self.make_room(first.base_offset(), bytes, chunk)
     }
 
@@ -415,12 +433,22 @@ impl Writer {
             self.dir.write_epochs(self.metadata().epochs.entries())?;
         }
         if let Some(quota) = &mut self.quota {
-            let counted = quota.try_add(bytes.len() as u64, headers.iter().all(BatchHeader::is_control));
+            let are_markers = headers.iter().all(BatchHeader::is_control);
+            let counted = quota.try_add(bytes.len() as u64, are_markers);
             counted.map_err(|error| Error::io("append to", &self.dir.path, error))?;
         }
-        let aborted =
-            self.producers.index_abort(self.log.active_mut(), bytes, headers).inspect_err(|_| self.update_quota())?;
-        self.log.append(bytes, headers, aborted).inspect_err(|_| self.update_quota())?;
+        // The quota already counts the batches, so it must be corrected if they are not written.
+        let aborted = match self.producers.index_abort(self.log.active_mut(), bytes, headers) {
+            Ok(aborted) => aborted,
+            Err(error) => {
+                self.update_quota();
+                return Err(error);
+            }
+        };
+        if let Err(error) = self.log.append(bytes, headers, aborted) {
+            self.update_quota();
+            return Err(error);
+        }
         let end = last.next_offset();
         if headers.iter().any(|header| header.producer_id().is_some()) {
             self.producers.apply(self.log.active_mut(), bytes, headers, aborted)?;
@@ -471,7 +499,8 @@ impl Writer {
     /// returns `false`, and the caller must call [`Flusher::sync_for_roll`](super::flusher::Flusher) and try again.
     pub(super) fn try_roll(&mut self, base: Offset) -> Result<bool> {
         if self.active_size() == 0 || self.roll_state == RollState::Synced || !self.roll_requires_sync() {
-            return self.roll(base).map(|()| true);
+            self.roll(base)?;
+            return Ok(true);
         }
         if self.roll_state == RollState::Idle {
             self.log.active_mut().trim_preallocation()?;
@@ -483,7 +512,10 @@ impl Writer {
 
     /// Repeats [`Self::try_roll`] at the log end offset, unless another thread has rolled since the sync was requested.
     pub(super) fn resume_roll(&mut self) -> Result<bool> {
-        if self.roll_state == RollState::Idle { Ok(true) } else { self.try_roll(self.published.log_end()) }
+        if self.roll_state == RollState::Idle {
+            return Ok(true);
+        }
+        self.try_roll(self.published.log_end())
     }
 
     /// Returns whether a roll is waiting for a sync of the partition's own files.
@@ -502,7 +534,8 @@ impl Writer {
     /// Seals the active segment and starts a new one at `base`, which must be at or after the log end offset unless the
     /// log is empty. The new segment is durable after the next sync.
     pub(super) fn roll(&mut self, base: Offset) -> Result<()> {
-        let is_synced = std::mem::replace(&mut self.roll_state, RollState::Idle) == RollState::Synced;
+        let is_synced = self.roll_state == RollState::Synced;
+        self.roll_state = RollState::Idle;
         let is_empty = self.active_size() == 0;
         if is_empty && self.log.active().base_offset() == base {
             return Ok(());
@@ -530,12 +563,16 @@ impl Writer {
     /// Durably updates the manifest (the list of expected segments), so that recovery does not report the data at and
     /// after `end` as lost.
     fn retract_from(&self, end: Offset) -> Result<()> {
-        let (Some(manifest), view) = (&self.dir.manifest, self.published.view()) else { return Ok(()) };
+        let view = self.published.view();
+        let Some(manifest) = &self.dir.manifest else { return Ok(()) };
         let mut kept = view.segments.sizes();
         kept.truncate(view.segments.partition_point(|base| base < end));
         // Offset gaps can make the log end anywhere in the last kept segment, so record at most that segment's base
         // offset as synced.
-        let synced = kept.last().map_or(Offset::ZERO, |(base, _)| (*base).min(self.flush.recovery_point()));
+        let synced = match kept.last() {
+            Some(&(base, _)) => base.min(self.flush.recovery_point()),
+            None => Offset::ZERO,
+        };
         manifest.retract(kept, &[], synced)
     }
 
@@ -619,12 +656,13 @@ impl Writer {
     }
 
     fn pending_sync(&self, end: Offset, active: Option<Arc<SegmentReader>>) -> PendingSync {
+        let is_for_roll = active.is_some() && self.is_roll_waiting();
         PendingSync {
             end,
             generation: self.flush.generation(),
             sealed: self.log.unsynced_sealed().to_vec(),
             snapshots: self.producers.unsynced_snapshots(),
-            roll_request: (active.is_some() && self.is_roll_waiting()).then_some(self.roll_requests),
+            roll_request: if is_for_roll { Some(self.roll_requests) } else { None },
             active,
             directory_version: self.log.unsynced_directory_version(),
             uses_journal: self.journal.has_marker(),
@@ -658,7 +696,8 @@ impl Writer {
     /// Returns whether one journal entry would make the log durable, because only a small tail of the active segment is
     /// unsynced.
     pub(super) fn can_journal(&self) -> bool {
-        let (Some(handle), active) = (self.flush.journal(), self.log.active()) else { return false };
+        let Some(handle) = self.flush.journal() else { return false };
+        let active = self.log.active();
         self.settings.requires_sync()
             && self.roll_state == RollState::Idle
             && self.journal.tail_bytes(active) <= handle.journal.max_tail_bytes()
@@ -673,10 +712,20 @@ impl Writer {
 
     /// Returns the unsynced tail for a commit of the journal, or `None` if the partition must sync its own files.
     pub(super) fn take_journal_tail(&mut self) -> Option<Tail> {
-        let journal = &self.flush.journal().filter(|_| self.can_journal())?.journal;
+        let journal = &self.flush.journal()?.journal;
+        if !self.can_journal() {
+            return None;
+        }
         let end = self.published.log_end();
-        let entry = self.journal.take_tail(journal, &self.dir, self.log.active(), self.flush.recovery_point()..end);
-        let entry = entry.map_err(|error| self.health.poison(error)).ok()??;
+        let unsynced = self.flush.recovery_point()..end;
+        let entry = match self.journal.take_tail(journal, &self.dir, self.log.active(), unsynced) {
+            Ok(Some(entry)) => entry,
+            Ok(None) => return None,
+            Err(error) => {
+                self.health.poison(error);
+                return None;
+            }
+        };
         self.flush.clear_timer_for_journal_commit();
         self.log.restart_preallocation();
         Some(Tail { entry, end, generation: self.flush.generation() })
@@ -703,7 +752,10 @@ impl Writer {
         self.rewind_count += 1;
         self.roll_state = RollState::Idle;
         self.journal.set_tail_start(0);
-        if mutants::is_enabled(mutants::CLUSTER_JOURNAL_REPLAYS_TRUNCATED) { Ok(()) } else { self.leave_journal() }
+        if mutants::is_enabled(mutants::CLUSTER_JOURNAL_REPLAYS_TRUNCATED) {
+            return Ok(());
+        }
+        self.leave_journal()
     }
 
     // Removing records
@@ -717,7 +769,8 @@ impl Writer {
         mode: TruncateMode,
         abort_compaction: impl FnOnce(),
     ) -> Result<()> {
-        let (view, end) = (self.published.view(), self.published.log_end());
+        let view = self.published.view();
+        let end = self.published.log_end();
         view.check_not_deleted(&self.dir.name, offset, end)?;
         if offset >= end || !BatchSplit::is_needed(&view, offset)? {
             return self.truncate_to_boundary(offset, mode, /* keeps_log_start */ true);
@@ -814,8 +867,8 @@ impl Writer {
         self.metadata.set_truncated_epochs(self.metadata.epochs_after_restart(start))?;
         self.dir.write_checkpoint(CheckpointKind::LogStart, start)?;
         self.log.create_first_segment(start)?;
-        let (segments, epochs) =
-            (vec![Arc::clone(self.log.active())].into(), self.metadata().epochs.entries().to_vec());
+        let segments = vec![Arc::clone(self.log.active())].into();
+        let epochs = self.metadata().epochs.entries().to_vec();
         let view = LogSegments { segments, log_start: start, epochs, contiguous: view.contiguous };
         self.published.replace(view, LogOffsets { log_end: start, high_watermark: start, last_stable: start });
         self.producers.record_txn_index_checksum(self.metadata.flags());
@@ -836,8 +889,15 @@ impl Writer {
     /// one (see `batch_split.rs`).
     fn truncate(&mut self, view: &LogSegments, new_end: Offset, split: Option<BatchSplit>) -> Result<()> {
         self.begin_truncation()?;
-        let Range { start: unchanged_end, end: boundary } =
-            split.as_ref().map_or(new_end..new_end, |split| split.original.clone());
+        let unchanged_end;
+        let boundary;
+        if let Some(split) = &split {
+            unchanged_end = split.original.start;
+            boundary = split.original.end;
+        } else {
+            unchanged_end = new_end;
+            boundary = new_end;
+        }
         let epochs = self.metadata.epochs_after_truncation(new_end);
         self.metadata.persist_highest_epoch(&epochs)?;
         let mut recovery_point = self.flush.recovery_point().min(unchanged_end);
@@ -914,7 +974,9 @@ impl Writer {
                     state.unrepairable.remove(&base);
                 }
             }
-            state.findings.replay_from.take_if(|offset| *offset >= end);
+            if state.findings.replay_from.is_some_and(|offset| offset >= end) {
+                state.findings.replay_from = None;
+            }
         });
         self.dir.save_findings()
     }
@@ -924,14 +986,16 @@ impl Writer {
     /// way.
     pub(super) fn delete_first_segment(&mut self) -> Result<bool> {
         let view = self.published.view();
-        let (Some(first), Some(next)) = (view.segments.first(), view.segments.get(1)) else { return Ok(false) };
+        let Some(first) = view.segments.first() else { return Ok(false) };
+        let Some(next) = view.segments.get(1) else { return Ok(false) };
         // This condition identifies the cluster's metadata log. That log cannot be replayed from an arbitrary segment,
         // so its segments must not be deleted one at a time.
         if self.dir.fails_on_corruption() {
             return Ok(false);
         }
         if let Some(manifest) = &self.dir.manifest {
-            manifest.retract(view.segments.sizes().split_off(1), &[], self.flush.recovery_point())?;
+            let kept = view.segments.sizes().split_off(1);
+            manifest.retract(kept, &[], self.flush.recovery_point())?;
         }
         if self.metadata.flags().has_producers {
             self.producers.ensure_durable_snapshot(next.base_offset())?;
@@ -945,7 +1009,7 @@ impl Writer {
         drop(view); // unlinks the files
         self.producers.prune_snapshots();
         // The deletion is already durable, so the checkpoint is optional.
-        drop(self.dir.stage_checkpoint(CheckpointKind::LogStart, start));
+        let _ = self.dir.stage_checkpoint(CheckpointKind::LogStart, start);
         self.record_segments();
         Ok(true)
     }
@@ -961,14 +1025,25 @@ impl Writer {
         // offset.
         self.flush_flags()?;
         let view = self.published.view();
-        let first_kept = view.segments.get(count).filter(|_| count > 0).map(|segment| segment.base_offset());
-        let mut snapshot = first_kept.filter(|_| self.metadata.flags().has_producers);
-        if let Some(missing) = snapshot.take_if(|offset| !self.producers.has_snapshot(*offset)) {
-            self.ensure_durable_snapshot(missing)?;
+        let first_kept = if count > 0 { view.segments.get(count).map(|segment| segment.base_offset()) } else { None };
+        let mut snapshot = None;
+        if let Some(offset) = first_kept
+            && self.metadata.flags().has_producers
+        {
+            if self.producers.has_snapshot(offset) {
+                snapshot = Some(offset);
+            } else {
+                // The rebuilt snapshot is synced here, so the caller need not sync it.
+                self.ensure_durable_snapshot(offset)?;
+            }
         }
         let needs_directory_sync = self.settings.requires_sync()
             && self.log.unsynced_directory_version().is_some_and(|(active, _)| first_kept == Some(active));
-        Ok(PendingDeletion { count, start: first_kept.unwrap_or(start).max(start), snapshot, needs_directory_sync })
+        let start = match first_kept {
+            Some(base) => base.max(start),
+            None => start,
+        };
+        Ok(PendingDeletion { count, start, snapshot, needs_directory_sync })
     }
 
     /// Syncs the producer snapshot at `offset`, after rebuilding it if it is missing.
@@ -1120,7 +1195,8 @@ impl Writer {
             manifest.record_sync(end);
         }
         // The records are durable, so a full disk only causes a recovery on the next open.
-        skip_if_disk_full(self.record_clean_shutdown()).map(drop)
+        skip_if_disk_full(self.record_clean_shutdown())?;
+        Ok(())
     }
 
     fn record_clean_shutdown(&mut self) -> Result<()> {
@@ -1136,8 +1212,10 @@ impl Writer {
         self.sync_before_roll()?;
         self.leave_journal()?;
         self.write_checkpoints(self.clock.monotonic())?;
-        let (end, report) = (self.published.log_end(), self.reload()?);
-        if self.published.log_end() != end || self.role.is_some() && report.lost_offsets.is_some() {
+        let end = self.published.log_end();
+        let report = self.reload()?;
+        let replica_lost_records = self.role.is_some() && report.lost_offsets.is_some();
+        if self.published.log_end() != end || replica_lost_records {
             return Err(Error::LogChanged { offset: end });
         }
         Ok(report)
@@ -1188,14 +1266,13 @@ const MAX_RELATIVE_OFFSET: u64 = i32::MAX.unsigned_abs() as u64;
 /// Returns the number of leading segments that lie entirely below the log start offset.
 fn count_obsolete_segments(view: &LogSegments) -> Result<usize> {
     let index = view.segment_index(view.log_start);
-    match view.segments.get(index) {
-        // An offset gap at the end of a sealed segment can contain the log start offset.
-        Some(segment) if !view.contiguous && index + 1 < view.segments.len() => {
-            let ends_below_start = segment.end_offset_before(Offset::MAX)? < view.log_start;
-            Ok(index + usize::from(ends_below_start))
-        }
-        _ => Ok(index),
+    let Some(segment) = view.segments.get(index) else { return Ok(index) };
+    let is_sealed = index + 1 < view.segments.len();
+    // An offset gap at the end of a sealed segment can contain the log start offset.
+    if !view.contiguous && is_sealed && segment.end_offset_before(Offset::MAX)? < view.log_start {
+        return Ok(index + 1);
     }
+    Ok(index)
 }
 
 /// Returns the count and total size of the leading batches that fit in one segment. The first batch is always included.

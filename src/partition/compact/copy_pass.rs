@@ -20,7 +20,7 @@ use super::plan::CompactionPlan;
 use super::record_filter::{BatchRetention, RecordFilter, TransactionTracker};
 use super::report::CompactionReport;
 use super::segment_writer::CleanedSegmentWriter;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::record::batches::{Batch, Batches};
 use crate::record::header::BatchHeader;
 use crate::record::rewrite::BatchRewriter;
@@ -94,11 +94,7 @@ pub(super) struct CleanedGroup<'p> {
 }
 
 impl CopyPass {
-    pub(super) fn new(
-        (map, live_counts): (OffsetMap, LiveRecordCounts),
-        map_end: Offset,
-        plan: &CompactionPlan,
-    ) -> Self {
+    pub(super) fn new(map: OffsetMap, live_counts: LiveRecordCounts, map_end: Offset, plan: &CompactionPlan) -> Self {
         let source_count = plan.sources.partition_point(|source| source.base_offset() < map_end);
         Self {
             map,
@@ -120,14 +116,14 @@ impl CopyPass {
         plan: &'p CompactionPlan,
         io_buffer_size: u64,
     ) -> Result<CopyStatus<'p>> {
-        let Some(mut group) =
-            self.group.take().map_or_else(|| self.start_next_group(dir, plan), |group| Ok(Some(group)))?
-        else {
-            return Ok(CopyStatus::Complete);
-        };
-        let Some(source) = plan.sources.get(group.index).filter(|_| group.index < group.end_index) else {
+        if self.group.is_none() {
+            self.group = self.start_next_group(dir, plan)?;
+        }
+        let Some(mut group) = self.group.take() else { return Ok(CopyStatus::Complete) };
+        if group.index >= group.end_index {
             return group.finish(plan);
-        };
+        }
+        let Some(source) = plan.sources.get(group.index) else { return group.finish(plan) };
         let next_base = plan.end_offsets.get(group.index).copied();
         let skipped_bytes = self.skip_obsolete_batches(plan, &mut group, source, io_buffer_size)?;
         if skipped_bytes >= io_buffer_size {
@@ -161,22 +157,28 @@ impl CopyPass {
     ) -> Result<u64> {
         let Self { map, live_counts, transactions, .. } = self;
         let filter = record_filter(plan, map, live_counts, self.map_end);
-        let (start_position, mut records_dropped) = (group.position, 0);
+        let start_position = group.position;
+        let mut records_dropped = 0;
         let bounds = plan.read_bounds(plan.end_offsets.get(group.index).copied());
-        (group.position, group.next_offset) =
+        let (position, next_offset) =
             source.skip_batches_while(start_position, max_bytes, group.next_offset, bounds, &mut |header, bytes| {
                 let skip = filter.try_skip(header, bytes, transactions);
-                records_dropped += if skip { u64::from(header.record_count()) } else { 0 };
+                if skip {
+                    records_dropped += u64::from(header.record_count());
+                }
                 skip
             })?;
+        group.position = position;
+        group.next_offset = next_offset;
         group.records_dropped += records_dropped;
         Ok(group.position - start_position)
     }
 
     /// Returns the end offset of the current group, or zero between groups.
     pub(super) fn group_end_offset(&self, plan: &CompactionPlan) -> Offset {
-        let end_index = self.group.as_ref().map(|group| group.end_index);
-        end_index.and_then(|end_index| plan.end_offsets.get(end_index.checked_sub(1)?).copied()).unwrap_or_default()
+        let Some(group) = &self.group else { return Offset::ZERO };
+        let Some(last_index) = group.end_index.checked_sub(1) else { return Offset::ZERO };
+        plan.end_offsets.get(last_index).copied().unwrap_or(Offset::ZERO)
     }
 
     /// Starts the next group, or returns `None` if no sources remain.
@@ -190,7 +192,8 @@ impl CopyPass {
                 break;
             }
             bytes += source.size();
-            let (base, index_bytes) = (source.base_offset(), source.index_sizes()?);
+            let base = source.base_offset();
+            let index_bytes = source.index_sizes()?;
             candidates.push(GroupCandidate { base, end: *end, bytes: source.size(), index_bytes });
         }
         let end_index = self.next_source + first_group_len(&candidates, &plan.segment_config);
@@ -232,18 +235,16 @@ impl CopyPass {
             let ends_group = ends_source && group.index == group.last_non_empty && index + 1 == batches.len();
             let reaches_last_source =
                 group.start_index == group.last_non_empty || run.next_offset(&group.output) > source_base;
-            let decision = filter.filter_batch(
-                &batch,
-                &mut self.transactions,
-                &mut self.deferred,
-                ends_group && (group.is_final || !reaches_last_source),
-            );
+            let must_keep_header = ends_group && (group.is_final || !reaches_last_source);
+            let decision = filter.filter_batch(&batch, &mut self.transactions, &mut self.deferred, must_keep_header);
             group.next_offset = batch.header().next_offset();
-            group.removed_markers.extend(decision.removed_marker);
-            let records = u64::from(batch.header().record_count());
+            if let Some(marker) = decision.removed_marker {
+                group.removed_markers.push(marker);
+            }
+            let records = data_record_count(batch.header());
             if decision.retention == BatchRetention::Retain && decision.aborted.is_none() {
                 written += batch.header().size();
-                group.records_kept += if batch.header().is_control() { 0 } else { records };
+                group.records_kept += records;
                 run.push(&batch);
                 continue;
             }
@@ -251,15 +252,13 @@ impl CopyPass {
             let max_decompressed_bytes = plan.segment_config.max_decompressed_bytes;
             let bytes = rewrite(&mut self.rewriter, &batch, &decision.retention, max_decompressed_bytes)?;
             let Some(bytes) = bytes else {
-                group.records_dropped += if batch.header().is_control() { 0 } else { records };
+                group.records_dropped += records;
                 continue;
             };
-            let header = BatchHeader::parse(bytes)
-                .map_err(|reason| crate::error::Error::InvalidBatch { position: 0, reason })?;
-            if !header.is_control() {
-                group.records_kept += u64::from(header.record_count());
-                group.records_dropped += records - u64::from(header.record_count()).min(records);
-            }
+            let header = BatchHeader::parse(bytes).map_err(|reason| Error::InvalidBatch { position: 0, reason })?;
+            let kept = data_record_count(&header);
+            group.records_kept += kept;
+            group.records_dropped += records.saturating_sub(kept);
             written += header.size();
             group.output.add(header, bytes, decision.aborted);
             if group.output.buffered_bytes() >= MAX_BUFFERED_BYTES {
@@ -272,25 +271,29 @@ impl CopyPass {
     }
 }
 
+/// Returns the number of records in a batch, or zero for a control batch.
+fn data_record_count(header: &BatchHeader) -> u64 {
+    if header.is_control() { 0 } else { u64::from(header.record_count()) }
+}
+
 fn record_filter<'a>(
     plan: &'a CompactionPlan,
     map: &'a OffsetMap,
     live_counts: &'a LiveRecordCounts,
     map_end: Offset,
 ) -> RecordFilter<'a> {
-    let CompactionPlan { now, delete_horizon, aborted, producers, .. } = plan;
     RecordFilter {
         map,
         live_counts,
         map_end,
-        now: *now,
-        delete_horizon: *delete_horizon,
+        now: plan.now,
+        delete_horizon: plan.delete_horizon,
         early_removal: plan.early_removal,
         producer_expiry: plan.producer_expiry,
         fully_replicated_offset: plan.fully_replicated_offset,
         preserved_leader_epochs: plan.preserved_leader_epochs(),
-        aborted,
-        producers,
+        aborted: &plan.aborted,
+        producers: &plan.producers,
     }
 }
 
@@ -309,15 +312,18 @@ impl<'a> BatchRun<'a> {
 
     /// Returns the offset after the last retained batch, in this run or else in `output`.
     fn next_offset(&self, output: &CleanedSegmentWriter) -> Offset {
-        self.batches.last().map_or(output.next_offset(), |batch| batch.header().next_offset())
+        match self.batches.last() {
+            Some(batch) => batch.header().next_offset(),
+            None => output.next_offset(),
+        }
     }
 
     /// Drains the run into `output`. A long run is written directly and a short one is buffered.
     fn write(&mut self, output: &mut CleanedSegmentWriter) -> Result<()> {
-        let headers = || self.batches.iter().map(|batch| *batch.header());
         if self.bytes >= MIN_DIRECT_WRITE_BYTES {
             let bytes = self.batches.first().map(|batch| batch.bytes_with_following(self.bytes)).unwrap_or_default();
-            output.write_run(&headers().collect::<Vec<_>>(), bytes)?;
+            let headers: Vec<_> = self.batches.iter().map(|batch| *batch.header()).collect();
+            output.write_run(&headers, bytes)?;
         } else {
             for batch in &self.batches {
                 output.add(*batch.header(), batch.bytes(), None);
@@ -345,8 +351,10 @@ fn rewrite<'a>(
         }
         BatchRetention::Rewrite { retained, delete_horizon } => {
             rewriter.begin(batch.header(), *delete_horizon);
-            for (record, _) in batch.records().zip(retained).filter(|(_, retain)| **retain) {
-                rewriter.push(&record)?;
+            for (record, retain) in batch.records().zip(retained) {
+                if *retain {
+                    rewriter.push(&record)?;
+                }
             }
             rewriter.skip_compression_above(max_decompressed_bytes);
             rewriter.finish().map(Some)

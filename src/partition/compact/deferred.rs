@@ -9,7 +9,8 @@ use super::super::producer_state_manager::PRODUCER_EXPIRATION_CHECK_INTERVAL;
 use crate::record::header::BatchHeader;
 use crate::types::{Offset, Timestamp};
 
-/// What a round removes without waiting for `delete.retention.ms`. In a cluster, it still waits for all replicas.
+/// Selects the records that a round removes without waiting for `delete.retention.ms`. In a cluster, the round still
+/// waits for all replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum EarlyRemoval {
     Nothing,

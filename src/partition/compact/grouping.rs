@@ -23,17 +23,19 @@ pub(super) struct GroupCandidate {
 pub(super) fn first_group_len(segments: &[GroupCandidate], config: &SegmentConfig) -> usize {
     let Some(first) = segments.first() else { return 0 };
     let mut bytes = 0_u64;
-    let mut index_sizes = [0_u64; 2];
+    let mut offset_index_bytes = 0_u64;
+    let mut time_index_bytes = 0_u64;
     for (count, segment) in segments.iter().enumerate() {
         bytes += segment.bytes;
-        for (sum, size) in index_sizes.iter_mut().zip(segment.index_bytes) {
-            *sum += size;
-        }
+        let [offset_index_size, time_index_size] = segment.index_bytes;
+        offset_index_bytes += offset_index_size;
+        time_index_bytes += time_index_size;
         let last_offset = segment.end.0.saturating_sub(1);
         let offset_overflows =
             segment.bytes > 0 && last_offset.saturating_sub(first.base.0) > i32::MAX.unsigned_abs().into();
         let is_too_large = bytes > config.segment_bytes.into()
-            || index_sizes.iter().any(|sum| *sum > config.segment_index_bytes.into());
+            || offset_index_bytes > config.segment_index_bytes.into()
+            || time_index_bytes > config.segment_index_bytes.into();
         if count > 0 && (offset_overflows || is_too_large) {
             return count;
         }

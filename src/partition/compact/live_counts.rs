@@ -45,19 +45,25 @@ impl LiveRecordCounts {
 
     /// Adds a batch with all its records live. Returns `false` if `MAX_BATCHES` are already tracked.
     fn push(&mut self, header: &BatchHeader, bytes: &[u8]) -> bool {
-        let has_capacity = self.0.len() < MAX_BATCHES;
-        if has_capacity {
-            let (base, last, live_records) = (header.base_offset(), header.last_offset(), header.record_count());
-            self.0.push(TrackedBatch { base, last, header_checksum: header_checksum(bytes), live_records });
+        if self.0.len() >= MAX_BATCHES {
+            return false;
         }
-        has_capacity
+        self.0.push(TrackedBatch {
+            base: header.base_offset(),
+            last: header.last_offset(),
+            header_checksum: header_checksum(bytes),
+            live_records: header.record_count(),
+        });
+        true
     }
 
     /// Marks the record at `offset` as superseded by a later one with the same key.
     pub(super) fn mark_superseded(&mut self, offset: Offset) {
         let next_index = self.0.partition_point(|batch| batch.base <= offset);
-        let batch = next_index.checked_sub(1).and_then(|index| self.0.get_mut(index));
-        if let Some(batch) = batch.filter(|batch| offset <= batch.last) {
+        let Some(index) = next_index.checked_sub(1) else { return };
+        if let Some(batch) = self.0.get_mut(index)
+            && offset <= batch.last
+        {
             batch.live_records = batch.live_records.saturating_sub(1);
         }
     }
@@ -65,7 +71,10 @@ impl LiveRecordCounts {
     /// Returns the liveness of the batch that starts with `bytes`, or `None` if it is untracked or only partly live.
     pub(super) fn liveness(&self, header: &BatchHeader, bytes: &[u8]) -> Option<BatchLiveness> {
         let index = self.0.binary_search_by_key(&header.base_offset(), |batch| batch.base).ok()?;
-        let batch = self.0.get(index).filter(|batch| batch.header_checksum == header_checksum(bytes))?;
+        let batch = self.0.get(index)?;
+        if batch.header_checksum != header_checksum(bytes) {
+            return None;
+        }
         match batch.live_records {
             0 => Some(BatchLiveness::AllSuperseded),
             count if count == header.record_count() => Some(BatchLiveness::AllLive),

@@ -40,8 +40,10 @@ impl RecordCounter {
         random: &mut Random,
     ) -> Result<MapPass> {
         let source_index = plan.source_index(plan.selection.first_dirty);
-        let source = plan.sources.get(source_index);
-        let position = source.map_or(Ok(0), |source| source.indexed_position(plan.selection.first_dirty))?;
+        let position = match plan.sources.get(source_index) {
+            Some(source) => source.indexed_position(plan.selection.first_dirty)?,
+            None => 0,
+        };
         Ok(MapPass {
             map: OffsetMap::new(self.records, config.dedupe_buffer_size, random),
             live_counts: LiveRecordCounts::default(),
@@ -88,9 +90,9 @@ impl MapPass {
 
     /// Maps one chunk of about `io_buffer_size` bytes.
     pub(super) fn step(&mut self, plan: &CompactionPlan, io_buffer_size: u64) -> Result<MapStatus> {
-        let Some((source, next_base)) =
-            plan.sources.get(self.source_index).zip(plan.end_offsets.get(self.source_index))
-        else {
+        let source = plan.sources.get(self.source_index);
+        let next_base = plan.end_offsets.get(self.source_index);
+        let (Some(source), Some(next_base)) = (source, next_base) else {
             self.end = plan.selection.first_uncleanable;
             return Ok(MapStatus::Complete);
         };
@@ -108,7 +110,8 @@ impl MapPass {
             return Ok(MapStatus::InProgress { bytes: 0 });
         }
         for batch in &batches {
-            if !self.map_batch(&batch, plan) {
+            let all_keys_fit = self.map_batch(&batch, plan);
+            if !all_keys_fit {
                 return Ok(MapStatus::Full);
             }
         }
@@ -125,7 +128,9 @@ impl MapPass {
             self.batch_keys.clear();
             for record in batch.records().filter(|record| record.offset() >= plan.selection.first_dirty) {
                 is_trackable &= record.key().is_some() && record.value().is_some();
-                self.batch_keys.extend(record.key().map(|key| (self.map.hash(key), record.offset())));
+                if let Some(key) = record.key() {
+                    self.batch_keys.push((self.map.hash(key), record.offset()));
+                }
             }
             if is_trackable {
                 self.live_counts.track(batch);

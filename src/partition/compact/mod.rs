@@ -111,7 +111,8 @@ pub(super) struct CleanerState {
     last_started_round: u64,
     /// Id of the last round that compacted its whole cleanable range.
     last_completed_round: u64,
-    /// What the last finished round left in the clean segments. `None` until a round has covered all of them.
+    /// The bytes in the clean segments that a later round can remove, as counted by the last finished round. `None`
+    /// until a round has covered all clean segments.
     deferred: Option<DeferredBytes>,
     timestamp_cache: RefCell<TimestampCache>,
 }
@@ -147,7 +148,8 @@ struct Round {
 }
 
 impl Round {
-    /// Returns what the finished round has left in the clean segments, or `None` if it has not seen all of them.
+    /// Returns the bytes that the finished round has left for a later one to remove, or `None` if it has not seen all
+    /// clean segments.
     fn deferred_bytes(&self) -> Option<DeferredBytes> {
         match &self.phase {
             Phase::Copy(copy_pass) if self.plan.selection.includes_clean_segments() => Some(copy_pass.deferred),
@@ -171,17 +173,21 @@ enum StepResult {
 
 impl CleanerState {
     fn new(config: CleanerConfig) -> Self {
-        let (random, timestamp_cache) = (Random::from_system(), RefCell::default());
         Self {
             config,
-            random,
+            random: Random::from_system(),
             round: None,
             retry_at: None,
             last_started_round: 0,
             last_completed_round: 0,
             deferred: None,
-            timestamp_cache,
+            timestamp_cache: RefCell::default(),
         }
+    }
+
+    /// Returns whether the backoff after a failure is still running.
+    fn is_backing_off(&self, now: ClockReading) -> bool {
+        self.retry_at.is_some_and(|retry_at| now.monotonic < retry_at)
     }
 
     /// Abandons the current round and clears the backoff.
@@ -284,7 +290,9 @@ impl Cleaner {
                 CompactionStatus::InProgress { .. } => continue,
                 CompactionStatus::Finished(report) => *report,
             };
-            interruptions += usize::from(matches!(report.stop_reason, CompactionStopReason::Interrupted));
+            if report.stop_reason == CompactionStopReason::Interrupted {
+                interruptions += 1;
+            }
             let should_continue = match report.stop_reason {
                 CompactionStopReason::MapFull | CompactionStopReason::Complete => true,
                 CompactionStopReason::Interrupted => interruptions < MAX_INTERRUPTIONS,
@@ -343,17 +351,17 @@ impl Cleaner {
         // Load the view first. If a segment rolls before the selection, the view's active segment counts as sealed.
         let view = self.published.view();
         // An error is recorded as a compaction failure.
-        let selection = self.select_unless_backing_off(&mut state, now).ok()??;
-        let active = view.segments.get(view.segments.len().checked_sub(1)?)?;
+        let Ok(Some(selection)) = self.select_unless_backing_off(&mut state, now) else { return None };
+        let active = view.segments.last()?;
         let active_bytes = if selection.first_uncleanable == active.base_offset() { active.size() } else { 0 };
         let counted_bytes = selection.clean_bytes + selection.dirty_bytes + active_bytes;
-        let expired = match &state.deferred {
-            _ if !selection.includes_clean_segments() => ExpiredBytes::default(),
-            Some(deferred) => {
-                let wall = self.clock_monitor.observe(now);
-                deferred.expired(wall.earliest, early_removal, self.settings.fully_replicated_offset())
-            }
-            None => ExpiredBytes { removable: selection.clean_bytes, unreplicated: 0 },
+        let expired = if !selection.includes_clean_segments() {
+            ExpiredBytes::default()
+        } else if let Some(deferred) = &state.deferred {
+            let wall = self.clock_monitor.observe(now);
+            deferred.expired(wall.earliest, early_removal, self.settings.fully_replicated_offset())
+        } else {
+            ExpiredBytes { removable: selection.clean_bytes, unreplicated: 0 }
         };
         // Retention may have deleted segments since the last round.
         let expired_bytes = expired.removable.min(selection.clean_bytes);
@@ -374,12 +382,15 @@ impl Cleaner {
 
     /// Selects the cleanable range, or returns `None` during the backoff after a failure.
     fn select_unless_backing_off(&self, state: &mut CleanerState, now: ClockReading) -> Result<Option<CleanableRange>> {
-        if state.retry_at.is_some_and(|retry_at| now.monotonic < retry_at) {
+        if state.is_backing_off(now) {
             return Ok(None);
         }
         let selected = self.select(&self.planner(), state, self.clock_monitor.observe(now));
         // If the selection fails, a compaction round would fail in the same way, so record the error as a failure.
-        selected.inspect_err(|error| self.record_failure(state, now, error))
+        if let Err(error) = &selected {
+            self.record_failure(state, now, error);
+        }
+        selected
     }
 
     /// Runs one compaction step for a standalone partition (one that is not part of a `Log`), and returns the report if
@@ -401,12 +412,16 @@ impl Cleaner {
 
     /// Returns the reason that compaction cannot make progress, if any.
     pub(super) fn stall(&self) -> Option<CleanupStall> {
-        match () {
-            () if !self.settings.is_compacted() => None,
-            () if self.failure.lock().is_some() => Some(CleanupStall::CompactionFailed),
-            () if self.is_disk_full.load(Ordering::Relaxed) => Some(CleanupStall::DiskFull),
-            () => self.stall_tracker.stall(),
+        if !self.settings.is_compacted() {
+            return None;
         }
+        if self.failure.lock().is_some() {
+            return Some(CleanupStall::CompactionFailed);
+        }
+        if self.is_disk_full.load(Ordering::Relaxed) {
+            return Some(CleanupStall::DiskFull);
+        }
+        self.stall_tracker.stall()
     }
 
     /// Selects the cleanable range, and records whether a future timestamp limits it.
@@ -436,16 +451,23 @@ impl Cleaner {
         self.health.check_writable()?;
         let mut state = self.state.lock();
         self.health.check_writable()?;
-        if let Some(failure) = self.failure.lock().as_ref().filter(|failure| failure.is_permanent) {
+        if let Some(failure) = self.failure.lock().as_ref()
+            && failure.is_permanent
+        {
             return Err(failure.error.clone());
         }
         // Do not compact a corrupt log. Its missing records would then look like records that compaction removed.
         if self.dir.corruption.needs_repair() {
             let first = self.dir.corruption.findings().ranges.into_iter().next();
-            return first.map_or(Ok(CompactionStatus::Idle), |range| Err(range.to_error()));
+            return match first {
+                Some(range) => Err(range.to_error()),
+                None => Ok(CompactionStatus::Idle),
+            };
         }
-        let result = self.run_compaction(&mut state, now, budget_bytes, trigger);
-        result.or_else(|error| self.handle_error(&mut state, now, error))
+        match self.run_compaction(&mut state, now, budget_bytes, trigger) {
+            Ok(status) => Ok(status),
+            Err(error) => self.handle_error(&mut state, now, error),
+        }
     }
 
     fn run_compaction(
@@ -466,8 +488,10 @@ impl Cleaner {
             }
             let step = self.step_round(round, &state.config, &mut state.random);
             // A concurrent truncation can remove or replace the bytes being read. That is not corruption.
-            let was_interrupted = step.is_err() && !self.is_round_valid(round);
-            match if was_interrupted { Ok(StepResult::Finished(CompactionStopReason::Interrupted)) } else { step }? {
+            if step.is_err() && !self.is_round_valid(round) {
+                return Ok(self.end_round(state, CompactionStopReason::Interrupted));
+            }
+            match step? {
                 StepResult::InProgress { bytes } => processed_bytes += bytes.max(1),
                 StepResult::Finished(stop_reason) => return Ok(self.end_round(state, stop_reason)),
             }
@@ -489,7 +513,7 @@ impl Cleaner {
             RoundTrigger::ForceAfter(previous_round) if state.last_completed_round > previous_round => {
                 return Ok(None);
             }
-            RoundTrigger::IfNeeded if state.retry_at.is_some_and(|retry_at| now.monotonic < retry_at) => {
+            RoundTrigger::IfNeeded if state.is_backing_off(now) => {
                 return Ok(None);
             }
             RoundTrigger::ForceAfter(_) | RoundTrigger::Force(_) => true,
@@ -497,10 +521,10 @@ impl Cleaner {
         };
         let planner = self.planner();
         let wall = self.clock_monitor.observe(now);
-        let selected = self.select(&planner, state, wall)?;
-        let Some(selection) = selected.filter(|selection| selection.needs_compaction || is_forced) else {
+        let Some(selection) = self.select(&planner, state, wall)? else { return Ok(None) };
+        if !selection.needs_compaction && !is_forced {
             return Ok(None);
-        };
+        }
         let early_removal = match trigger {
             RoundTrigger::Force(early_removal) => early_removal,
             RoundTrigger::IfNeeded | RoundTrigger::ForceAfter(_) => EarlyRemoval::Nothing,
@@ -530,7 +554,7 @@ impl Cleaner {
             *self.failure.lock() = None;
             state.deferred = round.deferred_bytes();
         }
-        CompactionStatus::Finished(Box::new(self.log_report(CompactionReport { stop_reason, ..round.report })))
+        self.report_finished(CompactionReport { stop_reason, ..round.report })
     }
 
     fn step_round(&self, round: &mut Round, config: &CleanerConfig, random: &mut Random) -> Result<StepResult> {
@@ -557,7 +581,8 @@ impl Cleaner {
                     }
                     report.keys = map_pass.map.key_count();
                     let end = map_pass.end;
-                    *phase = Phase::Copy(Box::new(CopyPass::new(map_pass.take_map(), end, plan)));
+                    let (map, live_counts) = map_pass.take_map();
+                    *phase = Phase::Copy(Box::new(CopyPass::new(map, live_counts, end, plan)));
                     Ok(StepResult::InProgress { bytes: 0 })
                 }
             },
@@ -584,25 +609,25 @@ impl Cleaner {
             return Ok(StepResult::Finished(CompactionStopReason::Interrupted));
         }
         let view = self.published.view();
-        let index = old.first().and_then(|first| view.segments.index_of(first));
-        let is_unchanged =
-            |index: usize| (index..).zip(old).all(|(index, segment)| view.segments.index_of(segment) == Some(index));
-        match index {
-            Some(index) if is_unchanged(index) => {
-                if plan.early_removal != EarlyRemoval::Nothing {
-                    self.early_removal_count.fetch_add(1, Ordering::Relaxed);
-                }
-                writer.swap_segments(old, &group.new, &group.removed_markers)?;
-                drop(writer);
-                group.add_to(report);
-                Ok(StepResult::InProgress { bytes: 0 })
+        let Some(first_index) = old.first().and_then(|first| view.segments.index_of(first)) else {
+            // If the log start offset has moved past the whole group, there is nothing to replace.
+            if view.segments.first().is_some_and(|segment| segment.base_offset() >= end) {
+                return Ok(StepResult::InProgress { bytes: 0 });
             }
-            // The log start offset has moved past the whole group, so there is nothing to replace.
-            None if view.segments.first().is_some_and(|segment| segment.base_offset() >= end) => {
-                Ok(StepResult::InProgress { bytes: 0 })
+            return Ok(StepResult::Finished(CompactionStopReason::Interrupted));
+        };
+        for (position, segment) in old.iter().enumerate() {
+            if view.segments.index_of(segment) != Some(first_index + position) {
+                return Ok(StepResult::Finished(CompactionStopReason::Interrupted));
             }
-            _ => Ok(StepResult::Finished(CompactionStopReason::Interrupted)),
         }
+        if plan.early_removal != EarlyRemoval::Nothing {
+            self.early_removal_count.fetch_add(1, Ordering::Relaxed);
+        }
+        writer.swap_segments(old, &group.new, &group.removed_markers)?;
+        drop(writer);
+        group.add_to(report);
+        Ok(StepResult::InProgress { bytes: 0 })
     }
 
     /// Records that everything below `end` has been compacted.
@@ -621,28 +646,30 @@ impl Cleaner {
         writer.set_cleaned_offset(cleaned)?;
         report.cleaned_offset = cleaned;
         let is_complete = end >= plan.selection.first_uncleanable;
-        Ok(StepResult::Finished(if is_complete {
-            CompactionStopReason::Complete
-        } else {
-            CompactionStopReason::MapFull
-        }))
+        let stop_reason = if is_complete { CompactionStopReason::Complete } else { CompactionStopReason::MapFull };
+        Ok(StepResult::Finished(stop_reason))
     }
 
-    fn log_report(&self, report: CompactionReport) -> CompactionReport {
+    /// Logs the report of a finished round, and returns it as a status.
+    fn report_finished(&self, report: CompactionReport) -> CompactionStatus {
         trace::info(&self.dir.path, || format!("compaction finished: {report}"));
-        report
+        CompactionStatus::Finished(Box::new(report))
     }
 
     /// Abandons the round. A full disk is returned as a report with stop reason `DiskFull`. Other errors are recorded
     /// and returned.
     fn handle_error(&self, state: &mut CleanerState, now: ClockReading, error: Error) -> Result<CompactionStatus> {
-        let report = state.round.take().map_or_else(|| self.empty_report(), |round| round.report);
+        // The rest of the round is dropped at the end of this statement, which deletes its unfinished output.
+        let report = match state.round.take() {
+            Some(round) => round.report,
+            None => self.empty_report(),
+        };
         state.reset();
         if let Some(path) = disk_full_path(&error) {
             self.is_disk_full.store(true, Ordering::Relaxed);
             state.retry_at = Some(now.monotonic.after(state.config.backoff));
             let report = CompactionReport { stop_reason: CompactionStopReason::DiskFull { path }, ..report };
-            return Ok(CompactionStatus::Finished(Box::new(self.log_report(report))));
+            return Ok(self.report_finished(report));
         }
         self.record_failure(state, now, &error);
         Err(error)

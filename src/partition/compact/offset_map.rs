@@ -24,8 +24,26 @@ const MAX_LOAD_TENTHS: u64 = 9;
 /// The load factor, in tenths, to use if memory allows. It is below the maximum to keep probe sequences short.
 const TARGET_LOAD_TENTHS: u64 = 7;
 
-/// The two halves of the key hash, followed by `offset + 1`.
+/// The two halves of the key hash, followed by `offset + 1`. It is an array rather than a struct, because `vec!`
+/// allocates zeroed memory only for primitive types and arrays of them.
 type Slot = [u64; SLOT_BYTES / 8];
+
+/// Returns the offset in `slot`, or `None` if the slot is free.
+#[inline]
+fn slot_offset(slot: &Slot) -> Option<Offset> {
+    let [_, _, offset_plus_one] = *slot;
+    offset_plus_one.checked_sub(1).map(Offset)
+}
+
+#[inline]
+fn slot_has_key(slot: &Slot, key: KeyHash) -> bool {
+    slot[0] == key.0[0] && slot[1] == key.0[1]
+}
+
+#[inline]
+fn occupied_slot(key: KeyHash, offset: Offset) -> Slot {
+    [key.0[0], key.0[1], offset.0 + 1]
+}
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct KeyHash([u64; 2]);
@@ -72,20 +90,22 @@ impl OffsetMap {
         let index = self.find_slot(key);
         let is_full = self.key_count >= self.max_keys;
         let Some(slot) = self.slots.get_mut(index) else { return PutResult::Full };
-        let previous = slot[2].checked_sub(1).map(Offset);
-        if previous.is_none() {
-            if is_full {
-                return PutResult::Full;
-            }
-            self.key_count += 1;
+        if let Some(previous) = slot_offset(slot) {
+            *slot = occupied_slot(key, previous.max(offset));
+            return PutResult::Superseded(previous.min(offset));
         }
-        *slot = [key.0[0], key.0[1], (offset.0 + 1).max(slot[2])];
-        previous.map_or(PutResult::Inserted, |previous| PutResult::Superseded(previous.min(offset)))
+        if is_full {
+            return PutResult::Full;
+        }
+        self.key_count += 1;
+        *slot = occupied_slot(key, offset);
+        PutResult::Inserted
     }
 
     /// Returns the latest offset of `key`, if present.
     pub(super) fn get(&self, key: KeyHash) -> Option<Offset> {
-        self.slots.get(self.find_slot(key))?[2].checked_sub(1).map(Offset)
+        let slot = self.slots.get(self.find_slot(key))?;
+        slot_offset(slot)
     }
 
     pub(super) fn key_count(&self) -> u64 {
@@ -104,6 +124,7 @@ impl OffsetMap {
         KeyHash([hash.h1, hash.h2])
     }
 
+    /// Scales the first half of the hash to a slot index, with a multiplication instead of a division.
     fn probe_start(&self, key: KeyHash) -> usize {
         usize::try_from((u128::from(key.0[0]) * self.slots.len() as u128) >> 64).unwrap_or_default()
     }
@@ -113,9 +134,10 @@ impl OffsetMap {
         let count = self.slots.len();
         let mut index = self.probe_start(key);
         for _ in 0..count {
-            match self.slots.get(index) {
-                Some(slot) if slot[2] != 0 && (slot[0], slot[1]) != (key.0[0], key.0[1]) => {}
-                _ => return index,
+            let Some(slot) = self.slots.get(index) else { return index };
+            let is_free = slot_offset(slot).is_none();
+            if is_free || slot_has_key(slot, key) {
+                return index;
             }
             index = if index + 1 == count { 0 } else { index + 1 };
         }

@@ -113,7 +113,9 @@ impl SegmentTimestamps for TimestampLookup<'_> {
         }
         let largest = self.view.largest_timestamp(self.dir, index, self.cutoff, self.now)?;
         // A value at or after the cutoff may come from the time index alone and be inexact, so it is not cached.
-        cached.largest = Some(largest).filter(|largest| *largest < self.cutoff);
+        if largest < self.cutoff {
+            cached.largest = Some(largest);
+        }
         Ok(largest)
     }
 
@@ -146,14 +148,13 @@ impl Planner {
         };
         let config = writer.config().clone();
         let settings = writer.settings();
-        let (fully_replicated_offset, is_replicated) = (settings.fully_replicated_offset(), settings.is_replicated());
         Self {
             view,
             offsets,
             state,
             config,
-            fully_replicated_offset,
-            is_replicated,
+            fully_replicated_offset: settings.fully_replicated_offset(),
+            is_replicated: settings.is_replicated(),
             rewind_count: writer.rewind_count(),
         }
     }
@@ -161,9 +162,16 @@ impl Planner {
     /// Returns the segment that `min.compaction.lag.ms` may be holding back: the first one after `selection`. Returns
     /// `None` if that segment is active or the lag is zero.
     pub(super) fn next_delayed_segment(&self, selection: CleanableRange) -> Option<&SegmentReader> {
+        if self.config.min_compaction_lag.is_zero() {
+            return None;
+        }
         let segments = &self.view.segments;
-        let index = segments.find(selection.first_uncleanable).filter(|index| index + 1 < segments.len())?;
-        segments.get(index).map(Arc::as_ref).filter(|_| !self.config.min_compaction_lag.is_zero())
+        let index = segments.find(selection.first_uncleanable)?;
+        let is_active = index + 1 == segments.len();
+        if is_active {
+            return None;
+        }
+        segments.get(index).map(Arc::as_ref)
     }
 
     /// Returns the cleanable range at `now`, or `None` if the cleanup policy does not compact.
@@ -202,19 +210,17 @@ impl Planner {
         }
         let mut entries = Vec::new();
         for segment in self.view.segments.iter() {
-            entries.extend(
-                segment
-                    .aborted_transactions()?
-                    .iter()
-                    .copied()
-                    .filter(|entry| entry.last_offset < self.offsets.high_watermark),
-            );
+            for entry in segment.aborted_transactions()?.iter() {
+                if entry.last_offset < self.offsets.high_watermark {
+                    entries.push(*entry);
+                }
+            }
         }
         let delete_retention_ms = i64::try_from(self.config.delete_retention.as_millis()).unwrap_or(i64::MAX);
+        let end_offsets =
+            (0..count).map(|index| self.view.next_base(index).unwrap_or(selection.first_uncleanable)).collect();
         Ok(Some(CompactionPlan {
-            end_offsets: (0..count)
-                .map(|index| self.view.next_base(index).unwrap_or(selection.first_uncleanable))
-                .collect(),
+            end_offsets,
             sources,
             selection,
             rewind_count: self.rewind_count,
@@ -234,6 +240,11 @@ impl Planner {
     }
 }
 
+/// Returns whether a retention pin protects an offset below `end`.
+fn is_pinned_below(pins: &PinRegistry, end: Offset) -> bool {
+    pins.min_offset().is_some_and(|pinned| pinned < end)
+}
+
 impl CompactionPlan {
     /// Returns whether the plan still applies to the offsets below `end`. Check this before acting on the plan.
     ///
@@ -246,7 +257,7 @@ impl CompactionPlan {
             && config.min_compaction_lag <= self.min_lag
             && config.delete_retention <= self.delete_retention
             && writer.settings().fully_replicated_offset() >= self.fully_replicated_offset.min(end)
-            && pins.min_offset().is_none_or(|pinned| pinned >= end)
+            && !is_pinned_below(pins, end)
     }
 
     /// Returns the leader epochs whose first batch must keep its header. Only a cluster needs this, because its

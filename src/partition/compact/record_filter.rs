@@ -43,23 +43,29 @@ impl AbortedTransactions {
         for entry in entries {
             aborted.0.entry(entry.producer_id).or_default().push(entry);
         }
-        aborted.0.values_mut().for_each(|entries| entries.sort_by_key(|entry| entry.last_offset));
+        for entries in aborted.0.values_mut() {
+            entries.sort_by_key(|entry| entry.last_offset);
+        }
         aborted
     }
 
     /// Returns whether `header` is a data batch of an aborted transaction.
     pub(super) fn contains_batch(&self, header: &BatchHeader) -> bool {
-        let is_data = header.is_transactional() && !header.is_control();
+        if !header.is_transactional() || header.is_control() {
+            return false;
+        }
+        let Some(producer) = header.producer_id() else { return false };
         // Require the transaction to end after the batch's base offset, not at it. If the marker was lost,
         // `last_offset` is the base offset of the producer's next batch, which is not part of the transaction.
         let min_last_offset = header.base_offset().plus(1);
-        let entry =
-            header.producer_id().filter(|_| is_data).and_then(|id| self.first_ending_at_or_after(id, min_last_offset));
+        let entry = self.first_ending_at_or_after(producer, min_last_offset);
         entry.is_some_and(|entry| entry.first_offset <= header.base_offset())
     }
 
-    /// Returns the aborted transaction whose marker is at offset `marker`.
-    fn ended_by(&self, producer: ProducerId, marker: Offset) -> Option<AbortedTransaction> {
+    /// Returns the aborted transaction whose marker is the batch `header`.
+    fn ended_by(&self, header: &BatchHeader) -> Option<AbortedTransaction> {
+        let producer = header.producer_id()?;
+        let marker = header.last_offset();
         self.first_ending_at_or_after(producer, marker).filter(|entry| entry.last_offset == marker)
     }
 
@@ -83,17 +89,17 @@ pub(super) struct TransactionTracker {
 impl TransactionTracker {
     /// Tracks a batch. Returns `true` if it is a marker whose transaction had data in this pass.
     fn on_batch_read(&mut self, header: &BatchHeader, control: Option<ControlRecord>) -> bool {
-        let Some(producer) = header.producer_id().filter(|_| header.is_transactional()) else { return false };
-        match control {
-            Some(ControlRecord::Abort { .. } | ControlRecord::Commit { .. }) => {
-                self.producers_with_data.remove(&producer)
-            }
-            _ if header.is_control() => false,
-            _ => {
-                self.producers_with_data.insert(producer);
-                false
-            }
+        let Some(producer) = header.producer_id() else { return false };
+        if !header.is_transactional() {
+            return false;
         }
+        if is_marker(control) {
+            return self.producers_with_data.remove(&producer);
+        }
+        if !header.is_control() {
+            self.producers_with_data.insert(producer);
+        }
+        false
     }
 
     /// Tracks which transactions keep a data batch. Returns `true` for a marker whose transaction keeps none.
@@ -104,7 +110,7 @@ impl TransactionTracker {
         retention: &BatchRetention,
     ) -> bool {
         let Some(producer) = header.producer_id() else { return false };
-        if matches!(control, Some(ControlRecord::Abort { .. } | ControlRecord::Commit { .. })) {
+        if is_marker(control) {
             let has_data = self.producers_with_retained_data.remove(&producer);
             return !has_data;
         }
@@ -121,8 +127,10 @@ impl TransactionTracker {
         control: Option<ControlRecord>,
         retention: &BatchRetention,
     ) -> Option<RemovedMarker> {
-        let is_marker = matches!(control, Some(ControlRecord::Abort { .. } | ControlRecord::Commit { .. }));
-        let producer = header.producer_id().filter(|_| is_marker && header.is_transactional())?;
+        if !is_marker(control) || !header.is_transactional() {
+            return None;
+        }
+        let producer = header.producer_id()?;
         let offset = header.last_offset();
         if matches!(retention, BatchRetention::Delete | BatchRetention::RetainEmpty) {
             return Some(RemovedMarker {
@@ -191,19 +199,17 @@ impl RecordFilter<'_> {
     ) -> FilterDecision {
         let header = batch.header();
         let control = batch.control();
-        let had_data =
-            transactions.on_batch_read(header, control) && !mutants::is_enabled(mutants::TXN_MARKER_REMOVED_EARLY);
-        let aborted_txn = || header.producer_id().and_then(|id| self.aborted.ended_by(id, header.last_offset()));
+        let mut had_data = transactions.on_batch_read(header, control);
+        if had_data && mutants::is_enabled(mutants::TXN_MARKER_REMOVED_EARLY) {
+            had_data = false;
+        }
         let is_abort_marker = matches!(control, Some(ControlRecord::Abort { .. }));
         if header.base_offset() >= self.map_end {
             let removed_marker = transactions.on_batch_filtered(header, control, &BatchRetention::Retain);
-            return FilterDecision {
-                retention: BatchRetention::Retain,
-                aborted: aborted_txn().filter(|_| is_abort_marker),
-                removed_marker,
-            };
+            let aborted = if is_abort_marker { self.aborted.ended_by(header) } else { None };
+            return FilterDecision { retention: BatchRetention::Retain, aborted, removed_marker };
         }
-        let retention = if header.is_control() {
+        let mut retention = if header.is_control() {
             self.filter_control_batch(header, control, had_data)
         } else if self.aborted.contains_batch(header) {
             BatchRetention::Delete
@@ -211,12 +217,14 @@ impl RecordFilter<'_> {
             self.filter_data_batch(batch, deferred)
         };
         let needs_header = must_keep_header || self.is_header_needed(header);
-        let retention =
-            if retention == BatchRetention::Delete && needs_header { BatchRetention::RetainEmpty } else { retention };
+        if retention == BatchRetention::Delete && needs_header {
+            retention = BatchRetention::RetainEmpty;
+        }
         let ends_removed_transaction = transactions.ends_removed_transaction(header, control, &retention);
         self.count_deferred(header, &retention, ends_removed_transaction, deferred);
         let removed_marker = transactions.on_batch_filtered(header, control, &retention);
-        FilterDecision { retention, aborted: aborted_txn().filter(|_| is_abort_marker && had_data), removed_marker }
+        let aborted = if is_abort_marker && had_data { self.aborted.ended_by(header) } else { None };
+        FilterDecision { retention, aborted, removed_marker }
     }
 
     /// Adds a retained batch to `deferred` if it is an empty batch or a marker that a later round can remove.
@@ -249,20 +257,19 @@ impl RecordFilter<'_> {
         control: Option<ControlRecord>,
         had_data: bool,
     ) -> BatchRetention {
-        match control {
-            None => BatchRetention::Delete,
-            Some(ControlRecord::Abort { .. } | ControlRecord::Commit { .. }) if !had_data => {
-                match header.delete_horizon() {
-                    _ if self.can_remove_marker(header) => BatchRetention::Delete,
-                    Some(_) => BatchRetention::Retain,
-                    None => BatchRetention::Rewrite {
-                        retained: retain_all(header),
-                        delete_horizon: Some(self.delete_horizon),
-                    },
-                }
-            }
-            Some(_) => BatchRetention::Retain,
+        if control.is_none() {
+            return BatchRetention::Delete;
         }
+        if !is_marker(control) || had_data {
+            return BatchRetention::Retain;
+        }
+        if self.can_remove_marker(header) {
+            return BatchRetention::Delete;
+        }
+        if header.delete_horizon().is_some() {
+            return BatchRetention::Retain;
+        }
+        BatchRetention::Rewrite { retained: retain_all(header), delete_horizon: Some(self.delete_horizon) }
     }
 
     /// Returns whether a batch can be deleted unread, because all its records are superseded and its header is not
@@ -290,24 +297,31 @@ impl RecordFilter<'_> {
         let mut tombstone_count = 0_u32;
         let hashes: Vec<_> = batch.records().map(|record| record.key().map(|key| self.map.hash(key))).collect();
         self.map.prefetch(hashes.iter().filter_map(|hash| *hash));
-        let filter_record = |(record, hash): (RecordView<'_>, &Option<KeyHash>)| {
+        let mut retained = Vec::with_capacity(hashes.len());
+        for (record, hash) in batch.records().zip(&hashes) {
             let retain = self.should_retain_record(&record, *hash, is_past_horizon);
-            count += u32::from(retain);
-            tombstone_count += u32::from(retain && record.value().is_none());
-            retain
-        };
-        let retained: Vec<bool> = batch.records().zip(&hashes).map(filter_record).collect();
+            retained.push(retain);
+            if retain {
+                count += 1;
+                if record.value().is_none() {
+                    tombstone_count += 1;
+                }
+            }
+        }
         // A batch that extends past `map_end` is still partly dirty, so its tombstones must not start to expire yet.
         let has_clean_tombstones = tombstone_count > 0 && header.last_offset() < self.map_end;
         if has_clean_tombstones {
             deferred.add_tombstones(header, tombstone_count, header.delete_horizon().unwrap_or(self.delete_horizon));
         }
         let needs_horizon = has_clean_tombstones && header.delete_horizon().is_none();
-        match count {
-            0 => BatchRetention::Delete,
-            count if count == header.record_count() && !needs_horizon => BatchRetention::Retain,
-            _ => BatchRetention::Rewrite { retained, delete_horizon: needs_horizon.then_some(self.delete_horizon) },
+        if count == 0 {
+            return BatchRetention::Delete;
         }
+        if count == header.record_count() && !needs_horizon {
+            return BatchRetention::Retain;
+        }
+        let delete_horizon = if needs_horizon { Some(self.delete_horizon) } else { None };
+        BatchRetention::Rewrite { retained, delete_horizon }
     }
 
     fn should_retain_record(&self, record: &RecordView<'_>, key: Option<KeyHash>, is_past_horizon: bool) -> bool {
@@ -315,8 +329,9 @@ impl RecordFilter<'_> {
             return true;
         }
         let Some(key) = key else { return false };
-        let is_latest = self.map.get(key).is_none_or(|last| last <= record.offset());
-        is_latest && (record.value().is_some() || !is_past_horizon)
+        let is_superseded = self.map.get(key).is_some_and(|latest| latest > record.offset());
+        let is_expired_tombstone = record.value().is_none() && is_past_horizon;
+        !is_superseded && !is_expired_tombstone
     }
 
     /// Returns whether a marker whose transaction had no data in this pass can be removed.
@@ -350,12 +365,18 @@ impl RecordFilter<'_> {
 
     /// Returns whether this is an active producer's last data batch or, if it has none, a marker in its current epoch.
     fn is_last_of_producer(&self, header: &BatchHeader) -> bool {
-        let last = header.producer_id().and_then(|id| self.producers.get(&id));
-        last.is_some_and(|last| match last.last_data_offset {
+        let Some(producer) = header.producer_id() else { return false };
+        let Some(last) = self.producers.get(&producer) else { return false };
+        match last.last_data_offset {
             Some(offset) => header.last_offset() == offset,
             None => header.is_control() && header.producer_epoch() == Some(last.epoch),
-        })
+        }
     }
+}
+
+/// Returns whether `control` is a transaction marker.
+fn is_marker(control: Option<ControlRecord>) -> bool {
+    matches!(control, Some(ControlRecord::Abort { .. } | ControlRecord::Commit { .. }))
 }
 
 fn retain_all(header: &BatchHeader) -> Vec<bool> {

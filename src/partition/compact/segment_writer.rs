@@ -64,7 +64,9 @@ impl CleanedSegmentWriter {
         self.next_offset = header.next_offset();
         self.buffer.extend_from_slice(bytes);
         self.headers.push(header);
-        self.aborted.extend(aborted);
+        if let Some(entry) = aborted {
+            self.aborted.push(entry);
+        }
     }
 
     /// Buffers transaction index entries for batches that will be added later.
@@ -79,16 +81,20 @@ impl CleanedSegmentWriter {
     /// Flushes the buffer, then writes the consecutive batches in `bytes` directly.
     pub(in crate::partition) fn write_run(&mut self, headers: &[BatchHeader], bytes: &[u8]) -> Result<()> {
         self.flush()?;
-        self.next_offset = headers.last().map_or(self.next_offset, BatchHeader::next_offset);
+        if let Some(last) = headers.last() {
+            self.next_offset = last.next_offset();
+        }
         self.write(headers, bytes)
     }
 
     /// Writes the buffered batches.
     pub(super) fn flush(&mut self) -> Result<()> {
-        let (headers, bytes) = (std::mem::take(&mut self.headers), std::mem::take(&mut self.buffer));
+        let headers = std::mem::take(&mut self.headers);
+        let bytes = std::mem::take(&mut self.buffer);
         self.write(&headers, &bytes)?;
         // Reuse the allocations.
-        (self.headers, self.buffer) = (headers, bytes);
+        self.headers = headers;
+        self.buffer = bytes;
         self.headers.clear();
         self.buffer.clear();
         Ok(())
@@ -104,12 +110,13 @@ impl CleanedSegmentWriter {
             }
             let (chunk, rest) = headers.split_at(count);
             let size = chunk.iter().map(BatchHeader::size).sum::<u64>();
-            let (chunk_bytes, rest_bytes) =
-                bytes.split_at(usize::try_from(size).unwrap_or(usize::MAX).min(bytes.len()));
+            let chunk_len = usize::try_from(size).unwrap_or(usize::MAX).min(bytes.len());
+            let (chunk_bytes, rest_bytes) = bytes.split_at(chunk_len);
             self.current.append(chunk_bytes, chunk)?;
             self.write_txn_index_entries(chunk)?;
             self.maybe_sync(size)?;
-            (headers, bytes) = (rest, rest_bytes);
+            headers = rest;
+            bytes = rest_bytes;
         }
         Ok(())
     }
@@ -117,9 +124,9 @@ impl CleanedSegmentWriter {
     /// Returns how many leading batches fit in the current segment. An empty segment accepts at least one.
     fn count_fitting(&mut self, headers: &[BatchHeader]) -> usize {
         let mut size = 0;
-        for count in 0..headers.len() {
-            size += headers.get(count).map_or(0, BatchHeader::size);
-            let chunk = headers.get(..=count).unwrap_or_default();
+        for (count, header) in headers.iter().enumerate() {
+            size += header.size();
+            let chunk = &headers[..=count];
             if !self.can_append(chunk, usize::try_from(size).unwrap_or(usize::MAX)) {
                 return count;
             }
@@ -132,7 +139,7 @@ impl CleanedSegmentWriter {
         let is_first_batch = chunk.len() == 1 && self.current.size() == 0;
         let roll_params = RollParams { bytes: size as u64, max_timestamp: None, last_offset: last.last_offset() };
         let fits = u64::from(self.config.segment_bytes) >= self.current.size() + size as u64;
-        is_first_batch || fits && self.current.roll_reason(&roll_params, None, Timestamp::default()).is_none()
+        is_first_batch || (fits && self.current.roll_reason(&roll_params, None, Timestamp::default()).is_none())
     }
 
     /// Seals and syncs the current segment, and starts a new one at `base`.
@@ -169,7 +176,9 @@ impl CleanedSegmentWriter {
     /// replace.
     pub(super) fn finish(self, source: &SegmentReader) -> Result<Vec<Segment>> {
         let segments = self.seal()?;
-        segments.iter().try_for_each(|segment| segment.copy_modified_time(source))?;
+        for segment in &segments {
+            segment.copy_modified_time(source)?;
+        }
         Ok(segments)
     }
 
@@ -178,7 +187,9 @@ impl CleanedSegmentWriter {
         self.flush()?;
         // A transaction index entry is normally written with its abort marker. Write the remaining entries, whose
         // markers were lost.
-        self.aborted.iter().try_for_each(|entry| self.current.append_aborted_transaction(*entry))?;
+        for entry in &self.aborted {
+            self.current.append_aborted_transaction(*entry)?;
+        }
         self.current.seal()?;
         self.current.sync()?;
         self.sealed.push(self.current);

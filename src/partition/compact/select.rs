@@ -95,10 +95,15 @@ pub(super) fn select(
     timestamps: &dyn SegmentTimestamps,
 ) -> Result<CleanableRange> {
     let Some((active, sealed)) = segments.split_last() else { return Ok(CleanableRange::empty(state.log_start)) };
-    let first_dirty = state.cleaned_offset.filter(|cleaned| (state.log_start..=active.base).contains(cleaned));
-    let first_dirty = first_dirty.unwrap_or(state.log_start);
+    let first_dirty = match state.cleaned_offset {
+        Some(cleaned) if (state.log_start..=active.base).contains(&cleaned) => cleaned,
+        _ => state.log_start,
+    };
     let start_index = segments.partition_point(|segment| segment.base <= first_dirty).saturating_sub(1);
-    let first_protected = state.pinned.map_or(state.last_stable, |pinned| pinned.min(state.last_stable));
+    let first_protected = match state.pinned {
+        Some(pinned) => pinned.min(state.last_stable),
+        None => state.last_stable,
+    };
     let end_index =
         first_uncleanable_index(sealed, active.base, start_index, first_protected, policy, now, timestamps)?;
     let first_uncleanable = sealed.get(end_index).map_or(active.base, |segment| segment.base);
@@ -111,10 +116,11 @@ pub(super) fn select(
         dirty_bytes: dirty.iter().map(|segment| segment.bytes).sum(),
         needs_compaction: false,
     };
-    let (dirty_bytes, total_bytes) = selection.dirty_ratio();
-    let overdue = || exceeds_max_lag(start_index..end_index, policy, now, timestamps);
-    selection.needs_compaction = first_uncleanable > first_dirty
-        && (policy.min_dirty_ratio.is_exceeded_by(dirty_bytes, total_bytes) || overdue()?);
+    if first_uncleanable > first_dirty {
+        let (dirty_bytes, total_bytes) = selection.dirty_ratio();
+        selection.needs_compaction = policy.min_dirty_ratio.is_exceeded_by(dirty_bytes, total_bytes)
+            || exceeds_max_lag(start_index..end_index, policy, now, timestamps)?;
+    }
     Ok(selection)
 }
 

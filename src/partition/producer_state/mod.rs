@@ -121,28 +121,33 @@ impl ProducerState {
 
     /// Validates a batch. Returns the original if it is a duplicate, or `None` if it should be appended.
     pub(super) fn check_batch(&self, batch: &BatchHeader, origin: AppendOrigin) -> Result<Option<DuplicateBatch>> {
-        let (Some(id), Some(epoch)) = (batch.producer_id(), batch.producer_epoch()) else { return Ok(None) };
+        let Some(id) = batch.producer_id() else { return Ok(None) };
+        let Some(epoch) = batch.producer_epoch() else { return Ok(None) };
         let Some(producer) = self.entries.get(&id) else {
-            return self.check_verification_guard(batch, id, epoch, origin).map(|()| None);
+            self.check_verification_guard(batch, id, epoch, origin)?;
+            return Ok(None);
         };
         let is_client = origin != AppendOrigin::Coordinator;
-        if is_client && epoch == producer.epoch {
-            let metadata = producer.recent_batches.find_duplicate(batch);
-            if metadata.is_some() {
-                return Ok(metadata.map(BatchMetadata::as_duplicate));
-            }
+        if is_client
+            && epoch == producer.epoch
+            && let Some(original) = producer.recent_batches.find_duplicate(batch)
+        {
+            return Ok(Some(original.as_duplicate()));
         }
         if epoch < producer.epoch {
             return Err(producer.fenced_error(id, epoch));
         }
-        if let Some(found) = batch.base_sequence().filter(|_| is_client) {
+        if is_client && let Some(found) = batch.base_sequence() {
             let expected = producer.next_sequence(epoch);
             if found != expected {
                 return Err(Error::OutOfOrderSequence { producer_id: id, expected, found });
             }
         }
         match producer.txn_first_offset {
-            None => self.check_verification_guard(batch, id, epoch, origin).map(|()| None),
+            None => {
+                self.check_verification_guard(batch, id, epoch, origin)?;
+                Ok(None)
+            }
             Some(_) if !batch.is_transactional() => Err(Error::InvalidTransactionState(
                 "cannot append a non-transactional batch while the producer has an open transaction",
             )),
@@ -189,12 +194,15 @@ impl ProducerState {
 
     /// Validates a marker. Returns `false` if it is a duplicate.
     pub(super) fn check_marker(&self, marker: &EndTxnMarker, version: TransactionVersion) -> Result<bool> {
-        let (producer_id, epoch) = (marker.producer_id, marker.producer_epoch);
+        let producer_id = marker.producer_id;
+        let epoch = marker.producer_epoch;
         let Some(producer) = self.entries.get(&producer_id) else { return Ok(true) };
         if epoch < producer.epoch {
             return Err(producer.fenced_error(producer_id, epoch));
         }
-        if let Some(current) = producer.coordinator_epoch.filter(|current| marker.coordinator_epoch < *current) {
+        if let Some(current) = producer.coordinator_epoch
+            && marker.coordinator_epoch < current
+        {
             return Err(Error::CoordinatorFenced { producer_id, epoch: marker.coordinator_epoch, current });
         }
         if marker.result == TransactionResult::Committed
@@ -222,7 +230,8 @@ impl ProducerState {
         control: Option<ControlRecord>,
         now: Timestamp,
     ) -> Option<AbortedTransaction> {
-        let (id, epoch) = (batch.producer_id()?, batch.producer_epoch()?);
+        let id = batch.producer_id()?;
+        let epoch = batch.producer_epoch()?;
         let (coordinator_epoch, is_abort) = match control {
             Some(ControlRecord::Abort { coordinator_epoch }) => (coordinator_epoch, true),
             Some(ControlRecord::Commit { coordinator_epoch }) => (coordinator_epoch, false),
@@ -234,12 +243,12 @@ impl ProducerState {
         // A marker for a later transaction means that the open transaction's marker was lost.
         let marker_was_lost = producer.txn_first_offset.is_some() && producer.is_later_transaction(epoch);
         producer.update(batch, epoch, now);
-        producer.coordinator_epoch = Some(coordinator_epoch).filter(|epoch| *epoch >= 0);
+        producer.coordinator_epoch = if coordinator_epoch >= 0 { Some(coordinator_epoch) } else { None };
         let first_offset = producer.txn_first_offset.take()?;
         let last_offset = batch.last_offset();
         let last_stable_offset = self.transactions.complete(first_offset, last_offset);
         let aborted = AbortedTransaction { producer_id: id, first_offset, last_offset, last_stable_offset };
-        (is_abort || marker_was_lost).then_some(aborted)
+        if is_abort || marker_was_lost { Some(aborted) } else { None }
     }
 
     /// Returns the transaction index entry that applying an abort marker would produce.
@@ -248,7 +257,10 @@ impl ProducerState {
         batch: &BatchHeader,
         control: Option<ControlRecord>,
     ) -> Option<AbortedTransaction> {
-        let producer_id = batch.producer_id().filter(|_| matches!(control, Some(ControlRecord::Abort { .. })))?;
+        if !matches!(control, Some(ControlRecord::Abort { .. })) {
+            return None;
+        }
+        let producer_id = batch.producer_id()?;
         let first_offset = self.entries.get(&producer_id)?.txn_first_offset?;
         let last_offset = batch.last_offset();
         let last_stable_offset = self.transactions.last_stable_after(first_offset, last_offset);
@@ -268,7 +280,8 @@ impl ProducerState {
         let unfinished_txn = if epoch > producer.epoch { producer.txn_first_offset.take() } else { None };
         producer.add_batch(batch, epoch, now);
         self.maybe_begin_transaction(id, batch);
-        let (first_offset, last_offset) = (unfinished_txn?, batch.base_offset());
+        let first_offset = unfinished_txn?;
+        let last_offset = batch.base_offset();
         let last_stable_offset = self.transactions.complete(first_offset, last_offset);
         Some(AbortedTransaction { producer_id: id, first_offset, last_offset, last_stable_offset })
     }
@@ -295,7 +308,9 @@ impl ProducerState {
         self.transactions.restore_unreplicated(replayed.transactions);
         let last_batch = |entry: &ProducerStateEntry| entry.recent_batches.last().map(|batch| batch.last_offset);
         for (id, replayed) in replayed.entries {
-            if let Some(entry) = self.entries.get_mut(&id).filter(|entry| last_batch(entry) == last_batch(&replayed)) {
+            if let Some(entry) = self.entries.get_mut(&id)
+                && last_batch(entry) == last_batch(&replayed)
+            {
                 entry.recent_batches = replayed.recent_batches;
             }
         }
@@ -314,7 +329,8 @@ impl ProducerState {
     }
 
     pub(super) fn open_transaction_epoch(&self, id: ProducerId) -> Option<ProducerEpoch> {
-        self.entries.get(&id).filter(|producer| producer.txn_first_offset.is_some()).map(|producer| producer.epoch)
+        let producer = self.entries.get(&id)?;
+        if producer.txn_first_offset.is_some() { Some(producer.epoch) } else { None }
     }
 
     /// Returns the largest producer id that satisfies `predicate`.
@@ -344,9 +360,8 @@ impl ProducerState {
         let previous_len = self.entries.len();
         let expiration = i64::try_from(expiration.as_millis()).unwrap_or(i64::MAX);
         self.entries.retain(|_, producer| {
-            let last_active =
-                producer.last_timestamp.map_or(producer.last_seen, |timestamp| timestamp.max(producer.last_seen));
-            producer.txn_first_offset.is_some() || now.0.saturating_sub(last_active.0) < expiration
+            let idle_ms = now.0.saturating_sub(producer.last_active().0);
+            producer.txn_first_offset.is_some() || idle_ms < expiration
         });
         previous_len - self.entries.len()
     }
@@ -366,6 +381,14 @@ impl ProducerStateEntry {
             last_seen: Timestamp::default(),
             txn_first_offset: None,
             recent_batches: RecentBatches::default(),
+        }
+    }
+
+    /// Returns the time from which the producer's inactivity is measured.
+    fn last_active(&self) -> Timestamp {
+        match self.last_timestamp {
+            Some(timestamp) => timestamp.max(self.last_seen),
+            None => self.last_seen,
         }
     }
 
@@ -392,9 +415,13 @@ impl ProducerStateEntry {
 
     /// Returns the next expected sequence in `epoch`, which must not be stale.
     fn next_sequence(&self, epoch: ProducerEpoch) -> Sequence {
-        let last =
-            self.recent_batches.last().filter(|_| epoch == self.epoch).and_then(|metadata| metadata.last_sequence);
-        last.map_or(Sequence(0), |last| last.plus(1))
+        if epoch != self.epoch {
+            return Sequence(0);
+        }
+        match self.recent_batches.last().and_then(|metadata| metadata.last_sequence) {
+            Some(last) => last.plus(1),
+            None => Sequence(0),
+        }
     }
 
     #[cold]
@@ -433,7 +460,8 @@ impl RecentBatches {
 
     /// Returns the batch with the same first and last sequence, if any.
     fn find_duplicate(&self, batch: &BatchHeader) -> Option<BatchMetadata> {
-        let (first, last) = (batch.base_sequence()?, batch.last_sequence()?);
+        let first = batch.base_sequence()?;
+        let last = batch.last_sequence()?;
         let has_same_sequences = |metadata: &&BatchMetadata| {
             metadata.last_sequence == Some(last) && metadata.first_sequence() == Some(first)
         };
@@ -443,7 +471,8 @@ impl RecentBatches {
 
 impl BatchMetadata {
     fn from_header(batch: &BatchHeader) -> Self {
-        let (last_offset, base) = (batch.last_offset(), batch.base_offset());
+        let last_offset = batch.last_offset();
+        let base = batch.base_offset();
         Self {
             last_sequence: batch.last_sequence(),
             last_offset,

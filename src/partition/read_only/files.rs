@@ -89,12 +89,14 @@ impl PartitionFiles {
     /// Returns whether only appends, rolls and retention happened between this listing and `later`.
     pub(super) fn is_continued_by(&self, later: &Self) -> bool {
         let deleted = later.segments.first().map_or(0, |first| self.segment_index(first.base_offset));
-        let has_same_segments = self.segments[deleted..].split_last().is_none_or(|(active, sealed)| {
-            later.segments.starts_with(sealed)
-                && later.segments.get(sealed.len()).is_some_and(|segment| segment.path == active.path)
-        });
-        has_same_segments
-            && (self.latest_epoch(), self.flags, &self.missing) == (later.latest_epoch(), later.flags, &later.missing)
+        if let Some((active, sealed)) = self.segments[deleted..].split_last() {
+            // Compare only the path of the active segment, because its size changes when it is sealed.
+            let has_active = later.segments.get(sealed.len()).is_some_and(|segment| segment.path == active.path);
+            if !later.segments.starts_with(sealed) || !has_active {
+                return false;
+            }
+        }
+        self.latest_epoch() == later.latest_epoch() && self.flags == later.flags && self.missing == later.missing
     }
 
     /// Returns the index of the segment that contains `offset`, or 0 if it precedes all segments.
@@ -106,7 +108,8 @@ impl PartitionFiles {
     pub(super) fn contains(&self, batch: &BatchLocation) -> Result<bool> {
         let Some(segment) = self.segments.get(self.segment_index(batch.segment)) else { return Ok(false) };
         let bytes = self.open(&segment.path)?.read(batch.position..batch.position + HEADER_BYTES as u64);
-        Ok(BatchHeader::parse(&bytes.map_err(|error| Error::io("read", &segment.path, error))?) == Ok(batch.header))
+        let bytes = bytes.map_err(|error| Error::io("read", &segment.path, error))?;
+        Ok(BatchHeader::parse(&bytes) == Ok(batch.header))
     }
 
     /// Fails if the partition has an unacknowledged loss. A scan cannot find every loss, because the log may have
@@ -140,8 +143,12 @@ impl PartitionFiles {
         self.check_first_segment(from)?;
         let mut end = self.durable_end;
         for (index, segment) in self.segments.iter().enumerate().skip(self.segment_index(from)) {
-            let hint = last.filter(|last| last.segment == segment.base_offset && last.header.base_offset() <= from);
-            let hint = hint.map(|last| IndexEntry { offset: last.header.last_offset(), position: last.position });
+            let hint = match *last {
+                Some(last) if last.segment == segment.base_offset && last.header.base_offset() <= from => {
+                    Some(IndexEntry { offset: last.header.last_offset(), position: last.position })
+                }
+                _ => None,
+            };
             let scanned = self.scan_segment(index, from, hint, &mut |batch, bytes| {
                 *last = Some(*batch);
                 if batch.header.next_offset() > from { visit(batch, bytes) } else { Ok(true) }
@@ -176,7 +183,8 @@ impl PartitionFiles {
             let reason = match scan.peek().map_err(io_error)? {
                 Ok((header, bytes)) => {
                     let batch = BatchLocation { segment: base_offset, position, header };
-                    if !visit(&batch, bytes)? {
+                    let should_continue = visit(&batch, bytes)?;
+                    if !should_continue {
                         return Ok(None);
                     }
                     scan.advance(&header);
@@ -189,10 +197,10 @@ impl PartitionFiles {
             // of this segment until the new one has its final name (see `batch_split.rs`).
             let is_replaced = next_segment.is_some_and(SegmentFile::is_swap)
                 && matches!(reason, Corruption::UnexpectedBaseOffset { found, .. } if found == required_end.to_i64());
-            let is_gap = (reason == Corruption::Missing || is_replaced)
-                && self.flags.has_gaps
-                && next_segment.is_some()
-                && !self.missing.iter().any(|missing| missing.start < required_end && next < missing.end);
+            let is_known_missing =
+                self.missing.iter().any(|missing| missing.start < required_end && next < missing.end);
+            let may_end_early = self.flags.has_gaps && next_segment.is_some() && !is_known_missing;
+            let is_gap = may_end_early && (reason == Corruption::Missing || is_replaced);
             let is_complete = next >= required_end
                 && (next_segment.is_some() || !self.is_unsynced_batch_corrupt(&mut scan, previous, path)?);
             if is_complete || is_gap {
@@ -202,7 +210,8 @@ impl PartitionFiles {
             let offsets = next..resumed.unwrap_or(required_end);
             if offsets.end > from {
                 return Err(Error::Corrupt { path: path.clone(), position, offsets, reason });
-            } else if resumed.is_none() {
+            }
+            if resumed.is_none() {
                 return Ok(Some(required_end.max(next)));
             }
         }
@@ -229,10 +238,14 @@ impl PartitionFiles {
         if bounds.next_base_offset.is_none() && self.durable_end > self.log_start {
             scan.set_synced_offset(self.durable_end);
         }
-        let reached = match hint {
-            Some(hint) if hint.position == 0 || scan.seek(hint)? => hint.offset.plus(1),
-            _ => segment.base_offset,
-        };
+        let mut reached = segment.base_offset;
+        if let Some(hint) = hint {
+            // The scan already starts at position 0.
+            let is_at_hint = if hint.position == 0 { true } else { scan.seek(hint)? };
+            if is_at_hint {
+                reached = hint.offset.plus(1);
+            }
+        }
         if reached < from
             && let Ok(offset_index) =
                 OffsetIndex::from_bytes(segment.base_offset, &self.read_index(&segment.path, "index"))
@@ -293,10 +306,10 @@ impl PartitionFiles {
 
     /// Reads an index file of a segment. Indexes are only hints, so an unreadable one counts as empty.
     fn read_index(&self, log_path: &Path, extension: &str) -> Bytes {
-        read_all(&*self.storage, &log_path.with_extension(extension), MAX_INDEX_BYTES)
-            .ok()
-            .flatten()
-            .unwrap_or_default()
+        match read_all(&*self.storage, &log_path.with_extension(extension), MAX_INDEX_BYTES) {
+            Ok(Some(bytes)) => bytes,
+            Ok(None) | Err(_) => Bytes::new(),
+        }
     }
 
     fn open(&self, path: &Path) -> Result<Arc<dyn StorageFile>> {

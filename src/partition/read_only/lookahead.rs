@@ -28,7 +28,8 @@ impl Lookahead {
     /// Returns a lookahead that knows the outcome of every transaction with records between the batch `first` and the
     /// offset `end`. `end` must not exceed the last stable offset.
     pub(super) fn covering(&self, files: &PartitionFiles, first: BatchLocation, end: Offset) -> Result<Self> {
-        let (start, epoch) = (first.header.base_offset(), files.latest_epoch());
+        let start = first.header.base_offset();
+        let epoch = files.latest_epoch();
         let mut next = if self.offsets.contains(&start) && self.epoch == epoch {
             self.clone()
         } else {
@@ -37,22 +38,26 @@ impl Lookahead {
         let Self { offsets, last_batch, producers, aborted, .. } = &mut next;
         offsets.start = start;
         aborted.retain(|range| range.last_offset >= start);
-        if producers.update_last_stable(offsets.end) >= end {
+        let last_stable = producers.update_last_stable(offsets.end);
+        if last_stable >= end {
             return Ok(next);
         }
         let log_end = files.scan(offsets.end, last_batch, &mut |BatchLocation { header, .. }, bytes| {
-            if header.is_transactional()
-                && header.record_count() > 0
-                && let Some(entry) = producers.apply(header, parse_control_record(header, bytes), Timestamp(0))
-            {
-                let AbortedTransaction { producer_id, first_offset, last_offset, .. } = entry;
-                aborted.push(AbortedRange { producer_id, first_offset, last_offset });
+            if header.is_transactional() && header.record_count() > 0 {
+                let entry = producers.apply(header, parse_control_record(header, bytes), Timestamp(0));
+                if let Some(AbortedTransaction { producer_id, first_offset, last_offset, .. }) = entry {
+                    aborted.push(AbortedRange { producer_id, first_offset, last_offset });
+                }
             }
             offsets.end = header.next_offset();
-            Ok(producers.update_last_stable(offsets.end) < end)
+            let last_stable = producers.update_last_stable(offsets.end);
+            Ok(last_stable < end)
         })?;
         // Every transaction below the last stable offset has a marker, so the scan reaches the log end only if a
         // truncation has removed one.
-        log_end.map_or(Ok(next), |offset| Err(Error::LogChanged { offset }))
+        match log_end {
+            Some(offset) => Err(Error::LogChanged { offset }),
+            None => Ok(next),
+        }
     }
 }

@@ -77,6 +77,22 @@ struct Cursor {
     lookahead: Lookahead,
 }
 
+/// The batches that one read has collected.
+struct CollectedBatches {
+    records: Vec<u8>,
+    /// The offset at which the next read continues.
+    end: Offset,
+    first_transactional: Option<BatchLocation>,
+}
+
+/// The first record at or after an offset.
+#[derive(Clone, Copy, Default)]
+struct NextRecord {
+    /// The number of bytes from the record's batch to the log end.
+    bytes_to_log_end: u64,
+    timestamp: Option<Timestamp>,
+}
+
 impl ReadOnlyPartition {
     pub(crate) fn new(source: PartitionSource, max_decompressed_bytes: usize) -> Self {
         Self { source, max_decompressed_bytes, tail: Tail::default(), appended_bytes: 0, cursor: Cursor::default() }
@@ -174,8 +190,8 @@ impl ReadOnlyPartition {
     pub fn read(&mut self, options: ReadOptions) -> Result<FetchData> {
         let mut remaining = options.max_wait;
         loop {
-            let fetched;
-            (fetched, self.cursor) = self.with_tail(|this, files, tail| this.fetch(files, tail, options))?;
+            let (fetched, cursor) = self.with_tail(|this, files, tail| this.fetch(files, tail, options))?;
+            self.cursor = cursor;
             if remaining.is_zero() || !fetched.is_empty() {
                 return Ok(fetched);
             }
@@ -227,12 +243,14 @@ impl ReadOnlyPartition {
         epoch: Option<LeaderEpoch>,
     ) -> Result<(OffsetLocation, Option<Timestamp>)> {
         // Skip the truncation check in a cluster, because a replica that lags behind its leader would look truncated.
-        let epoch = epoch.filter(|_| !matches!(self.source.visibility, Visibility::Replicated(_)));
+        let is_replica = matches!(self.source.visibility, Visibility::Replicated(_));
+        let epoch = if is_replica { None } else { epoch };
         self.with_tail(|this, files, tail| {
             let truncated_at = epoch.and_then(|epoch| divergent_offset(&files.epochs, tail.log_end, offset, epoch));
             let offset = truncated_at.unwrap_or(offset).max(files.log_start).min(tail.last_stable);
             let index = files.segment_index(offset);
-            let (bytes_from_offset, timestamp) = this.next_record(files, tail, offset)?;
+            let next = this.next_record(files, tail, offset)?;
+            let first_unstable = this.next_record(files, tail, tail.last_stable)?;
             let bytes_after_segment = bytes_from_segment(files, tail, index + 1);
             let location = OffsetLocation {
                 log_start_offset: files.log_start,
@@ -240,12 +258,12 @@ impl ReadOnlyPartition {
                 high_watermark: tail.high_watermark,
                 log_end_offset: tail.log_end,
                 truncated_at,
-                lag_bytes: bytes_from_offset.saturating_sub(this.next_record(files, tail, tail.last_stable)?.0),
+                lag_bytes: next.bytes_to_log_end.saturating_sub(first_unstable.bytes_to_log_end),
                 bytes_after_segment,
                 segment_bytes: bytes_from_segment(files, tail, index) - bytes_after_segment,
-                segment_max_timestamp: max_timestamp(files, tail, index)?.max(timestamp),
+                segment_max_timestamp: max_timestamp(files, tail, index)?.max(next.timestamp),
             };
-            Ok((location, timestamp))
+            Ok((location, next.timestamp))
         })
     }
 
@@ -257,8 +275,13 @@ impl ReadOnlyPartition {
         let (result, growth, tail) = self.source.with_files(|files| {
             let tail = self.tail.advanced(files)?;
             // The current size of the previously active segment and all later ones.
-            let recent = self.tail.active.map_or(0, |base| bytes_from_segment(files, &tail, files.segment_index(base)));
-            Ok((operation(self, files, &tail)?, recent.saturating_sub(self.tail.active_size()), tail))
+            let recent_bytes = match self.tail.active {
+                Some(base) => bytes_from_segment(files, &tail, files.segment_index(base)),
+                None => 0,
+            };
+            let growth = recent_bytes.saturating_sub(self.tail.active_size());
+            let result = operation(self, files, &tail)?;
+            Ok((result, growth, tail))
         })?;
         self.tail = tail;
         self.appended_bytes += growth;
@@ -266,7 +289,8 @@ impl ReadOnlyPartition {
     }
 
     fn check_position(&self, files: &PartitionFiles, log_end_offset: Offset, position: Offset) -> Result<()> {
-        let (partition, log_start_offset) = (self.name().clone(), files.log_start);
+        let partition = self.name().clone();
+        let log_start_offset = files.log_start;
         if let Some(epoch) = self.cursor.epoch
             && let Some(divergent_offset) = divergent_offset(&files.epochs, log_end_offset, position, epoch)
         {
@@ -285,28 +309,16 @@ impl ReadOnlyPartition {
         let offset = cursor.offset.unwrap_or(files.log_start);
         self.check_position(files, log_end, offset)?;
         let limit = options.max_offset(LogOffsets { log_end, high_watermark, last_stable });
-        let (mut records, mut end, mut first_transactional) = (Vec::new(), offset, None);
-        if offset < limit {
-            let scanned = files.scan(offset, &mut cursor.last_batch, &mut |batch, bytes| {
-                let is_full = !records.is_empty() && records.len() + bytes.len() > options.max_bytes;
-                if is_full || batch.header.next_offset() > limit {
-                    end = end.max(batch.header.base_offset());
-                    return Ok(false);
-                }
-                records.extend_from_slice(bytes);
-                end = batch.header.next_offset();
-                first_transactional = first_transactional.or(batch.header.is_transactional().then_some(*batch));
-                Ok(end < limit)
-            });
-            match scanned {
-                // Return the batches before the corruption. The next read reports it.
-                Err(Error::Corrupt { .. }) if !records.is_empty() => {}
-                other => end = other?.unwrap_or(end),
-            }
-        }
+        let CollectedBatches { records, end, first_transactional } =
+            collect_batches(files, offset..limit, options.max_bytes, &mut cursor.last_batch)?;
         let mut aborted = Vec::new();
-        if let Some(first) = first_transactional.filter(|_| options.isolation_level == IsolationLevel::ReadCommitted) {
-            let batches_end = cursor.last_batch.map_or(end, |last| last.header.next_offset().min(end));
+        if options.isolation_level == IsolationLevel::ReadCommitted
+            && let Some(first) = first_transactional
+        {
+            let batches_end = match cursor.last_batch {
+                Some(last) => last.header.next_offset().min(end),
+                None => end,
+            };
             cursor.lookahead = cursor.lookahead.covering(files, first, batches_end.min(last_stable))?;
             aborted.clone_from(&cursor.lookahead.aborted);
         }
@@ -327,14 +339,18 @@ impl ReadOnlyPartition {
         Ok((fetched, cursor))
     }
 
-    /// Returns the number of bytes from the batch at `offset` to the log end, and the timestamp of the record there.
-    fn next_record(&self, files: &PartitionFiles, tail: &Tail, offset: Offset) -> Result<(u64, Option<Timestamp>)> {
-        let (mut found, mut hint) = ((0, None), tail.last_batch);
+    /// Finds the first record at or after `offset`.
+    fn next_record(&self, files: &PartitionFiles, tail: &Tail, offset: Offset) -> Result<NextRecord> {
+        let mut found = NextRecord::default();
+        let mut hint = tail.last_batch;
         if offset < tail.log_end {
             files.scan(offset, &mut hint, &mut |batch, bytes| {
-                let record = self.find_record(bytes, offset, None).ok().flatten();
+                // A batch that cannot be decoded still counts towards the lag.
+                if let Ok(Some((_, timestamp))) = self.find_record(bytes, offset, None) {
+                    found.timestamp = timestamp;
+                }
                 let size = bytes_from_segment(files, tail, files.segment_index(batch.segment));
-                found = (size.saturating_sub(batch.position), record.and_then(|(_, timestamp)| timestamp));
+                found.bytes_to_log_end = size.saturating_sub(batch.position);
                 Ok(false)
             })?;
         }
@@ -354,6 +370,42 @@ impl ReadOnlyPartition {
         let found = records.find(|record| record.offset() >= offset && record.timestamp() >= timestamp);
         Ok(found.map(|record| (record.offset(), record.timestamp())))
     }
+}
+
+/// Collects the batches that end within `offsets`, up to `max_bytes`. The first batch may exceed that size.
+///
+/// `last_batch` receives the last batch scanned, as in [`PartitionFiles::scan`].
+fn collect_batches(
+    files: &PartitionFiles,
+    offsets: Range<Offset>,
+    max_bytes: usize,
+    last_batch: &mut Option<BatchLocation>,
+) -> Result<CollectedBatches> {
+    let mut collected = CollectedBatches { records: Vec::new(), end: offsets.start, first_transactional: None };
+    if offsets.is_empty() {
+        return Ok(collected);
+    }
+    let scanned = files.scan(offsets.start, last_batch, &mut |batch, bytes| {
+        let is_full = !collected.records.is_empty() && collected.records.len() + bytes.len() > max_bytes;
+        if is_full || batch.header.next_offset() > offsets.end {
+            collected.end = collected.end.max(batch.header.base_offset());
+            return Ok(false);
+        }
+        collected.records.extend_from_slice(bytes);
+        collected.end = batch.header.next_offset();
+        if collected.first_transactional.is_none() && batch.header.is_transactional() {
+            collected.first_transactional = Some(*batch);
+        }
+        Ok(collected.end < offsets.end)
+    });
+    match scanned {
+        Ok(Some(log_end)) => collected.end = log_end,
+        Ok(None) => {}
+        // Return the batches before the corruption. The next read reports it.
+        Err(Error::Corrupt { .. }) if !collected.records.is_empty() => {}
+        Err(error) => return Err(error),
+    }
+    Ok(collected)
 }
 
 /// Returns the total size of the segment at `index` and all later ones.

@@ -34,11 +34,18 @@ const MAX_CHECKPOINT_BYTES: u64 = 256 << 20;
 pub(crate) struct LogSource {
     pub(crate) storage: Arc<dyn Storage>,
     pub(crate) directory: PathBuf,
-    /// The bytes and entries of each checkpoint file, so that it is not parsed again for every partition.
-    checkpoints: [Mutex<(Bytes, BTreeMap<TopicPartition, Offset>)>; 4],
+    /// The last contents of each checkpoint file, indexed by `CheckpointKind`.
+    checkpoints: [Mutex<CachedCheckpoint>; 4],
     pending_replays: PendingReplays,
     /// The last search for merged segments in each partition that came from a broker.
     merges: Mutex<BTreeMap<TopicPartition, KnownMerges>>,
+}
+
+/// The contents of a checkpoint file, kept so that it is not parsed again for every partition.
+#[derive(Debug, Default)]
+struct CachedCheckpoint {
+    bytes: Bytes,
+    entries: BTreeMap<TopicPartition, Offset>,
 }
 
 /// The merged segments of a partition. They stay the same as long as its files do.
@@ -52,23 +59,23 @@ struct KnownMerges {
 impl KnownMerges {
     /// Returns whether the result also holds for `files`. Appends matter only if they can extend a source.
     fn applies_to(&self, files: &[(Offset, u64)]) -> bool {
-        match (self.files.split_last(), files.split_last()) {
-            (Some((old_active, old_sealed)), Some((active, sealed))) if self.merges.is_empty() => {
-                old_sealed == sealed && old_active.0 == active.0
-            }
-            _ => self.files == files,
+        if self.merges.is_empty()
+            && let Some(((old_active_base, _), old_sealed)) = self.files.split_last()
+            && let Some(((active_base, _), sealed)) = files.split_last()
+        {
+            return old_sealed == sealed && old_active_base == active_base;
         }
+        self.files == files
     }
 }
 
 impl LogSource {
     pub(crate) fn new(storage: Arc<dyn Storage>, directory: &Path) -> Self {
-        let pending_replays = PendingReplays::default();
         Self {
             storage,
             directory: directory.to_owned(),
             checkpoints: Default::default(),
-            pending_replays,
+            pending_replays: PendingReplays::default(),
             merges: Mutex::default(),
         }
     }
@@ -83,10 +90,11 @@ impl LogSource {
         let path = self.directory.join(kind.file_name());
         let mut cached = self.checkpoints[kind as usize].lock();
         let bytes = read_all(&*self.storage, &path, MAX_CHECKPOINT_BYTES)?.unwrap_or_default();
-        if cached.0 != bytes {
-            *cached = (bytes, kind.read(&*self.storage, &path)?.unwrap_or_default());
+        if cached.bytes != bytes {
+            let entries = kind.read(&*self.storage, &path)?.unwrap_or_default();
+            *cached = CachedCheckpoint { bytes, entries };
         }
-        Ok(cached.1.get(name).copied())
+        Ok(cached.entries.get(name).copied())
     }
 }
 
@@ -128,7 +136,8 @@ impl PartitionSource {
             // Also retry an error after an apparent roll. The new segment may come from a truncation inside a batch,
             // which moves that batch there (see `batch_split.rs`).
             let has_rolled = later.active_base_offset() != files.active_base_offset();
-            if files.is_continued_by(&later) && (result.is_ok() || !has_shrunk && !has_rolled) {
+            let error_may_be_stale = result.is_err() && (has_shrunk || has_rolled);
+            if files.is_continued_by(&later) && !error_may_be_stale {
                 return result;
             }
             files = later;
@@ -142,8 +151,8 @@ impl PartitionSource {
     /// records below them. The log start offset and the flags are read after the listing, because the writer stores
     /// them before it changes the segments.
     fn list(&self) -> Result<PartitionFiles> {
-        let (storage, directory) = (&*self.log.storage, self.directory());
-        let checkpoint = |kind| self.log.checkpoint(kind, &self.name).map(Option::unwrap_or_default);
+        let storage = &*self.log.storage;
+        let directory = self.directory();
         let manifest = Manifest::read(storage, &directory)?;
         let is_from_current_boot = manifest.is_from_current_boot(storage);
         if !is_from_current_boot {
@@ -154,11 +163,9 @@ impl PartitionSource {
         let recovery_point = self.log.checkpoint(CheckpointKind::RecoveryPoint, &self.name)?;
         let mut durable_end = manifest.synced_offset.max(recovery_point.unwrap_or_default());
         let high_watermark = match self.visibility {
-            Visibility::Written => None,
-            Visibility::Synced => is_from_current_boot.then_some(durable_end),
-            Visibility::Replicated(known) => {
-                Some(known.max(checkpoint(CheckpointKind::HighWatermark)?).max(checkpoint(CheckpointKind::Cleaner)?))
-            }
+            Visibility::Synced if is_from_current_boot => Some(durable_end),
+            Visibility::Written | Visibility::Synced => None,
+            Visibility::Replicated(known) => Some(known.max(self.checkpointed_high_watermark()?)),
         };
         let entries = list_partition(storage, &directory)?;
         let exists = |name: &str| entries.iter().any(|entry| entry.name == name);
@@ -178,22 +185,23 @@ impl PartitionSource {
         let sizes: Vec<_> = segments.iter().map(|segment| (segment.base_offset, segment.sealed_size)).collect();
         let is_swapping = segments.iter().any(SegmentFile::is_swap);
         let merges = if is_swapping { Vec::new() } else { self.find_merges(&sizes, has_flags, &manifest)? };
-        for merge in &merges {
-            segments.retain(|segment| !merge.replaces(segment.base_offset));
-            if let Some(merged) = segments.iter_mut().find(|segment| segment.base_offset == merge.base_offset) {
-                merged.sealed_size = merge.len;
-                merged.is_merged = true;
-            }
-        }
+        apply_merges(&mut segments, &merges);
         let mut missing = manifest.incomplete_segments(&sizes, checkpointed_start..durable_end);
         let findings = read_findings(storage, &directory)?;
         findings.check_complete()?;
         let loss =
             findings.describe_loss().map(|reason| Error::UnacknowledgedLoss { partition: self.name.clone(), reason });
         missing.extend(findings.ranges.into_iter().filter(CorruptRange::is_missing).map(|range| range.offsets));
-        let first = missing.iter().map(|range| range.start).chain(sizes.first().map(|(base, _)| *base)).min();
-        let log_start = checkpointed_start.max(first.unwrap_or_default());
-        segments.drain(..segments.partition_point(|segment| segment.base_offset <= log_start).saturating_sub(1));
+        let first_missing = missing.iter().map(|range| range.start).min();
+        let first_present = sizes.first().map(|(base, _)| *base);
+        let first_base = match (first_missing, first_present) {
+            (Some(missing), Some(present)) => missing.min(present),
+            (Some(base), None) | (None, Some(base)) => base,
+            (None, None) => Offset::ZERO,
+        };
+        let log_start = checkpointed_start.max(first_base);
+        let obsolete_count = segments.partition_point(|segment| segment.base_offset <= log_start).saturating_sub(1);
+        segments.drain(..obsolete_count);
         if let Some(active) = segments.last_mut() {
             active.sealed_size = 0;
             active.is_merged = false;
@@ -222,6 +230,13 @@ impl PartitionSource {
         })
     }
 
+    /// Returns the highest offset that the checkpoints show to be committed.
+    fn checkpointed_high_watermark(&self) -> Result<Offset> {
+        let high_watermark = self.log.checkpoint(CheckpointKind::HighWatermark, &self.name)?.unwrap_or_default();
+        let cleaned_offset = self.log.checkpoint(CheckpointKind::Cleaner, &self.name)?.unwrap_or_default();
+        Ok(high_watermark.max(cleaned_offset))
+    }
+
     /// Returns the merged segments among `files`, which holds the base offset and size of each segment.
     fn find_merges(&self, files: &[(Offset, u64)], has_flags: bool, manifest: &Manifest) -> Result<Vec<Merge>> {
         if let Some(known) = self.log.merges.lock().get(&self.name)
@@ -242,28 +257,45 @@ impl PartitionSource {
     }
 }
 
+/// Removes the sources of each merge from `segments`, and marks the merged segment.
+fn apply_merges(segments: &mut Vec<SegmentFile>, merges: &[Merge]) {
+    for merge in merges {
+        segments.retain(|segment| !merge.replaces(segment.base_offset));
+        if let Some(merged) = segments.iter_mut().find(|segment| segment.base_offset == merge.base_offset) {
+            merged.sealed_size = merge.len;
+            merged.is_merged = true;
+        }
+    }
+}
+
+/// Returns the files that are named after an offset and end in `suffix`.
+fn segment_files(directory: &Path, entries: &[DirEntry], suffix: &str) -> Vec<SegmentFile> {
+    let mut files = Vec::new();
+    for entry in entries {
+        if let Some(base_offset) = parse_base_offset(&entry.name, suffix) {
+            let path = directory.join(&entry.name);
+            files.push(SegmentFile { base_offset, path, sealed_size: entry.len, is_merged: false });
+        }
+    }
+    files
+}
+
 /// Returns the segments, with each committed `.log.swap` file in place of the segments that it replaces. A swap file is
 /// committed if no `.cleaned` file has the same or a lower base offset.
 fn current_segments(storage: &dyn Storage, directory: &Path, entries: &[DirEntry]) -> Vec<SegmentFile> {
-    let with_suffix = |suffix| {
-        entries.iter().filter_map(move |entry| {
-            let base_offset = parse_base_offset(&entry.name, suffix)?;
-            Some(SegmentFile {
-                base_offset,
-                path: directory.join(&entry.name),
-                sealed_size: entry.len,
-                is_merged: false,
-            })
-        })
-    };
-    let mut segments: Vec<_> = with_suffix(".log").collect();
+    let mut segments = segment_files(directory, entries, ".log");
     let bases: Vec<_> = segments.iter().map(|segment| segment.base_offset).collect();
     let min_cleaned = entries.iter().filter_map(|entry| file_base_offset(entry.name.strip_suffix(".cleaned")?)).min();
-    for swap in with_suffix(".log.swap").filter(|swap| min_cleaned.is_none_or(|min| swap.base_offset < min)) {
+    for swap in segment_files(directory, entries, ".log.swap") {
+        let is_uncommitted = min_cleaned.is_some_and(|cleaned| cleaned <= swap.base_offset);
+        if is_uncommitted {
+            continue;
+        }
         // Errors can be ignored here. If the file was renamed, the next listing differs and the operation is repeated.
         // Any other error recurs when the file is scanned.
         let end = swap_end_offset(storage, directory, swap.base_offset, &bases).unwrap_or_default();
-        segments.retain(|old| !(swap.base_offset..end.max(swap.base_offset.plus(1))).contains(&old.base_offset));
+        let replaced = swap.base_offset..end.max(swap.base_offset.plus(1));
+        segments.retain(|old| !replaced.contains(&old.base_offset));
         segments.push(swap);
     }
     segments.sort_by_key(|segment| segment.base_offset);

@@ -28,8 +28,11 @@ impl Tail {
     /// Returns the state at the current end of the log. Corrupt batches are skipped here, and reported only when they
     /// are read.
     pub(crate) fn advanced(&self, files: &PartitionFiles) -> Result<Self> {
-        let is_in_place = self.last_batch.map_or(Ok(true), |batch| files.contains(&batch))?;
-        let limit = files.high_watermark.max(self.limit.filter(|_| is_in_place));
+        let is_in_place = match &self.last_batch {
+            Some(batch) => files.contains(batch)?,
+            None => true,
+        };
+        let limit = if is_in_place { files.high_watermark.max(self.limit) } else { files.high_watermark };
         // Rebuild the state after each segment roll, so that expired producers do not accumulate.
         let can_continue = is_in_place && self.active == Some(files.active_base_offset());
         let mut tail = if can_continue { self.clone() } else { Self::starting_point(files, limit)? };
@@ -42,7 +45,8 @@ impl Tail {
             });
             match scanned {
                 Err(Error::Corrupt { offsets, .. }) if offsets.end > tail.log_end => tail.log_end = offsets.end,
-                other => break other?.unwrap_or(tail.log_end),
+                Err(error) => return Err(error),
+                Ok(log_end) => break log_end.unwrap_or(tail.log_end),
             }
         };
         tail.last_batch = last_batch;
@@ -62,13 +66,18 @@ impl Tail {
 
     /// Returns the size in bytes of the batches in the active segment.
     pub(super) fn active_size(&self) -> u64 {
-        let last = self.last_batch.filter(|batch| Some(batch.segment) == self.active);
-        last.map_or(0, |batch| batch.position + batch.header.size())
+        match self.last_batch {
+            Some(batch) if Some(batch.segment) == self.active => batch.position + batch.header.size(),
+            _ => 0,
+        }
     }
 
     fn set_log_end(&mut self, end: Offset) {
         self.log_end = end;
-        self.high_watermark = self.limit.map_or(end, |limit| limit.min(end));
+        self.high_watermark = match self.limit {
+            Some(limit) => limit.min(end),
+            None => end,
+        };
         self.last_stable = self.producers.update_last_stable(self.high_watermark);
     }
 
@@ -81,10 +90,15 @@ impl Tail {
             return Ok(at(known_end, ProducerState::default()));
         }
         let first = files.segments.first().map_or(active, |first| first.base_offset);
-        let usable = first..=limit.map_or(known_end, |limit| limit.min(known_end));
+        let usable = match limit {
+            Some(limit) => first..=limit.min(known_end),
+            None => first..=known_end,
+        };
         for &offset in files.snapshots.iter().rev().filter(|offset| usable.contains(offset)) {
             let bytes = read_all(&*files.storage, &files.directory.join(file_name(offset)), MAX_SNAPSHOT_BYTES)?;
-            if let Some(Ok(producers)) = bytes.map(|bytes| snapshot_codec::parse(&bytes, offset)) {
+            if let Some(bytes) = bytes
+                && let Ok(producers) = snapshot_codec::parse(&bytes, offset)
+            {
                 return Ok(at(offset, producers));
             }
         }
