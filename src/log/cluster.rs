@@ -76,7 +76,8 @@ pub struct DataLoss {
 impl DataLoss {
     /// Returns the unacknowledged loss of a partition, if it has one.
     pub(super) fn find(topic: &TopicImage, index: u32) -> Option<Self> {
-        topic.unacknowledged_loss(index).map(|(leader_epoch, report)| Self {
+        let (leader_epoch, report) = topic.unacknowledged_loss(index)?;
+        Some(Self {
             partition: (topic.name.as_str(), index).into(),
             topic_id: topic.id,
             leader_epoch,
@@ -87,7 +88,8 @@ impl DataLoss {
 }
 
 pub(super) fn describe(node: &Node) -> ClusterDescription {
-    let (image, id) = (node.metadata().image(), node.env().node_id());
+    let image = node.metadata().image();
+    let id = node.env().node_id();
     let nodes = image.nodes().map(|node| NodeDescription {
         id: node.registration.id,
         rack: node.registration.rack.clone(),
@@ -99,15 +101,25 @@ pub(super) fn describe(node: &Node) -> ClusterDescription {
         Some(member) => (member.controller(), nodes.collect()),
         None => (id, vec![NodeDescription { id, rack: None, client_only: false, is_cordoned: false, is_active: true }]),
     };
-    let (mut under_replicated, mut under_min_isr, mut offline, mut possible_loss) =
-        (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let mut under_replicated = Vec::new();
+    let mut under_min_isr = Vec::new();
+    let mut offline = Vec::new();
+    let mut possible_loss = Vec::new();
     for topic in image.topics() {
         for (index, partition) in (0..).zip(&topic.partitions) {
-            let (name, state) = (|| TopicPartition { topic: topic.name.clone(), partition: index }, &partition.state);
-            under_replicated.extend(partition.is_under_replicated().then(name));
-            under_min_isr.extend(topic.is_under_min_isr(partition).then(name));
-            offline.extend(state.leader.is_none().then(name));
-            possible_loss.extend(DataLoss::find(topic, index));
+            let name = || TopicPartition { topic: topic.name.clone(), partition: index };
+            if partition.is_under_replicated() {
+                under_replicated.push(name());
+            }
+            if topic.is_under_min_isr(partition) {
+                under_min_isr.push(name());
+            }
+            if partition.state.leader.is_none() {
+                offline.push(name());
+            }
+            if let Some(loss) = DataLoss::find(topic, index) {
+                possible_loss.push(loss);
+            }
         }
     }
     let quorum = QuorumDescription::new(node);

@@ -173,19 +173,25 @@ pub(super) fn reset_offsets(
             vec![TopicPartition { topic: topic.to_owned(), partition }]
         }
     };
-    let find_id = |partition: &TopicPartition| Ok(node.find_topic(&partition.topic, Some(partition.partition))?.id);
-    let topic_ids = selected.iter().map(find_id).collect::<Result<Vec<_>>>()?;
+    let mut topic_ids = Vec::new();
+    for partition in &selected {
+        let topic = node.find_topic(&partition.topic, Some(partition.partition))?;
+        topic_ids.push(topic.id);
+    }
     let ranges = target.allowed_ranges(node, &selected, &topic_ids)?;
     for (partition, (start, end)) in selected.into_iter().zip(ranges) {
-        let offset = target.resolve(start, end, || {
-            let no_offset = || Error::NoCommittedOffset { group: name.to_owned(), partition: partition.clone() };
-            current_offsets.get(&partition).copied().ok_or_else(no_offset)
-        })?;
+        let current_offset = || match current_offsets.get(&partition) {
+            Some(offset) => Ok(*offset),
+            None => Err(Error::NoCommittedOffset { group: name.to_owned(), partition: partition.clone() }),
+        };
+        let offset = target.resolve(start, end, current_offset)?;
         new_offsets.push((partition, offset));
     }
-    let to_commit =
-        |(partition, offset): &(TopicPartition, Offset)| (partition.clone(), CommittedOffset::from(*offset).into());
-    node.groups().reset_offsets(name, (new_offsets.iter().map(to_commit).collect(), &topic_ids))?;
+    let commits = new_offsets
+        .iter()
+        .map(|(partition, offset)| (partition.clone(), CommittedOffset::from(*offset).into()))
+        .collect();
+    node.groups().reset_offsets(name, (commits, &topic_ids))?;
     Ok(new_offsets)
 }
 
@@ -205,21 +211,31 @@ impl OffsetResetTarget {
         };
         let mut queries = Vec::new();
         for (TopicPartition { partition, .. }, &topic_id) in partitions.iter().zip(topic_ids) {
-            queries.extend([OffsetSpec::Earliest, highest].map(|spec| PartitionQuery::new(topic_id, *partition, spec)));
+            queries.push(PartitionQuery::new(topic_id, *partition, OffsetSpec::Earliest));
+            queries.push(PartitionQuery::new(topic_id, *partition, highest));
         }
         let offsets =
             node.scheduler().block_on(node.partitions().list_offsets(&queries, IsolationLevel::ReadCommitted))?;
         let offsets = offsets.into_iter().collect::<Result<Vec<_>>>()?;
-        Ok(offsets.chunks_exact(2).map(|range| (range[0], range[1].max(range[0]))).collect())
+        let ranges = offsets.chunks_exact(2).map(|pair| {
+            let start = pair[0];
+            let end = pair[1].max(start);
+            (start, end)
+        });
+        Ok(ranges.collect())
     }
 
     /// Returns the offset that this target refers to, given its allowed range.
     fn resolve(self, start: Offset, end: Offset, current_offset: impl FnOnce() -> Result<Offset>) -> Result<Offset> {
-        Ok(match self {
-            Self::Earliest | Self::Latest | Self::Time(_) => end,
-            Self::Shift(delta) => Offset(current_offset()?.0.saturating_add_signed(delta)).clamp(start, end),
-            Self::Offset(offset) => offset.clamp(start, end),
-        })
+        match self {
+            Self::Earliest | Self::Latest | Self::Time(_) => Ok(end),
+            Self::Shift(delta) => {
+                let current = current_offset()?;
+                let shifted = Offset(current.0.saturating_add_signed(delta));
+                Ok(shifted.clamp(start, end))
+            }
+            Self::Offset(offset) => Ok(offset.clamp(start, end)),
+        }
     }
 }
 
@@ -249,12 +265,16 @@ fn group_member(description: MemberDescription, names: &TopicNames<'_>) -> Group
     let MemberDescription { member_id, details, epoch, phase, is_replaced, assigned, revoking, target } = description;
     let details = details.unwrap_or_default();
     let Subscription { topics: subscribed, pattern } = details.subscription;
-    let state = match phase {
-        _ if is_replaced => MemberState::Fenced,
-        _ if epoch.is_none() => MemberState::TemporarilyLeft,
-        ReconciliationPhase::Stable => MemberState::Stable,
-        ReconciliationPhase::Unrevoked => MemberState::UnrevokedPartitions,
-        ReconciliationPhase::Unreleased => MemberState::UnreleasedPartitions,
+    let state = if is_replaced {
+        MemberState::Fenced
+    } else if epoch.is_none() {
+        MemberState::TemporarilyLeft
+    } else {
+        match phase {
+            ReconciliationPhase::Stable => MemberState::Stable,
+            ReconciliationPhase::Unrevoked => MemberState::UnrevokedPartitions,
+            ReconciliationPhase::Unreleased => MemberState::UnreleasedPartitions,
+        }
     };
     let partitions = |assignment: &PartitionSet| names.resolve(assignment.iter()).into_iter().collect();
     GroupMember {

@@ -93,7 +93,7 @@ struct LogInner {
 impl Drop for LogInner {
     fn drop(&mut self) {
         // The node logs any error. Callers that need the error use `Log::close`.
-        drop(self.node.close_with(CloseReason::LogDropped));
+        let _ = self.node.close_with(CloseReason::LogDropped);
     }
 }
 
@@ -370,7 +370,9 @@ impl LogBuilder {
         mut on_progress: impl FnMut(ImportProgress),
     ) -> Result<ImportReport> {
         // Reading a mapped file would crash the process if a running broker truncated it.
-        self.storage.get_or_insert_with(|| Arc::new(FileStorage::new().read_mode(ReadMode::Buffered)));
+        if self.storage.is_none() {
+            self.storage = Some(Arc::new(FileStorage::new().read_mode(ReadMode::Buffered)));
+        }
         import_from_kafka(&self.into_options(), source.as_ref(), &mut on_progress)
     }
 
@@ -471,7 +473,6 @@ impl LogBuilder {
     }
 
     fn into_options(self) -> NodeOptions {
-        let (rack, client_only, replication) = (self.rack, self.client_only, self.replication);
         NodeOptions {
             directory: self.directory,
             storage: self.storage.unwrap_or_else(|| Arc::new(FileStorage::new())),
@@ -488,10 +489,10 @@ impl LogBuilder {
             member: self.cluster.map(|(node_id, config)| MemberOptions {
                 node_id,
                 config,
-                rack,
-                client_only,
+                rack: self.rack,
+                client_only: self.client_only,
                 client_address: self.client_address,
-                replication,
+                replication: self.replication,
                 quorum: self.quorum,
             }),
             transport: self.transport,
@@ -687,7 +688,8 @@ impl Log {
     pub fn create_topic(&self, name: &str, config: TopicConfig) -> Result<TopicId> {
         let id = self.node().env().new_topic_id();
         let command = Command::CreateTopic { name: name.to_owned(), id, config };
-        self.node().admin().execute(name, command).map(|_| id)
+        self.node().admin().execute(name, command)?;
+        Ok(id)
     }
 
     /// Creates a topic unless it already exists.
@@ -724,7 +726,8 @@ impl Log {
     /// - [`Error::RequestTimedOut`], [`Error::TimedOut`] or [`Error::QuorumUnavailable`] if the controller of a cluster
     ///   does not respond within [`ClusterConfig::api_timeout()`]. The outcome is unknown.
     pub fn delete_topic(&self, name: &str) -> Result<()> {
-        self.node().admin().execute(name, Command::DeleteTopic { name: name.to_owned() }).map(drop)
+        self.node().admin().execute(name, Command::DeleteTopic { name: name.to_owned() })?;
+        Ok(())
     }
 
     /// Returns the recovery report of each partition with corrupt or missing data. The list is empty if all partitions
@@ -800,7 +803,8 @@ impl Log {
     /// - [`Error::RequestTimedOut`], [`Error::TimedOut`] or [`Error::QuorumUnavailable`] if the controller of a cluster
     ///   does not respond within [`ClusterConfig::api_timeout()`]. The outcome is unknown.
     pub fn set_topic_config(&self, name: &str, config: TopicConfig) -> Result<()> {
-        self.node().admin().execute(name, Command::SetTopicConfig { name: name.to_owned(), config }).map(drop)
+        self.node().admin().execute(name, Command::SetTopicConfig { name: name.to_owned(), config })?;
+        Ok(())
     }
 
     /// Returns a topic's configuration and partition statistics.
@@ -822,7 +826,8 @@ impl Log {
     ///
     /// Returns [`Error::UnknownTopic`] if this node does not know the topic, or [`Error::Closed`] if the log is closed.
     pub fn partition_states(&self, topic: &str) -> Result<Vec<PartitionState>> {
-        Ok(self.node().local_topics().get(topic)?.routes.iter().map(|route| route.state.clone()).collect())
+        let topic = self.node().local_topics().get(topic)?;
+        Ok(topic.routes.iter().map(|route| route.state.clone()).collect())
     }
 
     /// Returns the sorted names of all topics, excluding [internal topics](Log::list_internal_topics).
@@ -1108,7 +1113,10 @@ impl Log {
     /// `tick` whenever a frame has arrived on the [`Transport`].
     #[must_use]
     pub fn next_tick(&self) -> Option<MonotonicTime> {
-        self.node().check_open().ok().and_then(|()| self.node().scheduler().next_tick())
+        if self.node().check_open().is_err() {
+            return None;
+        }
+        self.node().scheduler().next_tick()
     }
 
     /// Returns the id of the cluster that this log belongs to.
@@ -1152,12 +1160,13 @@ impl Log {
     ///   respond within [`ClusterConfig::api_timeout()`]. The outcome is unknown.
     pub fn elect_unclean_leader(&self, topic: &str, partition: u32) -> Result<Option<DataLoss>> {
         let id = self.node().find_topic(topic, Some(partition))?.id;
-        match self.node().controller().cluster() {
-            Some(member) if member.elect_unclean_leader((id, partition))? => {
-                Ok(self.node().metadata().image().topic_by_id(id).and_then(|topic| DataLoss::find(topic, partition)))
-            }
-            _ => Ok(None),
+        let Some(member) = self.node().controller().cluster() else { return Ok(None) };
+        let was_elected = member.elect_unclean_leader((id, partition))?;
+        if !was_elected {
+            return Ok(None);
         }
+        let image = self.node().metadata().image();
+        Ok(image.topic_by_id(id).and_then(|topic| DataLoss::find(topic, partition)))
     }
 
     /// Removes `loss` from [`ClusterDescription::possible_loss`] on all nodes. A follower that has
@@ -1214,7 +1223,8 @@ impl Log {
     #[doc(alias = "addRaftVoter")]
     pub fn add_voter(&self, node: NodeId) -> Result<()> {
         self.node().check_open()?;
-        self.node().controller().cluster().ok_or_else(|| quorum::standalone_error(node))?.add_voter(node)
+        let Some(member) = self.node().controller().cluster() else { return Err(quorum::standalone_error(node)) };
+        member.add_voter(node)
     }
 
     /// Removes a voter or learner from the quorum (KIP-853). Does nothing if the node is neither.
@@ -1233,7 +1243,8 @@ impl Log {
     #[doc(alias = "removeRaftVoter")]
     pub fn remove_voter(&self, node: NodeId) -> Result<()> {
         self.node().check_open()?;
-        self.node().controller().cluster().ok_or_else(|| quorum::standalone_error(node))?.remove_voter(node)
+        let Some(member) = self.node().controller().cluster() else { return Err(quorum::standalone_error(node)) };
+        member.remove_voter(node)
     }
 
     /// Blocks until this node has joined the cluster and at least `count` nodes are unfenced. The count includes this
@@ -1325,7 +1336,8 @@ impl Log {
     /// Returns [`Error::TimedOut`] if `timeout` passes first. The reassignments continue.
     pub fn wait_for_reassignments(&self, timeout: Duration) -> Result<()> {
         self.node().check_open()?;
-        self.node().controller().cluster().map_or(Ok(()), |member| member.wait_for_reassignments(timeout))
+        let Some(member) = self.node().controller().cluster() else { return Ok(()) };
+        member.wait_for_reassignments(timeout)
     }
 
     /// Restores the original replicas of `partitions`, and deletes the new ones. Ignores partitions that are not
@@ -1365,7 +1377,8 @@ impl Log {
     pub fn rebalance(&self) -> Result<ReassignmentPlan> {
         let plan = self.plan_rebalance()?;
         self.reassign(&plan)?;
-        self.elect_preferred_leaders().map(|_| plan)
+        self.elect_preferred_leaders()?;
+        Ok(plan)
     }
 
     /// Computes a plan that changes the replication factor of `topic` to `replicas`, spreading each partition over the
@@ -1391,7 +1404,8 @@ impl Log {
     /// Returns the errors of [`Self::plan_replication_factor`] and [`Self::reassign`].
     pub fn set_replication_factor(&self, topic: &str, replicas: u32) -> Result<ReassignmentPlan> {
         let plan = self.plan_replication_factor(topic, replicas)?;
-        self.reassign(&plan).map(|()| plan)
+        self.reassign(&plan)?;
+        Ok(plan)
     }
 
     /// Computes a plan that moves all replicas off `node`, which may be down. Starting the plan also
@@ -1414,7 +1428,8 @@ impl Log {
     /// Returns the errors of [`Self::plan_drain`] and [`Self::reassign`].
     pub fn drain_node(&self, node: NodeId) -> Result<ReassignmentPlan> {
         let plan = self.plan_drain(node)?;
-        self.reassign(&plan).map(|()| plan)
+        self.reassign(&plan)?;
+        Ok(plan)
     }
 
     /// Stops placing new replicas on `node`, even after it restarts (KIP-1066). It keeps the replicas that it has, but

@@ -39,19 +39,20 @@ impl QuorumDescription {
     pub(super) fn new(node: &Node) -> Self {
         let Some(member) = node.controller().cluster() else {
             let id = node.env().node_id();
-            let (voters, learners) = (vec![QuorumMember { id, lag: Some(0) }], Vec::new());
+            let voters = vec![QuorumMember { id, lag: Some(0) }];
+            let learners = Vec::new();
             return Self { leader: Some(id), epoch: LeaderEpoch(0), high_watermark: Offset::ZERO, voters, learners };
         };
         let quorum = member.quorum();
-        let describe = |replica: &QuorumReplica| QuorumMember {
-            id: replica.node_id,
-            lag: replica
-                .end_index
-                .filter(|_| quorum.is_active)
-                .map(|end| quorum.high_watermark.0.saturating_sub(end.0)),
+        let describe = |replica: &QuorumReplica| {
+            let lag = match replica.end_index {
+                Some(end) if quorum.is_active => Some(quorum.high_watermark.0.saturating_sub(end.0)),
+                _ => None,
+            };
+            QuorumMember { id: replica.node_id, lag }
         };
         Self {
-            leader: quorum.is_active.then_some(quorum.controller),
+            leader: if quorum.is_active { Some(quorum.controller) } else { None },
             epoch: quorum.epoch,
             high_watermark: quorum.high_watermark,
             voters: quorum.voters.iter().map(describe).collect(),

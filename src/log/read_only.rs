@@ -89,7 +89,8 @@ impl ReadOnlyLog {
     ///
     /// Returns [`Error::UnknownTopic`] if it does not exist, or any error from [`topics`](Self::topics).
     pub fn topic(&self, name: &str) -> Result<StoredTopic> {
-        self.log.topics(Some(name))?.remove(name).ok_or_else(|| Error::UnknownTopic { name: name.to_owned() })
+        let mut topics = self.log.topics(Some(name))?;
+        topics.remove(name).ok_or_else(|| Error::UnknownTopic { name: name.to_owned() })
     }
 
     /// Returns a reader for one partition, positioned at its log start offset.
@@ -127,7 +128,9 @@ impl ReadOnlyLog {
     ///
     /// Returns [`Error::UnknownGroup`] if it does not exist, or any error from [`list_groups`](Self::list_groups).
     pub fn describe_group(&self, name: &str) -> Result<GroupDescription> {
-        self.find_group(&self.log.topics(None)?, name)?.ok_or_else(|| Error::UnknownGroup { group: name.to_owned() })
+        let topics = self.log.topics(None)?;
+        let description = self.find_group(&topics, name)?;
+        description.ok_or_else(|| Error::UnknownGroup { group: name.to_owned() })
     }
 
     /// Returns the lag of a group, like [`Log::lag`](crate::Log::lag).
@@ -139,7 +142,8 @@ impl ReadOnlyLog {
     ///
     /// Returns any error from [`describe_group`](Self::describe_group), or from reading the next unread records.
     pub fn lag(&self, group: &str) -> Result<GroupLag> {
-        let (description, topics) = (self.describe_group(group)?, self.log.topics(None)?);
+        let description = self.describe_group(group)?;
+        let topics = self.log.topics(None)?;
         let assigned = description.members.iter().flat_map(|member| member.assigned.iter().chain(&member.target));
         let partitions: BTreeSet<_> =
             description.offsets.iter().map(|offset| &offset.partition).chain(assigned).collect();
@@ -148,18 +152,26 @@ impl ReadOnlyLog {
             topics.get(&name.topic).into_iter().flat_map(|topic| &topic.config.partition.retention.held_groups)
         };
         let mut holder_offsets = BTreeMap::new();
-        for holder in partitions.iter().copied().flat_map(holders).collect::<BTreeSet<_>>() {
-            holder_offsets
-                .insert(holder, self.find_group(&topics, holder)?.map(|found| found.offsets).unwrap_or_default());
+        let all_holders: BTreeSet<_> = partitions.iter().copied().flat_map(holders).collect();
+        for holder in all_holders {
+            let offsets = match self.find_group(&topics, holder)? {
+                Some(found) => found.offsets,
+                None => Vec::new(),
+            };
+            holder_offsets.insert(holder, offsets);
         }
         let progress = partitions.into_iter().map(|name| {
             let commit = find_commit(&description.offsets, name);
-            let held = holders(name).map(|holder| find_commit(holder_offsets.get(holder)?, name));
+            // A group that has not committed an offset holds the whole partition.
+            let held_offsets = holders(name).map(|holder| {
+                let commit = holder_offsets.get(holder).and_then(|offsets| find_commit(offsets, name));
+                commit.map_or(Offset::ZERO, |commit| commit.offset)
+            });
             StoredProgress {
                 partition: name.clone(),
                 committed: commit.map(|commit| commit.offset),
                 leader_epoch: commit.and_then(|commit| commit.leader_epoch),
-                held_from: held.map(|commit| commit.map_or(Offset::ZERO, |commit| commit.offset)).min(),
+                held_from: held_offsets.min(),
             }
         });
         self.lag.lock().group_lag(&self.log, &topics, group, progress.collect(), self.clock.now())
@@ -198,11 +210,8 @@ impl ReadOnlyLog {
         // The group's partition depends on the partition count. For an imported topic, that count is inferred from the
         // directories and can be too low, so search every partition.
         let expected = partition_for(name, topic.config.partitions);
-        let assignable = |StoredTopic { name, id, config, is_internal, .. }: &StoredTopic| {
-            let (partitions, racks) = (config.partitions, Vec::new());
-            (name.clone(), AssignableTopic { id: *id, partitions, racks, is_internal: *is_internal })
-        };
-        let snapshot = Arc::new(TopicsSnapshot(topics.values().map(assignable).collect()));
+        let assignable = topics.values().map(|topic| (topic.name.clone(), assignable_topic(topic)));
+        let snapshot = Arc::new(TopicsSnapshot(assignable.collect()));
         for &index in topic.partitions.iter().filter(|index| topic.imported || **index == expected) {
             let query = |command| self.log.query_groups(topic, index, self.clock.now(), command);
             // The assignments of classic groups name their topics, which the coordinator resolves to ids.
@@ -220,6 +229,16 @@ impl ReadOnlyLog {
     }
 }
 
+const fn assignable_topic(topic: &StoredTopic) -> AssignableTopic {
+    AssignableTopic {
+        id: topic.id,
+        partitions: topic.config.partitions,
+        racks: Vec::new(),
+        is_internal: topic.is_internal,
+    }
+}
+
 fn find_commit<'a>(offsets: &'a [GroupOffset], partition: &TopicPartition) -> Option<&'a CommittedOffset> {
-    offsets.binary_search_by(|offset| offset.partition.cmp(partition)).ok().map(|index| &offsets[index].committed)
+    let index = offsets.binary_search_by(|offset| offset.partition.cmp(partition)).ok()?;
+    Some(&offsets[index].committed)
 }

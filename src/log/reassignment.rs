@@ -69,8 +69,10 @@ impl ReassignmentPlan {
     }
 
     pub(super) fn start(&self, node: &Node) -> Result<()> {
-        let zero = || Error::InvalidConfig { setting: "throttle", reason: "must not be zero".to_owned() };
-        let throttle = self.throttle.map(|rate| NonZeroU64::new(rate).ok_or_else(zero)).transpose()?;
+        if self.throttle == Some(0) {
+            return Err(Error::InvalidConfig { setting: "throttle", reason: "must not be zero".to_owned() });
+        }
+        let throttle = self.throttle.and_then(NonZeroU64::new);
         let alter = |targets: Targets| {
             let targets = targets.into_iter().map(|(name, target)| (name, Some(target))).collect();
             execute(node, Command::AlterReassignments { targets, throttle })
@@ -86,9 +88,11 @@ impl ReassignmentPlan {
 /// Prints one line per partition.
 impl fmt::Display for ReassignmentPlan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.targets.iter().try_for_each(|(name, target)| {
-            writeln!(f, "{name} -> {:?}", target.iter().map(|node| node.0).collect::<Vec<_>>())
-        })
+        for (name, target) in &self.targets {
+            let ids: Vec<_> = target.iter().map(|node| node.0).collect();
+            writeln!(f, "{name} -> {ids:?}")?;
+        }
+        Ok(())
     }
 }
 
@@ -114,7 +118,8 @@ pub struct ReassignmentProgress {
 pub(super) fn list(node: &Node) -> Result<Vec<ReassignmentProgress>> {
     node.check_open()?;
     node.sync_metadata();
-    let (mut listed, mut queries) = (Vec::new(), Vec::new());
+    let mut listed = Vec::new();
+    let mut queries = Vec::new();
     for topic in node.metadata().image().topics() {
         for (index, partition) in (0..).zip(&topic.partitions) {
             let Some(reassignment) = &partition.reassignment else { continue };
@@ -129,19 +134,23 @@ pub(super) fn list(node: &Node) -> Result<Vec<ReassignmentProgress>> {
             });
         }
     }
-    let ask_leaders =
+    let fetch_stats =
         |queries: &[_]| node.scheduler().block_on(node.partitions().stats(queries, RetryPolicy::BestEffort));
-    let (mut answered, mut size_queries) = (Vec::new(), Vec::new());
-    for ((progress, query), result) in listed.iter_mut().zip(&queries).zip(ask_leaders(&queries)?) {
+    let results = fetch_stats(&queries)?;
+    // The reassignments whose progress is known, and a query for the remaining bytes of each.
+    let mut with_progress = Vec::new();
+    let mut size_queries = Vec::new();
+    for ((progress, query), result) in listed.iter_mut().zip(&queries).zip(results) {
         let Ok(leader) = result else { continue };
         let Some(offset) = leader.copied_offset else { continue };
         progress.remaining_offsets = Some(leader.stats.log_end_offset.0.saturating_sub(offset.0));
-        answered.push(progress);
+        with_progress.push(progress);
         // Setting `cached_offset` makes the leader skip the timestamp lookup, which is not needed here.
         let spec = Some(LocateSpec { offset, last_epoch: None, cached_offset: Some(offset) });
         size_queries.push(PartitionQuery { spec, ..*query });
     }
-    for (progress, result) in answered.into_iter().zip(ask_leaders(&size_queries)?) {
+    let size_results = fetch_stats(&size_queries)?;
+    for (progress, result) in with_progress.into_iter().zip(size_results) {
         progress.remaining_bytes = result.ok().map(|leader| leader.location.lag_bytes);
     }
     Ok(listed)
@@ -153,12 +162,16 @@ pub(super) fn latest_image(node: &Node) -> Result<crate::sync::Arc<MetadataImage
 }
 
 pub(super) fn execute(node: &Node, command: Command) -> Result<()> {
-    member(node)?.execute_blocking(command).map(drop)
+    member(node)?.execute_blocking(command)?;
+    Ok(())
 }
 
 fn member(node: &Node) -> Result<&ClusterMember> {
     node.check_open()?;
-    node.controller().cluster().map(AsRef::as_ref).ok_or_else(|| Error::InvalidReassignment {
-        reason: "a standalone log has no other nodes; convert it to a cluster first".to_owned(),
-    })
+    match node.controller().cluster() {
+        Some(member) => Ok(member),
+        None => Err(Error::InvalidReassignment {
+            reason: "a standalone log has no other nodes; convert it to a cluster first".to_owned(),
+        }),
+    }
 }

@@ -60,20 +60,24 @@ pub(super) fn describe_topic(node: &Node, name: &str) -> Result<TopicDescription
     node.check_open()?;
     let image = node.metadata().image();
     let metadata = image.topic(name).ok_or_else(|| Error::UnknownTopic { name: name.to_owned() })?;
-    let (mut partitions, mut unavailable, mut uncleanable) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
+    let mut partitions = Vec::new();
+    let mut unavailable = BTreeMap::new();
+    let mut uncleanable = BTreeMap::new();
     if let Some(topic) = topic.filter(|topic| topic.id == metadata.id) {
         let queries: Vec<_> =
             (0..topic.partition_count()).map(|index| PartitionQuery::new(topic.id, index, None)).collect();
-        let answers = node.scheduler().block_on(node.partitions().stats(&queries, RetryPolicy::BestEffort))?;
-        for (index, answer) in (0..).zip(answers) {
-            match answer {
+        let results = node.scheduler().block_on(node.partitions().stats(&queries, RetryPolicy::BestEffort))?;
+        for (index, result) in (0..).zip(results) {
+            match result {
                 Ok(leader) => {
                     partitions.push(leader.stats);
-                    uncleanable.extend(leader.compaction_error.map(|error| (index, error)));
+                    if let Some(error) = leader.compaction_error {
+                        uncleanable.insert(index, error);
+                    }
                 }
                 Err(error) => {
-                    partitions
-                        .push(topic.replica(index).map(|replica| replica.partition().stats()).unwrap_or_default());
+                    let local_stats = topic.replica(index).map(|replica| replica.partition().stats());
+                    partitions.push(local_stats.unwrap_or_default());
                     unavailable.insert(index, error);
                 }
             }

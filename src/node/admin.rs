@@ -63,19 +63,18 @@ impl Admin<'_> {
         if current_count == 0 {
             self.groups.delete_offsets_for_topic(topic)?;
         }
-        let available = if current_count < total {
-            self.log_dir.check_paths_available(topic, current_count..total)
-        } else {
-            Ok(())
-        };
-        // A directory may be left over from a failed deletion. If so, that failure is the more useful error.
-        available.map_err(|conflict| failures.remove(topic).unwrap_or(conflict))?;
+        if current_count < total
+            && let Err(conflict) = self.log_dir.check_paths_available(topic, current_count..total)
+        {
+            // A directory may be left over from a failed deletion. If so, that failure is the more useful error.
+            let deletion_error = failures.remove(topic);
+            return Err(deletion_error.unwrap_or(conflict));
+        }
         // Check the disk space first, because a committed partition count cannot be reduced. If the topic has records
         // and its new partitions cannot be created, the log would fail to open.
-        if matches!(command, Command::AddPartitions { .. })
-            && (1..total).contains(&current_count)
-            && total <= MAX_PARTITIONS
-        {
+        let grows_existing_topic =
+            matches!(command, Command::AddPartitions { .. }) && current_count > 0 && current_count < total;
+        if grows_existing_topic && total <= MAX_PARTITIONS {
             self.log_dir.check_space_for_partitions(total - current_count)?;
         }
         Ok(())

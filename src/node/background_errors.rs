@@ -13,7 +13,7 @@ use crate::error::Error;
 use crate::sync::Mutex;
 use crate::trace;
 
-/// How long an error stays listed after it was last reported. This must exceed the interval between retries.
+/// The time for which an error stays listed after it was last reported. This must exceed the interval between retries.
 const LIFETIME: Duration = Duration::from_secs(15);
 
 /// The errors that were reported recently.

@@ -78,6 +78,33 @@ pub(super) struct BackupFile {
     pub(super) copy: FileCopy,
 }
 
+impl BackupFile {
+    fn decode(reader: &mut FieldReader<'_>) -> std::result::Result<Self, String> {
+        let directory = reader.string("a directory")?.to_owned();
+        let name = reader.string("a file name")?.to_owned();
+        if !is_plain_name(&directory) || !is_plain_name(&name) {
+            return Err(format!("invalid path {directory}/{name}"));
+        }
+        let reused = read_size(reader)?;
+        let staged = read_size(reader)?;
+        let len = read_size(reader)?;
+        let last_batch_position = read_size(reader)?;
+        let end_offset = Offset(read_size(reader)?);
+        let copy = FileCopy { reused, staged, len, last_batch_position, end_offset };
+        Ok(Self { directory, name, copy })
+    }
+
+    fn encode(&self, bytes: &mut Vec<u8>) {
+        put_string(&self.directory, bytes);
+        put_string(&self.name, bytes);
+        bytes.extend(self.copy.reused.to_be_bytes());
+        bytes.extend(self.copy.staged.to_be_bytes());
+        bytes.extend(self.copy.len.to_be_bytes());
+        bytes.extend(self.copy.last_batch_position.to_be_bytes());
+        bytes.extend(self.copy.end_offset.0.to_be_bytes());
+    }
+}
+
 /// The content of `backup.taffrail` and `backup-pending.taffrail`.
 #[derive(Debug)]
 pub(super) struct FileList {
@@ -88,26 +115,24 @@ pub(super) struct FileList {
 
 impl FileList {
     fn read(storage: &dyn Storage, path: PathBuf) -> Result<Option<Self>> {
-        let decoded = read_framed(storage, &path, VERSION, MAX_LIST_BYTES)?.map(|bytes| Self::decode(&bytes));
-        decoded.transpose().map_err(|text| Error::CorruptFile { path, reason: Corruption::Malformed(text) })
+        let Some(bytes) = read_framed(storage, &path, VERSION, MAX_LIST_BYTES)? else { return Ok(None) };
+        match Self::decode(&bytes) {
+            Ok(file_list) => Ok(Some(file_list)),
+            Err(text) => Err(Error::CorruptFile { path, reason: Corruption::Malformed(text) }),
+        }
     }
 
     fn decode(bytes: &[u8]) -> std::result::Result<Self, String> {
         let mut reader = FieldReader::new(bytes);
         let cluster_id = reader.string("the cluster id")?.to_owned();
-        let (created, mut files) = (Timestamp(reader.i64("the time")?), Vec::new());
-        for _ in 0..reader.u64("the file count")? {
-            let (directory, name) =
-                (reader.string("a directory")?.to_owned(), reader.string("a file name")?.to_owned());
-            if [&directory, &name].iter().any(|part| part.contains('/') || matches!(part.as_str(), "." | "..")) {
-                return Err(format!("invalid path {directory}/{name}"));
-            }
-            let mut next = || u64::try_from(reader.i64("a size")?).map_err(|_| "a size is negative".to_owned());
-            let (reused, staged, len, last_batch_position) = (next()?, next()?, next()?, next()?);
-            let copy = FileCopy { reused, staged, len, last_batch_position, end_offset: Offset(next()?) };
-            files.push(BackupFile { directory, name, copy });
+        let created = Timestamp(reader.i64("the time")?);
+        let file_count = reader.u64("the file count")?;
+        let mut files = Vec::new();
+        for _ in 0..file_count {
+            files.push(BackupFile::decode(&mut reader)?);
         }
-        reader.finish().map(|()| Self { cluster_id, created, files })
+        reader.finish()?;
+        Ok(Self { cluster_id, created, files })
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -115,13 +140,14 @@ impl FileList {
         put_string(&self.cluster_id, &mut bytes);
         bytes.extend(self.created.0.to_be_bytes());
         bytes.extend((self.files.len() as u64).to_be_bytes());
-        for BackupFile { directory, name, copy } in &self.files {
-            put_string(directory, &mut bytes);
-            put_string(name, &mut bytes);
-            let numbers = [copy.reused, copy.staged, copy.len, copy.last_batch_position, copy.end_offset.0];
-            bytes.extend(numbers.into_iter().flat_map(u64::to_be_bytes));
+        for file in &self.files {
+            file.encode(&mut bytes);
         }
         bytes
+    }
+
+    fn staged_files(&self) -> impl Iterator<Item = &BackupFile> {
+        self.files.iter().filter(|file| file.copy.is_staged())
     }
 
     fn partition_directories(&self) -> BTreeSet<&str> {
@@ -139,24 +165,23 @@ pub(super) struct BackupDir {
 impl BackupDir {
     /// Starts an update, and returns the files of the previous backup. Creates the directory if necessary.
     pub(super) fn begin(storage: &Arc<dyn Storage>, root: &Path, cluster_id: &str) -> Result<(Self, Vec<BackupFile>)> {
-        let check_contents = || {
-            let entries = list_or_create(&**storage, root)?;
-            let is_empty = entries.iter().all(|entry| [LOCK_FILE_NAME, "lost+found"].contains(&entry.name.as_str()));
-            if is_empty || is_backup(&entries) { Ok(()) } else { Err(invalid(root, LogDirProblem::NotABackup)) }
-        };
         // The first check avoids creating a lock file in an unrelated directory.
-        check_contents()?;
+        check_empty_or_backup(&**storage, root)?;
         let dir = Self::lock(storage, root)?;
-        check_contents()?;
+        check_empty_or_backup(&**storage, root)?;
         let previous = dir.recover()?;
-        if let Some(other) = previous.as_ref().filter(|previous| previous.cluster_id != cluster_id) {
-            let (found, expected) = (format!("cluster {}", other.cluster_id), format!("cluster {cluster_id}"));
+        if let Some(previous) = &previous
+            && previous.cluster_id != cluster_id
+        {
+            let found = format!("cluster {}", previous.cluster_id);
+            let expected = format!("cluster {cluster_id}");
             return Err(Error::InconsistentClusterId { path: root.to_owned(), found, expected });
         }
         sync_ancestors(&**storage, root)?;
         dir.modify(&root.join(UNFINISHED_FILE), &|file| file.sync())?;
         dir.sync()?;
-        Ok((dir, previous.map(|previous| previous.files).unwrap_or_default()))
+        let previous_files = previous.map(|previous| previous.files).unwrap_or_default();
+        Ok((dir, previous_files))
     }
 
     /// Makes the whole backup no more readable than `source`, whose files are about to be copied.
@@ -183,11 +208,18 @@ impl BackupDir {
 
     /// Replaces the previous backup with the files in `new`.
     pub(super) fn commit(&self, new: &FileList) -> Result<()> {
-        for BackupFile { directory, name, copy } in new.files.iter().filter(|file| file.copy.is_staged()) {
+        for BackupFile { directory, name, copy } in new.staged_files() {
             let staged = self.staged_path(copy.staged);
-            self.modify(&staged, &|file| file.truncate(copy.len - copy.reused).and_then(|()| file.sync()))?;
+            self.modify(&staged, &|file| {
+                file.truncate(copy.len - copy.reused)?;
+                file.sync()
+            })?;
             if copy.reused > 0 {
-                self.modify(&self.path(directory, name), &|file| file.unshare().and_then(|()| file.extend(copy.len)))?;
+                // Reserve the space for the new bytes before the commit point.
+                self.modify(&self.path(directory, name), &|file| {
+                    file.unshare()?;
+                    file.extend(copy.len)
+                })?;
             }
         }
         self.sync()?;
@@ -206,10 +238,15 @@ impl BackupDir {
             current = Some(pending);
         } else if contains(&list(&*self.storage, &self.root)?, UNFINISHED_FILE) {
             self.sync()?;
-            current.iter().flat_map(|current| &current.files).try_for_each(|file| self.trim(file))?;
+            if let Some(current) = &current {
+                for file in &current.files {
+                    self.trim(file)?;
+                }
+            }
         }
         for DirEntry { name, .. } in list(&*self.storage, &self.root)? {
-            if name.starts_with("backup-") && matches!(name.rsplit_once('.'), Some((_, "staged" | "tmp"))) {
+            let is_temporary = name.ends_with(".staged") || name.ends_with(".tmp");
+            if name.starts_with("backup-") && is_temporary {
                 self.remove(&self.root.join(name))?;
             }
         }
@@ -222,43 +259,48 @@ impl BackupDir {
     }
 
     /// Removes any zeros that an interrupted update has added to a file.
-    fn trim(&self, BackupFile { directory, name, copy }: &BackupFile) -> Result<()> {
-        let path = self.path(directory, name);
-        let trimmed = self.storage.open(&path, 0).and_then(|file| {
-            if file.len()? > copy.len { file.truncate(copy.len).and_then(|()| file.sync()) } else { Ok(()) }
-        });
+    fn trim(&self, file: &BackupFile) -> Result<()> {
+        let path = self.path(&file.directory, &file.name);
+        let trimmed = truncate_if_longer(&*self.storage, &path, file.copy.len);
         ignore_not_found(trimmed).map_err(|error| Error::io("truncate", path, error))
     }
 
     /// Moves the staged files into place and removes the obsolete ones. It can be repeated after an interruption.
     fn install(&self, new: &FileList, old: Option<&FileList>) -> Result<()> {
-        let (storage, directories) = (&*self.storage, new.partition_directories());
-        for path in directories.iter().map(|name| self.root.join(name)) {
+        let storage = &*self.storage;
+        let directories = new.partition_directories();
+        for name in &directories {
+            let path = self.root.join(name);
             storage.create_directory(&path).map_err(|error| Error::io("create", path, error))?;
         }
         self.sync()?;
-        let mut changed = BTreeSet::new();
-        for BackupFile { directory, name, copy } in new.files.iter().filter(|file| file.copy.is_staged()) {
-            let (staged, path) = (self.staged_path(copy.staged), self.path(directory, name));
+
+        let mut changed_directories = BTreeSet::new();
+        for BackupFile { directory, name, copy } in new.staged_files() {
+            let staged = self.staged_path(copy.staged);
+            let path = self.path(directory, name);
             if copy.reused == 0 {
                 ignore_not_found(storage.rename(&staged, &path)).map_err(|error| Error::io("rename", staged, error))?;
-                changed.insert(directory.as_str());
+                changed_directories.insert(directory.as_str());
             } else {
-                self.modify(&path, &|file| append(&*storage.open_read_only(&staged)?, file, copy))?;
+                self.modify(&path, &|target| {
+                    let staged_file = storage.open_read_only(&staged)?;
+                    append(&*staged_file, target, copy)
+                })?;
             }
         }
+
         let wanted: BTreeSet<_> = new.files.iter().map(|file| self.path(&file.directory, &file.name)).collect();
-        let old_files = old.iter().flat_map(|old| &old.files);
-        let obsolete = old_files.filter(|file| !wanted.contains(&self.path(&file.directory, &file.name)));
-        changed.extend(obsolete.map(|file| file.directory.as_str()));
-        for name in changed.into_iter().filter(|name| !name.is_empty()) {
+        if let Some(old) = old {
+            for file in &old.files {
+                if !wanted.contains(&self.path(&file.directory, &file.name)) {
+                    changed_directories.insert(file.directory.as_str());
+                }
+            }
+        }
+        for name in changed_directories.into_iter().filter(|name| !name.is_empty()) {
             let directory = self.root.join(name);
-            let paths = list_or_create(storage, &directory)?
-                .into_iter()
-                .filter(is_own_file)
-                .map(|entry| directory.join(entry.name));
-            paths.filter(|path| !wanted.contains(path)).try_for_each(|path| self.remove(&path))?;
-            sync_directory(storage, &directory)?;
+            self.remove_obsolete_files(&directory, &wanted)?;
             if !directories.contains(name) {
                 remove_if_unused(storage, &directory)?;
             }
@@ -271,12 +313,25 @@ impl BackupDir {
         self.sync()
     }
 
+    /// Durably removes the partition files in `directory` that are not in `wanted`.
+    fn remove_obsolete_files(&self, directory: &Path, wanted: &BTreeSet<PathBuf>) -> Result<()> {
+        let entries = list_or_create(&*self.storage, directory)?;
+        for entry in entries.into_iter().filter(is_own_file) {
+            let path = directory.join(entry.name);
+            if !wanted.contains(&path) {
+                self.remove(&path)?;
+            }
+        }
+        sync_directory(&*self.storage, directory)
+    }
+
     fn remove(&self, path: &Path) -> Result<()> {
         ignore_not_found(self.storage.remove(path)).map_err(|error| Error::io("remove", path, error))
     }
 
     fn remove_marker(&self, name: &str) -> Result<()> {
-        self.remove(&self.root.join(name)).and_then(|()| self.sync())
+        self.remove(&self.root.join(name))?;
+        self.sync()
     }
 
     fn sync(&self) -> Result<()> {
@@ -292,7 +347,10 @@ pub(super) fn is_backup(entries: &[DirEntry]) -> bool {
 /// Turns a backup into an ordinary log, which no later backup overwrites.
 pub(super) fn restore(storage: &Arc<dyn Storage>, root: &Path) -> Result<()> {
     let dir = BackupDir::lock(storage, root)?;
-    dir.recover()?.ok_or_else(|| invalid(root, LogDirProblem::UnfinishedBackup))?;
+    let complete = dir.recover()?;
+    if complete.is_none() {
+        return Err(invalid(root, LogDirProblem::UnfinishedBackup));
+    }
     dir.remove_marker(UNFINISHED_FILE)?;
     dir.remove_marker(COMPLETE_FILE)
 }
@@ -329,6 +387,33 @@ fn append(staged: &dyn StorageFile, target: &dyn StorageFile, copy: &FileCopy) -
     target.sync()
 }
 
+/// Durably truncates a file to `len` bytes if it is longer than that.
+fn truncate_if_longer(storage: &dyn Storage, path: &Path, len: u64) -> io::Result<()> {
+    let file = storage.open(path, 0)?;
+    if file.len()? > len {
+        file.truncate(len)?;
+        file.sync()?;
+    }
+    Ok(())
+}
+
+/// Fails unless `root` is empty or holds a backup. Creates the directory if necessary.
+fn check_empty_or_backup(storage: &dyn Storage, root: &Path) -> Result<()> {
+    let entries = list_or_create(storage, root)?;
+    let is_empty = entries.iter().all(|entry| entry.name == LOCK_FILE_NAME || entry.name == "lost+found");
+    if is_empty || is_backup(&entries) { Ok(()) } else { Err(invalid(root, LogDirProblem::NotABackup)) }
+}
+
+/// Returns `false` for a name that could refer to something other than an entry of its directory.
+fn is_plain_name(name: &str) -> bool {
+    !name.contains('/') && name != "." && name != ".."
+}
+
+fn read_size(reader: &mut FieldReader<'_>) -> std::result::Result<u64, String> {
+    let size = reader.i64("a size")?;
+    u64::try_from(size).map_err(|_| "a size is negative".to_owned())
+}
+
 fn contains(entries: &[DirEntry], name: &str) -> bool {
     entries.iter().any(|entry| entry.name == name)
 }
@@ -338,5 +423,8 @@ fn invalid(root: &Path, reason: LogDirProblem) -> Error {
 }
 
 fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
-    result.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        other => other,
+    }
 }

@@ -29,7 +29,8 @@ pub(super) fn for_each_batch(
     while let Some((_, region)) = scan.next_region().map_err(read_error)? {
         let reason = match region {
             Region::Batch(_, bytes) => {
-                for batch in &Batches::parse(Bytes::copy_from_slice(bytes), MAX_BATCH_BYTES)? {
+                let batches = Batches::parse(Bytes::copy_from_slice(bytes), MAX_BATCH_BYTES)?;
+                for batch in &batches {
                     visit(&batch)?;
                 }
                 continue;
@@ -47,5 +48,7 @@ pub(super) fn for_each_batch(
 
 /// Returns the base offset in a file name such as `00000000000000000042.log`, if the name ends in `suffix`.
 pub(super) fn base_offset(name: &str, suffix: &str) -> Option<Offset> {
-    name.strip_suffix(suffix)?.get(..20)?.parse().ok().map(Offset)
+    let stem = name.strip_suffix(suffix)?;
+    let digits = stem.get(..20)?;
+    digits.parse().ok().map(Offset)
 }

@@ -44,14 +44,15 @@ impl<T: 'static> ClientThread<T> {
             return Err(Error::InvalidConfig { setting: "background_threads", reason });
         }
         let (jobs, receiver) = unbounded::<Job<T>>();
-        let thread = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+        let spawned = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
             let Some(mut state) = init() else { return };
             for job in receiver {
                 // Ignore a panic, which the panic hook has already reported.
-                drop(catch_unwind(AssertUnwindSafe(|| job(&mut state))));
+                let _ = catch_unwind(AssertUnwindSafe(|| job(&mut state)));
             }
         });
-        let id = thread.map_err(|error| Error::io("start a thread for", env.directory(), error))?.thread().id();
+        let handle = spawned.map_err(|error| Error::io("start a thread for", env.directory(), error))?;
+        let id = handle.thread().id();
         Ok(Self { env, jobs: ProcessLocal::new(jobs), id })
     }
 
@@ -63,7 +64,7 @@ impl<T: 'static> ClientThread<T> {
     /// Queues `job` without blocking. A panic ends only that job.
     pub(crate) fn submit(&self, job: impl FnOnce(&mut T) + Send + 'static) {
         // The send cannot fail, because the thread keeps receiving while any handle exists.
-        drop(self.jobs.send(Box::new(job)));
+        let _ = self.jobs.send(Box::new(job));
     }
 
     pub(crate) fn queued_jobs(&self) -> usize {
@@ -79,7 +80,8 @@ impl<T: 'static> ClientThread<T> {
         let Some(_wait) = ThreadWait::begin(self.id) else { return };
         let (sender, receiver) = bounded::<()>(0);
         self.submit(move |_| drop(sender));
-        receiver.iter().for_each(drop);
+        // Nothing is ever sent, so this returns an error as soon as the job has dropped the sender.
+        let _ = receiver.recv();
     }
 }
 
@@ -136,7 +138,11 @@ mod futures {
         type Output = Result<R>;
 
         fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<R>> {
-            self.0.poll(context).map(|result| result.unwrap_or_else(|panic| resume_unwind(panic)))
+            match self.0.poll(context) {
+                Poll::Ready(Ok(result)) => Poll::Ready(result),
+                Poll::Ready(Err(panic)) => resume_unwind(panic),
+                Poll::Pending => Poll::Pending,
+            }
         }
     }
 
@@ -150,10 +156,14 @@ mod futures {
             let (reply, responder) = Reply::pair();
             let thread = Self::start(scheduler, name, move || {
                 let mut state = None;
-                responder.complete_with(|| open().map(|opened| state = Some(opened)));
+                responder.complete_with(|| {
+                    state = Some(open()?);
+                    Ok(())
+                });
                 state
             })?;
-            reply.await.map(|()| thread)
+            reply.await?;
+            Ok(thread)
         }
 
         /// Queues `job`, and returns a future for its result.
@@ -178,20 +188,23 @@ mod futures {
             future: impl Future<Output = R> + Send + 'static,
         ) -> Result<R> {
             /// Delivers the result when the task ends, even if the executor drops it at shutdown.
-            struct Guard<R>(Arc<TaskOutput<Option<R>>>, Option<R>);
+            struct Guard<R> {
+                output: Arc<TaskOutput<Option<R>>>,
+                result: Option<R>,
+            }
 
             impl<R> Drop for Guard<R> {
                 fn drop(&mut self) {
-                    self.0.set(self.1.take());
+                    self.output.set(self.result.take());
                 }
             }
 
             self.env().check_open()?;
             let output = TaskOutput::new();
-            let guard = Guard(Arc::clone(&output), None);
+            let guard = Guard { output: Arc::clone(&output), result: None };
             let task = self.executor().spawn(async move {
                 let mut guard = guard;
-                guard.1 = Some(future.await);
+                guard.result = Some(future.await);
                 drop(guard);
             });
             let _task = ProcessLocal::new(task);

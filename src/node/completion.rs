@@ -58,7 +58,10 @@ impl<T> Completion<T> {
     pub(super) async fn wait_async(&self) -> T {
         poll_fn(|context| {
             *self.waker.lock() = Some(context.waker().clone());
-            self.try_take().map_or(Poll::Pending, Poll::Ready)
+            match self.try_take() {
+                Some(value) => Poll::Ready(value),
+                None => Poll::Pending,
+            }
         })
         .await
     }

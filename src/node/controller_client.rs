@@ -54,9 +54,10 @@ impl ControllerClient {
     ) -> Result<()> {
         let command = Command::EnsureInternalTopic { name: name.to_owned(), id: self.env.new_topic_id(), config };
         match &self.mode {
-            ControllerMode::Standalone(controller) => controller.lock()?.execute_for_topic(name, command).map(drop),
-            ControllerMode::Cluster(member) => member.execute(command, deadline).await.map(drop),
-        }
+            ControllerMode::Standalone(controller) => controller.lock()?.execute_for_topic(name, command)?,
+            ControllerMode::Cluster(member) => member.execute(command, deadline).await?,
+        };
+        Ok(())
     }
 
     /// Waits until this node has applied all metadata that was committed before the call. Fails if the controller does
@@ -86,7 +87,14 @@ impl ControllerClient {
             }
             false
         };
-        race(by_followers, async { self.sync_metadata(deadline).await.is_ok() || pending().await }).await
+        let by_controller = async {
+            if self.sync_metadata(deadline).await.is_err() {
+                // Only the followers or the deadline can end the wait now.
+                pending::<()>().await;
+            }
+            true
+        };
+        race(by_followers, by_controller).await
     }
 
     /// Updates a standalone log's partitions to match the metadata, if an earlier update failed, and reports the

@@ -31,17 +31,26 @@ use crate::{sync, trace};
 /// Implements [`Log::convert_to_cluster`](crate::Log::convert_to_cluster).
 pub(crate) fn convert_to_cluster(options: NodeOptions, node_id: NodeId, cluster: &ClusterConfig) -> Result<()> {
     check_arguments(&options, node_id, cluster)?;
-    let (storage, clock, directory) =
-        (Arc::clone(&options.storage), Arc::clone(&options.clock), options.directory.clone());
+    let storage = Arc::clone(&options.storage);
+    let clock = Arc::clone(&options.clock);
+    let directory = options.directory.clone();
     // Two logs must get different ids even if the application fixes the seed.
-    let seed = Random::seeded(mix_seed(options.seed, node_id.0.into())).below(u64::MAX);
-    let mut random = Random::seeded(mix_seed(seed, clock.wall().0.cast_unsigned()));
-    let (log_id, directory_id) = (random.uuid(), random.uuid());
+    let node_seed = Random::seeded(mix_seed(options.seed, node_id.0.into())).below(u64::MAX);
+    let wall_time = clock.wall().0.cast_unsigned();
+    let mut random = Random::seeded(mix_seed(node_seed, wall_time));
+    let log_id = random.uuid();
+    let directory_id = random.uuid();
 
     let standalone =
         NodeOptions { background_threads: false, cluster_id: None, member: None, transport: None, ..options };
     match Node::open(standalone) {
-        Ok(node) => enable_cluster(&node, node_id, cluster, log_id).and(node.close())?,
+        Ok(node) => {
+            // Close the node even after a failure.
+            let enabled = enable_cluster(&node, node_id, cluster, log_id);
+            let closed = node.close();
+            enabled?;
+            closed?;
+        }
         Err(Error::InvalidLogDir { reason: LogDirProblem::UnfinishedConversion, .. }) => {}
         Err(Error::InvalidLogDir { path, reason: LogDirProblem::InCluster }) => {
             return Err(Error::InvalidLogDir { path, reason: LogDirProblem::AlreadyFormatted });
@@ -106,7 +115,8 @@ fn enable_cluster(node: &Node, node_id: NodeId, cluster: &ClusterConfig, log_id:
         min_producer_id: node.producer_ids().min_id(),
     };
     let (reply, _) = controller.lock()?.execute(command);
-    reply.map(drop)
+    reply?;
+    Ok(())
 }
 
 /// Loads the metadata log and makes it durable, without opening any other partition.
@@ -114,7 +124,8 @@ fn read_metadata(log_dir: &LogDir, clock: &Arc<dyn Clock>) -> Result<sync::Arc<M
     let node_id = log_dir.read_meta_properties()?.map(|meta| meta.node_id).unwrap_or_default();
     let was_clean = log_dir.remove_clean_shutdown_file()?;
     let checkpoints = Arc::new(OffsetCheckpoints::open(Arc::clone(&log_dir.storage), &log_dir.directory, was_clean)?);
-    let controller = QuorumController::open(MetadataLog::open(log_dir, &checkpoints, clock)?, node_id)?;
+    let metadata_log = MetadataLog::open(log_dir, &checkpoints, clock)?;
+    let controller = QuorumController::open(metadata_log, node_id)?;
     controller.partition().close_with_reason(CloseReason::LogClosed)?;
     checkpoints.save()?;
     log_dir.restore_clean_shutdown_file(was_clean);
@@ -123,13 +134,18 @@ fn read_metadata(log_dir: &LogDir, clock: &Arc<dyn Clock>) -> Result<sync::Arc<M
 
 /// Checks that an interrupted conversion is continued with the ids that it started with.
 fn check_same_ids(log_dir: &LogDir, image: &MetadataImage, node_id: NodeId, cluster: &ClusterConfig) -> Result<()> {
-    if let Some(found) = image.cluster_id().filter(|found| *found != cluster.id) {
-        let (found, expected) = (format!("cluster {found}"), format!("cluster {}", cluster.id));
+    if let Some(found) = image.cluster_id()
+        && found != cluster.id
+    {
+        let found = format!("cluster {found}");
+        let expected = format!("cluster {}", cluster.id);
         return Err(Error::InconsistentClusterId { path: log_dir.directory.clone(), found, expected });
     }
-    let partitions = image.topics().flat_map(|topic| &topic.partitions);
-    match partitions.map(|partition| partition.last_known_leader).find(|found| *found != node_id) {
-        Some(found) => Err(log_dir.error(LogDirProblem::WrongNodeId { found, expected: node_id })),
-        None => Ok(()),
+    for partition in image.topics().flat_map(|topic| &topic.partitions) {
+        let found = partition.last_known_leader;
+        if found != node_id {
+            return Err(log_dir.error(LogDirProblem::WrongNodeId { found, expected: node_id }));
+        }
     }
+    Ok(())
 }

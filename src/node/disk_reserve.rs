@@ -52,7 +52,7 @@ impl Priority {
             Some("index" | "timeindex") => Self::Low,
             Some("taffrail") if journal::FILE_NAMES.iter().any(|name| path.as_os_str() == *name) => Self::Low,
             Some("log") => Self::of_partition(directory),
-            // A probe stands in for the records of its directory.
+            // A probe tests whether records can be written to its directory, so it has their priority.
             Some("tmp") if path.ends_with(PROBE_FILE_NAME) => Self::of_partition(directory),
             Some("tmp" | "txnindex") if !path.to_string_lossy().ends_with(".snapshot.tmp") => Self::High,
             _ => Self::Medium,
@@ -84,8 +84,13 @@ pub(crate) struct DiskReserve {
 impl DiskReserve {
     /// Creates the reserve without performing I/O. The file is created by [`Self::refill`].
     pub(super) fn new(storage: Arc<dyn Storage>, directory: &Path, full_bytes: u64) -> Arc<Self> {
-        let (directory, bytes) = (directory.to_owned(), AtomicU64::new(full_bytes));
-        Arc::new(Self { storage, directory, full_bytes, bytes, resize_lock: Mutex::new(()) })
+        Arc::new(Self {
+            storage,
+            directory: directory.to_owned(),
+            full_bytes,
+            bytes: AtomicU64::new(full_bytes),
+            resize_lock: Mutex::new(()),
+        })
     }
 
     /// Returns a storage whose operations within the log directory use this reserve.
@@ -114,29 +119,39 @@ impl DiskReserve {
     fn try_refill(&self) -> io::Result<()> {
         let _guard = self.resize_lock.lock();
         let mut bytes = 0;
-        let mut resize = || {
-            let file = match self.storage.open(&self.path(), 0) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                Err(_) if self.full_bytes == 0 => return Ok(()),
-                Err(_) => self.storage.create(&self.path(), 0)?,
-                Ok(file) => file,
-            };
-            bytes = file.len()?;
-            if bytes == self.full_bytes {
-                return Ok(());
-            }
-            let resized =
-                if bytes < self.full_bytes { file.extend(self.full_bytes) } else { file.truncate(self.full_bytes) };
-            bytes = file.len()?;
-            resized.and_then(|()| file.sync()).and_then(|()| self.storage.sync_directory(&self.directory))
-        };
-        let result = resize();
+        let result = self.resize_file(&mut bytes);
         self.set_bytes(bytes);
         result
     }
 
+    /// Resizes the file to its full size. Stores its last known size in `bytes`, even if the resizing fails.
+    fn resize_file(&self, bytes: &mut u64) -> io::Result<()> {
+        let file = match self.storage.open(&self.path(), 0) {
+            Ok(file) => file,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                if self.full_bytes == 0 {
+                    return Ok(());
+                }
+                self.storage.create(&self.path(), 0)?
+            }
+            Err(error) => return Err(error),
+        };
+        *bytes = file.len()?;
+        if *bytes == self.full_bytes {
+            return Ok(());
+        }
+        let resized =
+            if *bytes < self.full_bytes { file.extend(self.full_bytes) } else { file.truncate(self.full_bytes) };
+        // On a full disk, the file may have grown only partly.
+        *bytes = file.len()?;
+        resized?;
+        file.sync()?;
+        self.storage.sync_directory(&self.directory)
+    }
+
     fn set_bytes(&self, bytes: u64) {
-        let was_complete = self.bytes.swap(bytes, Ordering::Relaxed) >= self.full_bytes;
+        let previous_bytes = self.bytes.swap(bytes, Ordering::Relaxed);
+        let was_complete = previous_bytes >= self.full_bytes;
         metrics::DISK_RESERVE_BYTES.set(&[], metrics::to_f64(bytes));
         if was_complete && !self.is_complete() {
             trace::warn(&self.directory, || "the disk reserve is in use; free disk space to resume appends");
@@ -164,8 +179,11 @@ impl DiskReserve {
 
     /// Refills the reserve if it is smaller than `priority` requires. Fails if there is not enough space for that.
     fn prepare_growth(&self, priority: Priority) -> io::Result<()> {
-        if !self.allows_growth(priority)
-            && let Err(error) = self.try_refill()
+        if self.allows_growth(priority) {
+            return Ok(());
+        }
+        let refilled = self.try_refill();
+        if let Err(error) = refilled
             && is_out_of_space(&error)
             && !self.allows_growth(priority)
         {
@@ -188,10 +206,18 @@ impl DiskReserve {
         is_disk_full: impl Fn(&E) -> bool,
     ) -> std::result::Result<T, E> {
         let mut result = operation();
-        let (mut guard, mut bytes) = (None, FIRST_RELEASE_BYTES);
-        while priority != Priority::Low && result.as_ref().is_err_and(&is_disk_full) {
-            guard.get_or_insert_with(|| self.resize_lock.lock());
-            if mutants::is_enabled(mutants::UNUSED_DISK_RESERVE) || !self.release(bytes, priority).unwrap_or(false) {
+        if priority == Priority::Low || !result.as_ref().is_err_and(&is_disk_full) {
+            return result;
+        }
+        let _guard = self.resize_lock.lock();
+        let mut bytes = FIRST_RELEASE_BYTES;
+        while result.as_ref().is_err_and(&is_disk_full) {
+            if mutants::is_enabled(mutants::UNUSED_DISK_RESERVE) {
+                break;
+            }
+            // If the reserve cannot shrink, the caller gets the error of the operation.
+            let has_released = self.release(bytes, priority).unwrap_or(false);
+            if !has_released {
                 break;
             }
             result = operation();
@@ -212,7 +238,8 @@ impl DiskReserve {
         let len = file.len()?;
         let new_len = len.saturating_sub(bytes).max(self.min_bytes(priority)).min(len);
         self.set_bytes(new_len);
-        file.truncate(new_len).map(|()| new_len < len)
+        file.truncate(new_len)?;
+        Ok(new_len < len)
     }
 }
 
@@ -238,7 +265,8 @@ impl ReservingStorage {
 
 impl Storage for ReservingStorage {
     fn open(&self, path: &Path, capacity: u64) -> io::Result<Arc<dyn StorageFile>> {
-        Ok(self.wrap(path, self.inner.open(path, capacity)?))
+        let file = self.inner.open(path, capacity)?;
+        Ok(self.wrap(path, file))
     }
 
     fn open_read_only(&self, path: &Path) -> io::Result<Arc<dyn StorageFile>> {
@@ -246,7 +274,8 @@ impl Storage for ReservingStorage {
     }
 
     fn create(&self, path: &Path, capacity: u64) -> io::Result<Arc<dyn StorageFile>> {
-        Ok(self.wrap(path, self.reserve.run(self.entry_priority(path), || self.inner.create(path, capacity))?))
+        let file = self.reserve.run(self.entry_priority(path), || self.inner.create(path, capacity))?;
+        Ok(self.wrap(path, file))
     }
 
     fn create_directory(&self, path: &Path) -> io::Result<()> {
@@ -324,9 +353,11 @@ struct ReservingFile {
 impl ReservingFile {
     #[inline(never)]
     fn write_with_reserve(&self, position: u64, slices: &[IoSlice<'_>]) -> io::Result<()> {
-        let end = || slices.iter().fold(position, |end, slice| end.saturating_add(slice.len() as u64));
-        if !self.reserve.allows_growth(self.priority) && end() > self.inner.len()? {
-            self.reserve.prepare_growth(self.priority)?;
+        if !self.reserve.allows_growth(self.priority) {
+            let end = slices.iter().fold(position, |end, slice| end.saturating_add(slice.len() as u64));
+            if end > self.inner.len()? {
+                self.reserve.prepare_growth(self.priority)?;
+            }
         }
         self.reserve.run(self.priority, || self.inner.write(position, slices))
     }

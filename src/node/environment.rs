@@ -83,12 +83,18 @@ impl Environment {
 
     /// Returns the time at which a call that starts now stops retrying. A standalone log has no such limit.
     pub(crate) fn api_deadline(&self) -> MonotonicTime {
-        self.cluster().map_or(MonotonicTime(u64::MAX), |cluster| self.clock.monotonic().after(cluster.api_timeout))
+        match self.cluster() {
+            Some(cluster) => self.clock.monotonic().after(cluster.api_timeout),
+            None => MonotonicTime(u64::MAX),
+        }
     }
 
     /// Like [`Self::api_deadline`], for a single request.
     pub(super) fn request_deadline(&self) -> MonotonicTime {
-        self.cluster().map_or(MonotonicTime(u64::MAX), |cluster| self.clock.monotonic().after(cluster.request_timeout))
+        match self.cluster() {
+            Some(cluster) => self.clock.monotonic().after(cluster.request_timeout),
+            None => MonotonicTime(u64::MAX),
+        }
     }
 
     /// Returns a seed for a new random number generator.
@@ -133,7 +139,10 @@ impl Environment {
 
     /// Returns the error that stopped the node, if any, followed by the recent errors of background work.
     pub(crate) fn current_errors(&self) -> Vec<Error> {
-        let mut errors = Vec::from_iter(self.failure().cloned());
+        let mut errors = Vec::new();
+        if let Some(failure) = self.failure() {
+            errors.push(failure.clone());
+        }
         errors.extend(self.background_errors.list());
         errors
     }

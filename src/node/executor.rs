@@ -20,7 +20,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-use crossbeam_channel::{Receiver, Sender, unbounded};
+use crossbeam_channel::{Receiver, SendError, Sender, unbounded};
 
 use super::next_deadline::NextDeadline;
 use crate::clock::{Clock, MonotonicTime};
@@ -92,11 +92,14 @@ impl Executor {
 
     /// Runs `work`. If it panics, calls the panic handler and returns `None`.
     pub(super) fn catch_panic<T>(&self, work: impl FnOnce() -> T) -> Option<T> {
-        let handle = |panic| match self.panic_handler.get() {
-            Some(handler) => handler(panic),
-            None => resume_unwind(panic),
-        };
-        catch_unwind(AssertUnwindSafe(work)).map_err(handle).ok()
+        match catch_unwind(AssertUnwindSafe(work)) {
+            Ok(output) => Some(output),
+            Err(panic) => {
+                let Some(handler) = self.panic_handler.get() else { resume_unwind(panic) };
+                handler(panic);
+                None
+            }
+        }
     }
 
     pub(crate) fn now(&self) -> MonotonicTime {
@@ -118,7 +121,8 @@ impl Executor {
         self: &Arc<Self>,
         future: impl Future<Output = T> + Send + 'static,
     ) -> Task<T> {
-        self.spawn_boxed(self.control_queue.get().unwrap_or(&self.queue), Box::pin(future))
+        let queue = self.control_queue.get().unwrap_or(&self.queue);
+        self.spawn_boxed(queue, Box::pin(future))
     }
 
     fn spawn_boxed<T: Send + 'static>(
@@ -138,7 +142,8 @@ impl Executor {
         if !tasks.is_shut_down {
             tasks.by_id.insert(id, Some(future));
             drop(tasks);
-            Arc::new(TaskWaker { queue: Arc::downgrade(queue), id, is_queued: AtomicBool::new(false) }).wake();
+            let waker = Arc::new(TaskWaker { queue: Arc::downgrade(queue), id, is_queued: AtomicBool::new(false) });
+            waker.wake();
         }
         id
     }
@@ -149,12 +154,14 @@ impl Executor {
         let output = TaskOutput::new();
         let sender = Arc::clone(&output);
         let job: BlockingJob = Box::new(move || sender.set(work()));
-        let unsent = match pool {
-            Some(pool) => pool.send(job).err().map(|error| error.0),
-            None => Some(job),
-        };
-        if let Some(job) = unsent {
-            job();
+        match pool {
+            Some(pool) => {
+                if let Err(SendError(job)) = pool.send(job) {
+                    // The threads of the pool have exited.
+                    job();
+                }
+            }
+            None => job(),
         }
         poll_fn(|context| output.poll(context)).await
     }
@@ -168,10 +175,15 @@ impl Executor {
         }
         let try_start = || {
             let mut running = self.running_scans.lock();
-            (*running < MAX_SCANS).then(|| *running += 1)
+            if *running >= MAX_SCANS {
+                return None;
+            }
+            *running += 1;
+            Some(())
         };
         self.scan_finished.until(try_start).await;
-        let (running, finished) = (Arc::clone(&self.running_scans), self.scan_finished.clone());
+        let running = Arc::clone(&self.running_scans);
+        let finished = self.scan_finished.clone();
         let scan = move || {
             let output = work();
             *running.lock() -= 1;
@@ -191,10 +203,16 @@ impl Executor {
 
     /// Returns the output of `future`, or `None` if `deadline` passes first. The future is polled at least once.
     pub(crate) async fn timeout_at<T>(&self, deadline: MonotonicTime, future: impl Future<Output = T>) -> Option<T> {
-        let (mut future, mut timeout) = (pin!(future), self.sleep_until(deadline));
-        poll_fn(|context| match future.as_mut().poll(context) {
-            Poll::Ready(output) => Poll::Ready(Some(output)),
-            Poll::Pending => Pin::new(&mut timeout).poll(context).map(|()| None),
+        let mut future = pin!(future);
+        let mut timeout = self.sleep_until(deadline);
+        poll_fn(|context| {
+            if let Poll::Ready(output) = future.as_mut().poll(context) {
+                return Poll::Ready(Some(output));
+            }
+            match Pin::new(&mut timeout).poll(context) {
+                Poll::Ready(()) => Poll::Ready(None),
+                Poll::Pending => Poll::Pending,
+            }
         })
         .await
     }
@@ -210,13 +228,19 @@ impl Executor {
     }
 
     fn poll_control_tasks(&self) {
-        let queue = self.control_queue.get().filter(|queue| queue.needs_runner());
-        self.poll_ready_tasks(queue.and_then(|queue| queue.try_start()));
+        if let Some(queue) = self.control_queue.get()
+            && queue.needs_runner()
+        {
+            self.poll_ready_tasks(queue.try_start());
+        }
     }
 
+    /// Polls the ready tasks of the runner's queue. Does nothing without a runner, because another thread then has it.
     fn poll_ready_tasks(&self, runner: Option<Runner<'_>>) {
-        if let Some(runner) = runner {
-            std::iter::from_fn(|| runner.pop()).take(MAX_POLLS_PER_RUN).for_each(|task| self.poll_task(task));
+        let Some(runner) = runner else { return };
+        for _ in 0..MAX_POLLS_PER_RUN {
+            let Some(task) = runner.pop() else { break };
+            self.poll_task(task);
         }
     }
 
@@ -233,8 +257,8 @@ impl Executor {
 
     /// Returns the time at which [`Self::run`] must next be called.
     pub(super) fn deadline(&self) -> Option<MonotonicTime> {
-        let has_ready_tasks =
-            self.control_queue.get().into_iter().chain([&self.queue]).any(|queue| queue.needs_runner());
+        let has_ready_control_tasks = self.control_queue.get().is_some_and(|queue| queue.needs_runner());
+        let has_ready_tasks = has_ready_control_tasks || self.queue.needs_runner();
         if has_ready_tasks { Some(MonotonicTime::default()) } else { self.next_timer.get() }
     }
 
@@ -247,7 +271,8 @@ impl Executor {
 
     /// Drops all tasks, which releases the components that they hold.
     pub(super) fn shut_down(&self) {
-        let tasks = std::mem::replace(&mut *self.tasks.lock(), Tasks { is_shut_down: true, ..Tasks::default() });
+        let no_tasks = Tasks { by_id: BTreeMap::new(), is_shut_down: true };
+        let tasks = std::mem::replace(&mut *self.tasks.lock(), no_tasks);
         drop(tasks);
         *self.blocking_jobs.lock() = None;
     }
@@ -260,7 +285,8 @@ impl Executor {
         while let Some(timer) = timers.first_entry() {
             let (deadline, _) = *timer.key();
             if deadline > now {
-                return self.schedule_timer(deadline);
+                self.schedule_timer(deadline);
+                return;
             }
             timer.remove().wake();
         }
@@ -277,14 +303,22 @@ impl Executor {
         // A thread that wakes an already queued task writes this flag, but does not lock the queue. A swap, unlike a
         // store, synchronizes with that write, so this poll sees the changes that the thread made before the wake.
         task.is_queued.swap(false, Ordering::AcqRel);
-        let Some(mut future) = self.tasks.lock().by_id.get_mut(&id).and_then(Option::take) else { return };
-        let poll = self.catch_panic(|| future.as_mut().poll(&mut Context::from_waker(&Waker::from(task))));
+        let future = self.tasks.lock().by_id.get_mut(&id).and_then(Option::take);
+        let Some(mut future) = future else { return };
+        let poll = self.catch_panic(|| {
+            let waker = Waker::from(task);
+            future.as_mut().poll(&mut Context::from_waker(&waker))
+        });
         // `tasks` is dropped before `future`. This matters because dropping `future` can cancel other tasks, which
         // takes this lock.
         let mut tasks = self.tasks.lock();
-        match tasks.by_id.get_mut(&id) {
-            Some(slot) if poll == Some(Poll::Pending) => *slot = Some(future),
-            _ => drop(tasks.by_id.remove(&id)),
+        if poll == Some(Poll::Pending)
+            && let Some(slot) = tasks.by_id.get_mut(&id)
+        {
+            *slot = Some(future);
+        } else {
+            // The task has finished, has panicked, or was cancelled while it was being polled.
+            tasks.by_id.remove(&id);
         }
     }
 
@@ -315,7 +349,7 @@ impl<T> Task<T> {
 
     /// Takes the output if the task has finished.
     pub(crate) fn try_take(&self) -> Option<T> {
-        self.output.0.lock().0.take()
+        self.output.state.lock().value.take()
     }
 }
 
@@ -342,23 +376,36 @@ impl<T> fmt::Debug for Task<T> {
 }
 
 /// A task's output, and the waker of the future that waits for it.
-pub(super) struct TaskOutput<T>(Mutex<(Option<T>, Option<Waker>)>);
+pub(super) struct TaskOutput<T> {
+    state: Mutex<OutputState<T>>,
+}
+
+/// The state is replaced as a whole, so that the previous waker is woken or dropped outside the lock.
+struct OutputState<T> {
+    value: Option<T>,
+    waker: Option<Waker>,
+}
 
 impl<T> TaskOutput<T> {
     pub(super) fn new() -> Arc<Self> {
-        Arc::new(Self(Mutex::new((None, None))))
+        Arc::new(Self { state: Mutex::new(OutputState { value: None, waker: None }) })
     }
 
     pub(super) fn set(&self, value: T) {
-        let (_, waker) = std::mem::replace(&mut *self.0.lock(), (Some(value), None));
-        if let Some(waker) = waker {
+        let finished = OutputState { value: Some(value), waker: None };
+        let previous = std::mem::replace(&mut *self.state.lock(), finished);
+        if let Some(waker) = previous.waker {
             waker.wake();
         }
     }
 
     pub(super) fn poll(&self, context: &Context<'_>) -> Poll<T> {
-        let (value, _) = std::mem::replace(&mut *self.0.lock(), (None, Some(context.waker().clone())));
-        value.map_or(Poll::Pending, Poll::Ready)
+        let waiting = OutputState { value: None, waker: Some(context.waker().clone()) };
+        let previous = std::mem::replace(&mut *self.state.lock(), waiting);
+        match previous.value {
+            Some(value) => Poll::Ready(value),
+            None => Poll::Pending,
+        }
     }
 }
 
@@ -375,7 +422,8 @@ impl Future for Sleep<'_> {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        let (executor, deadline) = (self.executor, self.deadline);
+        let executor = self.executor;
+        let deadline = self.deadline;
         if executor.now() >= deadline {
             return Poll::Ready(());
         }
@@ -403,9 +451,10 @@ pub(crate) async fn current_waker() -> Waker {
 pub(crate) async fn yield_now() {
     let mut has_yielded = false;
     poll_fn(|context| {
-        if std::mem::replace(&mut has_yielded, true) {
+        if has_yielded {
             return Poll::Ready(());
         }
+        has_yielded = true;
         context.waker().wake_by_ref();
         Poll::Pending
     })
@@ -414,10 +463,11 @@ pub(crate) async fn yield_now() {
 
 /// Returns the output of the future that finishes first, preferring `first`, and drops the other.
 pub(crate) async fn race<T>(first: impl Future<Output = T>, second: impl Future<Output = T>) -> T {
-    let (mut first, mut second) = (pin!(first), pin!(second));
+    let mut first = pin!(first);
+    let mut second = pin!(second);
     poll_fn(|context| match first.as_mut().poll(context) {
+        Poll::Ready(output) => Poll::Ready(output),
         Poll::Pending => second.as_mut().poll(context),
-        ready @ Poll::Ready(_) => ready,
     })
     .await
 }
@@ -499,9 +549,8 @@ struct TaskWaker {
 
 impl Wake for TaskWaker {
     fn wake(self: Arc<Self>) {
-        if !self.is_queued.swap(true, Ordering::AcqRel)
-            && let Some(queue) = self.queue.upgrade()
-        {
+        let was_queued = self.is_queued.swap(true, Ordering::AcqRel);
+        if !was_queued && let Some(queue) = self.queue.upgrade() {
             queue.push(self);
         }
     }

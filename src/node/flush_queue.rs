@@ -32,16 +32,21 @@ impl FlushQueue {
 
     /// Returns a function that queues a checkpoint of `journal`.
     pub(super) fn checkpoint_requester(&self, journal: Weak<Journal>) -> Box<dyn Fn() + Send + Sync> {
-        let (sender, request_count) = (self.sender.clone(), Arc::clone(&self.request_count));
+        let sender = self.sender.clone();
+        let request_count = Arc::clone(&self.request_count);
         Box::new(move || {
             request_count.fetch_add(1, Ordering::AcqRel);
-            drop(sender.send(FlushMessage::Checkpoint(Weak::clone(&journal))));
+            // The receiver lives as long as the node.
+            let _ = sender.send(FlushMessage::Checkpoint(Weak::clone(&journal)));
         })
     }
 
     /// Syncs one partition for the journal's checkpoint. Returns `false` if the checkpoint is complete.
     fn continue_checkpoint(&self, journal: &Weak<Journal>) -> bool {
-        let has_more = journal.upgrade().is_some_and(|journal| journal.checkpoint_one());
+        let has_more = match journal.upgrade() {
+            Some(journal) => journal.checkpoint_one(),
+            None => false,
+        };
         if !has_more {
             self.request_count.fetch_sub(1, Ordering::AcqRel);
         }
@@ -56,8 +61,9 @@ impl FlushQueue {
                     FlushMessage::Partition(flusher) => self.pending.lock().schedule(flusher, now),
                     FlushMessage::Request(flusher) => flusher.run_request(),
                     FlushMessage::Checkpoint(journal) => {
-                        if self.continue_checkpoint(&journal) {
-                            drop(self.sender.send(FlushMessage::Checkpoint(journal)));
+                        let has_more = self.continue_checkpoint(&journal);
+                        if has_more {
+                            self.send(FlushMessage::Checkpoint(journal));
                         }
                     }
                     FlushMessage::Stop => break,
@@ -81,12 +87,18 @@ impl FlushQueue {
 
     /// Makes one thread return from [`Self::run`].
     pub(super) fn stop_one_thread(&self) {
-        drop(self.sender.send(FlushMessage::Stop));
+        self.send(FlushMessage::Stop);
+    }
+
+    fn send(&self, message: FlushMessage) {
+        // The send cannot fail, because `self` owns the receiver.
+        let _ = self.sender.send(message);
     }
 
     /// Runs a flush thread until it is stopped.
     pub(super) fn run(&self, clock: &dyn Clock) {
-        let (mut pending, mut checkpoint) = (PendingFlushes::default(), None);
+        let mut pending = PendingFlushes::default();
+        let mut checkpoint = None;
         loop {
             let now = clock.monotonic();
             while let Some(flusher) = pending.pop_expired(now) {
@@ -97,7 +109,10 @@ impl FlushQueue {
             // Leave new messages to the other thread until the checkpoint is complete. If it took turns with them, the
             // journal could fill up first, and every partition would have to sync its own segment.
             if let Some(journal) = checkpoint.take() {
-                checkpoint = self.continue_checkpoint(&journal).then_some(journal);
+                let has_more = self.continue_checkpoint(&journal);
+                if has_more {
+                    checkpoint = Some(journal);
+                }
                 continue;
             }
             let message = match pending.next_deadline() {
@@ -166,7 +181,7 @@ impl PartitionFlusher {
         self.is_requested.swap(false, Ordering::AcqRel);
         if let Some(partition) = self.partition() {
             // A failed sync poisons the partition or is retried at the flush deadline.
-            drop(partition.sync());
+            let _ = partition.sync();
         }
     }
 
@@ -176,32 +191,39 @@ impl PartitionFlusher {
         let partition = self.partition()?;
         if partition.flush_deadline().is_some_and(|deadline| deadline <= now) {
             // A failed sync poisons the partition, which logs the error and returns it to later callers.
-            drop(partition.sync());
+            let _ = partition.sync();
         }
         // Clear the flag before reading the deadline, so that a concurrent append queues the partition again.
         self.is_queued.swap(false, Ordering::AcqRel);
-        let deadline = partition.flush_deadline().filter(|_| partition.is_writable())?;
+        let deadline = partition.flush_deadline()?;
+        if !partition.is_writable() {
+            return None;
+        }
+        let was_queued = self.is_queued.swap(true, Ordering::AcqRel);
+        if was_queued {
+            // A concurrent append has queued the partition already.
+            return None;
+        }
         let earliest = now.after(Duration::from_millis(1));
-        (!self.is_queued.swap(true, Ordering::AcqRel)).then_some(deadline.max(earliest))
+        Some(deadline.max(earliest))
     }
 }
 
 impl FlushListener for PartitionFlusher {
     fn on_flush_needed(&self) {
-        if !self.is_queued.swap(true, Ordering::AcqRel)
-            && let Some(flusher) = self.weak_self.upgrade()
-        {
+        let was_queued = self.is_queued.swap(true, Ordering::AcqRel);
+        if !was_queued && let Some(flusher) = self.weak_self.upgrade() {
             // The receiver lives as long as the node.
-            drop(self.queue.send(FlushMessage::Partition(flusher)));
+            let _ = self.queue.send(FlushMessage::Partition(flusher));
         }
     }
 
     fn on_flush_requested(&self) {
-        if !self.is_requested.swap(true, Ordering::AcqRel)
-            && let Some(flusher) = self.weak_self.upgrade()
-        {
+        let was_requested = self.is_requested.swap(true, Ordering::AcqRel);
+        if !was_requested && let Some(flusher) = self.weak_self.upgrade() {
             self.request_count.fetch_add(1, Ordering::AcqRel);
-            drop(self.queue.send(FlushMessage::Request(flusher)));
+            // The receiver lives as long as the node.
+            let _ = self.queue.send(FlushMessage::Request(flusher));
         }
     }
 }
@@ -232,7 +254,11 @@ impl PendingFlushes {
 
     /// Removes the earliest flusher if its deadline has passed.
     fn pop_expired(&mut self, now: MonotonicTime) -> Option<Arc<PartitionFlusher>> {
-        let entry = self.by_deadline.first_entry().filter(|entry| entry.key().0 <= now)?;
+        let entry = self.by_deadline.first_entry()?;
+        let (deadline, _) = *entry.key();
+        if deadline > now {
+            return None;
+        }
         Some(entry.remove())
     }
 }

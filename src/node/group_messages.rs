@@ -60,9 +60,10 @@ pub(super) fn decode_heartbeat(request: ConsumerGroupHeartbeatRequest) -> Result
         JOIN_EPOCH => HeartbeatIntent::Join,
         LEAVE_EPOCH => HeartbeatIntent::Leave,
         STATIC_LEAVE_EPOCH => HeartbeatIntent::LeaveTemporarily,
-        epoch => HeartbeatIntent::KeepAlive(
-            decode_epoch(epoch).ok_or_else(|| Error::invalid_request("the member epoch is below -2"))?,
-        ),
+        epoch => {
+            let epoch = decode_epoch(epoch).ok_or_else(|| Error::invalid_request("the member epoch is below -2"))?;
+            HeartbeatIntent::KeepAlive(epoch)
+        }
     };
     // In Kafka, an omitted field means "unchanged". That is not supported here, and treating the field as empty could
     // release partitions that are still in use, so reject the request.
@@ -89,9 +90,10 @@ pub(super) fn decode_heartbeat(request: ConsumerGroupHeartbeatRequest) -> Result
 }
 
 pub(super) fn encode_heartbeat_reply(reply: Reply) -> ConsumerGroupHeartbeatResponse {
-    let left =
-        ConsumerGroupHeartbeatResponse { member_epoch: LEAVE_EPOCH, ..ConsumerGroupHeartbeatResponse::default() };
-    let Reply::Heartbeat(response) = reply else { return left };
+    let defaults = ConsumerGroupHeartbeatResponse::default();
+    let Reply::Heartbeat(response) = reply else {
+        return ConsumerGroupHeartbeatResponse { member_epoch: LEAVE_EPOCH, ..defaults };
+    };
     // Round the timeouts down to whole milliseconds, because the codec would round them up. A longer timeout would let
     // the member keep its partitions after the coordinator has reassigned them.
     let round_down = |lease: Duration| Duration::new(lease.as_secs(), lease.subsec_millis() * 1_000_000);
@@ -102,7 +104,7 @@ pub(super) fn encode_heartbeat_reply(reply: Reply) -> ConsumerGroupHeartbeatResp
         incarnation: Some(encode_incarnation(response.incarnation)),
         session_timeout: round_down(response.session_timeout),
         revocation_timeout: response.revocation_timeout.map(round_down),
-        ..left
+        ..defaults
     }
 }
 
@@ -136,7 +138,8 @@ pub(super) fn encode_new_offsets(offsets: NewOffsets, topic_ids: Vec<TopicId>) -
 }
 
 pub(super) fn decode_new_offsets(topics: Vec<OffsetCommitRequestTopic>) -> Result<(NewOffsets, Vec<TopicId>)> {
-    let (mut offsets, mut topic_ids) = (Vec::new(), Vec::new());
+    let mut offsets = Vec::new();
+    let mut topic_ids = Vec::new();
     for topic in topics {
         check_topic_name(&topic.name).map_err(Error::invalid_request)?;
         let id = topic.topic_id.ok_or_else(|| Error::invalid_request("an offset commit must have topic ids"))?;
@@ -192,11 +195,12 @@ pub(super) fn decode_committed_offsets(topics: Vec<OffsetFetchResponseTopic>) ->
 }
 
 pub(crate) fn encode_summary(summary: GroupSummary) -> ListedGroup {
+    let group_type = if summary.is_classic { CLASSIC_TYPE } else { "consumer" };
     ListedGroup {
         group_id: summary.group,
         protocol_type: summary.protocol_type,
         group_state: state_name(summary.state).to_owned(),
-        group_type: if summary.is_classic { CLASSIC_TYPE } else { "consumer" }.to_owned(),
+        group_type: group_type.to_owned(),
     }
 }
 
@@ -243,26 +247,21 @@ pub(super) fn decode_description(group: DescribedGroup) -> Result<GroupSnapshot>
 }
 
 fn encode_member(member: MemberDescription) -> DescribedMember {
-    let describe = |partitions: &PartitionSet| {
-        let topic = |TopicPartitions { topic_id, partitions }| DescribedTopicPartitions {
-            topic_id,
-            topic_name: String::new(),
-            partitions,
-        };
-        DescribedAssignment { topic_partitions: encode_partitions(partitions).into_iter().map(topic).collect() }
-    };
     let details = member.details.unwrap_or_default();
     DescribedMember {
         member_id: member.member_id,
         instance_id: details.instance_id,
         rack_id: details.rack,
-        member_epoch: member.epoch.map_or(STATIC_LEAVE_EPOCH, Epoch::to_i32),
+        member_epoch: match member.epoch {
+            Some(epoch) => epoch.to_i32(),
+            None => STATIC_LEAVE_EPOCH,
+        },
         client_id: details.client_id,
         client_host: details.client_host,
         subscribed_topic_names: details.subscription.topics.into_iter().collect(),
         subscribed_topic_regex: details.subscription.pattern,
-        assignment: describe(&member.assigned),
-        target_assignment: describe(&member.target),
+        assignment: encode_described_assignment(&member.assigned),
+        target_assignment: encode_described_assignment(&member.target),
         revoking: encode_partitions(&member.revoking),
         state: match member.phase {
             ReconciliationPhase::Stable => 0,
@@ -275,10 +274,6 @@ fn encode_member(member: MemberDescription) -> DescribedMember {
 }
 
 fn decode_member(member: DescribedMember) -> Result<MemberDescription> {
-    let partitions = |assignment: &DescribedAssignment| {
-        let topics = assignment.topic_partitions.iter();
-        topics.flat_map(|topic| topic.partitions.iter().map(|index| (topic.topic_id, *index))).collect()
-    };
     let topics = member.subscribed_topic_names.into_iter().collect();
     let details = MemberDetails {
         instance_id: member.instance_id,
@@ -299,15 +294,31 @@ fn decode_member(member: DescribedMember) -> Result<MemberDescription> {
             _ => return Err(Error::invalid_request("unknown member state")),
         },
         is_replaced: member.is_replaced,
-        assigned: partitions(&member.assignment),
+        assigned: decode_described_assignment(&member.assignment),
         revoking: decode_partitions(&member.revoking),
-        target: partitions(&member.target_assignment),
+        target: decode_described_assignment(&member.target_assignment),
     })
+}
+
+fn encode_described_assignment(assigned: &PartitionSet) -> DescribedAssignment {
+    let mut topic_partitions = Vec::new();
+    for TopicPartitions { topic_id, partitions } in encode_partitions(assigned) {
+        topic_partitions.push(DescribedTopicPartitions { topic_id, topic_name: String::new(), partitions });
+    }
+    DescribedAssignment { topic_partitions }
+}
+
+fn decode_described_assignment(assignment: &DescribedAssignment) -> PartitionSet {
+    let topics = assignment.topic_partitions.iter();
+    topics.flat_map(|topic| topic.partitions.iter().map(|index| (topic.topic_id, *index))).collect()
 }
 
 /// Returns the only entry in a message's list of groups.
 pub(super) fn only_group<T>(groups: Vec<T>) -> Result<T> {
-    <[T; 1]>::try_from(groups).map(|[group]| group).map_err(|_| Error::invalid_request("expected exactly one group"))
+    match <[T; 1]>::try_from(groups) {
+        Ok([group]) => Ok(group),
+        Err(_) => Err(Error::invalid_request("expected exactly one group")),
+    }
 }
 
 fn encode_partitions(partitions: &PartitionSet) -> Vec<TopicPartitions> {

@@ -95,7 +95,8 @@ impl LocalTopics {
 
     /// Replaces the topics and notifies the listeners and the scheduler.
     pub(crate) fn publish(&self, topics: Topics) {
-        self.by_id.store(sync::Arc::new(topics.values().map(|topic| (topic.id, Arc::clone(topic))).collect()));
+        let by_id = topics.values().map(|topic| (topic.id, Arc::clone(topic))).collect();
+        self.by_id.store(sync::Arc::new(by_id));
         self.topics.store(sync::Arc::new(topics));
         self.version.fetch_add(1, Ordering::AcqRel);
         self.changed.notify();
@@ -130,7 +131,8 @@ impl Topic {
 
     /// Returns this node's replica of a partition, or [`Error::NotLeader`] if it has none.
     pub(crate) fn replica(&self, index: u32) -> Result<&Arc<Replica>> {
-        self.route(index)?.replica.as_ref().ok_or_else(|| Error::NotLeader { partition: (&*self.name, index).into() })
+        let route = self.route(index)?;
+        route.replica.as_ref().ok_or_else(|| Error::NotLeader { partition: (&*self.name, index).into() })
     }
 
     /// Returns the log of [`Self::replica`].
@@ -140,7 +142,7 @@ impl Topic {
 
     /// Returns the partitions that this node stores, as leader or follower.
     pub(crate) fn local_partitions(&self) -> impl Iterator<Item = &Partition> {
-        self.routes.iter().filter_map(|route| Some(route.replica.as_ref()?.partition()))
+        self.routes.iter().filter_map(|route| route.replica.as_ref()).map(|replica| replica.partition())
     }
 }
 
@@ -182,24 +184,34 @@ impl Route {
     /// Directs consumers to an in-sync follower if it is closer than the leader (KIP-392). If several followers are in
     /// this node's rack, the partition `index` selects one, which spreads the load over them.
     pub(super) fn prefer_closest_replica(&mut self, image: &MetadataImage, index: u32) {
-        let rack = |node: NodeId| image.node(node)?.registration.rack.as_deref();
-        let is_in_rack = |node: &NodeId| rack(*node).is_some() && rack(*node) == rack(self.local_node);
-        let closest = if self.is_in_sync() {
-            Some(self.local_node)
-        } else {
-            let nearby: Vec<_> = self.state.isr.iter().copied().filter(is_in_rack).collect();
-            self.state.leader.filter(is_in_rack).or_else(|| nearby.get(index as usize % nearby.len().max(1)).copied())
-        };
-        self.preferred_follower = closest.filter(|_| closest != self.state.leader);
+        let closest = self.closest_replica(image, index);
+        self.preferred_follower = if closest == self.state.leader { None } else { closest };
+    }
+
+    /// Returns this node if it is in sync, or else the leader or an in-sync follower in this node's rack.
+    fn closest_replica(&self, image: &MetadataImage, index: u32) -> Option<NodeId> {
+        if self.is_in_sync() {
+            return Some(self.local_node);
+        }
+        let rack_of = |node: NodeId| image.node(node)?.registration.rack.as_deref();
+        let local_rack = rack_of(self.local_node)?;
+        if let Some(leader) = self.state.leader
+            && rack_of(leader) == Some(local_rack)
+        {
+            return Some(leader);
+        }
+        let nearby: Vec<_> = self.state.isr.iter().copied().filter(|node| rack_of(*node) == Some(local_rack)).collect();
+        if nearby.is_empty() {
+            return None;
+        }
+        Some(nearby[index as usize % nearby.len()])
     }
 
     /// Returns the follower that consumers prefer to the leader, if there is one.
     #[inline]
     pub(crate) fn preferred_follower(&self) -> Option<Target<'_>> {
-        match self.preferred_follower? {
-            node if node == self.local_node => self.replica.as_ref().map(Target::Local),
-            node => Some(Target::Remote(node)),
-        }
+        let node = self.preferred_follower?;
+        if node == self.local_node { self.replica.as_ref().map(Target::Local) } else { Some(Target::Remote(node)) }
     }
 
     /// Returns the partition's leader.
@@ -226,7 +238,12 @@ impl<'t> TopicNames<'t> {
 
     /// Replaces topic ids with names, omitting the partitions of unknown topics.
     pub(crate) fn resolve(&self, partitions: impl Iterator<Item = (TopicId, u32)>) -> BTreeSet<TopicPartition> {
-        let name = |(id, partition)| Some(TopicPartition { topic: (*self.0.get(&id)?).to_owned(), partition });
-        partitions.filter_map(name).collect()
+        let mut resolved = BTreeSet::new();
+        for (id, partition) in partitions {
+            if let Some(&name) = self.0.get(&id) {
+                resolved.insert(TopicPartition { topic: name.to_owned(), partition });
+            }
+        }
+        resolved
     }
 }

@@ -8,7 +8,7 @@
 use std::sync::Arc;
 
 use super::environment::Environment;
-use super::local_topics::{LocalTopics, Topic};
+use super::local_topics::{LocalTopics, Topic, Topics};
 use super::metrics::report_compaction_metrics;
 use super::scheduler::Worker;
 use crate::clock::{ClockReading, MonotonicTime};
@@ -53,14 +53,17 @@ impl LogCleaner {
 
     /// Compacts a partition immediately, regardless of its dirty ratio.
     pub(crate) fn compact(&self, topic: &str, partition: u32) -> Result<CompactionReport> {
-        let report = self.topics.get(topic)?.partition(partition)?.compact_all(self.env.now())?;
+        let local_topic = self.topics.get(topic)?;
+        let report = local_topic.partition(partition)?.compact_all(self.env.now())?;
         report_compaction_metrics(topic, &report);
         Ok(report)
     }
 
     fn step_bytes(&self) -> u64 {
-        let by_rate = |rate: u64| (rate / STEPS_PER_SECOND).clamp(MIN_STEP_BYTES, MAX_STEP_BYTES);
-        self.config.max_io_bytes_per_second.map_or(MAX_STEP_BYTES, by_rate)
+        match self.config.max_io_bytes_per_second {
+            Some(rate) => (rate / STEPS_PER_SECOND).clamp(MIN_STEP_BYTES, MAX_STEP_BYTES),
+            None => MAX_STEP_BYTES,
+        }
     }
 
     /// Returns the earliest time for the next step after `bytes` of I/O.
@@ -88,13 +91,10 @@ impl Worker for LogCleaner {
             return;
         }
         let topics = self.topics.snapshot();
-        let all_topics = || topics.values();
         let in_progress = state.in_progress.take();
-        let resumed = in_progress.and_then(|(id, index)| {
-            let topic = all_topics().find(|topic| topic.id == id)?;
-            Some((topic, index, topic.partition(index).ok()?))
-        });
-        let Some((topic, index, partition)) = resumed.or_else(|| dirtiest_partition(all_topics(), now)) else {
+        let resumed = in_progress.and_then(|(topic_id, index)| find_partition(&topics, topic_id, index));
+        let selected = resumed.or_else(|| dirtiest_partition(&topics, now));
+        let Some(SelectedPartition { topic, index, partition }) = selected else {
             state.next_run = now.monotonic.after(self.config.backoff);
             return;
         };
@@ -113,20 +113,37 @@ impl Worker for LogCleaner {
     }
 }
 
+/// The partition that the next compaction step works on.
+struct SelectedPartition<'t> {
+    topic: &'t Topic,
+    index: u32,
+    partition: &'t Partition,
+}
+
+/// Returns a partition if this node still has it.
+fn find_partition(topics: &Topics, topic_id: TopicId, index: u32) -> Option<SelectedPartition<'_>> {
+    let topic = topics.values().find(|topic| topic.id == topic_id)?;
+    let partition = topic.partition(index).ok()?;
+    Some(SelectedPartition { topic, index, partition })
+}
+
 /// Returns the partition with the highest dirty ratio among those that need compaction. The first one wins a tie.
-fn dirtiest_partition<'t>(
-    topics: impl Iterator<Item = &'t Arc<Topic>>,
-    now: ClockReading,
-) -> Option<(&'t Arc<Topic>, u32, &'t Partition)> {
-    let mut dirtiest: Option<(DirtyRatio, &Arc<Topic>, u32, &Partition)> = None;
-    for topic in topics.filter(|topic| topic.config.partition.cleanup_policy.compacts()) {
+fn dirtiest_partition(topics: &Topics, now: ClockReading) -> Option<SelectedPartition<'_>> {
+    let mut dirtiest = None;
+    let mut highest_ratio: Option<DirtyRatio> = None;
+    for topic in topics.values().filter(|topic| topic.config.partition.cleanup_policy.compacts()) {
         for partition in topic.local_partitions() {
             // On failure, the partition records the error itself.
-            let Ok(Some(dirtiness)) = partition.dirty_ratio(now) else { continue };
-            if dirtiest.is_none_or(|(highest, ..)| dirtiness.exceeds(highest)) {
-                dirtiest = Some((dirtiness, topic, partition.name().partition, partition));
+            let Ok(Some(ratio)) = partition.dirty_ratio(now) else { continue };
+            let is_dirtiest = match highest_ratio {
+                Some(highest) => ratio.exceeds(highest),
+                None => true,
+            };
+            if is_dirtiest {
+                highest_ratio = Some(ratio);
+                dirtiest = Some(SelectedPartition { topic, index: partition.name().partition, partition });
             }
         }
     }
-    dirtiest.map(|(_, topic, index, partition)| (topic, index, partition))
+    dirtiest
 }

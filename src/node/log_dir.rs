@@ -67,10 +67,19 @@ pub(super) struct LogDir {
     pub(super) has_metadata_log: bool,
     /// Whether the directory belonged to a cluster when it was opened.
     pub(super) is_in_cluster: bool,
-    /// An exclusive lock on this directory, and a shared lock on its parent if that is also a log.
-    locks: Mutex<Vec<Box<dyn StorageLock>>>,
+    /// `None` after [`Self::unlock`].
+    locks: Mutex<Option<Locks>>,
     /// See [`Self::set_node_epoch`].
     node_epoch: Mutex<Option<u64>>,
+}
+
+/// The file locks of a log directory, which are released on drop.
+#[derive(Debug)]
+struct Locks {
+    /// An exclusive lock on the directory.
+    _directory: Box<dyn StorageLock>,
+    /// A shared lock on the parent directory, if that is also a log.
+    _parent: Option<Box<dyn StorageLock>>,
 }
 
 impl LogDir {
@@ -84,21 +93,19 @@ impl LogDir {
             entries = list(&*storage, directory)?;
         }
         reject_partition_dir(directory, &entries)?;
-        let [has_metadata_log, is_in_cluster] =
-            [METADATA_DIR, NODE_STATE_FILE].map(|name| entries.iter().any(|entry| entry.name == name));
-        if !is_in_cluster && !entries.iter().any(|entry| entry.name.starts_with(RESERVED_PREFIX)) {
+        let has_metadata_log = contains(&entries, METADATA_DIR);
+        let is_in_cluster = contains(&entries, NODE_STATE_FILE);
+        let has_reserved_entry = entries.iter().any(|entry| entry.name.starts_with(RESERVED_PREFIX));
+        if !is_in_cluster && !has_reserved_entry {
             check_subdirectory_names(directory, &entries)?;
             check_importable(&*storage, directory, &entries)?;
         }
         // Check before locking, to avoid creating a lock file in another cluster's directory. The caller checks again,
         // because the current lock holder can still change the file.
-        check_meta_properties(
-            directory,
-            read_meta_properties(&*storage, directory, is_in_cluster || has_metadata_log)?.as_ref(),
-            cluster_id,
-        )?;
+        let meta = read_meta_properties(&*storage, directory, is_in_cluster || has_metadata_log)?;
+        check_meta_properties(directory, meta.as_ref(), cluster_id)?;
         let path = directory.join(LOCK_FILE_NAME);
-        let is_new = !entries.iter().any(|entry| entry.name == LOCK_FILE_NAME);
+        let is_new = !contains(&entries, LOCK_FILE_NAME);
         if is_new {
             sync_ancestors(&*storage, directory)?;
         }
@@ -106,13 +113,13 @@ impl LogDir {
         if is_new {
             sync_directory(&*storage, directory)?;
         }
-        let locks = std::iter::once(lock).chain(parent_lock).collect();
+        let locks = Locks { _directory: lock, _parent: parent_lock };
         Ok(Self {
             storage,
             directory: directory.to_owned(),
             has_metadata_log,
             is_in_cluster,
-            locks: Mutex::new(locks),
+            locks: Mutex::new(Some(locks)),
             node_epoch: Mutex::new(None),
         })
     }
@@ -122,13 +129,13 @@ impl LogDir {
         let parent_lock = lock_parent_log(&*storage, directory)?;
         sync_ancestors(&*storage, directory)?;
         let lock = acquire_lock(&*storage, &directory.join(LOCK_FILE_NAME), LockMode::Exclusive)?;
-        let locks = Mutex::new(std::iter::once(lock).chain(parent_lock).collect());
+        let locks = Locks { _directory: lock, _parent: parent_lock };
         Ok(Self {
             storage,
             directory: directory.to_owned(),
             has_metadata_log: false,
             is_in_cluster: false,
-            locks,
+            locks: Mutex::new(Some(locks)),
             node_epoch: Mutex::new(None),
         })
     }
@@ -151,7 +158,8 @@ impl LogDir {
     }
 
     pub(super) fn has_unfinished_repair(&self) -> Result<bool> {
-        Ok(list(&*self.storage, &self.directory)?.iter().any(|entry| entry.name == REPAIR_MARKER_FILE))
+        let entries = list(&*self.storage, &self.directory)?;
+        Ok(contains(&entries, REPAIR_MARKER_FILE))
     }
 
     pub(super) fn has_clean_shutdown_file(&self) -> Result<bool> {
@@ -174,7 +182,9 @@ impl LogDir {
 
     /// Returns the node epoch in the clean-shutdown file, if there is one and the logs end where they did then.
     pub(super) fn read_clean_node_epoch(&self) -> Result<Option<u64>> {
-        clean_shutdown_file::read_epoch(&*self.storage, &self.path(clean_shutdown_file::NAME), self.checkpoint_crc()?)
+        let path = self.path(clean_shutdown_file::NAME);
+        let checkpoint_crc = self.checkpoint_crc()?;
+        clean_shutdown_file::read_epoch(&*self.storage, &path, checkpoint_crc)
     }
 
     /// Returns the CRC-32 of the recovery point checkpoint. After a clean shutdown, that file has the end of every log.
@@ -207,9 +217,19 @@ impl LogDir {
     /// Returns the partitions on disk, excluding the metadata log.
     pub(super) fn list_partitions(&self) -> Result<Vec<TopicPartition>> {
         let entries = list(&*self.storage, &self.directory)?;
-        let names = entries.iter().filter_map(|entry| parse_partition_dir(entry).ok().flatten());
-        let names = names.filter(|name| !name.topic.starts_with('.') || self.is_partition(name).unwrap_or(true));
-        Ok(names.filter(|name| !name.topic.starts_with(RESERVED_PREFIX)).collect())
+        let mut names = Vec::new();
+        for entry in &entries {
+            let Ok(Some(name)) = parse_partition_dir(entry) else { continue };
+            // A hidden directory is skipped only if it is known not to be a partition.
+            let is_hidden = name.topic.starts_with('.');
+            if is_hidden && matches!(self.is_partition(&name), Ok(false)) {
+                continue;
+            }
+            if !name.topic.starts_with(RESERVED_PREFIX) {
+                names.push(name);
+            }
+        }
+        Ok(names)
     }
 
     /// Returns `true` if no partition of `topic` has ever held a record.
@@ -218,7 +238,8 @@ impl LogDir {
         let is_written =
             |entry: &DirEntry| entry.name.ends_with(".log") && (entry.len > 0 || entry.name != first_segment);
         for name in self.list_partitions()?.iter().filter(|name| name.topic == topic) {
-            if list(&*self.storage, &self.path(&name.to_string()))?.iter().any(is_written) {
+            let entries = list(&*self.storage, &self.path(&name.to_string()))?;
+            if entries.iter().any(is_written) {
                 return Ok(false);
             }
         }
@@ -232,15 +253,18 @@ impl LogDir {
         let path = self.path("space-check.tmp");
         let file = self.storage.open(&path, 0).or_else(|_| self.storage.create(&path, 0));
         let allocated = file.and_then(|file| file.extend(u64::from(count) * PARTITION_BYTES));
-        allocated
-            .and(self.storage.remove(&path))
-            .map_err(|error| Error::io("add partitions to", &self.directory, error))
+        // Remove the file even if the allocation failed.
+        let removed = self.storage.remove(&path);
+        let io_error = |error| Error::io("add partitions to", &self.directory, error);
+        allocated.map_err(io_error)?;
+        removed.map_err(io_error)
     }
 
     /// Returns whether a directory that is named like a partition really is one. It is not if it contains no partition
     /// files, or if it is hidden and unreadable.
     pub(super) fn is_partition(&self, name: &TopicPartition) -> Result<bool> {
         match check_is_partition(&*self.storage, &self.path(&name.to_string())) {
+            Ok(()) => Ok(true),
             Err(Error::InvalidLogDir { .. }) => Ok(false),
             // For example, `.Trash-1000` is readable only by its owner.
             Err(Error::Io { source, .. })
@@ -248,7 +272,7 @@ impl LogDir {
             {
                 Ok(false)
             }
-            result => result.map(|()| true),
+            Err(error) => Err(error),
         }
     }
 
@@ -274,15 +298,17 @@ impl LogDir {
         let is_unused = |entry: &DirEntry| {
             !is_own_file(entry) || entry.len == 0 || DERIVED_SUFFIXES.iter().any(|suffix| entry.name.ends_with(suffix))
         };
-        self.storage.list(&self.path(&name.to_string())).is_ok_and(|entries| entries.iter().all(is_unused))
+        let Ok(entries) = self.storage.list(&self.path(&name.to_string())) else { return false };
+        entries.iter().all(is_unused)
     }
 
     /// Reads the topic id from a partition's `partition.metadata`, if there is a valid one.
     pub(super) fn read_topic_id(&self, name: &TopicPartition) -> Result<Option<TopicId>> {
         let path = self.path(&name.to_string()).join(partition_metadata::NAME);
         match partition_metadata::read(&*self.storage, &path) {
+            Ok(id) => Ok(id.map(TopicId)),
             Err(Error::CorruptFile { .. }) => Ok(None),
-            result => Ok(result?.map(TopicId)),
+            Err(error) => Err(error),
         }
     }
 
@@ -292,10 +318,12 @@ impl LogDir {
         let path = self.path(&name.to_string()).join(partition_metadata::NAME);
         let expected = partition_metadata::render(&expected.0).into_bytes();
         let found = match read_all(&*self.storage, &path, expected.len() as u64) {
+            Ok(bytes) => bytes.unwrap_or_default(),
             Err(Error::CorruptFile { .. }) => return Ok(()),
-            result => result?.unwrap_or_default(),
+            Err(error) => return Err(error),
         };
-        if found.len() == expected.len() && found.iter().zip(&expected).filter(|(a, b)| a != b).count() == 1 {
+        let differing_bytes = found.iter().zip(&expected).filter(|(found, expected)| found != expected).count();
+        if found.len() == expected.len() && differing_bytes == 1 {
             trace::warn(&path, || "restoring the corrupt file from the cluster metadata");
             write_atomically(&*self.storage, &path, &expected)?;
         }
@@ -311,7 +339,8 @@ impl LogDir {
                 trace::warn(&path, || "restoring the corrupt file from the cluster metadata");
                 write_atomically(&*self.storage, &path, partition_metadata::render(&id.0).as_bytes())
             }
-            result => result.map(drop),
+            Err(error) => Err(error),
+            Ok(_) => Ok(()),
         }
     }
 
@@ -334,9 +363,11 @@ impl LogDir {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 self.remove_dangling_link(name)?;
                 // The process that deleted the directory may have been killed before syncing the parent.
-                return self.sync().map(|()| true);
+                self.sync()?;
+                return Ok(true);
             }
-            entries => entries.map_err(|error| Error::io("list", &directory, error))?,
+            Err(error) => return Err(Error::io("list", &directory, error)),
+            Ok(entries) => entries,
         };
         if self.read_topic_id(name)?.is_some_and(|found| found != topic_id) {
             return Ok(false);
@@ -405,32 +436,39 @@ impl LogDir {
     fn move_to_stray_directory(&self, name: &TopicPartition, topic_id: TopicId, parent: &Path) -> Result<PathBuf> {
         let storage = &*self.storage;
         let source = self.path(&name.to_string());
-        let is_topic_id = |entry: &DirEntry| entry.name == partition_metadata::NAME;
+        let is_topic_id_file = |entry: &DirEntry| entry.name == partition_metadata::NAME;
         let mut suffix = u128::from_be_bytes(topic_id.0);
         let target = loop {
             // The topic name is shortened so that the whole name fits in 255 bytes.
             let target = parent.join(format!("{:.200}-{}.{suffix:032x}-stray", name.topic, name.partition));
-            if !list_or_create(storage, &target)?.iter().any(is_topic_id) {
+            let entries = list_or_create(storage, &target)?;
+            let is_taken = entries.iter().any(is_topic_id_file);
+            if !is_taken {
                 break target;
             }
             suffix = suffix.wrapping_add(1);
         };
         restrict_access(storage, &target, &source)?;
         sync_directory(storage, parent)?;
-        let (last, first): (Vec<_>, Vec<_>) =
-            list(storage, &source)?.into_iter().filter(is_own_file).partition(is_topic_id);
-        for entries in [first, last] {
-            for entry in entries {
-                let path = source.join(&entry.name);
-                if let Err(error) = storage.rename(&path, &target.join(&entry.name)) {
-                    remove_if_unused(storage, &target)?;
-                    return Err(Error::io("rename", path, error));
-                }
-            }
-            sync_directory(storage, &target)?;
-            sync_directory(storage, &source)?;
-        }
+        let own_files = list(storage, &source)?.into_iter().filter(is_own_file);
+        let (topic_id_files, other_files): (Vec<_>, Vec<_>) = own_files.partition(is_topic_id_file);
+        self.move_files(&other_files, &source, &target)?;
+        self.move_files(&topic_id_files, &source, &target)?;
         Ok(target)
+    }
+
+    /// Durably moves `entries` from the directory `source` to the directory `target`.
+    fn move_files(&self, entries: &[DirEntry], source: &Path, target: &Path) -> Result<()> {
+        let storage = &*self.storage;
+        for entry in entries {
+            let path = source.join(&entry.name);
+            if let Err(error) = storage.rename(&path, &target.join(&entry.name)) {
+                remove_if_unused(storage, target)?;
+                return Err(Error::io("rename", path, error));
+            }
+        }
+        sync_directory(storage, target)?;
+        sync_directory(storage, source)
     }
 
     /// Makes the directory's entries durable.
@@ -439,15 +477,19 @@ impl LogDir {
     }
 
     pub(super) fn unlock(&self) {
-        self.locks.lock().clear();
+        *self.locks.lock() = None;
     }
 }
 
 /// Reads `meta.properties`. If `can_rebuild` is set, a corrupt file counts as missing, and startup writes it again from
 /// the configuration or metadata.
 fn read_meta_properties(storage: &dyn Storage, directory: &Path, can_rebuild: bool) -> Result<Option<MetaProperties>> {
-    let read = if can_rebuild { properties::read_if_intact } else { properties::read };
-    read(storage, &directory.join(META_PROPERTIES_FILE))
+    let path = directory.join(META_PROPERTIES_FILE);
+    if can_rebuild { properties::read_if_intact(storage, &path) } else { properties::read(storage, &path) }
+}
+
+fn contains(entries: &[DirEntry], name: &str) -> bool {
+    entries.iter().any(|entry| entry.name == name)
 }
 
 /// Checks that `meta.properties` has the expected cluster id, if both are present.
@@ -469,11 +511,10 @@ pub(super) fn check_meta_properties(
 
 /// Rejects a Kafka broker's directory and the target of an unfinished import.
 pub(super) fn check_no_import_needed(directory: &Path, entries: &[DirEntry]) -> Result<()> {
-    let contains = |name: &str| entries.iter().any(|entry| entry.name == name);
-    let is_log = contains(METADATA_DIR) || contains(NODE_STATE_FILE);
-    let reason = if contains(IMPORT_MARKER_FILE) {
+    let is_log = contains(entries, METADATA_DIR) || contains(entries, NODE_STATE_FILE);
+    let reason = if contains(entries, IMPORT_MARKER_FILE) {
         LogDirProblem::UnfinishedImport
-    } else if contains(KAFKA_METADATA_DIR) && contains(META_PROPERTIES_FILE) && !is_log {
+    } else if contains(entries, KAFKA_METADATA_DIR) && contains(entries, META_PROPERTIES_FILE) && !is_log {
         LogDirProblem::KafkaBroker
     } else {
         return Ok(());
@@ -503,14 +544,17 @@ pub(super) fn reject_partition_dir(directory: &Path, entries: &[DirEntry]) -> Re
 
 /// Checks, before the first open writes anything, that every directory named like a partition is one.
 fn check_importable(storage: &dyn Storage, directory: &Path, entries: &[DirEntry]) -> Result<()> {
-    let partitions = entries
-        .iter()
-        .filter(|entry| !entry.name.starts_with('.') && matches!(parse_partition_dir(entry), Ok(Some(_))));
-    partitions.map(|entry| directory.join(&entry.name)).try_for_each(|path| check_is_partition(storage, &path))
+    for entry in entries.iter().filter(|entry| !entry.name.starts_with('.')) {
+        if let Ok(Some(_)) = parse_partition_dir(entry) {
+            check_is_partition(storage, &directory.join(&entry.name))?;
+        }
+    }
+    Ok(())
 }
 
 fn check_is_partition(storage: &dyn Storage, path: &Path) -> Result<()> {
-    if list(storage, path)?.iter().any(|entry| !entry.is_directory && is_partition_file(&entry.name)) {
+    let entries = list(storage, path)?;
+    if entries.iter().any(|entry| !entry.is_directory && is_partition_file(&entry.name)) {
         return Ok(());
     }
     let reason = LogDirProblem::NotAPartition("it is named like a partition but contains no partition files");
@@ -542,13 +586,12 @@ pub(super) fn parse_partition_dir(entry: &DirEntry) -> std::result::Result<Optio
     if !entry.is_directory || has_ignored_suffix || IGNORED_DIRS.contains(&name) {
         return Ok(None);
     }
-    match TopicPartition::from_directory_name(name).map_err(|error| error.reason)? {
-        parsed if parsed.to_string() != name || parsed.partition >= MAX_PARTITIONS => {
-            Err("partition index must be below 100000 and have no leading zeros")
-        }
-        parsed if parsed.topic.starts_with(KAFKA_METADATA_TOPIC) => {
-            Err("a Kafka broker's metadata log can be read only by `LogBuilder::import_from_kafka`")
-        }
-        partition => Ok(Some(partition)),
+    let parsed = TopicPartition::from_directory_name(name).map_err(|error| error.reason)?;
+    if parsed.to_string() != name || parsed.partition >= MAX_PARTITIONS {
+        return Err("partition index must be below 100000 and have no leading zeros");
     }
+    if parsed.topic.starts_with(KAFKA_METADATA_TOPIC) {
+        return Err("a Kafka broker's metadata log can be read only by `LogBuilder::import_from_kafka`");
+    }
+    Ok(Some(parsed))
 }

@@ -185,13 +185,19 @@ impl LogManager {
     /// files if it was once opened on its own, outside a log.
     pub(super) fn finish_startup(&self) -> Result<()> {
         let topics = self.topics.snapshot();
-        self.all_partitions(&topics).try_for_each(Partition::stage_checkpoints)?;
+        for partition in self.all_partitions(&topics) {
+            partition.stage_checkpoints()?;
+        }
         if !self.all_partitions(&topics).any(Partition::has_standalone_files) {
             // Maintenance saves the checkpoints once there is space.
-            return skip_if_disk_full(self.checkpoints.save()).map(drop);
+            skip_if_disk_full(self.checkpoints.save())?;
+            return Ok(());
         }
         self.checkpoints.save()?;
-        self.all_partitions(&topics).try_for_each(Partition::remove_standalone_files)
+        for partition in self.all_partitions(&topics) {
+            partition.remove_standalone_files()?;
+        }
+        Ok(())
     }
 
     pub(super) fn save_checkpoints(&self) -> Result<()> {
@@ -233,7 +239,7 @@ impl LogManager {
         let opened = self.open_missing_partitions(image, &current, failures);
         let topics = build_topics(image, &current, opened, failures, &|topic| self.partition_config(topic));
         let is_changed = topics.len() != current.len()
-            || topics.iter().zip(&*current).any(|((_, new), (_, old))| !Arc::ptr_eq(new, old));
+            || topics.values().zip(current.values()).any(|(new, old)| !Arc::ptr_eq(new, old));
         if is_changed {
             self.topics.publish(topics);
         }
@@ -243,12 +249,15 @@ impl LogManager {
     pub(super) fn close_topic(&self, name: &str, id: TopicId) {
         self.topics.forget_unavailable(id);
         let mut topics = Topics::clone(&self.topics.snapshot());
-        if topics.get(name).is_some_and(|topic| topic.id == id)
-            && let Some(topic) = topics.remove(name)
-        {
-            self.metrics.publish_topic_deletion(&topic, topics);
+        let is_published = topics.get(name).is_some_and(|topic| topic.id == id);
+        if !is_published {
+            return;
+        }
+        let Some(topic) = topics.remove(name) else { return };
+        self.metrics.publish_topic_deletion(&topic, topics);
+        for partition in topic.local_partitions() {
             // Errors do not matter, because the files are about to be deleted.
-            topic.local_partitions().for_each(|partition| drop(partition.close_with_reason(CloseReason::TopicDeleted)));
+            let _ = partition.close_with_reason(CloseReason::TopicDeleted);
         }
     }
 
@@ -257,7 +266,9 @@ impl LogManager {
         self.close_topic(name, id);
         let indexes: Vec<u32> = (0..partitions).collect();
         let results = self.scheduler.parallel_map(&indexes, |index| self.remove_partition(name, id, *index));
-        results.into_iter().collect::<Result<()>>()?;
+        for result in results {
+            result?;
+        }
         self.log_dir.sync()?;
         // Save the checkpoints now, so that a new topic with the same name cannot inherit the old entries.
         self.checkpoints.save()
@@ -275,18 +286,21 @@ impl LogManager {
         let topics = self.topics.snapshot();
         let is_open =
             |name: &TopicPartition| topics.get(&*name.topic).is_some_and(|topic| topic.replica(name.partition).is_ok());
-        let (mut strays, mut result) = (Vec::new(), Ok(()));
-        for name in self.log_dir.list_partitions()?.into_iter().filter(|name| !is_open(name)) {
-            let corrected =
-                image.topic(&name.topic).map_or(Ok(()), |topic| self.log_dir.correct_topic_id(&name, topic.id));
-            match corrected.and_then(|()| self.log_dir.read_topic_id(&name)) {
+        let mut strays = Vec::new();
+        let mut result = Ok(());
+        for name in self.log_dir.list_partitions()? {
+            if is_open(&name) {
+                continue;
+            }
+            match self.read_corrected_topic_id(image, &name) {
                 Ok(Some(id)) if self.is_foreign(image, &name, id) => {
                     // If this log has a topic of the same name, the foreign directory may have overwritten that topic's
                     // replica. In that case, keep the checkpoint so that `is_suspect` detects the loss.
                     if image.topic(&name.topic).is_none() {
                         self.checkpoints.remove(&name);
                     }
-                    result = result.and(self.set_aside(&name, id, &format!("the cluster does not know topic id {id}")));
+                    let moved = self.set_aside(&name, id, &format!("the cluster does not know topic id {id}"));
+                    keep_first_error(&mut result, moved);
                 }
                 Ok(Some(id)) if is_stray(id, &name) => {
                     self.checkpoints.remove(&name);
@@ -302,7 +316,8 @@ impl LogManager {
                 }
                 Ok(None) => {
                     let assigned = image.topic(&name.topic).filter(|topic| !is_stray(topic.id, &name));
-                    result = result.and(self.resolve_unknown_topic_id(image, &name, assigned));
+                    let resolved = self.resolve_unknown_topic_id(image, &name, assigned);
+                    keep_first_error(&mut result, resolved);
                 }
                 Err(error @ Error::Io { .. }) => result = Err(error),
                 _ => {}
@@ -316,20 +331,35 @@ impl LogManager {
             };
             if is_obsolete {
                 self.checkpoints.remove(&name);
-                result = result.and(self.log_dir.remove_dangling_link(&name));
+                let removed = self.log_dir.remove_dangling_link(&name);
+                keep_first_error(&mut result, removed);
             }
         }
         // Save the checkpoints before deleting, because after a crash, a checkpoint entry without a directory would
         // look like a lost replica. Ignore a failure, because on a full disk the save can succeed only after the
         // deletion.
-        drop(self.checkpoints.save());
-        let results = self.scheduler.parallel_map(&strays, |(name, id)| {
-            self.log_dir.empty_partition(name)?;
-            self.log_dir.remove_partition(name, *id).map(drop)
-        });
+        let _ = self.checkpoints.save();
+        let removals = self.scheduler.parallel_map(&strays, |(name, id)| self.remove_stray(name, *id));
         self.log_dir.sync()?;
         self.checkpoints.save()?;
-        results.into_iter().fold(result, Result::and)
+        for removed in removals {
+            keep_first_error(&mut result, removed);
+        }
+        result
+    }
+
+    /// Reads a partition's topic id, after correcting it from `image` if it is corrupt.
+    fn read_corrected_topic_id(&self, image: &MetadataImage, name: &TopicPartition) -> Result<Option<TopicId>> {
+        if let Some(topic) = image.topic(&name.topic) {
+            self.log_dir.correct_topic_id(name, topic.id)?;
+        }
+        self.log_dir.read_topic_id(name)
+    }
+
+    fn remove_stray(&self, name: &TopicPartition, id: TopicId) -> Result<()> {
+        self.log_dir.empty_partition(name)?;
+        self.log_dir.remove_partition(name, id)?;
+        Ok(())
     }
 
     /// Handles a directory whose topic id is missing or corrupt. It may hold anything, so it is never deleted.
@@ -382,10 +412,15 @@ impl LogManager {
     /// if one of its syncs failed.
     pub(super) fn is_suspect(&self, request: &PartitionToOpen<'_>) -> bool {
         let name = request.name();
-        let was_poisoned =
-            || self.log_dir.storage.modified(&self.log_dir.path(&name.to_string()).join(SYNC_FAILED_FILE)).is_ok();
-        self.checkpoints.contains(&name)
-            && (!matches!(self.log_dir.read_topic_id(&name), Ok(Some(_))) || was_poisoned())
+        if !self.checkpoints.contains(&name) {
+            return false;
+        }
+        let has_topic_id = matches!(self.log_dir.read_topic_id(&name), Ok(Some(_)));
+        if !has_topic_id {
+            return true;
+        }
+        let sync_failed_file = self.log_dir.path(&name.to_string()).join(SYNC_FAILED_FILE);
+        self.log_dir.storage.modified(&sync_failed_file).is_ok()
     }
 
     /// Opens or creates replicas, and returns the results in order. New replicas are checkpointed, so that
@@ -396,15 +431,36 @@ impl LogManager {
         }
         let results = self.scheduler.parallel_map(requests, |request| self.open_partition(request));
         let synced = self.log_dir.sync();
-        let is_new =
-            |partition: &&Partition| partition.log_end_offset() == Offset::ZERO && partition.recovery().is_intact();
-        let mut new = results.iter().flatten().filter(is_new).peekable();
-        let saved = synced.clone().and_then(|()| match new.peek() {
-            Some(_) => new.try_for_each(Partition::stage_checkpoints).and_then(|()| self.checkpoints.save()),
-            None => Ok(()),
-        });
-        let check = |opened: Partition| if is_new(&&opened) { &saved } else { &synced }.clone().map(|()| opened);
-        results.into_iter().map(|result| result.and_then(check)).collect()
+        let checkpointed = match &synced {
+            Ok(()) => self.checkpoint_new_replicas(&results),
+            Err(error) => Err(error.clone()),
+        };
+        // A new replica is usable once it is checkpointed. An existing one needs only the directory sync.
+        let check_usable = |opened: Result<Partition>| -> Result<Partition> {
+            let partition = opened?;
+            if is_new_replica(&partition) {
+                checkpointed.clone()?;
+            } else {
+                synced.clone()?;
+            }
+            Ok(partition)
+        };
+        results.into_iter().map(check_usable).collect()
+    }
+
+    /// Saves the checkpoints if any of the replicas that were opened is new.
+    fn checkpoint_new_replicas(&self, opened: &[Result<Partition>]) -> Result<()> {
+        let mut has_new_replica = false;
+        for partition in opened.iter().flatten() {
+            if is_new_replica(partition) {
+                partition.stage_checkpoints()?;
+                has_new_replica = true;
+            }
+        }
+        if has_new_replica {
+            self.checkpoints.save()?;
+        }
+        Ok(())
     }
 
     /// Sets whether the directory has partitions that are not published and may need recovery. If so, closing the log
@@ -423,13 +479,21 @@ impl LogManager {
 
     /// Closes all partitions and unlocks the directory. Marks the shutdown as clean unless there was an error.
     pub(super) fn close(&self, reason: CloseReason) -> Result<()> {
-        let result = self.close_partitions(reason).and_then(|()| {
-            // The records are durable, so a full disk only causes a recovery on the next open.
-            skip_if_disk_full(self.checkpoints.save().and_then(|()| self.mark_clean_shutdown())).map(drop)
-        });
+        let result = self.close_cleanly(reason);
         self.scheduler.notify_listeners();
         self.log_dir.unlock();
         result
+    }
+
+    /// Closes all partitions, saves the checkpoints and marks the shutdown as clean. Stops at the first error.
+    fn close_cleanly(&self, reason: CloseReason) -> Result<()> {
+        self.close_partitions(reason)?;
+        // The records are durable, so a full disk only causes a recovery on the next open.
+        let is_saved = skip_if_disk_full(self.checkpoints.save())?;
+        if is_saved {
+            skip_if_disk_full(self.mark_clean_shutdown())?;
+        }
+        Ok(())
     }
 
     /// Like [`Self::close`], but after a failed startup. The shutdown is clean only if the previous one was, because
@@ -447,8 +511,12 @@ impl LogManager {
         let topics = self.topics.snapshot();
         let partitions: Vec<_> = self.all_partitions(&topics).collect();
         let results = self.scheduler.parallel_map(&partitions, |partition| partition.close_with_reason(reason));
-        let journal_result = self.journal.close(results.iter().all(Result::is_ok));
-        results.into_iter().chain([journal_result]).collect()
+        let are_all_closed = results.iter().all(Result::is_ok);
+        let journal_result = self.journal.close(are_all_closed);
+        for result in results {
+            result?;
+        }
+        journal_result
     }
 
     fn all_partitions<'a>(&'a self, topics: &'a Topics) -> impl Iterator<Item = &'a Partition> {
@@ -469,7 +537,8 @@ impl LogManager {
 
     fn remove_partition(&self, topic: &str, id: TopicId, index: u32) -> Result<()> {
         let name = TopicPartition { topic: topic.to_owned(), partition: index };
-        if self.log_dir.remove_partition(&name, id)? {
+        let is_removed = self.log_dir.remove_partition(&name, id)?;
+        if is_removed {
             self.checkpoints.remove(&name);
         }
         Ok(())
@@ -485,10 +554,13 @@ impl LogManager {
         let mut missing = Vec::new();
         // Skip a topic until the deletion of its predecessor with the same name has finished.
         for metadata in image.topics().filter(|metadata| !failures.contains_key(&metadata.name)) {
-            let existing = current.get(metadata.name.as_str()).filter(|existing| existing.id == metadata.id);
-            let open_count = existing.map_or(0, |existing| existing.routes.len());
-            let open_count = u32::try_from(open_count).unwrap_or(u32::MAX);
-            missing.extend((open_count..metadata.config.partitions).map(|index| PartitionToOpen { metadata, index }));
+            let open_count = match published_topic(current, metadata) {
+                Some(existing) => existing.partition_count(),
+                None => 0,
+            };
+            for index in open_count..metadata.config.partitions {
+                missing.push(PartitionToOpen { metadata, index });
+            }
         }
         let mut opened: BTreeMap<String, Vec<Partition>> = BTreeMap::new();
         if missing.is_empty() {
@@ -498,9 +570,12 @@ impl LogManager {
         // One sync makes all new directory entries durable.
         let synced = self.log_dir.sync();
         for (request, result) in missing.iter().zip(results) {
-            match result.and_then(|partition| synced.clone().map(|()| partition)) {
-                Ok(partition) => opened.entry(request.metadata.name.clone()).or_default().push(partition),
-                Err(error) => drop(failures.entry(request.metadata.name.clone()).or_insert(error)),
+            let topic = request.metadata.name.clone();
+            match (result, synced.clone()) {
+                (Ok(partition), Ok(())) => opened.entry(topic).or_default().push(partition),
+                (Err(error), _) | (Ok(_), Err(error)) => {
+                    failures.entry(topic).or_insert(error);
+                }
             }
         }
         // A checkpoint entry shows that the directory must exist. If it cannot be written now, maintenance writes it.
@@ -569,25 +644,61 @@ fn build_topics(
     let mut topics = Topics::new();
     for metadata in image.topics() {
         let name = &metadata.name;
-        let existing = current.get(name.as_str()).filter(|existing| existing.id == metadata.id);
+        let existing = published_topic(current, metadata);
         let added = opened.remove(name).unwrap_or_default();
-        let is_unchanged = existing.is_some_and(|existing| added.is_empty() && existing.config == metadata.config);
-        let current_routes = existing.map_or(&[][..], |existing| &existing.routes);
-        if !is_unchanged && !failures.contains_key(name) {
-            // Update every partition even if one fails, because the new retention settings are already committed.
-            let partitions = existing.into_iter().flat_map(|existing| existing.local_partitions());
-            let results = partitions.map(|partition| partition.apply_config(partition_config(metadata)));
-            let result = results.fold(Ok(()), Result::and);
-            failures.extend(result.err().map(|error| (name.clone(), error)));
-        }
-        if is_unchanged || failures.contains_key(name) {
-            topics.extend(existing.map(|existing| (Arc::clone(&existing.name), Arc::clone(existing))));
+        let mut routes = Vec::new();
+        if let Some(existing) = existing {
+            let is_unchanged = added.is_empty() && existing.config == metadata.config;
+            if !is_unchanged
+                && !failures.contains_key(name)
+                && let Err(error) = reconfigure_partitions(existing, metadata, partition_config)
+            {
+                failures.insert(name.clone(), error);
+            }
+            if is_unchanged || failures.contains_key(name) {
+                topics.insert(Arc::clone(&existing.name), Arc::clone(existing));
+                continue;
+            }
+            routes.extend_from_slice(&existing.routes);
+        } else if failures.contains_key(name) {
             continue;
         }
-        let routes = current_routes.iter().cloned().chain(added.into_iter().map(Route::standalone)).collect();
+        routes.extend(added.into_iter().map(Route::standalone));
         let name: Arc<str> = Arc::from(name.as_str());
         let topic = Topic { name: Arc::clone(&name), id: metadata.id, config: metadata.config.clone(), routes };
         topics.insert(name, Arc::new(topic));
     }
     topics
+}
+
+/// Returns the published version of the topic that `metadata` describes, but not a deleted topic of the same name.
+fn published_topic<'t>(topics: &'t Topics, metadata: &TopicImage) -> Option<&'t Arc<Topic>> {
+    topics.get(metadata.name.as_str()).filter(|topic| topic.id == metadata.id)
+}
+
+/// Applies the configuration in `metadata` to the open partitions of `topic`, and returns the first error.
+fn reconfigure_partitions(
+    topic: &Topic,
+    metadata: &TopicImage,
+    partition_config: &dyn Fn(&TopicImage) -> PartitionConfig,
+) -> Result<()> {
+    let mut result = Ok(());
+    // Update every partition even if one fails, because the new retention settings are already committed.
+    for partition in topic.local_partitions() {
+        let applied = partition.apply_config(partition_config(metadata));
+        keep_first_error(&mut result, applied);
+    }
+    result
+}
+
+/// Returns `true` if a replica that was just opened is empty and has lost nothing.
+fn is_new_replica(partition: &Partition) -> bool {
+    partition.log_end_offset() == Offset::ZERO && partition.recovery().is_intact()
+}
+
+/// Stores `next` in `result`, unless that already holds an error.
+fn keep_first_error(result: &mut Result<()>, next: Result<()>) {
+    if result.is_ok() {
+        *result = next;
+    }
 }

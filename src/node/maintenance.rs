@@ -10,7 +10,7 @@ use super::log_manager::LogManager;
 use super::retention::RetentionManager;
 use super::scheduler::Worker;
 use crate::clock::{Clock, ClockReading, MonotonicTime};
-use crate::error::Error;
+use crate::error::{Error, Result};
 use crate::metrics;
 use crate::sync::Mutex;
 
@@ -34,6 +34,34 @@ struct LastRuns {
     metrics: MonotonicTime,
 }
 
+impl LastRuns {
+    /// Returns the jobs whose interval has elapsed, and records that they run at `now`.
+    fn take_due_jobs(&mut self, now: MonotonicTime) -> DueJobs {
+        let due = DueJobs {
+            maintenance: now >= self.maintenance.after(MAINTENANCE_INTERVAL),
+            checkpoint: now >= self.checkpoint.after(CHECKPOINT_INTERVAL),
+            metrics: now >= self.metrics.after(METRICS_INTERVAL),
+        };
+        if due.maintenance {
+            self.maintenance = now;
+        }
+        if due.checkpoint {
+            self.checkpoint = now;
+        }
+        if due.metrics {
+            self.metrics = now;
+        }
+        due
+    }
+}
+
+/// Whether each job must run now.
+struct DueJobs {
+    maintenance: bool,
+    checkpoint: bool,
+    metrics: bool,
+}
+
 impl Maintenance {
     pub(super) fn new(
         env: Arc<Environment>,
@@ -48,6 +76,37 @@ impl Maintenance {
 
     pub(super) const fn retention(&self) -> &RetentionManager {
         &self.retention
+    }
+
+    /// Runs the work that is repeated at every [`MAINTENANCE_INTERVAL`].
+    fn maintain(&self, now: ClockReading) {
+        let errors = self.env.background_errors();
+        // Apply pending configuration changes before retention deletes anything.
+        self.controller.reconcile();
+        self.retention.maintain_partitions(now, self.log_manager.reclaimer());
+        let reserve = self.log_manager.reserve();
+        if !reserve.is_complete()
+            && let Err(error) = self.run_if_open(|| reserve.refill())
+        {
+            errors.report("refill the disk reserve", &error);
+        }
+        if let Some(partition) = self.log_manager.metadata_partition()
+            && let Err(error) = partition.maintain(now)
+        {
+            errors.report("maintain the metadata log", &error);
+        }
+        self.log_manager.report_journal_errors();
+    }
+
+    /// Runs `operation` unless the node has closed or failed. Holds the admin lock, so that a concurrent shutdown
+    /// cannot unlock the directory meanwhile.
+    fn run_if_open(&self, operation: impl FnOnce() -> Result<()>) -> Result<()> {
+        self.controller.exclusively(|| {
+            if self.env.check_open().is_err() {
+                return Ok(());
+            }
+            operation()
+        })
     }
 
     fn report_error_count(&self) {
@@ -71,43 +130,20 @@ impl Worker for Maintenance {
     }
 
     fn run(&self, now: ClockReading) {
-        let (should_maintain, should_checkpoint, should_report) = {
-            let mut last_runs = self.last_runs.lock();
-            let restart_if_elapsed = |last: &mut MonotonicTime, interval| {
-                let elapsed = now.monotonic >= last.after(interval);
-                *last = if elapsed { now.monotonic } else { *last };
-                elapsed
-            };
-            let should_maintain = restart_if_elapsed(&mut last_runs.maintenance, MAINTENANCE_INTERVAL);
-            let should_checkpoint = restart_if_elapsed(&mut last_runs.checkpoint, CHECKPOINT_INTERVAL);
-            (should_maintain, should_checkpoint, restart_if_elapsed(&mut last_runs.metrics, METRICS_INTERVAL))
-        };
+        let due = self.last_runs.lock().take_due_jobs(now.monotonic);
         let errors = self.env.background_errors();
-        if should_maintain {
-            // Apply pending configuration changes before retention deletes anything.
-            self.controller.reconcile();
-            self.retention.maintain_partitions(now, self.log_manager.reclaimer());
-            let reserve = self.log_manager.reserve();
-            // Refill inside `exclusively`, so that a concurrent shutdown cannot unlock the directory meanwhile.
-            let refill = || self.env.check_open().map_or(Ok(()), |()| reserve.refill());
-            if !reserve.is_complete()
-                && let Err(error) = self.controller.exclusively(refill)
-            {
-                errors.report("refill the disk reserve", &error);
-            }
-            if let Some(Err(error)) = self.log_manager.metadata_partition().map(|partition| partition.maintain(now)) {
-                errors.report("maintain the metadata log", &error);
-            }
-            self.log_manager.report_journal_errors();
+        if due.maintenance {
+            self.maintain(now);
         }
-        if should_report {
+        if due.metrics {
             self.log_manager.metrics().report_topics();
         }
-        let save = || self.env.check_open().map_or(Ok(()), |()| self.log_manager.save_checkpoints());
-        if should_checkpoint && let Err(error) = self.controller.exclusively(save) {
+        if due.checkpoint
+            && let Err(error) = self.run_if_open(|| self.log_manager.save_checkpoints())
+        {
             errors.report("write checkpoints", &error);
         }
-        if should_maintain {
+        if due.maintenance {
             errors.remove_expired(now.monotonic);
             self.report_error_count();
         }

@@ -63,7 +63,11 @@ impl MetadataFeed {
 
     /// Returns the index after the last committed entry.
     pub(super) fn end(&self) -> Offset {
-        self.state.lock().last.map_or(Offset::ZERO, |last| last.index.plus(1))
+        let last = self.state.lock().last;
+        match last {
+            Some(last) => last.index.plus(1),
+            None => Offset::ZERO,
+        }
     }
 
     /// Returns the index of the oldest entry that [`Self::read`] can return.
@@ -81,7 +85,8 @@ impl MetadataFeed {
     pub(super) fn append(&self, entries: &[Entry]) -> Result<(), (Offset, String)> {
         let _write_guard = self.write_lock.lock();
         let mut next = self.end();
-        let entries = &entries[entries.partition_point(|entry| entry.index < next)..];
+        let applied_count = entries.partition_point(|entry| entry.index < next);
+        let entries = &entries[applied_count..];
         let Some(last) = entries.last() else { return Ok(()) };
         let mut image = MetadataImage::clone(&self.image());
         for entry in entries {
@@ -97,7 +102,9 @@ impl MetadataFeed {
         state.recent.extend(entries.iter().cloned());
         state.recent_bytes += entries.iter().map(|entry| entry.payload.len()).sum::<usize>();
         while state.recent.len() as u64 > self.snapshot_interval || state.recent_bytes > MAX_RECENT_BYTES {
-            state.recent_bytes -= state.recent.pop_front().map_or(0, |entry| entry.payload.len());
+            if let Some(oldest) = state.recent.pop_front() {
+                state.recent_bytes -= oldest.payload.len();
+            }
         }
         drop(state);
         self.changed.notify();
@@ -118,18 +125,23 @@ impl MetadataFeed {
     pub(super) fn read(&self, start: Offset, max_bytes: usize) -> Vec<Entry> {
         let state = self.state.lock();
         let Ok(position) = state.recent.binary_search_by_key(&start, |entry| entry.index) else { return Vec::new() };
+        let mut entries = Vec::new();
         let mut bytes = 0;
-        let fits = |entry: &&Entry| {
+        for entry in state.recent.range(position..) {
             bytes += entry.payload.len();
-            bytes <= max_bytes
-        };
-        state.recent.range(position..).take_while(fits).cloned().collect()
+            if bytes > max_bytes {
+                break;
+            }
+            entries.push(entry.clone());
+        }
+        entries
     }
 
     /// Serializes the image. Returns `None` if nothing is committed.
     pub(super) fn snapshot(&self) -> Option<Snapshot> {
         let state = self.state.lock();
-        let (last, image) = (state.last?, Arc::clone(&state.image));
+        let last = state.last?;
+        let image = Arc::clone(&state.image);
         drop(state);
         Some((last, image.snapshot().into()))
     }
@@ -151,13 +163,17 @@ pub(super) fn encode_entry(events: &[Event]) -> Bytes {
 /// Applies the events of an entry. After an error, the image must be discarded.
 fn replay_entry(image: &mut MetadataImage, entry: &Entry) -> Result<(), String> {
     let context = EventContext { offset: entry.index, timestamp: None, producer: None };
-    decode_entry(entry)?.iter().for_each(|event| image.apply(context, event));
+    let events = decode_entry(entry)?;
+    for event in &events {
+        image.apply(context, event);
+    }
     Ok(())
 }
 
 /// Reverses [`encode_entry`].
 pub(super) fn decode_entry(entry: &Entry) -> Result<Vec<Event>, String> {
-    let (mut rest, mut events) = (&*entry.payload, Vec::new());
+    let mut rest = &*entry.payload;
+    let mut events = Vec::new();
     while !rest.is_empty() {
         let (length, tail) = rest.split_first_chunk().ok_or("entry ends in the middle of an event length")?;
         let length = usize::try_from(u32::from_be_bytes(*length)).map_err(|_| "event length is out of range")?;

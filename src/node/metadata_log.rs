@@ -130,23 +130,38 @@ impl MetadataLog {
 
     /// Reads and validates the snapshot. After a crash it may be newer than the log's snapshot marker, but never older.
     fn load_snapshot(&self, raft_log: &RaftLog) -> Result<Option<Snapshot>> {
-        let read = |name| {
-            let bytes = read_framed(&*self.storage, &self.path.join(name), SNAPSHOT_VERSION, MAX_SNAPSHOT_BYTES)?;
-            let snapshot = bytes.map(|bytes| parse_snapshot(&bytes)).transpose();
-            snapshot.map_err(|reason| self.corruption_error(raft_log.start_index(), reason))
-        };
-        let mut snapshot = read(SNAPSHOT_FILE)?;
-        if snapshot.as_ref().map(|(id, _)| *id) < raft_log.snapshot()
-            && let Some((last_included, bytes)) = read(RECEIVED_SNAPSHOT_FILE)?
+        let mut snapshot = self.read_snapshot_file(SNAPSHOT_FILE, raft_log)?;
+        let stored_id = snapshot.as_ref().map(|(last_included, _)| *last_included);
+        // A missing snapshot is `None`, which is less than any id.
+        if stored_id < raft_log.snapshot()
+            && let Some((last_included, bytes)) = self.read_snapshot_file(RECEIVED_SNAPSHOT_FILE, raft_log)?
         {
             // Finish an interrupted installation.
             self.write_snapshot_file(SNAPSHOT_FILE, last_included, &bytes)?;
             snapshot = Some((last_included, bytes));
         }
+        let snapshot_id = snapshot.as_ref().map(|(last_included, _)| *last_included);
+        self.check_snapshot_matches_log(snapshot_id, raft_log)?;
+        Ok(snapshot)
+    }
+
+    /// Returns `None` if the file does not exist. Corruption is reported at the start of `raft_log`.
+    fn read_snapshot_file(&self, name: &str, raft_log: &RaftLog) -> Result<Option<Snapshot>> {
+        let path = self.path.join(name);
+        let Some(bytes) = read_framed(&*self.storage, &path, SNAPSHOT_VERSION, MAX_SNAPSHOT_BYTES)? else {
+            return Ok(None);
+        };
+        let snapshot =
+            parse_snapshot(&bytes).map_err(|reason| self.corruption_error(raft_log.start_index(), reason))?;
+        Ok(Some(snapshot))
+    }
+
+    /// Checks that neither the log nor the snapshot was lost. `snapshot_id` is the snapshot's last included entry.
+    fn check_snapshot_matches_log(&self, snapshot_id: Option<EntryId>, raft_log: &RaftLog) -> Result<()> {
         // A snapshot contains only synced entries, so a shorter log has lost data. New entries would reuse indexes that
         // the snapshot covers, and replay would skip them.
-        if let Some((last_included, _)) =
-            snapshot.as_ref().filter(|(last_included, _)| last_included.index >= raft_log.end_index())
+        if let Some(last_included) = snapshot_id
+            && last_included.index >= raft_log.end_index()
         {
             return Err(self.corruption_error(
                 raft_log.end_index(),
@@ -160,15 +175,14 @@ impl MetadataLog {
                 format!("the log starts at offset {} but has no snapshot marker", self.partition.log_start_offset());
             return Err(self.corruption_error(self.partition.log_start_offset(), reason));
         }
-        let covers =
-            |last_included: EntryId| snapshot.as_ref().is_some_and(|(snapshot_id, _)| *snapshot_id >= last_included);
-        match raft_log.snapshot() {
-            Some(last_included) if !covers(last_included) => Err(self.corruption_error(
-                raft_log.start_index(),
-                format!("the snapshot up to entry {last_included} is missing"),
-            )),
-            _ => Ok(snapshot),
+        if let Some(marker_id) = raft_log.snapshot() {
+            let is_covered = snapshot_id.is_some_and(|snapshot_id| snapshot_id >= marker_id);
+            if !is_covered {
+                let reason = format!("the snapshot up to entry {marker_id} is missing");
+                return Err(self.corruption_error(raft_log.start_index(), reason));
+            }
         }
+        Ok(())
     }
 
     /// Appends the quorum's records as one batch. The caller must wait for the sync by passing the returned ticket to
@@ -195,7 +209,8 @@ impl MetadataLog {
         self.partition.roll()?;
         let new_start_offset = self.partition.log_end_offset();
         self.append_all(raft_log)?;
-        self.partition.advance_log_start_offset(new_start_offset).map(drop)
+        self.partition.advance_log_start_offset(new_start_offset)?;
+        Ok(())
     }
 
     /// Durably appends the records that reproduce `raft_log`.
@@ -206,7 +221,8 @@ impl MetadataLog {
             bytes += record.encode().len();
             batch.push(record);
             if bytes >= REWRITE_BATCH_BYTES {
-                self.append_records(&std::mem::take(&mut batch))?;
+                self.append_records(&batch)?;
+                batch.clear();
                 bytes = 0;
             }
         }
@@ -257,15 +273,16 @@ pub(super) fn read_image(source: &PartitionSource) -> Result<sync::Arc<MetadataI
         })?;
         replay.finish().map_err(|reason| corrupt(end.unwrap_or_default(), reason))
     })?;
-    let (feed, start) = (MetadataFeed::default(), raft_log.start_index());
+    let feed = MetadataFeed::default();
+    let start = raft_log.start_index();
     // The writer removes `RECEIVED_SNAPSHOT_FILE` only after it has updated `SNAPSHOT_FILE`. Reading them in this order
     // therefore cannot miss the latest snapshot.
     for name in [RECEIVED_SNAPSHOT_FILE, SNAPSHOT_FILE] {
-        if let Some(bytes) = read_framed(&*source.log.storage, &path.join(name), SNAPSHOT_VERSION, MAX_SNAPSHOT_BYTES)?
-        {
-            let (last_included, bytes) = parse_snapshot(&bytes).map_err(|reason| corrupt(start, reason))?;
-            feed.restore(last_included, MetadataImage::restore(&bytes).map_err(|reason| corrupt(start, reason))?);
-        }
+        let content = read_framed(&*source.log.storage, &path.join(name), SNAPSHOT_VERSION, MAX_SNAPSHOT_BYTES)?;
+        let Some(content) = content else { continue };
+        let (last_included, bytes) = parse_snapshot(&content).map_err(|reason| corrupt(start, reason))?;
+        let image = MetadataImage::restore(&bytes).map_err(|reason| corrupt(start, reason))?;
+        feed.restore(last_included, image);
     }
     if feed.end() < start {
         return Err(corrupt(start, "the snapshot is missing".to_owned()));
@@ -285,21 +302,27 @@ pub(super) fn files_for_image(image: &MetadataImage) -> Result<[(&'static str, V
     }
     let mut batch = builder.encode()?.to_vec();
     set_leader_epoch(&mut batch, LeaderEpoch(0));
+    let snapshot = encode_snapshot(last_included, &image.snapshot());
     Ok([
         ("00000000000000000000.log", batch),
-        (SNAPSHOT_FILE, framed::frame(SNAPSHOT_VERSION, &encode_snapshot(last_included, &image.snapshot()))),
+        (SNAPSHOT_FILE, framed::frame(SNAPSHOT_VERSION, &snapshot)),
         (partition_metadata::NAME, partition_metadata::render(&METADATA_TOPIC_ID.0).into_bytes()),
     ])
 }
 
 fn encode_snapshot(last_included: EntryId, snapshot: &[u8]) -> Vec<u8> {
-    [&last_included.index.to_i64().to_be_bytes()[..], &last_included.epoch.0.to_be_bytes(), snapshot].concat()
+    let mut bytes = Vec::new();
+    bytes.extend_from_slice(&last_included.index.to_i64().to_be_bytes());
+    bytes.extend_from_slice(&last_included.epoch.0.to_be_bytes());
+    bytes.extend_from_slice(snapshot);
+    bytes
 }
 
 pub(super) fn parse_snapshot(bytes: &Bytes) -> std::result::Result<Snapshot, String> {
     let mut reader = FieldReader::new(bytes);
     let index = Offset::from_i64(reader.i64("the snapshot index")?).ok_or("the snapshot index is negative")?;
     let epoch = LeaderEpoch::from_i32(reader.i32("the snapshot epoch")?).ok_or("the snapshot epoch is negative")?;
-    let content = bytes.slice(bytes.len() - reader.remaining().len()..);
+    let header_len = bytes.len() - reader.remaining().len();
+    let content = bytes.slice(header_len..);
     Ok((EntryId { index, epoch }, content))
 }

@@ -98,8 +98,11 @@ impl LogMetrics {
         let deleted = self.deleted.lock();
         let mut totals = LogTotals { counters: deleted.counters, ..LogTotals::default() };
         for topic in self.topics.snapshot().values() {
-            let count = if is_internal(&topic.name) { &mut totals.internal_topics } else { &mut totals.topics };
-            *count += 1;
+            if is_internal(&topic.name) {
+                totals.internal_topics += 1;
+            } else {
+                totals.topics += 1;
+            }
             for partition in topic.local_partitions() {
                 totals.add_partition(partition);
             }
@@ -114,7 +117,8 @@ impl LogMetrics {
         let mut deleted = self.deleted.lock();
         deleted.counters = deleted.counters.plus(counters);
         if metrics::ENABLED {
-            let (name, partitions) = (Arc::clone(&topic.name), topic.routes.len());
+            let name = Arc::clone(&topic.name);
+            let partitions = topic.routes.len();
             deleted.unreported.push(DeletedTopic { name, id: topic.id, partitions, counters });
         }
         self.topics.publish(topics);
@@ -125,9 +129,10 @@ impl LogMetrics {
     pub(super) fn publish_replica_removal(&self, removed: &[Partition], topics: Topics) {
         let mut reported = self.reported.lock();
         if metrics::ENABLED {
-            for (old, new) in
-                self.topics.snapshot().values().zip(topics.values()).filter(|(old, new)| !Arc::ptr_eq(old, new))
-            {
+            for (old, new) in self.topics.snapshot().values().zip(topics.values()) {
+                if Arc::ptr_eq(old, new) {
+                    continue;
+                }
                 let previous = reported.insert(new.id, Counters::for_topic(new));
                 report_counter_deltas(&old.name, previous.unwrap_or_default(), Counters::for_topic(old));
             }
@@ -156,9 +161,9 @@ impl LogMetrics {
             }
         }
         for topic in self.topics.snapshot().values() {
-            let previous = reported.entry(topic.id).or_default();
             let counters = report_topic_gauges(topic);
-            report_counter_deltas(&topic.name, std::mem::replace(previous, counters), counters);
+            let previous = reported.insert(topic.id, counters);
+            report_counter_deltas(&topic.name, previous.unwrap_or_default(), counters);
         }
     }
 
@@ -170,10 +175,12 @@ impl LogMetrics {
         metrics::describe();
         for partition in self.topics.snapshot().values().flat_map(|topic| topic.local_partitions()) {
             let recovery = partition.recovery();
-            let outcome = match () {
-                () if !recovery.is_intact() => "corrupt",
-                () if recovery.clean_shutdown => "clean",
-                () => "recovered",
+            let outcome = if !recovery.is_intact() {
+                "corrupt"
+            } else if recovery.clean_shutdown {
+                "clean"
+            } else {
+                "recovered"
             };
             metrics::RECOVERIES.increment(&[outcome], 1);
         }

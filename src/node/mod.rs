@@ -254,14 +254,18 @@ impl Node {
             },
         );
         log_manager.start_journal();
-        let (log_manager, metadata) = (Arc::new(log_manager), Arc::new(MetadataCache::new()));
+        let log_manager = Arc::new(log_manager);
+        let metadata = Arc::new(MetadataCache::new());
         let mode = match mode {
-            StartupMode::Standalone(controller) => ControllerMode::Standalone(Box::new(StandaloneController::new(
-                Arc::clone(&env),
-                *controller,
-                Arc::clone(&metadata),
-                Arc::clone(&log_manager),
-            ))),
+            StartupMode::Standalone(controller) => {
+                let controller = StandaloneController::new(
+                    Arc::clone(&env),
+                    *controller,
+                    Arc::clone(&metadata),
+                    Arc::clone(&log_manager),
+                );
+                ControllerMode::Standalone(Box::new(controller))
+            }
             StartupMode::Cluster(member) => {
                 log_manager.set_needs_recovery(!was_clean);
                 let replicas = ReplicaManager::new(
@@ -344,8 +348,13 @@ impl Node {
         );
         let appender = LeaderAppender::new(Arc::clone(scheduler.executor()), Arc::clone(&transactions));
         if env.cluster().is_some() {
-            let (executor, topics) = (Arc::clone(scheduler.executor()), Arc::clone(topics));
-            ProduceHandler { node: env.node_id(), executor, topics, appender: appender.clone() }.register(&router);
+            let handler = ProduceHandler {
+                node: env.node_id(),
+                executor: Arc::clone(scheduler.executor()),
+                topics: Arc::clone(topics),
+                appender: appender.clone(),
+            };
+            handler.register(&router);
         }
         let retention = RetentionManager::new(
             Arc::clone(&env),
@@ -383,7 +392,8 @@ impl Node {
             self.producer_ids.skip_known();
         } else {
             let executor = self.scheduler.executor();
-            executor.spawn(Arc::clone(&self.producer_ids).prefetch(Arc::clone(executor))).detach();
+            let prefetch = Arc::clone(&self.producer_ids).prefetch(Arc::clone(executor));
+            executor.spawn(prefetch).detach();
         }
         self.log_manager.reserve().refill()?;
         self.groups.local_coordinator().start();
@@ -429,7 +439,8 @@ impl Node {
         if let Some(member) = self.controller.cluster() {
             member.leave();
         }
-        if !self.env.mark_closed(reason) {
+        let was_open = self.env.mark_closed(reason);
+        if !was_open {
             return Ok(());
         }
         self.scheduler.close();
@@ -457,7 +468,8 @@ impl Node {
         if self.scheduler.is_background_thread() {
             return None;
         }
-        let _wait = ThreadWait::begin(holder?)?;
+        let holder = holder?;
+        let _wait = ThreadWait::begin(holder)?;
         Some(self.close_lock.lock())
     }
 
@@ -496,15 +508,20 @@ impl Node {
     /// Returns a topic, which must have `partition` if one is given. If either is unknown, catches up with the
     /// controller's metadata and looks again.
     pub(crate) fn find_topic(&self, name: &str, partition: Option<u32>) -> Result<Arc<Topic>> {
-        let find = || -> Result<_> {
-            let topic = self.local_topics().get(name)?;
-            partition.map(|index| topic.route(index)).transpose()?;
-            Ok(topic)
-        };
-        find().or_else(|_| {
-            self.sync_metadata();
-            find()
-        })
+        if let Ok(topic) = self.find_known_topic(name, partition) {
+            return Ok(topic);
+        }
+        self.sync_metadata();
+        self.find_known_topic(name, partition)
+    }
+
+    /// Like [`Self::find_topic`], but uses only the metadata that this node already has.
+    fn find_known_topic(&self, name: &str, partition: Option<u32>) -> Result<Arc<Topic>> {
+        let topic = self.local_topics().get(name)?;
+        if let Some(index) = partition {
+            topic.route(index)?;
+        }
+        Ok(topic)
     }
 
     pub(crate) const fn partitions(&self) -> &Arc<PartitionClient> {
@@ -521,18 +538,21 @@ impl Node {
 
     /// Catches up with the controller's metadata, or gives up if the controller does not respond soon.
     pub(crate) fn sync_metadata(&self) {
-        drop(self.scheduler.block_on(self.sync_metadata_async()));
+        // After a failure, the caller continues with the metadata that this node already has.
+        let _ = self.scheduler.block_on(self.sync_metadata_async());
     }
 
     /// Like [`Self::sync_metadata`], but does not block the thread.
     pub(crate) fn sync_metadata_async(&self) -> impl Future<Output = Result<()>> + use<> {
-        let (controller, deadline) = (Arc::clone(&self.controller), self.env.request_deadline());
+        let controller = Arc::clone(&self.controller);
+        let deadline = self.env.request_deadline();
         async move { controller.sync_metadata(deadline).await }
     }
 
     /// Creates the client through which a producer reaches the leaders of a cluster.
     pub(crate) fn produce_client(&self, acks: Acks, transactional_id: Option<&str>) -> ProduceClient {
-        let (executor, router) = (Arc::clone(self.scheduler.executor()), Arc::clone(&self.router));
+        let executor = Arc::clone(self.scheduler.executor());
+        let router = Arc::clone(&self.router);
         let timeout = self.env.cluster().map(|cluster| cluster.request_timeout).unwrap_or_default();
         ProduceClient::new(executor, router, self.appender.clone(), timeout, acks, transactional_id.map(Arc::from))
     }
@@ -594,7 +614,8 @@ impl Drop for Node {
             mem::forget(Arc::clone(&self.transactions));
             mem::forget(self.appender.clone());
         } else if self.check_open().is_ok() || self.env.failure().is_some() {
-            drop(self.close_with(CloseReason::LogDropped));
+            // A destructor cannot return the error, and `close_with` logs it.
+            let _ = self.close_with(CloseReason::LogDropped);
         }
     }
 }

@@ -21,12 +21,13 @@ impl NextDeadline {
 
     /// Records a deadline. Returns `true` if it is earlier than the current one.
     pub(crate) fn schedule(&self, deadline: MonotonicTime) -> bool {
-        deadline.0 < self.0.fetch_min(deadline.0, Ordering::AcqRel)
+        let previous = self.0.fetch_min(deadline.0, Ordering::AcqRel);
+        deadline.0 < previous
     }
 
     pub(crate) fn get(&self) -> Option<MonotonicTime> {
         let deadline = self.0.load(Ordering::Acquire);
-        (deadline != NEVER).then_some(MonotonicTime(deadline))
+        if deadline == NEVER { None } else { Some(MonotonicTime(deadline)) }
     }
 
     /// If the deadline has been reached, clears it and returns `true`.

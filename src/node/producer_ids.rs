@@ -69,8 +69,8 @@ impl ProducerIdManager {
         }
         // `execute` also updates the local partitions to match the metadata. Errors from that step are ignored, because
         // they do not affect the block and background maintenance retries the update.
-        let (reply, _) =
-            controller.lock()?.execute(Command::AllocateProducerIds { min_id: ProducerId(available.min_id) });
+        let command = Command::AllocateProducerIds { min_id: ProducerId(available.min_id) };
+        let (reply, _) = controller.lock()?.execute(command);
         match reply? {
             Reply::ProducerIds { first } => {
                 available.block = first.0.saturating_add(1)..first.0.saturating_add(PRODUCER_ID_BLOCK_SIZE);
@@ -104,18 +104,23 @@ impl ProducerIdManager {
     /// In a cluster, replaces the block when half of it is used, so that producers can open while the controller is
     /// down.
     pub(super) async fn prefetch(self: Arc<Self>, executor: Arc<Executor>) {
-        let Some((member, cluster)) = self.controller.cluster().zip(self.env.cluster()) else { return };
-        let is_low = || {
-            let block = &self.available.lock().block;
-            block.end.saturating_sub(block.start) < PRODUCER_ID_BLOCK_SIZE / 2
-        };
+        let Some(member) = self.controller.cluster() else { return };
+        let Some(cluster) = self.env.cluster() else { return };
         while self.env.check_open().is_ok() {
-            self.id_taken.until(|| is_low().then_some(())).await;
-            if let Ok(block) = member.allocate_producer_ids(executor.now().after(cluster.api_timeout)).await {
+            self.id_taken.until(|| if self.is_block_low() { Some(()) } else { None }).await;
+            let deadline = executor.now().after(cluster.api_timeout);
+            if let Ok(block) = member.allocate_producer_ids(deadline).await {
                 self.available.lock().block = block;
             }
             executor.sleep(cluster.retry_backoff).await;
         }
+    }
+
+    /// Returns `true` if less than half of the current block is left.
+    fn is_block_low(&self) -> bool {
+        let available = self.available.lock();
+        let remaining = available.block.end.saturating_sub(available.block.start);
+        remaining < PRODUCER_ID_BLOCK_SIZE / 2
     }
 
     /// Returns a new id for which no partition has producer state. Imported partitions, and those that the application
@@ -123,13 +128,13 @@ impl ProducerIdManager {
     pub(super) fn allocate_unused(&self) -> Result<ProducerId> {
         loop {
             let id = self.allocate()?;
+            if self.env.cluster().is_some() {
+                return Ok(id);
+            }
             let topics = self.topics.snapshot();
-            if self.env.cluster().is_some()
-                || !topics
-                    .values()
-                    .flat_map(|topic| topic.local_partitions())
-                    .any(|partition| partition.has_producer(id))
-            {
+            let mut partitions = topics.values().flat_map(|topic| topic.local_partitions());
+            let is_used = partitions.any(|partition| partition.has_producer(id));
+            if !is_used {
                 return Ok(id);
             }
         }
@@ -140,7 +145,11 @@ impl ProducerIdManager {
         let topics = self.topics.snapshot();
         let partitions = topics.values().flat_map(|topic| topic.local_partitions());
         let max_id = partitions.filter_map(|partition| partition.max_producer_id(|id| id.0 < MAX_SKIPPED_ID)).max();
-        self.skip_below(ProducerId(max_id.map_or(0, |id| id.0.saturating_add(1))));
+        let next_id = match max_id {
+            Some(id) => id.0.saturating_add(1),
+            None => 0,
+        };
+        self.skip_below(ProducerId(next_id));
     }
 
     /// Returns the lowest id that may be assigned. Lower ids may be in use even if the controller never allocated them.

@@ -16,7 +16,7 @@ use super::executor::{Executor, Task};
 use super::group_client::GroupClient;
 use super::local_topics::{LocalTopics, Route, Target, Topic, Topics};
 use super::metrics::report_retention_metrics;
-use super::retention_loss::{LossHistory, RetentionLoss, RetentionLossQueue};
+use super::retention_loss::{LossHistory, PassLosses, RetentionLoss, RetentionLossQueue};
 use super::space_reclaimer::SpaceReclaimer;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::QuotaPolicy;
@@ -27,12 +27,24 @@ use crate::sync::Mutex;
 use crate::trace;
 use crate::types::{Offset, Timestamp, TopicPartition};
 
-/// How long a group's offsets remain usable after they were requested. Older offsets count as unknown, because the
-/// group's offsets may have been reset to an earlier position in the meantime.
+/// The time for which a group's offsets remain usable after they were requested. Older offsets count as unknown,
+/// because the group's offsets may have been reset to an earlier position in the meantime.
 const MAX_OFFSET_AGE: Duration = Duration::from_secs(5);
 
-/// A request for a group's offsets, and the time at which it expires.
-type OffsetFetch = (Task<Result<CommittedOffsets>>, MonotonicTime);
+/// A request for a group's offsets.
+struct OffsetFetch {
+    task: Task<Result<CommittedOffsets>>,
+    expires_at: MonotonicTime,
+}
+
+/// A segment that may be deleted to enforce the disk quota, together with all older segments of its partition.
+struct QuotaCandidate<'t> {
+    topic: &'t Topic,
+    partition: &'t Partition,
+    newest_timestamp: Timestamp,
+    bytes: u64,
+    end_offset: Offset,
+}
 
 /// Runs retention, and notifies subscribers when it deletes records despite a hold.
 pub(crate) struct RetentionManager {
@@ -80,29 +92,13 @@ impl RetentionManager {
         let group_offsets = self.take_offsets(&held_groups, now.monotonic);
         for topic in topics.values() {
             for partition in topic.local_partitions() {
-                // Report this first, because maintenance replaces the failed snapshot.
-                if let Some(error) = partition.snapshot_error() {
-                    self.env.background_errors().report("store a producer snapshot", &error);
-                }
-                match partition.maintain_with_group_progress(now, group_offsets.min_committed(topic, partition.name()))
-                {
-                    Ok(report) => {
-                        report_retention_metrics(topic, &report.deleted_segments);
-                        self.report_losses(&group_offsets, topic, partition, &report.deleted_segments);
-                    }
-                    Err(Error::Closed { .. }) => {}
-                    Err(error) => self.env.background_errors().report("maintain a partition", &error),
-                }
-                for error in partition.cleanup_errors() {
-                    self.env.background_errors().report("free the space of a partition", &error);
-                }
-                // Called only for its side effect: it updates the partition's count of appended bytes. New bytes must
-                // be counted before compaction or retention removes them.
-                partition.append_totals();
+                self.maintain_partition(topic, partition, &group_offsets, now);
             }
         }
         let excess_bytes = reclaimer.maintain(now);
-        if let Some(usage) = reclaimer.quota().filter(|usage| usage.quota().policy == QuotaPolicy::DeleteOldest) {
+        if let Some(usage) = reclaimer.quota()
+            && usage.quota().policy == QuotaPolicy::DeleteOldest
+        {
             let is_freed = self.delete_oldest(&topics, &group_offsets, excess_bytes, now.wall);
             // If deleting could not bring the log within its disk quota, make appends fail instead.
             usage.set_rejects_excess(!is_freed);
@@ -113,37 +109,53 @@ impl RetentionManager {
         }
     }
 
+    fn maintain_partition(
+        &self,
+        topic: &Topic,
+        partition: &Partition,
+        group_offsets: &HeldGroupOffsets,
+        now: ClockReading,
+    ) {
+        let errors = self.env.background_errors();
+        // Report this first, because maintenance replaces the failed snapshot.
+        if let Some(error) = partition.snapshot_error() {
+            errors.report("store a producer snapshot", &error);
+        }
+        let progress = group_offsets.min_committed(topic, partition.name());
+        match partition.maintain_with_group_progress(now, progress) {
+            Ok(report) => {
+                report_retention_metrics(topic, &report.deleted_segments);
+                self.report_losses(group_offsets, topic, partition, &report.deleted_segments);
+            }
+            Err(Error::Closed { .. }) => {}
+            Err(error) => errors.report("maintain a partition", &error),
+        }
+        for error in partition.cleanup_errors() {
+            errors.report("free the space of a partition", &error);
+        }
+        // Called only for its side effect: it updates the partition's count of appended bytes. New bytes must be
+        // counted before compaction or retention removes them.
+        partition.append_totals();
+    }
+
     /// Deletes the oldest segments of the whole log to free `bytes`. Returns `false` if it could not free that much.
     fn delete_oldest(&self, topics: &Topics, group_offsets: &HeldGroupOffsets, bytes: u64, now: Timestamp) -> bool {
         if bytes == 0 {
             return true;
         }
-        let mut candidates = Vec::new();
-        for topic in topics.values().filter(|topic| topic.config.partition.cleanup_policy.deletes()) {
-            for partition in topic.local_partitions() {
-                let segments = match partition.quota_candidates(bytes, now) {
-                    Ok(segments) => segments,
-                    Err(error) => {
-                        self.env.background_errors().report("enforce the disk quota", &error);
-                        continue;
-                    }
-                };
-                candidates.extend(segments.into_iter().map(|(newest, segment)| (newest, segment, topic, partition)));
-            }
-        }
-        // The sort is stable, so the segments of each partition stay in order.
-        candidates.sort_by_key(|(newest, ..)| *newest);
-        let (mut plan, mut planned_bytes) = (BTreeMap::new(), 0);
-        for (_, segment, topic, partition) in candidates {
+        // A later candidate of a partition replaces the earlier one, because deleting it deletes both.
+        let mut last_by_partition = BTreeMap::new();
+        let mut planned_bytes = 0;
+        for candidate in self.quota_candidates(topics, bytes, now) {
             if planned_bytes >= bytes {
                 break;
             }
-            planned_bytes += segment.bytes;
-            plan.insert(partition.name(), (topic, partition, segment.end_offset));
+            planned_bytes += candidate.bytes;
+            last_by_partition.insert(candidate.partition.name(), candidate);
         }
         let mut freed_bytes = 0;
-        for (topic, partition, end) in plan.into_values() {
-            match partition.delete_for_quota(end) {
+        for QuotaCandidate { topic, partition, end_offset, .. } in last_by_partition.into_values() {
+            match partition.delete_for_quota(end_offset) {
                 Ok(deleted) => {
                     trace::warn(partition.path(), || {
                         format!(
@@ -163,33 +175,79 @@ impl RetentionManager {
         freed_bytes >= bytes
     }
 
+    /// Returns the segments of all partitions that may be deleted to free `bytes`, oldest first.
+    fn quota_candidates<'t>(&self, topics: &'t Topics, bytes: u64, now: Timestamp) -> Vec<QuotaCandidate<'t>> {
+        let mut candidates = Vec::new();
+        for topic in topics.values().filter(|topic| topic.config.partition.cleanup_policy.deletes()) {
+            for partition in topic.local_partitions() {
+                let segments = match partition.quota_candidates(bytes, now) {
+                    Ok(segments) => segments,
+                    Err(error) => {
+                        self.env.background_errors().report("enforce the disk quota", &error);
+                        continue;
+                    }
+                };
+                for (newest_timestamp, segment) in segments {
+                    candidates.push(QuotaCandidate {
+                        topic,
+                        partition,
+                        newest_timestamp,
+                        bytes: segment.bytes,
+                        end_offset: segment.end_offset,
+                    });
+                }
+            }
+        }
+        // The sort is stable, so the segments of each partition stay in order.
+        candidates.sort_by_key(|candidate| candidate.newest_timestamp);
+        candidates
+    }
+
     /// Returns the offsets that are available without waiting for another node.
     fn take_offsets(&self, groups: &BTreeSet<&String>, now: MonotonicTime) -> HeldGroupOffsets {
-        if self.env.cluster().is_none() {
-            let fetch = |&group: &&String| {
-                Some((group.clone(), self.groups.fetch_offsets(group, None, /* require_stable */ false).ok()?))
-            };
-            return groups.iter().filter_map(fetch).collect();
+        if self.env.cluster().is_some() { self.take_arrived_offsets(now) } else { self.fetch_local_offsets(groups) }
+    }
+
+    /// Fetches the offsets from the coordinator of a standalone log.
+    fn fetch_local_offsets(&self, groups: &BTreeSet<&String>) -> HeldGroupOffsets {
+        let mut fetched = Vec::new();
+        for &group in groups {
+            if let Ok(offsets) = self.groups.fetch_offsets(group, None, /* require_stable */ false) {
+                fetched.push((group.clone(), offsets));
+            }
         }
+        fetched.into_iter().collect()
+    }
+
+    /// Removes the requests that have expired or finished, and returns the offsets of those that succeeded in time.
+    fn take_arrived_offsets(&self, now: MonotonicTime) -> HeldGroupOffsets {
         let mut arrived = Vec::new();
         let mut fetches = self.offset_fetches.lock();
-        fetches.retain(|_, (_, expires_at)| now < *expires_at);
-        fetches.retain(|group, (task, _)| {
-            let Some(result) = task.try_take() else { return true };
-            arrived.extend(result.map(|offsets| (group.clone(), offsets)));
+        fetches.retain(|_, fetch| now < fetch.expires_at);
+        fetches.retain(|group, fetch| {
+            let Some(result) = fetch.task.try_take() else { return true };
+            if let Ok(offsets) = result {
+                arrived.push((group.clone(), offsets));
+            }
             false
         });
         arrived.into_iter().collect()
     }
 
+    /// Requests the offsets of each group that has no request in progress.
     fn request_offsets(&self, groups: &BTreeSet<&String>) {
         let deadline = self.executor.now().after(MAX_OFFSET_AGE);
         for &group in groups {
-            let (client, name) = (Arc::clone(&self.groups), group.clone());
-            let fetch = async move {
+            let mut fetches = self.offset_fetches.lock();
+            if fetches.contains_key(group) {
+                continue;
+            }
+            let client = Arc::clone(&self.groups);
+            let name = group.clone();
+            let task = self.executor.spawn(async move {
                 client.fetch_offsets_async(&name, None, /* require_stable */ false, deadline).await
-            };
-            self.offset_fetches.lock().entry(group.clone()).or_insert_with(|| (self.executor.spawn(fetch), deadline));
+            });
+            fetches.insert(group.clone(), OffsetFetch { task, expires_at: deadline });
         }
     }
 
@@ -212,8 +270,10 @@ impl RetentionManager {
             for (key, loss) in &losses {
                 merged.merge(key, loss);
             }
-            let losses = merged.take().into_iter().map(|((_, group), loss)| (group, loss)).collect();
-            return self.loss_history.push((topic.id, partition.name().partition), (self.executor.now(), losses));
+            let by_group = merged.take().into_iter().map(|((_, group), loss)| (group, loss)).collect();
+            let pass = PassLosses { time: self.executor.now(), by_group };
+            self.loss_history.push((topic.id, partition.name().partition), pass);
+            return;
         }
         let mut subscribers = self.loss_subscribers.lock();
         subscribers.retain(|subscriber| subscriber.strong_count() > 0);
@@ -243,14 +303,19 @@ pub(crate) struct HeldGroupOffsets {
 
 impl FromIterator<(String, CommittedOffsets)> for HeldGroupOffsets {
     fn from_iter<I: IntoIterator<Item = (String, CommittedOffsets)>>(groups: I) -> Self {
-        Self { by_group: groups.into_iter().map(|(group, offsets)| (group, offsets.into_iter().collect())).collect() }
+        let mut by_group = BTreeMap::new();
+        for (group, offsets) in groups {
+            let by_partition = offsets.into_iter().collect();
+            by_group.insert(group, by_partition);
+        }
+        Self { by_group }
     }
 }
 
 impl HeldGroupOffsets {
     fn committed_offset(&self, group: &str, topic: &Topic, partition: &TopicPartition) -> Option<Offset> {
         let committed = self.by_group.get(group)?.get(partition)?;
-        committed.applies_to(topic.id).then_some(committed.value.offset)
+        if committed.applies_to(topic.id) { Some(committed.value.offset) } else { None }
     }
 
     /// Returns the lowest committed offset of the groups that hold the partition, or `None` if the topic has no holds.
@@ -260,10 +325,14 @@ impl HeldGroupOffsets {
         if groups.is_empty() {
             return None;
         }
-        let offsets = groups.iter().map(|group| self.committed_offset(group, topic, partition));
-        let lowest =
-            offsets.reduce(|lowest, committed| lowest.zip(committed).map(|(lowest, committed)| lowest.min(committed)));
-        Some(GroupProgress { groups, min_offset: lowest.flatten() })
+        let mut min_offset = Offset(u64::MAX);
+        for group in groups {
+            let Some(committed) = self.committed_offset(group, topic, partition) else {
+                return Some(GroupProgress { groups, min_offset: None });
+            };
+            min_offset = min_offset.min(committed);
+        }
+        Some(GroupProgress { groups, min_offset: Some(min_offset) })
     }
 
     /// Returns the part of a deleted segment that each group with a hold had not consumed, keyed by partition and group
@@ -274,16 +343,18 @@ impl HeldGroupOffsets {
         partition: &Partition,
         deleted: &DeletedSegment,
     ) -> Vec<((TopicPartition, String), RetentionLoss)> {
-        let groups = topic.config.partition.retention.held_groups.iter();
-        let losses = groups.filter_map(|group| {
-            let committed = self
-                .committed_offset(group, topic, partition.name())
-                .filter(|committed| *committed <= partition.high_watermark());
-            let committed = committed.unwrap_or(Offset::ZERO);
+        let mut losses = Vec::new();
+        for group in &topic.config.partition.retention.held_groups {
+            let committed = match self.committed_offset(group, topic, partition.name()) {
+                Some(committed) if committed <= partition.high_watermark() => committed,
+                _ => Offset::ZERO,
+            };
             let offsets = committed.max(deleted.base_offset)..deleted.end_offset;
-            let loss = RetentionLoss { offsets, bytes: deleted.bytes };
-            (!loss.offsets.is_empty()).then(|| ((partition.name().clone(), group.clone()), loss))
-        });
-        losses.collect()
+            if !offsets.is_empty() {
+                let key = (partition.name().clone(), group.clone());
+                losses.push((key, RetentionLoss { offsets, bytes: deleted.bytes }));
+            }
+        }
+        losses
     }
 }

@@ -38,11 +38,13 @@ impl RetentionLossQueue {
 
     pub(crate) fn merge(&self, key: &(TopicPartition, String), loss: &RetentionLoss) {
         match self.pending.lock().entry(key.clone()) {
-            Entry::Vacant(entry) => drop(entry.insert(loss.clone())),
+            Entry::Vacant(entry) => {
+                entry.insert(loss.clone());
+            }
             Entry::Occupied(mut existing) => {
                 let existing = existing.get_mut();
-                existing.offsets =
-                    existing.offsets.start.min(loss.offsets.start)..existing.offsets.end.max(loss.offsets.end);
+                existing.offsets.start = existing.offsets.start.min(loss.offsets.start);
+                existing.offsets.end = existing.offsets.end.max(loss.offsets.end);
                 existing.bytes = existing.bytes.saturating_add(loss.bytes);
             }
         }
@@ -58,15 +60,19 @@ pub(crate) struct RecentLoss {
     pub(crate) age: Duration,
 }
 
-/// The time of a maintenance pass, and each group's loss in one partition.
-type Pass = (MonotonicTime, Vec<(String, RetentionLoss)>);
+/// The losses that one maintenance pass caused in one partition.
+#[derive(Debug)]
+pub(super) struct PassLosses {
+    pub(super) time: MonotonicTime,
+    pub(super) by_group: Vec<(String, RetentionLoss)>,
+}
 
 /// The latest losses of each partition, oldest first.
 #[derive(Debug, Default)]
-pub(super) struct LossHistory(Mutex<BTreeMap<(TopicId, u32), VecDeque<Pass>>>);
+pub(super) struct LossHistory(Mutex<BTreeMap<(TopicId, u32), VecDeque<PassLosses>>>);
 
 impl LossHistory {
-    pub(super) fn push(&self, partition: (TopicId, u32), pass: Pass) {
+    pub(super) fn push(&self, partition: (TopicId, u32), pass: PassLosses) {
         let mut partitions = self.0.lock();
         let passes = partitions.entry(partition).or_default();
         if passes.len() == HISTORY_LEN {
@@ -76,13 +82,13 @@ impl LossHistory {
     }
 
     pub(super) fn get(&self, partition: (TopicId, u32), now: MonotonicTime) -> Vec<RecentLoss> {
+        let partitions = self.0.lock();
+        let Some(passes) = partitions.get(&partition) else { return Vec::new() };
         let mut recent = Vec::new();
-        for (time, losses) in self.0.lock().get(&partition).into_iter().flatten() {
-            recent.extend(losses.iter().cloned().map(|(group, loss)| RecentLoss {
-                group,
-                loss,
-                age: now.since(*time),
-            }));
+        for pass in passes {
+            for (group, loss) in &pass.by_group {
+                recent.push(RecentLoss { group: group.clone(), loss: loss.clone(), age: now.since(pass.time) });
+            }
         }
         recent
     }

@@ -32,13 +32,20 @@ use crate::types::Offset;
 pub(super) struct StateMachineRunner<M: StateMachine, A> {
     state_machine: M,
     next_batch_offset: Offset,
-    /// Events that are applied but not yet in a batch, each with its producer if it is transactional.
-    pending_events: VecDeque<(Option<ProducerIdentity>, M::Event)>,
+    /// Events that are applied but not yet in a batch.
+    pending_events: VecDeque<PendingEvent<M::Event>>,
     /// Whether a batch has been taken for appending and is not committed yet.
     in_flight: bool,
     /// Replies waiting for `committed_end` to reach their required offset.
     deferred: VecDeque<DeferredReply<M::Reply, A>>,
     committed_end: Offset,
+}
+
+#[derive(Debug)]
+struct PendingEvent<E> {
+    /// The producer, if the event is transactional.
+    producer: Option<ProducerIdentity>,
+    event: E,
 }
 
 #[derive(Debug)]
@@ -63,13 +70,12 @@ impl<M: StateMachine, A> StateMachineRunner<M, A> {
     /// until [`Self::on_committed`] covers them.
     pub(super) fn for_partition(mut state_machine: M, end_offset: Offset, now: ClockReading) -> Self {
         state_machine.on_loaded(now);
-        let (pending_events, deferred) = (VecDeque::new(), VecDeque::new());
         Self {
             state_machine,
             next_batch_offset: end_offset,
-            pending_events,
+            pending_events: VecDeque::new(),
             in_flight: true,
-            deferred,
+            deferred: VecDeque::new(),
             committed_end: Offset::ZERO,
         }
     }
@@ -100,18 +106,25 @@ impl<M: StateMachine, A> StateMachineRunner<M, A> {
         responder: A,
         check_producer: impl FnOnce(ProducerIdentity) -> Option<M::Reply>,
     ) {
-        let Decision { events, producer, reply } = self.state_machine.decide(now, command);
-        let rejection = producer.filter(|_| !events.is_empty()).and_then(check_producer);
-        let (events, reply) = rejection.map_or((events, reply), |rejection| (Vec::new(), rejection));
+        let Decision { mut events, producer, mut reply } = self.state_machine.decide(now, command);
+        if !events.is_empty()
+            && let Some(producer) = producer
+            && let Some(rejection) = check_producer(producer)
+        {
+            events.clear();
+            reply = rejection;
+        }
         for event in events {
             let offset = self.next_event_offset();
             self.state_machine.apply(EventContext { offset, timestamp: Some(now.wall), producer }, &event);
-            self.pending_events.push_back((producer, event));
+            self.pending_events.push_back(PendingEvent { producer, event });
         }
-        let required_offset = match (self.pending_events.is_empty(), self.in_flight) {
-            (false, _) => self.next_event_offset(),
-            (true, true) => self.next_batch_offset,
-            (true, false) => self.committed_end,
+        let required_offset = if !self.pending_events.is_empty() {
+            self.next_event_offset()
+        } else if self.in_flight {
+            self.next_batch_offset
+        } else {
+            self.committed_end
         };
         self.deferred.push_back(DeferredReply { required_offset, responder, reply });
     }
@@ -125,10 +138,10 @@ impl<M: StateMachine, A> StateMachineRunner<M, A> {
         if self.in_flight {
             return None;
         }
-        let producer = self.pending_events.front()?.0;
-        let count = self.pending_events.iter().take_while(|(other, _)| *other == producer).count();
+        let producer = self.pending_events.front()?.producer;
+        let count = self.pending_events.iter().take_while(|pending| pending.producer == producer).count();
         let base_offset = self.next_batch_offset;
-        let events: Vec<_> = self.pending_events.drain(..count).map(|(_, event)| event).collect();
+        let events: Vec<_> = self.pending_events.drain(..count).map(|pending| pending.event).collect();
         self.in_flight = true;
         self.next_batch_offset = base_offset.plus(events.len() as u64);
         Some(EventBatch { base_offset, producer, events })
@@ -161,13 +174,19 @@ impl<M: StateMachine, A> StateMachineRunner<M, A> {
     /// Records that all offsets below `end` are committed.
     pub(super) fn on_committed(&mut self, end: Offset) {
         self.committed_end = self.committed_end.max(end);
-        self.in_flight &= self.committed_end < self.next_batch_offset;
+        if self.committed_end >= self.next_batch_offset {
+            self.in_flight = false;
+        }
     }
 
     /// Takes the oldest reply and its responder if the events that it depends on are committed.
     pub(super) fn next_reply(&mut self) -> Option<(A, M::Reply)> {
-        self.deferred.front().filter(|deferred| deferred.required_offset <= self.committed_end)?;
-        self.deferred.pop_front().map(|deferred| (deferred.responder, deferred.reply))
+        let oldest = self.deferred.front()?;
+        if oldest.required_offset > self.committed_end {
+            return None;
+        }
+        let DeferredReply { responder, reply, .. } = self.deferred.pop_front()?;
+        Some((responder, reply))
     }
 
     /// Discards all deferred replies and returns their responders.

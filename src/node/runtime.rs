@@ -35,7 +35,7 @@ use crate::config::ClusterConfig;
 use crate::error::{Error, Result};
 use crate::state_machine::CoordinatorShard;
 use crate::state_machine::partition_for::partition_for;
-use crate::sync::Mutex;
+use crate::sync::{Mutex, Notify};
 use crate::types::LeaderEpoch;
 
 /// The delay before a failed load is retried.
@@ -60,18 +60,26 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
         topics: Arc<LocalTopics>,
         controller: Arc<ControllerClient>,
     ) -> Arc<Self> {
-        let (contexts, next_deadline) = (OnceLock::new(), NextDeadline::never());
-        Arc::new(Self { env, scheduler, topics, controller, contexts, next_deadline })
+        Arc::new(Self {
+            env,
+            scheduler,
+            topics,
+            controller,
+            contexts: OnceLock::new(),
+            next_deadline: NextDeadline::never(),
+        })
     }
 
     /// In a cluster, spawns a [`ShardTask`] for each partition of the state topic, once that topic exists. Calls
     /// `on_change` after a shard is loaded or unloaded, and whenever its writes may have been committed. The call runs
     /// on the executor, with no locks held.
     pub(super) fn start_shards(self: &Arc<Self>, on_change: impl Fn(&Mutex<K>) + Send + Sync + 'static) {
-        let (runtime, on_change): (_, ChangeListener<K>) = (Arc::clone(self), Arc::new(on_change));
+        let runtime = Arc::clone(self);
+        let on_change: ChangeListener<K> = Arc::new(on_change);
         let start = async move {
             let topic = runtime.topics.changed().until(|| runtime.topics.get(K::TOPIC).ok()).await;
-            for index in (0..).take(runtime.get_or_init(&topic).len()) {
+            let shard_count = runtime.get_or_init(&topic).len();
+            for index in (0..).take(shard_count) {
                 let task = ShardTask { runtime: Arc::clone(&runtime), index, on_change: Arc::clone(&on_change) };
                 runtime.scheduler.executor().spawn(task.run()).detach();
             }
@@ -82,7 +90,10 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
     /// Returns the contexts, or an empty slice if they have not been initialized. Does not initialize them, even if the
     /// state topic exists.
     pub(super) fn contexts_if_initialized(&self) -> &[Mutex<K>] {
-        self.contexts.get().map_or(&[], Vec::as_slice)
+        match self.contexts.get() {
+            Some(contexts) => contexts,
+            None => &[],
+        }
     }
 
     /// Returns the context that owns `key`, or `None` if the contexts have not been initialized.
@@ -110,9 +121,9 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
         if let Ok(topic) = self.topics.get(K::TOPIC) {
             return Ok(topic);
         }
-        let config = internal_topic_config(K::TOPIC)
-            .partitions(K::partition_count(self.env.cluster()))
-            .durability(self.env.cluster().map(|cluster| cluster.internal_topic_durability).unwrap_or_default());
+        let cluster = self.env.cluster();
+        let durability = cluster.map(|cluster| cluster.internal_topic_durability).unwrap_or_default();
+        let config = internal_topic_config(K::TOPIC).partitions(K::partition_count(cluster)).durability(durability);
         Box::pin(self.controller.ensure_internal_topic(K::TOPIC, config, deadline)).await?;
         self.topics.get(K::TOPIC)
     }
@@ -141,15 +152,17 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
         deadline: MonotonicTime,
         mut attempt: impl FnMut(Leader) -> F + Send,
     ) -> Result<T> {
-        let (executor, mut backoff) = (self.scheduler.executor(), router.backoff());
+        let executor = self.scheduler.executor();
+        let mut backoff = router.backoff();
         let mut isr_error = None;
         loop {
             match router.call_leader(&self.topics, topic.id, index, deadline, &mut attempt).await {
                 Err(error @ (Error::NotEnoughReplicas { .. } | Error::NotEnoughReplicasAfterAppend { .. })) => {
                     // If an earlier attempt appended its records, keep that error, because they may still be committed.
-                    let appended =
-                        isr_error.filter(|error| matches!(error, Error::NotEnoughReplicasAfterAppend { .. }));
-                    let error = appended.unwrap_or(error);
+                    let error = match isr_error {
+                        Some(earlier @ Error::NotEnoughReplicasAfterAppend { .. }) => earlier,
+                        _ => error,
+                    };
                     let retry_at = executor.now().after(backoff.next_delay());
                     if retry_at >= deadline {
                         return Err(error);
@@ -165,19 +178,24 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
     /// Returns the coordinator's contexts, creating the state topic if necessary.
     pub(super) fn ensure_contexts(&self) -> Result<&[Mutex<K>]> {
         self.env.check_open()?;
-        match self.contexts_if_initialized() {
-            [] => Ok(self.get_or_init(&*self.ensure_state_topic()?)),
-            contexts => Ok(contexts),
+        let contexts = self.contexts_if_initialized();
+        if !contexts.is_empty() {
+            return Ok(contexts);
         }
+        let topic = self.ensure_state_topic()?;
+        Ok(self.get_or_init(&topic))
     }
 
     /// Returns the contexts, initializing them on first use, or an empty slice if the state topic does not exist. Also
     /// works during shutdown.
     pub(super) fn contexts_if_topic_exists(&self) -> &[Mutex<K>] {
-        match (self.contexts_if_initialized(), self.topics.snapshot().get(K::TOPIC)) {
-            ([], Some(topic)) => self.get_or_init(topic),
-            (contexts, _) => contexts,
+        let contexts = self.contexts_if_initialized();
+        if contexts.is_empty()
+            && let Some(topic) = self.topics.snapshot().get(K::TOPIC)
+        {
+            return self.get_or_init(topic);
         }
+        contexts
     }
 
     /// Returns the context that owns `key`, creating the state topic if necessary.
@@ -209,10 +227,16 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
             if is_still_loaded { Ok(confirmed_at) } else { Err(driver.unavailable_error()) }
         };
         // Stop waiting once the leadership is confirmed as of `time`, or the shard has been unloaded.
-        let is_decided = || !confirmed_at().is_ok_and(|confirmed_at| confirmed_at < Some(time));
+        let is_decided = || match confirmed_at() {
+            Ok(Some(confirmed_at)) => confirmed_at >= time,
+            Ok(None) => false,
+            Err(_) => true,
+        };
         // The caller's own deadline limits the wait.
         self.controller.wait_for_confirmation(executor, MonotonicTime(u64::MAX), is_decided).await;
-        confirmed_at().map(drop)
+        // Fail if the shard was unloaded during the wait.
+        confirmed_at()?;
+        Ok(())
     }
 
     /// Returns whether the controller's current metadata makes this node the leader of a partition of the state topic.
@@ -220,8 +244,12 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
     #[cfg(feature = "wire")]
     pub(super) async fn is_elected(&self, index: u32, timeout: Duration) -> bool {
         let deadline = self.scheduler.executor().now().after(timeout);
-        let leader = || self.topics.get(K::TOPIC).ok()?.route(index).ok()?.state.leader;
-        Box::pin(self.controller.sync_metadata(deadline)).await.is_ok() && leader() == Some(self.env.node_id())
+        if Box::pin(self.controller.sync_metadata(deadline)).await.is_err() {
+            return false;
+        }
+        let Ok(topic) = self.topics.get(K::TOPIC) else { return false };
+        let Ok(route) = topic.route(index) else { return false };
+        route.state.leader == Some(self.env.node_id())
     }
 
     /// Calls [`Self::drive_until_complete`] and then schedules the context's remaining work.
@@ -238,7 +266,9 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
 
     /// Ensures that the scheduler services the runtime no later than `deadline`.
     pub(super) fn schedule(&self, deadline: Option<MonotonicTime>) {
-        if deadline.is_some_and(|deadline| self.next_deadline.schedule(deadline)) {
+        let Some(deadline) = deadline else { return };
+        let is_earliest = self.next_deadline.schedule(deadline);
+        if is_earliest {
             self.scheduler.wake();
         }
     }
@@ -258,7 +288,8 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
     pub(super) fn drive_until_complete<T>(&self, context: &Mutex<K>, completion: &Completion<T>) {
         completion.mark_awaited();
         while !completion.is_complete() {
-            if !self.drive_one_write(context) {
+            let made_progress = self.drive_one_write(context);
+            if !made_progress {
                 completion.park();
             }
         }
@@ -268,13 +299,10 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
     /// Waits for one pending write, outside the lock, and reports its result. Returns `false` if there was none.
     /// Only for a standalone log.
     pub(super) fn drive_one_write(&self, context: &Mutex<K>) -> bool {
-        let write = {
-            let mut guard = context.lock();
-            let Some(write) = guard.inner_mut().pending_writes.pop() else { return false };
-            let Some(partition) = guard.inner_mut().driver.partition() else { return false };
-            (write, partition.clone())
-        };
-        let (PendingWrite { token, ticket }, partition) = write;
+        let mut guard = context.lock();
+        let Some(PendingWrite { token, ticket }) = guard.inner_mut().pending_writes.pop() else { return false };
+        let Some(partition) = guard.inner_mut().driver.partition().cloned() else { return false };
+        drop(guard);
         match catch_unwind(AssertUnwindSafe(|| partition.wait_durable(ticket))) {
             Ok(result) => context.lock().inner_mut().step(self.env.now(), Input::WriteDone(token, result)),
             Err(panic) => {
@@ -295,7 +323,10 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
 
     fn get_or_init(&self, topic: &Topic) -> &[Mutex<K>] {
         let new_context = |index| {
-            let standalone = topic.replica(index).ok().filter(|replica| replica.is_standalone()).cloned();
+            let standalone = match topic.replica(index) {
+                Ok(replica) if replica.is_standalone() => Some(Arc::clone(replica)),
+                _ => None,
+            };
             let errors = Arc::clone(self.env.background_errors());
             let driver = ShardDriver::new((K::TOPIC, index).into(), standalone, Arc::clone(self.env.clock()), errors);
             Mutex::new(K::new(CoordinatorContext { driver, pending_writes: Vec::new() }))
@@ -318,9 +349,7 @@ impl<K: CoordinatorKind> ShardTask<K> {
         let topics_changed = self.runtime.topics.changed();
         loop {
             let (replica, epoch) = topics_changed.until(|| self.leadership()).await;
-            let is_same =
-                |current: (Arc<Replica>, LeaderEpoch)| Arc::ptr_eq(&current.0, &replica) && current.1 == epoch;
-            let resigned = topics_changed.until(|| (!self.leadership().is_some_and(is_same)).then_some(()));
+            let resigned = topics_changed.until(|| if self.is_leader(&replica, epoch) { None } else { Some(()) });
             race(resigned, self.lead(&replica, epoch)).await;
             self.unload(&not_coordinator::<K>(self.index));
         }
@@ -338,12 +367,17 @@ impl<K: CoordinatorKind> ShardTask<K> {
         Some((Arc::clone(replica), route.state.leader_epoch))
     }
 
+    /// Returns `true` if the metadata still names `replica` as the leader in `epoch`.
+    fn is_leader(&self, replica: &Arc<Replica>, epoch: LeaderEpoch) -> bool {
+        let Some((current_replica, current_epoch)) = self.leadership() else { return false };
+        Arc::ptr_eq(&current_replica, replica) && current_epoch == epoch
+    }
+
     /// Keeps the shard loaded whenever the replica can commit records. Never returns.
     async fn lead(&self, replica: &Arc<Replica>, epoch: LeaderEpoch) {
         let executor = self.runtime.scheduler.executor();
         loop {
-            let can_commit = || check_can_commit(replica, epoch).inspect_err(|error| self.unload(error)).ok();
-            replica.changed().until(can_commit).await;
+            self.wait_until_can_commit(replica, epoch).await;
             let partition = replica.partition().clone();
             match executor.run_scan(move || load_shard(&partition)).await {
                 Ok(loaded) => {
@@ -352,9 +386,7 @@ impl<K: CoordinatorKind> ShardTask<K> {
                         context.pending_writes = write.into_iter().collect();
                         context.driver.unloaded().clone()
                     });
-                    let is_unloaded = || self.context().lock().inner_mut().driver.shard().is_none().then_some(());
-                    race(replica.changed().until(|| (!self.poll_writes()).then_some(())), unloaded.until(is_unloaded))
-                        .await;
+                    self.complete_writes_until_unloaded(replica, &unloaded).await;
                 }
                 Err(error) => {
                     self.runtime.env.background_errors().report("load coordinator state", &error);
@@ -363,6 +395,32 @@ impl<K: CoordinatorKind> ShardTask<K> {
             }
             executor.sleep(RELOAD_BACKOFF).await;
         }
+    }
+
+    /// Waits until the replica can commit records. Meanwhile, requests fail with the reason why it cannot.
+    async fn wait_until_can_commit(&self, replica: &Arc<Replica>, epoch: LeaderEpoch) {
+        let check = || {
+            if let Err(error) = check_can_commit(replica, epoch) {
+                self.unload(&error);
+                return None;
+            }
+            Some(())
+        };
+        replica.changed().until(check).await;
+    }
+
+    /// Completes the committed writes whenever the replica changes. Returns once the shard is unloaded, either by this
+    /// task or by a request, which fires `unloaded`.
+    async fn complete_writes_until_unloaded(&self, replica: &Replica, unloaded: &Notify) {
+        let unloaded_by_this_task = replica.changed().until(|| {
+            let is_loaded = self.poll_writes();
+            if is_loaded { None } else { Some(()) }
+        });
+        let unloaded_elsewhere = unloaded.until(|| {
+            let is_loaded = self.context().lock().inner_mut().driver.shard().is_some();
+            if is_loaded { None } else { Some(()) }
+        });
+        race(unloaded_by_this_task, unloaded_elsewhere).await;
     }
 
     /// Completes the committed writes. Returns `true` if the shard is still loaded.
@@ -450,7 +508,8 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> CoordinatorContext<M, 
         let needs_poll = self.driver.is_standalone() && !self.pending_writes.is_empty();
         let next_poll = needs_poll.then(|| now.monotonic.after(COMPLETION_POLL_INTERVAL));
         let next_reload = self.driver.needs_load().then(|| now.monotonic.after(RELOAD_BACKOFF));
-        next_poll.into_iter().chain(next_reload).chain(self.driver.deadline()).min()
+        let deadlines = [next_poll, next_reload, self.driver.deadline()];
+        deadlines.into_iter().flatten().min()
     }
 }
 

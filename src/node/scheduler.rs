@@ -137,9 +137,11 @@ struct Threads {
 
 impl Scheduler {
     pub(super) fn new(env: Arc<Environment>, background_threads: bool) -> Self {
-        let (listeners, timer_waker) = (Arc::new(Event::new()), Arc::new(TimerWaker::new()));
+        let listeners = Arc::new(Event::new());
+        let timer_waker = Arc::new(TimerWaker::new());
         let executor = Executor::new(Arc::clone(env.clock()), {
-            let (listeners, timer_waker) = (Arc::clone(&listeners), Arc::clone(&timer_waker));
+            let listeners = Arc::clone(&listeners);
+            let timer_waker = Arc::clone(&timer_waker);
             move || {
                 if background_threads {
                     timer_waker.force_wake();
@@ -178,7 +180,14 @@ impl Scheduler {
                 resume_unwind(panic);
             }
         }));
-        if self.background_threads { self.start_threads(tasks).inspect_err(|_| self.stop_threads()) } else { Ok(()) }
+        if !self.background_threads {
+            return Ok(());
+        }
+        let result = self.start_threads(tasks);
+        if result.is_err() {
+            self.stop_threads();
+        }
+        result
     }
 
     /// Runs background work on a client's thread. A panic fails the node, and is returned as an error. The caller must
@@ -195,13 +204,14 @@ impl Scheduler {
         self.notify_listeners();
         // The cause of the panic may persist. Ignore a further panic, which the panic hook has already reported, so
         // that the remaining waiters are still released.
-        let workers = self.node_tasks.get().into_iter().flat_map(|tasks| &tasks.workers);
-        for worker in workers.filter_map(Weak::upgrade) {
-            drop(catch_unwind(AssertUnwindSafe(|| worker.fail(&error))));
+        if let Some(tasks) = self.node_tasks.get() {
+            for worker in tasks.workers.iter().filter_map(Weak::upgrade) {
+                let _ = catch_unwind(AssertUnwindSafe(|| worker.fail(&error)));
+            }
         }
         // The coordinators come first, because a producer may hold a lock while it waits for one.
         for task in self.coordinators().chain(self.client_tasks.all()) {
-            drop(catch_unwind(AssertUnwindSafe(|| task.fail(&error))));
+            let _ = catch_unwind(AssertUnwindSafe(|| task.fail(&error)));
         }
     }
 
@@ -220,18 +230,26 @@ impl Scheduler {
     /// In a cluster, lets all tasks finish the work that needs other nodes. They do so concurrently, so that an
     /// unreachable node does not use up the time of unrelated clients.
     pub(super) fn drain(self: &Arc<Self>) {
-        let (Ok(()), Some(cluster)) = (self.env.check_open(), self.env.cluster()) else { return };
+        if self.env.check_open().is_err() {
+            return;
+        }
+        let Some(cluster) = self.env.cluster() else { return };
         let deadline = self.executor.now().after(cluster.shutdown_timeout);
         let tasks: Vec<_> = self.client_tasks.all().into_iter().chain(self.coordinators()).collect();
         let drained = join_all(tasks.iter().map(|task| task.drain()).collect());
-        drop(self.block_on(self.executor.timeout_at(deadline, drained)));
+        // The shutdown continues even if the tasks time out or the node fails meanwhile.
+        let _ = self.block_on(self.executor.timeout_at(deadline, drained));
     }
 
     /// Closes the coordinators and the client tasks, then stops the threads. The caller must not hold the
     /// `ControllerClient`'s admin lock, because the threads may be waiting for it.
     pub(super) fn close(&self) {
-        self.coordinators().for_each(|coordinator| coordinator.close());
-        self.client_tasks.all().iter().for_each(|task| task.close());
+        for coordinator in self.coordinators() {
+            coordinator.close();
+        }
+        for task in &self.client_tasks.all() {
+            task.close();
+        }
         self.notify_listeners();
         self.stop_threads();
     }
@@ -272,8 +290,12 @@ impl Scheduler {
         }
         let shutdown_listener = self.listen(&signal);
         self.spawn(thread_name, move |scheduler| {
-            while let Some(task) = task.upgrade().filter(|_| scheduler.env.check_open().is_ok()) {
-                let (now, deadline) = (scheduler.env.now(), task.deadline().unwrap_or(MonotonicTime(u64::MAX)));
+            while let Some(task) = task.upgrade() {
+                if scheduler.env.check_open().is_err() {
+                    break;
+                }
+                let now = scheduler.env.now();
+                let deadline = task.deadline().unwrap_or(MonotonicTime(u64::MAX));
                 if deadline <= now.monotonic {
                     task.run(now);
                 } else {
@@ -318,7 +340,10 @@ impl Scheduler {
         loop {
             self.tick();
             let now = self.env.clock().monotonic();
-            let wake_at = self.next_tick().map_or(deadline, |next_tick| next_tick.min(deadline));
+            let wake_at = match self.next_tick() {
+                Some(next_tick) => next_tick.min(deadline),
+                None => deadline,
+            };
             if self.wait_or_receive(signal, wake_at.since(now)) {
                 return true;
             }
@@ -330,13 +355,16 @@ impl Scheduler {
 
     /// Waits for `signal` or, in a cluster, for a frame. Returns `true` if the signal was raised.
     fn wait_or_receive(&self, signal: &Signal, timeout: Duration) -> bool {
-        let Some(network) = self.network().filter(|_| self.env.check_open().is_ok()) else {
-            return signal.wait(timeout);
-        };
-        signal.wait(Duration::ZERO) || {
+        if let Some(network) = self.network()
+            && self.env.check_open().is_ok()
+        {
+            if signal.wait(Duration::ZERO) {
+                return true;
+            }
             network.poll(timeout.min(CALLER_NETWORK_WAIT));
-            signal.wait(Duration::ZERO)
+            return signal.wait(Duration::ZERO);
         }
+        signal.wait(timeout)
     }
 
     /// Runs `future` on the calling thread, which must belong to the application and hold no locks. Fails if the node
@@ -351,23 +379,35 @@ impl Scheduler {
             return Ok(output);
         }
         let signal = sync::Arc::new(Signal::new());
-        let (waker, _listener) = (signal_waker(&signal), self.listen(&signal));
+        let waker = signal_waker(&signal);
+        let _listener = self.listen(&signal);
         loop {
             if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
                 return Ok(output);
             }
             self.env.check_open()?;
-            let is_raised = || signal.wait(Duration::ZERO).then_some(());
-            if !self.background_threads || self.spinner.spin(&**self.env.clock(), is_raised).is_none() {
-                self.wait(&signal, MonotonicTime(u64::MAX));
+            if self.background_threads && self.spin_until_raised(&signal) {
+                continue;
             }
+            self.wait(&signal, MonotonicTime(u64::MAX));
         }
+    }
+
+    /// Polls `signal` briefly without sleeping. Returns `true` if it was raised.
+    fn spin_until_raised(&self, signal: &Signal) -> bool {
+        let poll_signal = || signal.wait(Duration::ZERO).then_some(());
+        self.spinner.spin(&**self.env.clock(), poll_signal).is_some()
     }
 
     /// Runs all background work whose deadline has passed, on the calling thread.
     pub(crate) fn tick(&self) {
-        let (Ok(()), Some(tasks)) = (self.env.check_open(), self.node_tasks.get()) else { return };
-        if let Some(network) = self.network().filter(|_| !self.background_threads) {
+        if self.env.check_open().is_err() {
+            return;
+        }
+        let Some(tasks) = self.node_tasks.get() else { return };
+        if !self.background_threads
+            && let Some(network) = self.network()
+        {
             for _ in 0..MAX_FRAMES_PER_TICK {
                 if !network.poll(Duration::ZERO) {
                     break;
@@ -380,12 +420,17 @@ impl Scheduler {
             tasks.flush_queue.tick(now.monotonic);
             self.executor.run(now.monotonic);
         }
-        tasks.workers.iter().filter_map(Weak::upgrade).for_each(|worker| worker.run(now));
+        for worker in tasks.workers.iter().filter_map(Weak::upgrade) {
+            worker.run(now);
+        }
     }
 
     /// Returns the next time at which [`Self::tick`] has work.
     pub(crate) fn next_tick(&self) -> Option<MonotonicTime> {
-        let tasks = self.node_tasks.get().filter(|_| self.env.failure().is_none())?;
+        let tasks = self.node_tasks.get()?;
+        if self.env.failure().is_some() {
+            return None;
+        }
         let workers = tasks.workers.iter().filter_map(Weak::upgrade).map(|worker| worker.next_run());
         workers.chain(tasks.flush_queue.next_deadline()).chain(self.next_timer_deadline()).min()
     }
@@ -399,11 +444,18 @@ impl Scheduler {
         if threads <= 1 || !self.background_threads {
             return items.iter().map(operation).collect();
         }
-        let (operation, chunk_size) = (&operation, items.len().div_ceil(threads));
+        let operation = &operation;
+        let chunk_size = items.len().div_ceil(threads);
         std::thread::scope(|scope| {
-            let run = |chunk| move || -> Vec<R> { <[T]>::iter(chunk).map(operation).collect() };
-            let handles: Vec<_> = items.chunks(chunk_size).map(|chunk| scope.spawn(run(chunk))).collect();
-            handles.into_iter().flat_map(|thread| thread.join().expect("partition worker thread panicked")).collect()
+            let mut handles = Vec::new();
+            for chunk in items.chunks(chunk_size) {
+                handles.push(scope.spawn(move || chunk.iter().map(operation).collect::<Vec<R>>()));
+            }
+            let mut results = Vec::new();
+            for handle in handles {
+                results.extend(handle.join().expect("partition worker thread panicked"));
+            }
+            results
         })
     }
 
@@ -414,7 +466,8 @@ impl Scheduler {
     /// Returns the coordinators, or none if the node has failed. A failed node's coordinators do no work, so their
     /// expired deadlines would keep the timer thread spinning.
     fn running_coordinators(&self) -> impl Iterator<Item = Arc<dyn ScheduledTask>> {
-        self.coordinators().filter(|_| self.env.failure().is_none())
+        // The check is repeated for each coordinator, because running one can fail the node.
+        self.coordinators().take_while(|_| self.env.failure().is_none())
     }
 
     fn network(&self) -> Option<Arc<dyn NetworkPoller>> {
@@ -456,8 +509,13 @@ impl Scheduler {
             self.timer_waker.awake.swap(false, Ordering::AcqRel);
             let next_deadline = self.next_timer_deadline();
             let now = self.env.clock().monotonic();
-            if next_deadline.is_none_or(|deadline| deadline > now) && !self.stopping.load(Ordering::Acquire) {
-                self.timer_waker.signal.wait(next_deadline.map_or(Duration::MAX, |deadline| deadline.since(now)));
+            let is_due = next_deadline.is_some_and(|deadline| deadline <= now);
+            if !is_due && !self.stopping.load(Ordering::Acquire) {
+                let timeout = match next_deadline {
+                    Some(deadline) => deadline.since(now),
+                    None => Duration::MAX,
+                };
+                self.timer_waker.signal.wait(timeout);
             }
             self.timer_waker.awake.store(true, Ordering::Release);
         }
@@ -466,15 +524,17 @@ impl Scheduler {
     /// Runs the control tasks that other threads have left waiting, and receives frames while the network thread is
     /// stuck in a task.
     fn standby_loop(&self, network: &dyn NetworkPoller, stop: &Receiver<()>) {
-        let mut dispatch = None;
+        let mut previous_dispatch = None;
         while stop.recv_timeout(STANDBY_INTERVAL) == Err(RecvTimeoutError::Timeout) {
             self.executor.run_control_tasks();
-            while dispatch.is_some() && network.current_dispatch() == dispatch && !self.stopping.load(Ordering::Acquire)
-            {
-                network.receive(STANDBY_NETWORK_WAIT);
-                self.executor.run_control_tasks();
+            if let Some(dispatch) = previous_dispatch {
+                // The network thread is stuck if it is still in the same dispatch as one interval ago.
+                while network.current_dispatch() == Some(dispatch) && !self.stopping.load(Ordering::Acquire) {
+                    network.receive(STANDBY_NETWORK_WAIT);
+                    self.executor.run_control_tasks();
+                }
             }
-            dispatch = network.current_dispatch();
+            previous_dispatch = network.current_dispatch();
         }
     }
 
@@ -540,7 +600,10 @@ impl Scheduler {
         if let Some(network) = self.network() {
             network.close();
         }
-        let Some(tasks) = self.node_tasks.get().filter(|_| self.background_threads) else { return };
+        if !self.background_threads {
+            return;
+        }
+        let Some(tasks) = self.node_tasks.get() else { return };
         let handles = {
             let mut threads = self.threads.lock();
             threads.stop_sender = None;
@@ -593,7 +656,8 @@ impl TimerWaker {
 
     /// Wakes the thread if it is asleep. Call this after publishing the new deadline.
     fn wake(&self) {
-        if !self.awake.swap(true, Ordering::AcqRel) {
+        let was_awake = self.awake.swap(true, Ordering::AcqRel);
+        if !was_awake {
             self.signal.raise();
         }
     }

@@ -175,8 +175,8 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
 
     /// Returns the shard if it is loaded and has no uncommitted changes.
     pub(super) fn committed_shard(&self) -> Option<&M> {
-        let active = self.active.as_ref().filter(|active| active.runner.is_fully_committed())?;
-        Some(active.runner.state_machine())
+        let runner = &self.active.as_ref()?.runner;
+        if runner.is_fully_committed() { Some(runner.state_machine()) } else { None }
     }
 
     /// Returns the shard if it is loaded. It may contain uncommitted changes.
@@ -196,12 +196,15 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
     /// Returns how many times the shard has been loaded, or `None` if it is not loaded now. When this number changes,
     /// the shard has lost any state that is not stored in the partition, and the caller must supply that state again.
     pub(super) fn load_count(&self) -> Option<u64> {
-        self.active.as_ref().map(|_| self.load_count)
+        if self.is_loaded() { Some(self.load_count) } else { None }
     }
 
     /// Returns the corruption that was skipped while loading.
     pub(super) fn load_errors(&self) -> &[Error] {
-        self.active.as_ref().map_or(&[], |active| &active.load_errors)
+        match &self.active {
+            Some(active) => &active.load_errors,
+            None => &[],
+        }
     }
 
     /// Wakes one thread that is waiting for a reply, if there is any.
@@ -213,19 +216,28 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
 
     /// Returns the number of requests that wait for a commit.
     pub(super) fn deferred_count(&self) -> usize {
-        self.active.as_ref().map_or(0, |active| active.runner.deferred_count() + active.queue.len())
+        match &self.active {
+            Some(active) => active.runner.deferred_count() + active.queue.len(),
+            None => 0,
+        }
     }
 
     /// Returns the coordinator epoch, which is the partition's leader epoch at load time, or 0 if the shard is not
     /// loaded.
     pub(super) fn coordinator_epoch(&self) -> LeaderEpoch {
-        self.active.as_ref().map_or(LeaderEpoch(0), |active| active.epoch)
+        match &self.active {
+            Some(active) => active.epoch,
+            None => LeaderEpoch(0),
+        }
     }
 
     /// Returns the side effects that the shard requests, such as writing transaction markers, or none while it has
     /// uncommitted changes.
     pub(super) fn actions(&self, now: ClockReading) -> Vec<M::Action> {
-        self.active.as_ref().map_or_else(Vec::new, |active| active.runner.actions(now))
+        match &self.active {
+            Some(active) => active.runner.actions(now),
+            None => Vec::new(),
+        }
     }
 
     /// Returns the time at which the shard's next timer expires.
@@ -254,40 +266,40 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
     pub(super) fn step(&mut self, now: ClockReading, input: Input<M::Command, R>) -> Vec<PendingWrite> {
         let mut writes = Vec::new();
         match input {
-            Input::Command(command, responder) => match self.ensure_loaded(now) {
-                Ok(write) => {
-                    writes.extend(write);
-                    self.submit(now, command, responder);
-                }
+            Input::Command(command, responder) => match self.ensure_loaded(now, &mut writes) {
+                Ok(()) => self.submit(now, command, responder),
                 Err(error) => responder.complete(Err(error)),
             },
-            Input::Load => match self.ensure_loaded(now) {
-                Ok(write) => writes.extend(write),
-                Err(error) => self.errors.report("load coordinator state", &error),
-            },
+            Input::Load => {
+                if let Err(error) = self.ensure_loaded(now, &mut writes) {
+                    self.errors.report("load coordinator state", &error);
+                }
+            }
             Input::WriteDone(token, result) if token.load_count == self.load_count => match result {
                 Ok(()) => self.on_committed(token.end_offset),
                 Err(error) => self.fail(&error),
             },
             // The write was made before the shard was reloaded, so its requests have already failed.
             Input::WriteDone(..) => {}
-            Input::Marker(marker, responder) => match self.ensure_loaded(now) {
-                Ok(write) => {
-                    writes.extend(write);
-                    self.submit_marker(marker, responder);
-                }
+            Input::Marker(marker, responder) => match self.ensure_loaded(now, &mut writes) {
+                Ok(()) => self.submit_marker(marker, responder),
                 Err(error) => responder.complete(Err(error)),
             },
         }
-        writes.extend(self.drain(now));
+        self.drain(now, &mut writes);
         writes
     }
 
     /// Loads the shard of a standalone log if necessary. In a cluster, fails unless the shard can handle requests.
-    fn ensure_loaded(&mut self, now: ClockReading) -> Result<Option<PendingWrite>> {
+    ///
+    /// If the loaded records are not committed yet, adds a pending write for them to `writes`.
+    fn ensure_loaded(&mut self, now: ClockReading, writes: &mut Vec<PendingWrite>) -> Result<()> {
         let ShardSource::Standalone(replica) = &self.source else {
             self.unload_if_unavailable();
-            return if self.active.is_some() { Ok(None) } else { Err(self.unavailable_error()) };
+            if !self.is_loaded() {
+                return Err(self.unavailable_error());
+            }
+            return Ok(());
         };
         let replica = Arc::clone(replica);
         let partition = replica.partition();
@@ -296,10 +308,14 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
             partition.reopen()?;
         }
         if self.active.is_some() {
-            return Ok(None);
+            return Ok(());
         }
-        let (loaded, epoch) = (load_shard(partition)?, partition.leader_epoch());
-        Ok(self.activate(now, replica, epoch, loaded))
+        let loaded = load_shard(partition)?;
+        let epoch = partition.leader_epoch();
+        if let Some(write) = self.activate(now, replica, epoch, loaded) {
+            writes.push(write);
+        }
+        Ok(())
     }
 
     /// Starts to use a shard that was loaded from `replica` in `epoch`. No reply is released until the loaded records
@@ -316,8 +332,14 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
             trace::warn(replica.partition().path(), || error.to_string());
         }
         let ticket = replica.partition().log_end_ticket();
-        let (runner, queue) = (StateMachineRunner::for_partition(shard, end_offset, now), VecDeque::new());
-        self.active = Some(ActiveShard { replica, runner, queue, builder: BatchBuilder::new(), epoch, load_errors });
+        self.active = Some(ActiveShard {
+            replica,
+            runner: StateMachineRunner::for_partition(shard, end_offset, now),
+            queue: VecDeque::new(),
+            builder: BatchBuilder::new(),
+            epoch,
+            load_errors,
+        });
         self.load_count += 1;
         // If the epoch has ended, the log may have been truncated, so the ticket may not cover the loaded records.
         self.unload_if_unavailable();
@@ -339,11 +361,16 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
     fn track_write(&mut self, end_offset: Offset, ticket: AppendTicket) -> Option<PendingWrite> {
         let token = WriteToken { load_count: self.load_count, end_offset };
         let replica = self.replica()?;
-        match replica.poll_committed(ticket) {
-            _ if mutants::is_enabled(mutants::CLUSTER_COORDINATOR_ACKS_EARLY) => self.on_committed(end_offset),
-            // Mutants are bugs that tests inject. The argument is `is_group_coordinator`: only the group coordinator
-            // has `SKIPS_CORRUPT_RECORDS` set.
-            _ if mutants::commits_before_sync(M::SKIPS_CORRUPT_RECORDS) => self.on_committed(end_offset),
+        let result = replica.poll_committed(ticket);
+        // Mutants are bugs that tests inject. Only the group coordinator has `SKIPS_CORRUPT_RECORDS` set.
+        let is_group_coordinator = M::SKIPS_CORRUPT_RECORDS;
+        if mutants::is_enabled(mutants::CLUSTER_COORDINATOR_ACKS_EARLY)
+            || mutants::commits_before_sync(is_group_coordinator)
+        {
+            self.on_committed(end_offset);
+            return None;
+        }
+        match result {
             Some(Ok(())) => self.on_committed(end_offset),
             Some(Err(error)) => self.fail(&error),
             None => {
@@ -388,17 +415,24 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         }
     }
 
-    /// Appends the batches and markers that are ready, and sends committed replies. Returns the new pending writes.
-    fn drain(&mut self, now: ClockReading) -> Vec<PendingWrite> {
-        let mut writes = Vec::new();
+    /// Appends the batches and markers that are ready, and sends committed replies. Adds the new pending writes to
+    /// `writes`.
+    fn drain(&mut self, now: ClockReading, writes: &mut Vec<PendingWrite>) {
         loop {
             if let Some((marker, responder)) = self.process_queue(now) {
-                writes.extend(self.write_marker(now, marker, &responder));
+                if let Some(write) = self.write_marker(now, marker, &responder) {
+                    writes.push(write);
+                }
                 continue;
             }
-            let Some(batch) = self.active.as_mut().and_then(|active| active.runner.next_batch()) else { break };
+            let Some(active) = &mut self.active else { break };
+            let Some(batch) = active.runner.next_batch() else { break };
             match self.append(&batch) {
-                Ok((end_offset, ticket)) => writes.extend(self.track_write(end_offset, ticket)),
+                Ok((end_offset, ticket)) => {
+                    if let Some(write) = self.track_write(end_offset, ticket) {
+                        writes.push(write);
+                    }
+                }
                 Err(error) => self.fail(&error),
             }
         }
@@ -407,13 +441,15 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
                 responder.complete(reply);
             }
         }
-        writes
     }
 
     /// Submits queued commands up to the next marker, and returns that marker if all earlier writes are committed.
     fn process_queue(&mut self, now: ClockReading) -> Option<(TxnMarkerEntry, MarkerResponder)> {
         let active = self.active.as_mut()?;
-        while matches!(active.queue.front()?, QueuedRequest::Command(..)) || active.runner.is_fully_committed() {
+        while let Some(next) = active.queue.front() {
+            if matches!(next, QueuedRequest::Marker(..)) && !active.runner.is_fully_committed() {
+                break;
+            }
             match active.queue.pop_front()? {
                 QueuedRequest::Command(command, responder) => active.submit(now, command, responder),
                 QueuedRequest::Marker(marker, responder) => return Some((marker, responder)),
@@ -457,7 +493,10 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         }
         for event in &batch.events {
             let CoordinatorRecord { key, value } = M::encode(event);
-            let record = value.as_ref().map_or(Record::tombstone(&key), |value| Record::new(value).key(&key));
+            let record = match &value {
+                Some(value) => Record::new(value).key(&key),
+                None => Record::tombstone(&key),
+            };
             builder.push(&record)?;
         }
         let appended = replica.partition().append_sealed(builder, AppendOrigin::Coordinator, Some(*epoch))?;
@@ -475,8 +514,10 @@ impl<M: CoordinatorShard<Reply = Result<R>>, R> ActiveShard<M, R> {
     /// Checking now is sufficient, because the events are appended before the next marker can fence the producer.
     fn submit(&mut self, now: ClockReading, command: M::Command, responder: Responder<R>) {
         let partition = self.replica.partition();
-        let reject_fenced =
-            |producer: ProducerIdentity| partition.check_producer_epoch(producer.id, producer.epoch).err().map(Err);
+        let reject_fenced = |producer: ProducerIdentity| {
+            let error = partition.check_producer_epoch(producer.id, producer.epoch).err()?;
+            Some(Err(error))
+        };
         self.runner.submit(now, command, responder, reject_fenced);
     }
 }

@@ -80,16 +80,19 @@ impl<M: CoordinatorShard + Default> LoadedShard<M> {
 
     pub(super) fn replay_batch(&mut self, directory: &Path, batch: &Batch<'_>) -> Result<()> {
         let header = batch.header();
-        let identity = header.producer_id().zip(header.producer_epoch());
-        let identity = identity.map(|(id, epoch)| ProducerIdentity { id, epoch });
+        let identity = match (header.producer_id(), header.producer_epoch()) {
+            (Some(id), Some(epoch)) => Some(ProducerIdentity { id, epoch }),
+            _ => None,
+        };
         if header.is_control() {
-            let result = batch.control().and_then(ControlRecord::transaction_result);
-            if let Some((producer, result)) = identity.zip(result) {
+            if let Some(result) = batch.control().and_then(ControlRecord::transaction_result)
+                && let Some(producer) = identity
+            {
                 self.replay_marker(header.base_offset(), producer, result);
             }
             return Ok(());
         }
-        let producer = identity.filter(|_| header.is_transactional());
+        let producer = if header.is_transactional() { identity } else { None };
         if let Some(producer) = producer {
             self.track_transaction(header.base_offset(), producer);
         }
@@ -99,8 +102,8 @@ impl<M: CoordinatorShard + Default> LoadedShard<M> {
                 Ok(Some(event)) => self.shard.apply(context, &event),
                 Ok(None) => {}
                 Err(reason) => {
-                    let (path, offset) = (directory.to_owned(), record.offset());
-                    let error = Error::CorruptCoordinatorState { path, offset, reason };
+                    let error =
+                        Error::CorruptCoordinatorState { path: directory.to_owned(), offset: record.offset(), reason };
                     if !M::SKIPS_CORRUPT_RECORDS {
                         return Err(error);
                     }
@@ -114,8 +117,9 @@ impl<M: CoordinatorShard + Default> LoadedShard<M> {
     /// Records that `producer` has an open transaction, and aborts its previous transaction if that is still open and
     /// has a different epoch.
     fn track_transaction(&mut self, offset: Offset, producer: ProducerIdentity) {
-        if let Some(epoch) =
-            self.open_transactions.insert(producer.id, producer.epoch).filter(|epoch| *epoch != producer.epoch)
+        let previous_epoch = self.open_transactions.insert(producer.id, producer.epoch);
+        if let Some(epoch) = previous_epoch
+            && epoch != producer.epoch
         {
             self.shard.end_transaction(offset, ProducerIdentity { epoch, ..producer }, TransactionResult::Aborted);
         }
@@ -127,8 +131,8 @@ impl<M: CoordinatorShard + Default> LoadedShard<M> {
         let matches_epoch = |open_epoch: ProducerEpoch| {
             producer.epoch == open_epoch || producer.epoch.0 == open_epoch.0.wrapping_add(1)
         };
-        let is_later_transaction =
-            self.open_transactions.remove(&producer.id).is_some_and(|open_epoch| !matches_epoch(open_epoch));
+        let open_epoch = self.open_transactions.remove(&producer.id);
+        let is_later_transaction = open_epoch.is_some_and(|open_epoch| !matches_epoch(open_epoch));
         let result = if is_later_transaction { TransactionResult::Aborted } else { result };
         self.shard.end_transaction(offset, producer, result);
     }

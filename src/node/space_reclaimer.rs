@@ -80,7 +80,10 @@ enum Scope {
 
 impl Scope {
     fn includes(self, dirty_bytes: u64, clean_bytes: u64) -> bool {
-        dirty_bytes > 0 && (self == Self::All || dirty_bytes >= clean_bytes / 16)
+        match self {
+            Self::Worthwhile => dirty_bytes > 0 && dirty_bytes >= clean_bytes / 16,
+            Self::All => dirty_bytes > 0,
+        }
     }
 }
 
@@ -112,11 +115,9 @@ impl SpaceReclaimer {
         let _guard = self.pass_lock.lock();
         let has_failed_append = self.has_failed_append.swap(false, Ordering::Relaxed);
         let Some(min_dirty_bytes) = self.min_dirty_bytes(has_failed_append) else { return 0 };
-        let rolled = match (has_failed_append, &self.quota) {
-            (true, Some(_)) => self.run_pass(now, Scope::All, 1),
-            (true, None) => self.run_pass(now, Scope::All, min_dirty_bytes),
-            (false, _) => self.run_pass(now, Scope::Worthwhile, min_dirty_bytes),
-        };
+        let scope = if has_failed_append { Scope::All } else { Scope::Worthwhile };
+        let min_dirty_bytes = if has_failed_append && self.quota.is_some() { 1 } else { min_dirty_bytes };
+        let rolled = self.run_pass(now, scope, min_dirty_bytes);
         let Some(usage) = self.quota() else { return 0 };
         let excess_before = usage.excess_bytes();
         if excess_before == 0 {

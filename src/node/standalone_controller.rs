@@ -21,7 +21,7 @@ use crate::state_machine::StateMachine;
 use crate::storage::checkpoint::properties::MetaProperties;
 use crate::sync::{self, Mutex, MutexGuard};
 use crate::trace;
-use crate::types::{NodeId, TopicPartition};
+use crate::types::{NodeId, TopicId, TopicPartition};
 
 /// The image that the local partitions match, or `None` if the last reconciliation failed.
 type ReconciledImage = Option<sync::Arc<MetadataImage>>;
@@ -71,7 +71,9 @@ impl StandaloneController {
         self.reconcile_at_startup()?;
         let imports = find_imports(self.log_manager.log_dir(), &self.metadata.image())?;
         let before_imports = self.metadata.image().version();
-        imports.into_iter().try_for_each(|import| self.import_topic(import))?;
+        for import in imports {
+            self.import_topic(import)?;
+        }
         self.configure_internal_topics()?;
         if self.metadata.image().version() != before_imports {
             self.reconcile_at_startup()?;
@@ -153,12 +155,13 @@ impl StandaloneController {
         }
         let exists = self.metadata.image().topic(&name).is_some();
         let id = id.unwrap_or_else(|| self.env.new_topic_id());
-        self.call(if exists {
+        let command = if exists {
             Command::AddPartitions { name, total: partitions }
         } else {
             Command::ImportTopic { name, id, partitions }
-        })
-        .map(drop)
+        };
+        self.call(command)?;
+        Ok(())
     }
 
     /// Applies the standard configuration to internal topics that were imported, in this run or an earlier one.
@@ -184,14 +187,12 @@ impl StandaloneController {
         let mut failures = TopicErrors::new();
         // Recording one removal can commit another deletion whose fsync had failed, so query again after each.
         let mut attempted = BTreeSet::new();
-        let mut next_removal = || {
+        loop {
             let actions = self.metadata.image().actions(self.env.now());
-            actions.into_iter().find(|Action::DeleteTopicDirs { id, .. }| attempted.insert(*id))
-        };
-        while let Some(Action::DeleteTopicDirs { name, id, partitions }) = next_removal() {
-            let result = self.log_manager.remove_topic(&name, id, partitions);
-            let result = result.and_then(|()| self.call(Command::CompleteDeletion { id }).map(drop));
-            if let Err(error) = result {
+            let next = actions.into_iter().find(|Action::DeleteTopicDirs { id, .. }| !attempted.contains(id));
+            let Some(Action::DeleteTopicDirs { name, id, partitions }) = next else { break };
+            attempted.insert(id);
+            if let Err(error) = self.finish_deletion(&name, id, partitions) {
                 trace::warn(self.env.directory(), || {
                     format!("failed to finish deleting topic {name}, will retry: {error}")
                 });
@@ -199,6 +200,12 @@ impl StandaloneController {
             }
         }
         failures
+    }
+
+    fn finish_deletion(&self, name: &str, id: TopicId, partitions: u32) -> Result<()> {
+        self.log_manager.remove_topic(name, id, partitions)?;
+        self.call(Command::CompleteDeletion { id })?;
+        Ok(())
     }
 }
 
@@ -212,14 +219,18 @@ impl AdminGuard<'_> {
     /// Commits a command and then reconciles, whatever the reply is. Returns the results of both steps.
     pub(super) fn execute(&mut self, command: Command) -> (Result<Reply>, TopicErrors) {
         let reply = self.client.call(command);
-        (reply, self.reconcile())
+        let failures = self.reconcile();
+        (reply, failures)
     }
 
     /// Like [`Self::execute`], but fails if `topic` could not be reconciled.
     pub(super) fn execute_for_topic(&mut self, topic: &str, command: Command) -> Result<Reply> {
         let (reply, mut failures) = self.execute(command);
         let reply = reply?;
-        failures.remove(topic).map_or(Ok(reply), Err)
+        match failures.remove(topic) {
+            Some(error) => Err(error),
+            None => Ok(reply),
+        }
     }
 
     /// Updates the local partitions unless they already match the metadata. Returns an error for each topic that could
@@ -232,7 +243,7 @@ impl AdminGuard<'_> {
         let mut failures = self.client.remove_deleted_topics();
         let image = metadata.image();
         log_manager.apply_image(&image, &mut failures);
-        *self.reconciled = failures.is_empty().then_some(image);
+        *self.reconciled = if failures.is_empty() { Some(image) } else { None };
         failures
     }
 }

@@ -74,55 +74,90 @@ impl Startup {
         options.cleaner.validate()?;
         options.groups.validate()?;
         options.journal.validate()?;
-        member.iter().try_for_each(|member| member.quorum.validate(member.node_id, &member.config))?;
-        options.disk_quota.as_ref().map_or(Ok(()), DiskQuota::validate)?;
+        if let Some(member) = member {
+            member.quorum.validate(member.node_id, &member.config)?;
+        }
+        if let Some(quota) = &options.disk_quota {
+            quota.validate()?;
+        }
+
         let (log_dir, meta) = lock_directory(options, member.as_ref().map(|member| (member.node_id, &member.config)))?;
         let cluster = match member {
-            Some(member) => Some((
-                member,
-                ClusterDirectory::open(&log_dir, member.node_id, &member.config, &**clock, options.seed)?,
-            )),
+            Some(member) => {
+                let cluster_directory =
+                    ClusterDirectory::open(&log_dir, member.node_id, &member.config, &**clock, options.seed)?;
+                Some((member, cluster_directory))
+            }
             None if log_dir.is_in_cluster => return Err(log_dir.error(LogDirProblem::InCluster)),
             None => None,
         };
-        let node_id =
-            member.as_ref().map(|member| member.node_id).or(meta.as_ref().map(|meta| meta.node_id)).unwrap_or_default();
+        let node_id = match (member, &meta) {
+            (Some(member), _) => member.node_id,
+            (None, Some(meta)) => meta.node_id,
+            (None, None) => NodeId::default(),
+        };
+
         let was_clean = log_dir.remove_clean_shutdown_file()?;
-        let restore = |_: &Error| log_dir.restore_clean_shutdown_file(was_clean);
-        let checkpoints =
-            Arc::new(OffsetCheckpoints::open(Arc::clone(storage), directory, was_clean).inspect_err(restore)?);
-        let check_cluster_id = |controller: &QuorumController| {
-            check_cluster_ids_match(
-                directory,
-                controller.image().cluster_id(),
-                meta.as_ref(),
-                options.cluster_id.as_deref(),
-            )
+        let restore_clean_shutdown_file = |_: &Error| log_dir.restore_clean_shutdown_file(was_clean);
+        let checkpoints = OffsetCheckpoints::open(Arc::clone(storage), directory, was_clean)
+            .inspect_err(restore_clean_shutdown_file)?;
+        let checkpoints = Arc::new(checkpoints);
+        let loader = ModeLoader { options, log_dir: &log_dir, meta: meta.as_ref(), checkpoints: &checkpoints, node_id };
+        let result = match cluster {
+            Some((member, cluster_directory)) => loader.load_cluster(member, cluster_directory),
+            None => loader.load_standalone(),
         };
-        let load = || {
-            if let Some((member, mut directory)) = cluster {
-                let seed = directory.next_seed();
-                let (voter_storage, voter) =
-                    directory.open_voter(&log_dir, node_id, &member.config, &member.quorum, &checkpoints, clock)?;
-                voter.iter().try_for_each(|voter| check_cluster_id(&voter.controller))?;
-                let member = LoadedMember { options: member.clone(), directory, voter_storage, voter };
-                return Ok((seed, StartupMode::Cluster(Box::new(member))));
-            }
-            let controller = MetadataLog::open(&log_dir, &checkpoints, clock)
-                .and_then(|log| QuorumController::open(log, node_id))
-                .map_err(|error| as_metadata_error(&log_dir, error))?;
-            let image = controller.image();
-            if image.is_cluster() && image.nodes().next().is_none() {
-                return Err(log_dir.error(LogDirProblem::UnfinishedConversion));
-            }
-            check_cluster_id(&controller)?;
-            if image.is_cluster() {
-                return Err(log_dir.error(LogDirProblem::InCluster));
-            }
-            Ok((mix_seed(options.seed, image.version()), StartupMode::Standalone(Box::new(controller))))
-        };
-        let (seed, mode) = load().inspect_err(restore)?;
+        let (seed, mode) = result.inspect_err(restore_clean_shutdown_file)?;
         Ok(Self { log_dir, meta, was_clean, checkpoints, node_id, seed, mode })
+    }
+}
+
+/// Loads the [`StartupMode`] and the seed for this run from a locked directory.
+struct ModeLoader<'a> {
+    options: &'a NodeOptions,
+    log_dir: &'a LogDir,
+    meta: Option<&'a MetaProperties>,
+    checkpoints: &'a Arc<OffsetCheckpoints>,
+    node_id: NodeId,
+}
+
+impl ModeLoader<'_> {
+    fn load_cluster(&self, member: &MemberOptions, mut directory: ClusterDirectory) -> Result<(u64, StartupMode)> {
+        let seed = directory.next_seed();
+        let (voter_storage, voter) = directory.open_voter(
+            self.log_dir,
+            self.node_id,
+            &member.config,
+            &member.quorum,
+            self.checkpoints,
+            &self.options.clock,
+        )?;
+        if let Some(voter) = &voter {
+            self.check_stored_cluster_id(&voter.controller)?;
+        }
+        let member = LoadedMember { options: member.clone(), directory, voter_storage, voter };
+        Ok((seed, StartupMode::Cluster(Box::new(member))))
+    }
+
+    fn load_standalone(&self) -> Result<(u64, StartupMode)> {
+        let controller = MetadataLog::open(self.log_dir, self.checkpoints, &self.options.clock)
+            .and_then(|log| QuorumController::open(log, self.node_id))
+            .map_err(|error| as_metadata_error(self.log_dir, error))?;
+        let image = controller.image();
+        if image.is_cluster() && image.nodes().next().is_none() {
+            return Err(self.log_dir.error(LogDirProblem::UnfinishedConversion));
+        }
+        self.check_stored_cluster_id(&controller)?;
+        if image.is_cluster() {
+            return Err(self.log_dir.error(LogDirProblem::InCluster));
+        }
+        let seed = mix_seed(self.options.seed, image.version());
+        Ok((seed, StartupMode::Standalone(Box::new(controller))))
+    }
+
+    fn check_stored_cluster_id(&self, controller: &QuorumController) -> Result<()> {
+        let configured_id = self.options.cluster_id.as_deref();
+        check_cluster_ids_match(&self.options.directory, controller.image().cluster_id(), self.meta, configured_id)
     }
 }
 
@@ -157,10 +192,11 @@ fn lock_directory(
         if i32::try_from(node_id.0).is_err() {
             return Err(Error::InvalidConfig { setting: "node_id", reason: format!("must be at most {}", i32::MAX) });
         }
-        if *cluster_id.get_or_insert(&cluster.id) != cluster.id {
+        if cluster_id.is_some_and(|id| id != cluster.id) {
             let reason = format!("must match the id in the cluster configuration, {:?}", cluster.id);
             return Err(Error::InvalidConfig { setting: "cluster_id", reason });
         }
+        cluster_id = Some(cluster.id.as_str());
     }
     if let Some(name) = cluster_id {
         check_cluster_id(name).map_err(|reason| Error::InvalidName { name: name.to_owned(), reason })?;
@@ -175,7 +211,7 @@ fn lock_directory(
     // A directory that has never joined a cluster may be opened with a different cluster id, so that a mistyped id can
     // be corrected. Whether it has joined can be checked only after it is locked.
     let may_be_unused = cluster.is_some() && exists(NODE_STATE_FILE) && !exists(METADATA_DIR);
-    let required_id = cluster_id.filter(|_| !may_be_unused);
+    let required_id = if may_be_unused { None } else { cluster_id };
     let log_dir = LogDir::open(Arc::clone(&options.storage), &options.directory, required_id).map_err(|error| {
         match error {
             // A standalone log is being opened as a node of a cluster. Report that instead of the id mismatch, because
@@ -192,10 +228,13 @@ fn lock_directory(
         return Err(log_dir.error(LogDirProblem::UnfinishedRepair));
     }
     let meta = log_dir.read_meta_properties()?;
-    match check_meta_properties(&log_dir.directory, meta.as_ref(), cluster_id) {
-        Err(_) if may_be_unused && ClusterDirectory::is_unused(&log_dir)? => Ok((log_dir, None)),
-        result => result.map(|()| (log_dir, meta)),
+    if let Err(error) = check_meta_properties(&log_dir.directory, meta.as_ref(), cluster_id) {
+        if may_be_unused && ClusterDirectory::is_unused(&log_dir)? {
+            return Ok((log_dir, None));
+        }
+        return Err(error);
     }
+    Ok((log_dir, meta))
 }
 
 /// Checks the cluster id in the metadata log against `meta.properties` and the configured id. Missing ids are ignored.
@@ -210,13 +249,15 @@ fn check_cluster_ids_match(
         Err(Error::InconsistentClusterId { path: directory.to_owned(), found, expected })
     };
     let describe_metadata_id = || format!("cluster {metadata_id} (from the metadata log)");
-    match (meta.and_then(|meta| meta.cluster_id.as_deref()), configured_id) {
-        (Some(properties_id), _) if properties_id != metadata_id => {
-            mismatch(format!("cluster {properties_id} (from meta.properties)"), describe_metadata_id())
-        }
-        (_, Some(expected_id)) if expected_id != metadata_id => {
-            mismatch(describe_metadata_id(), format!("cluster {expected_id}"))
-        }
-        _ => Ok(()),
+    if let Some(properties_id) = meta.and_then(|meta| meta.cluster_id.as_deref())
+        && properties_id != metadata_id
+    {
+        return mismatch(format!("cluster {properties_id} (from meta.properties)"), describe_metadata_id());
     }
+    if let Some(expected_id) = configured_id
+        && expected_id != metadata_id
+    {
+        return mismatch(describe_metadata_id(), format!("cluster {expected_id}"));
+    }
+    Ok(())
 }

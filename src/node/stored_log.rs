@@ -97,31 +97,29 @@ impl StoredLog {
 
     /// Returns the topics by name. If `only` is given, omits all others.
     pub(crate) fn topics(&self, only: Option<&str>) -> Result<BTreeMap<String, StoredTopic>> {
-        let (image, is_wanted) = (self.image()?, |name: &str| only.is_none_or(|only| only == name));
+        let image = self.image()?;
+        let is_wanted = |name: &str| match only {
+            Some(only) => only == name,
+            None => true,
+        };
         // A standalone log has every partition that its metadata lists. For a cluster node or a broker, only the
         // directory listing shows which partitions are present.
         let is_authoritative = !self.is_cluster_node && image.cluster_id().is_some();
         let mut topics = BTreeMap::new();
         for TopicImage { name, id, config, imported, .. } in image.topics().filter(|topic| is_wanted(&topic.name)) {
-            let partitions = (0..config.partitions).filter(|_| is_authoritative).collect();
-            topics.insert(
-                name.clone(),
-                StoredTopic { partitions, ..StoredTopic::new(name, *id, config.clone(), *imported) },
-            );
+            let mut topic = StoredTopic::new(name, *id, config.clone(), *imported);
+            if is_authoritative {
+                topic.partitions = (0..config.partitions).collect();
+            }
+            topics.insert(name.clone(), topic);
         }
         if is_authoritative {
             return Ok(topics);
         }
-        let entries = list(&*self.source.storage, &self.source.directory)?;
-        let mut names: Vec<_> = entries.iter().filter_map(|entry| parse_partition_dir(entry).ok().flatten()).collect();
-        // The directory of a deleted partition stays if it is a link or has foreign files.
-        names.retain(|name| match self.source.storage.list(&self.source.directory.join(name.to_string())) {
-            Ok(entries) => is_partition_listing(&entries),
-            Err(_) => true,
-        });
-        names.sort();
-        for name in names.iter().filter(|name| is_wanted(&name.topic) && check_allowed_topic_name(&name.topic).is_ok())
-        {
+        for name in &self.list_partition_dirs()? {
+            if !is_wanted(&name.topic) || check_allowed_topic_name(&name.topic).is_err() {
+                continue;
+            }
             let topic = match topics.entry(name.topic.clone()) {
                 Entry::Occupied(entry) => entry.into_mut(),
                 Entry::Vacant(entry) => {
@@ -140,17 +138,37 @@ impl StoredLog {
         Ok(topics)
     }
 
+    /// Returns the partitions that have a directory, in ascending order.
+    fn list_partition_dirs(&self) -> Result<Vec<TopicPartition>> {
+        let entries = list(&*self.source.storage, &self.source.directory)?;
+        let mut names = Vec::new();
+        for entry in &entries {
+            let Ok(Some(name)) = parse_partition_dir(entry) else { continue };
+            // The directory of a deleted partition stays if it is a link or has foreign files.
+            let listing = self.source.storage.list(&self.source.directory.join(name.to_string()));
+            let is_deleted = listing.is_ok_and(|files| !is_partition_listing(&files));
+            if !is_deleted {
+                names.push(name);
+            }
+        }
+        names.sort();
+        Ok(names)
+    }
+
     pub(crate) fn partition(&self, topic: &StoredTopic, partition: u32) -> Result<ReadOnlyPartition> {
         let name = TopicPartition { topic: topic.name.clone(), partition };
         if partition >= topic.config.partitions {
             return Err(Error::UnknownPartition { topic: name.topic, partition, partitions: topic.config.partitions });
-        } else if topic.partitions.binary_search(&partition).is_err() {
+        }
+        if topic.partitions.binary_search(&partition).is_err() {
             return Err(Error::PolicyViolation("this node has no replica of the partition; read it on another node"));
         }
-        let visibility = match topic.config.effective_durability() {
-            _ if self.is_cluster_node => Visibility::Replicated(Offset::ZERO),
-            Durability::Os => Visibility::Written,
-            _ => Visibility::Synced,
+        let visibility = if self.is_cluster_node {
+            Visibility::Replicated(Offset::ZERO)
+        } else if matches!(topic.config.effective_durability(), Durability::Os) {
+            Visibility::Written
+        } else {
+            Visibility::Synced
         };
         let topic_id = self.source.topic_id(&name)?;
         let source = PartitionSource { log: Arc::clone(&self.source), name, topic_id, visibility };
@@ -178,8 +196,11 @@ impl StoredLog {
         let mut end = None;
         loop {
             let fetched = partition.read(ReadOptions::new().isolation_level(IsolationLevel::ReadUncommitted))?;
-            fetched.batches().iter().try_for_each(|batch| loaded.replay_batch(&path, &batch))?;
-            if fetched.is_empty() || fetched.next_offset() >= *end.get_or_insert(fetched.high_watermark()) {
+            for batch in fetched.batches() {
+                loaded.replay_batch(&path, &batch)?;
+            }
+            let end_offset = *end.get_or_insert(fetched.high_watermark());
+            if fetched.is_empty() || fetched.next_offset() >= end_offset {
                 break;
             }
         }

@@ -92,7 +92,8 @@ fn infer_partition_count(log_dir: &LogDir, topic: &str, names: &[TopicPartition]
 
 /// Calls `visit` with the group id or transactional id of each readable record in a partition of an internal topic.
 fn for_each_id(log_dir: &LogDir, name: &TopicPartition, visit: &mut dyn FnMut(&str)) -> Result<()> {
-    let (storage, directory) = (&*log_dir.storage, log_dir.path(&name.to_string()));
+    let storage = &*log_dir.storage;
+    let directory = log_dir.path(&name.to_string());
     for segment in list(storage, &directory)? {
         let Some(base) = base_offset(&segment.name, ".log") else { continue };
         let result = for_each_batch(storage, &directory.join(&segment.name), base, &mut |batch| {
@@ -101,7 +102,8 @@ fn for_each_id(log_dir: &LogDir, name: &TopicPartition, visit: &mut dyn FnMut(&s
             }
             for record in batch.records() {
                 let mut key = MessageReader::new(record.key().unwrap_or_default(), Encoding::NonFlexible);
-                if let Ok(id) = key.i16("the key type").and_then(|_| key.string("the id")) {
+                let Ok(_key_type) = key.i16("the key type") else { continue };
+                if let Ok(id) = key.string("the id") {
                     visit(id);
                 }
             }
@@ -121,6 +123,8 @@ fn is_pending_deletion(log_dir: &LogDir, image: &MetadataImage, name: &TopicPart
     if deletions.peek().is_none() {
         return Ok(false);
     }
-    let topic_id = log_dir.read_topic_id(name)?;
-    Ok(deletions.any(|(id, _)| topic_id.is_none_or(|topic_id| topic_id == *id)))
+    match log_dir.read_topic_id(name)? {
+        Some(topic_id) => Ok(deletions.any(|(id, _)| *id == topic_id)),
+        None => Ok(true),
+    }
 }

@@ -49,10 +49,8 @@ impl TxnMarkerEntry {
         {
             let abort_epoch = ProducerEpoch(open_epoch.0.saturating_add(1));
             if abort_epoch < self.producer.epoch {
-                on_append(
-                    &self.append(partition, leader_epoch, TransactionResult::Aborted, abort_epoch, now)?,
-                    TransactionResult::Aborted,
-                );
+                let appended = self.append(partition, leader_epoch, TransactionResult::Aborted, abort_epoch, now)?;
+                on_append(&appended, TransactionResult::Aborted);
             }
         }
         match self.append(partition, leader_epoch, self.result, self.producer.epoch, now) {

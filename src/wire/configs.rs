@@ -38,10 +38,12 @@ pub(super) async fn describe_configs(
     request: DescribeConfigsRequest,
 ) -> DescribeConfigsResponse {
     admin::sync_metadata(&context).await;
-    let (mut results, mut seen) = (Vec::new(), BTreeSet::new());
+    let mut results = Vec::new();
+    let mut seen = BTreeSet::new();
     for DescribeConfigsResource { resource_type, resource_name, configuration_keys } in request.resources {
         // Skip duplicates, so that a small request cannot cause a huge response.
-        if !seen.insert((resource_type, resource_name.clone())) {
+        let is_new = seen.insert((resource_type, resource_name.clone()));
+        if !is_new {
             continue;
         }
         let described = match resource_type {
@@ -52,12 +54,17 @@ pub(super) async fn describe_configs(
         };
         let (error, error_message) = codes::fields(&described);
         let mut configs = described.unwrap_or_default();
-        configs.retain(|entry| {
-            configuration_keys.as_ref().is_none_or(|keys| keys.is_empty() || keys.contains(&entry.name))
-        });
-        for entry in configs.iter_mut().filter(|_| request.include_synonyms) {
-            let (name, value) = (entry.name.clone(), entry.value.clone());
-            entry.synonyms.push(ConfigSynonym { name, value, source: entry.config_source });
+        if let Some(keys) = &configuration_keys
+            && !keys.is_empty()
+        {
+            configs.retain(|entry| keys.contains(&entry.name));
+        }
+        if request.include_synonyms {
+            for entry in &mut configs {
+                let synonym =
+                    ConfigSynonym { name: entry.name.clone(), value: entry.value.clone(), source: entry.config_source };
+                entry.synonyms.push(synonym);
+            }
         }
         results.push(DescribeConfigsResult { error, error_message, resource_type, resource_name, configs });
     }
@@ -78,12 +85,7 @@ pub(super) fn describe_topic(context: &RequestContext, config: &TopicConfig) -> 
     };
     let mut entries = Vec::new();
     for (name, value) in config.all_settings() {
-        let unset = || match name {
-            "compression.type" => "producer".to_owned(),
-            "min.insync.replicas" => "1".to_owned(),
-            _ => i64::MAX.to_string(),
-        };
-        entries.push(describe(name, value.unwrap_or_else(unset)));
+        entries.push(describe(name, value.unwrap_or_else(|| value_if_unset(name))));
     }
     for (name, value) in TopicConfig::fixed_settings() {
         entries.push(describe(name, value.to_owned()));
@@ -91,9 +93,19 @@ pub(super) fn describe_topic(context: &RequestContext, config: &TopicConfig) -> 
     entries
 }
 
+/// Returns the value that Kafka's clients expect for a setting that is not set.
+fn value_if_unset(name: &str) -> String {
+    match name {
+        "compression.type" => "producer".to_owned(),
+        "min.insync.replicas" => "1".to_owned(),
+        _ => i64::MAX.to_string(),
+    }
+}
+
 fn describe_node(context: &RequestContext, name: &str) -> Result<Vec<DescribedConfig>> {
     context.authorize(Operation::DescribeConfigs, Resource::Cluster)?;
-    let (config, id) = (context.config(), context.node().env().node_id().to_string());
+    let config = context.config();
+    let id = context.node().env().node_id().to_string();
     if name.is_empty() {
         // This asks for the settings that were changed for the whole cluster at run time.
         return Ok(Vec::new());
@@ -129,7 +141,8 @@ pub(super) async fn alter_configs(context: RequestContext, request: AlterConfigs
             let config_operation = if entry.value.is_some() { SET } else { DELETE };
             AlterableConfig { name: entry.name, config_operation, value: entry.value }
         });
-        let (resource_type, resource_name) = (resource.resource_type, resource.resource_name);
+        let resource_type = resource.resource_type;
+        let resource_name = resource.resource_name;
         IncrementalAlterConfigsResource { resource_type, resource_name, configs: changes.collect() }
     });
     let request =
@@ -166,8 +179,10 @@ async fn alter_all(
                 let current = admin::topic_config(context, Operation::AlterConfigs, name)?;
                 admin::reject_duplicate(&duplicates, &(TOPIC, name))?;
                 let defaults = &context.config().topic_defaults;
-                let mut config = apply_changes(if keeps_others { &current } else { defaults }, defaults, configs)?;
-                (config.partitions, config.replication_factor) = (current.partitions, current.replication_factor);
+                let base = if keeps_others { &current } else { defaults };
+                let mut config = apply_changes(base, defaults, configs)?;
+                config.partitions = current.partitions;
+                config.replication_factor = current.replication_factor;
                 // The controller of a cluster keeps the current minimum if it is unset, so a deletion needs a value.
                 let names_min_isr = configs.iter().any(|change| change.name == "min.insync.replicas");
                 if names_min_isr && config.min_insync_replicas.is_none() && context.node().env().cluster().is_some() {
@@ -178,7 +193,8 @@ async fn alter_all(
                 if request.validate_only {
                     return admin::validate(context, command);
                 }
-                if admin::call(context, name, command).await? != Reply::Conflict {
+                let reply = admin::call(context, name, command).await?;
+                if reply != Reply::Conflict {
                     return Ok(());
                 }
             }
@@ -206,10 +222,14 @@ fn apply_changes(base: &TopicConfig, defaults: &TopicConfig, changes: &[Alterabl
             (SET, Some(value)) => Some(value.clone()),
             (APPEND | SUBTRACT, Some(value)) if name == "cleanup.policy" => {
                 let current = settings.get(name.as_str()).and_then(Option::as_deref).unwrap_or_default();
-                let (current, given): (BTreeSet<_>, _) =
-                    (current.split(',').collect(), value.split(',').map(str::trim).collect());
-                let list = if *config_operation == APPEND { &current | &given } else { &current - &given };
-                Some(Vec::from_iter(list).join(","))
+                let current: BTreeSet<_> = current.split(',').collect();
+                let given: BTreeSet<_> = value.split(',').map(str::trim).collect();
+                let policies: Vec<_> = if *config_operation == APPEND {
+                    current.union(&given).copied().collect()
+                } else {
+                    current.difference(&given).copied().collect()
+                };
+                Some(policies.join(","))
             }
             (APPEND | SUBTRACT, Some(_)) => {
                 return Err(codes::with_message(&codes::INVALID_CONFIG, "only cleanup.policy is a list"));
@@ -218,15 +238,22 @@ fn apply_changes(base: &TopicConfig, defaults: &TopicConfig, changes: &[Alterabl
         };
         settings.insert(name, value);
     }
-    let mut present = settings.iter().filter(|(_, value)| value.is_some());
-    present.try_fold(TopicConfig::new(), |config, (name, value)| set(config, name, value.as_deref()))
+    let mut config = TopicConfig::new();
+    for (name, value) in &settings {
+        if let Some(value) = value {
+            config = set(config, name, Some(value))?;
+        }
+    }
+    Ok(config)
 }
 
 /// Applies one setting from a request.
 pub(super) fn set(config: TopicConfig, name: &str, value: Option<&str>) -> Result<TopicConfig> {
     let invalid = |reason| Err(codes::with_message(&codes::INVALID_CONFIG, format_args!("{name} {reason}")));
+    if matches!(name, "num.partitions" | "replication.factor") {
+        return invalid("is not a setting of a topic");
+    }
     match value {
-        _ if matches!(name, "num.partitions" | "replication.factor") => invalid("is not a setting of a topic"),
         Some(value) => config.set(name, value),
         None => invalid("needs a value"),
     }

@@ -17,7 +17,7 @@ use crate::node::cluster::{ControllerService, TOPIC_RESOURCE, is_unavailable};
 use crate::node::router::{RequestContext, Router};
 use crate::protocol::{
     AcknowledgeLossRequest, AcknowledgeLossResponse, AllocateProducerIdsRequest, AllocateProducerIdsResponse,
-    AlterConfigsRequest, AlterConfigsResourceResponse, AlterConfigsResponse, AlterPartitionData,
+    AlterConfigsRequest, AlterConfigsResource, AlterConfigsResourceResponse, AlterConfigsResponse, AlterPartitionData,
     AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse, AlterPartitionRequest,
     AlterPartitionResponse, AlterPartitionResult, AlterPartitionTopicResult, BrokerHeartbeatRequest,
     BrokerHeartbeatResponse, BrokerRegistrationRequest, BrokerRegistrationResponse, ChangeVotersRequest,
@@ -120,7 +120,8 @@ impl Handler {
     }
 
     async fn alter_partition(self, request: AlterPartitionRequest) -> Result<AlterPartitionResponse> {
-        let (node, node_epoch) = (self.check_sender(request.broker_id)?, request.broker_epoch);
+        let node = self.check_sender(request.broker_id)?;
+        let node_epoch = request.broker_epoch;
         let changes: Vec<_> = request
             .topics
             .iter()
@@ -131,8 +132,10 @@ impl Handler {
         let Reply::PartitionsAltered { results } = reply else { return Err(UNEXPECTED_REPLY) };
         let image = self.service.image();
         let mut results = changes.iter().zip(results).map(|(change, result)| {
-            let error =
-                result.as_ref().err().map(|rejection| rejection.into_error(image.topic_name(change.topic_id), change));
+            let error = match &result {
+                Ok(_) => None,
+                Err(rejection) => Some(rejection.into_error(image.topic_name(change.topic_id), change)),
+            };
             let state = result.unwrap_or_default();
             AlterPartitionResult {
                 partition_index: change.partition,
@@ -144,32 +147,31 @@ impl Handler {
                 partition_epoch: state.partition_epoch,
             }
         });
-        let topics = request.topics.iter().map(|topic| AlterPartitionTopicResult {
-            topic_id: topic.topic_id,
-            partitions: results.by_ref().take(topic.partitions.len()).collect(),
-        });
-        Ok(AlterPartitionResponse { topics: topics.collect(), ..Default::default() })
+        // The results are in the order of the request, so each topic takes the next ones.
+        let mut topics = Vec::with_capacity(request.topics.len());
+        for topic in &request.topics {
+            let partitions = results.by_ref().take(topic.partitions.len()).collect();
+            topics.push(AlterPartitionTopicResult { topic_id: topic.topic_id, partitions });
+        }
+        Ok(AlterPartitionResponse { topics, ..Default::default() })
     }
 
     async fn report_replicas(self, request: ReportReplicasRequest) -> Result<ReportReplicasResponse> {
-        let reports = request
-            .replicas
-            .iter()
-            .map(|replica| ReplicaReport {
-                topic_id: replica.topic_id,
-                partition: replica.partition,
-                condition: match () {
-                    () if replica.is_offline => ReplicaCondition::Offline,
-                    () if replica.is_corrupt => ReplicaCondition::Corrupt,
-                    () if replica.is_unwritable => ReplicaCondition::Unwritable,
-                    () => ReplicaCondition::Incomplete,
-                },
-            })
-            .collect();
-        let reply = self
-            .service
-            .execute(Command::ReportReplicas { node: self.from, node_epoch: request.broker_epoch, reports })
-            .await?;
+        let mut reports = Vec::with_capacity(request.replicas.len());
+        for replica in &request.replicas {
+            let condition = if replica.is_offline {
+                ReplicaCondition::Offline
+            } else if replica.is_corrupt {
+                ReplicaCondition::Corrupt
+            } else if replica.is_unwritable {
+                ReplicaCondition::Unwritable
+            } else {
+                ReplicaCondition::Incomplete
+            };
+            reports.push(ReplicaReport { topic_id: replica.topic_id, partition: replica.partition, condition });
+        }
+        let command = Command::ReportReplicas { node: self.from, node_epoch: request.broker_epoch, reports };
+        let reply = self.service.execute(command).await?;
         let Reply::ReplicasReported { metadata_version } = reply else { return Err(UNEXPECTED_REPLY) };
         Ok(ReportReplicasResponse { metadata_version })
     }
@@ -209,13 +211,15 @@ impl Handler {
     async fn report_loss(self, request: ReportLossRequest) -> Result<ReportLossResponse> {
         let ReportLossRequest { topic_id, partition, epoch, first_offset, end_offset } = request;
         let command = Command::ReportLoss { partition: (topic_id, partition), epoch, first_offset, end_offset };
-        self.service.execute(command).await.map(|_| ReportLossResponse {})
+        self.service.execute(command).await?;
+        Ok(ReportLossResponse {})
     }
 
     async fn acknowledge_loss(self, request: AcknowledgeLossRequest) -> Result<AcknowledgeLossResponse> {
         let command =
             Command::AcknowledgeLoss { partition: (request.topic_id, request.partition), epoch: request.epoch };
-        self.service.execute(command).await.map(|_| AcknowledgeLossResponse {})
+        self.service.execute(command).await?;
+        Ok(AcknowledgeLossResponse {})
     }
 
     async fn allocate_producer_ids(self, request: AllocateProducerIdsRequest) -> Result<AllocateProducerIdsResponse> {
@@ -241,18 +245,19 @@ impl Handler {
             }
         }
         let throttle = NonZeroU64::new(request.throttle_bytes_per_second);
-        let error = self.try_execute(Ok(Command::AlterReassignments { targets, throttle })).await?.err();
-        Ok(AlterPartitionReassignmentsResponse { error, ..Default::default() })
+        let result = self.try_execute(Ok(Command::AlterReassignments { targets, throttle })).await?;
+        Ok(AlterPartitionReassignmentsResponse { error: result.err(), ..Default::default() })
     }
 
     async fn cordon_node(self, request: CordonNodeRequest) -> Result<CordonNodeResponse> {
         let command = Command::CordonNode { node: request.node_id, is_cordoned: request.is_cordoned };
-        Ok(CordonNodeResponse { error: self.try_execute(Ok(command)).await?.err() })
+        let result = self.try_execute(Ok(command)).await?;
+        Ok(CordonNodeResponse { error: result.err() })
     }
 
     async fn unregister_node(self, request: UnregisterBrokerRequest) -> Result<UnregisterBrokerResponse> {
-        let error = self.try_execute(Ok(Command::UnregisterNode { node: request.broker_id })).await?.err();
-        Ok(UnregisterBrokerResponse { error, ..Default::default() })
+        let result = self.try_execute(Ok(Command::UnregisterNode { node: request.broker_id })).await?;
+        Ok(UnregisterBrokerResponse { error: result.err(), ..Default::default() })
     }
 
     async fn create_topics(self, request: CreateTopicsRequest) -> Result<CreateTopicsResponse> {
@@ -277,8 +282,11 @@ impl Handler {
     async fn delete_topics(self, request: DeleteTopicsRequest) -> Result<DeleteTopicsResponse> {
         let mut response = DeleteTopicsResponse::default();
         for topic in request.topics {
-            let id = topic.topic_id.ok_or_else(|| Error::invalid_request("the topic id is missing"));
-            let error = self.try_execute(id.map(|id| Command::DeleteTopicById { id })).await?.err();
+            let command = match topic.topic_id {
+                Some(id) => Ok(Command::DeleteTopicById { id }),
+                None => Err(Error::invalid_request("the topic id is missing")),
+            };
+            let error = self.try_execute(command).await?.err();
             response.responses.push(DeletableTopicResult {
                 name: topic.name,
                 topic_id: topic.topic_id,
@@ -293,8 +301,11 @@ impl Handler {
         reject_if(request.validate_only, "validate_only")?;
         let mut response = CreatePartitionsResponse::default();
         for topic in request.topics {
-            let command = Command::AddPartitions { name: topic.name.clone(), total: topic.count };
-            let command = reject_if(topic.assignments.is_some(), "a manual assignment").map(|()| command);
+            let command = if topic.assignments.is_some() {
+                Err(unsupported("a manual assignment"))
+            } else {
+                Ok(Command::AddPartitions { name: topic.name.clone(), total: topic.count })
+            };
             let error = self.try_execute(command).await?.err();
             response.results.push(CreatePartitionsTopicResult { name: topic.name, error, error_message: None });
         }
@@ -305,22 +316,13 @@ impl Handler {
         reject_if(request.validate_only, "validate_only")?;
         let mut response = AlterConfigsResponse::default();
         for resource in request.resources {
-            let (resource_type, resource_name) = (resource.resource_type, resource.resource_name);
-            let command = reject_if(resource_type != TOPIC_RESOURCE, "this resource type")
-                .and_then(|()| decode_config(resource.num_partitions, resource.replication_factor, &resource.configs))
-                .map(|config| match resource.fingerprint {
-                    Some(fingerprint) => {
-                        Command::UpdateTopicConfig { name: resource_name.clone(), fingerprint, config }
-                    }
-                    None => Command::SetTopicConfig { name: resource_name.clone(), config },
-                });
-            let reply = self.try_execute(command).await?;
+            let reply = self.try_execute(alter_config_command(&resource)).await?;
             response.responses.push(AlterConfigsResourceResponse {
                 has_conflict: matches!(reply, Ok(Reply::Conflict)),
                 error: reply.err(),
                 error_message: None,
-                resource_type,
-                resource_name,
+                resource_type: resource.resource_type,
+                resource_name: resource.resource_name,
             });
         }
         Ok(response)
@@ -329,10 +331,13 @@ impl Handler {
     async fn elect_leaders(self, request: ElectLeadersRequest) -> Result<ElectLeadersResponse> {
         // Kafka's election type 0 is a preferred leader election.
         reject_if(request.election_type != 0, "an unclean election")?;
-        let command = request.topic_partitions.map_or(Command::ElectPreferredLeaders, |topics| {
-            let partitions = topics.into_iter().map(|topic| (topic.topic, topic.partitions.into_iter().collect()));
-            Command::ElectPreferredLeadersOf { partitions: partitions.collect() }
-        });
+        let command = match request.topic_partitions {
+            Some(topics) => {
+                let partitions = topics.into_iter().map(|topic| (topic.topic, topic.partitions.into_iter().collect()));
+                Command::ElectPreferredLeadersOf { partitions: partitions.collect() }
+            }
+            None => Command::ElectPreferredLeaders,
+        };
         let reply = self.service.execute(command).await?;
         let Reply::LeadersElected { count } = reply else { return Err(UNEXPECTED_REPLY) };
         Ok(ElectLeadersResponse { elected_count: count, ..Default::default() })
@@ -347,7 +352,8 @@ impl Handler {
         let [partition] = &topic.partitions[..] else {
             return Err(Error::invalid_request("expected exactly one partition"));
         };
-        let (snapshot_id, position) = (partition.snapshot_id.clone(), partition.position);
+        let snapshot_id = partition.snapshot_id.clone();
+        let position = partition.position;
         let (size, unaligned_records) =
             self.service.read_snapshot(&snapshot_id, position, request.max_bytes as usize)?;
         let chunk =
@@ -371,7 +377,11 @@ impl Handler {
     /// Executes the command for one item of a request, such as a topic. The inner result belongs to that item. The
     /// outer error means that the controller is unavailable, and fails the whole request.
     async fn try_execute(&self, command: Result<Command>) -> Result<Result<Reply>> {
-        match async { self.service.execute(command?).await }.await {
+        let result = match command {
+            Ok(command) => self.service.execute(command).await,
+            Err(error) => Err(error),
+        };
+        match result {
             Err(error) if is_unavailable(&error) => Err(error),
             result => Ok(result),
         }
@@ -398,26 +408,43 @@ fn isr_change(topic_id: TopicId, data: &AlterPartitionData) -> IsrChange {
 
 fn create_command(topic: &CreatableTopic) -> Result<Command> {
     reject_if(!topic.assignments.is_empty(), "a manual assignment")?;
-    let (name, id) =
-        (topic.name.clone(), topic.topic_id.ok_or_else(|| Error::invalid_request("the topic id is missing"))?);
+    let name = topic.name.clone();
+    let id = topic.topic_id.ok_or_else(|| Error::invalid_request("the topic id is missing"))?;
     let config =
         decode_config(topic.num_partitions.unwrap_or(1), topic.replication_factor.try_into().ok(), &topic.configs)?;
-    Ok(if topic.is_internal && is_internal(&name) {
-        Command::EnsureInternalTopic { name, id, config }
+    if topic.is_internal && is_internal(&name) {
+        Ok(Command::EnsureInternalTopic { name, id, config })
     } else {
-        Command::CreateTopic { name, id, config }
-    })
+        Ok(Command::CreateTopic { name, id, config })
+    }
+}
+
+fn alter_config_command(resource: &AlterConfigsResource) -> Result<Command> {
+    reject_if(resource.resource_type != TOPIC_RESOURCE, "this resource type")?;
+    let config = decode_config(resource.num_partitions, resource.replication_factor, &resource.configs)?;
+    let name = resource.resource_name.clone();
+    match resource.fingerprint.clone() {
+        Some(fingerprint) => Ok(Command::UpdateTopicConfig { name, fingerprint, config }),
+        None => Ok(Command::SetTopicConfig { name, config }),
+    }
 }
 
 fn decode_config(partitions: u32, replication_factor: Option<u32>, entries: &[ConfigEntry]) -> Result<TopicConfig> {
     let mut config = TopicConfig::new().partitions(partitions);
     config.replication_factor = replication_factor;
-    entries.iter().try_fold(config, |config, entry| config.set(&entry.name, entry.value.as_deref().unwrap_or_default()))
+    for entry in entries {
+        config = config.set(&entry.name, entry.value.as_deref().unwrap_or_default())?;
+    }
+    Ok(config)
 }
 
 /// Returns an error that names `feature` as unsupported, if the request asks for that feature.
 fn reject_if(is_requested: bool, feature: &str) -> Result<()> {
-    if is_requested { Err(Error::invalid_request(format!("{feature} is not supported"))) } else { Ok(()) }
+    if is_requested { Err(unsupported(feature)) } else { Ok(()) }
+}
+
+fn unsupported(feature: &str) -> Error {
+    Error::invalid_request(format!("{feature} is not supported"))
 }
 
 #[cfg(all(test, not(loom)))]

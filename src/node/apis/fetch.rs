@@ -43,36 +43,43 @@ async fn fetch(reads: Arc<ReadService>, client: NodeId, request: FetchRequest) -
             },
         }));
     }
-    let (isolation, max_bytes) = (request.isolation_level, request.max_bytes as usize);
+    let isolation = request.isolation_level;
+    let max_bytes = request.max_bytes as usize;
     let limits = FetchLimits { isolation, max_bytes, max_wait: request.max_wait };
     let mut results = reads.fetch(client, &queries, limits).await.into_iter();
-    let responses = request.topics.iter().map(|topic| {
-        let results = topic.partitions.iter().zip(&mut results);
-        let partitions = results.map(|(partition, result)| partition_data(partition.partition, result)).collect();
-        FetchableTopicResponse { topic_id: topic.topic_id, partitions, ..Default::default() }
-    });
-    Ok(FetchResponse { responses: responses.collect(), ..FetchResponse::default() })
+    let mut responses = Vec::with_capacity(request.topics.len());
+    for topic in &request.topics {
+        let mut partitions = Vec::with_capacity(topic.partitions.len());
+        for (partition, result) in topic.partitions.iter().zip(&mut results) {
+            partitions.push(partition_data(partition.partition, result));
+        }
+        responses.push(FetchableTopicResponse { topic_id: topic.topic_id, partitions, ..Default::default() });
+    }
+    Ok(FetchResponse { responses, ..FetchResponse::default() })
 }
 
 fn partition_data(partition_index: u32, result: Result<RawFetch>) -> FetchPartitionData {
     let empty = FetchPartitionData { partition_index, ..FetchPartitionData::default() };
-    let to_message = |AbortedRange { producer_id, first_offset, last_offset }| AbortedTransaction {
-        producer_id,
-        first_offset,
-        last_offset: Some(last_offset),
-    };
     match result {
         Ok(fetched) => FetchPartitionData {
             high_watermark: Some(fetched.high_watermark),
             last_stable_offset: Some(fetched.last_stable_offset),
             log_start_offset: Some(fetched.log_start_offset),
-            aborted_transactions: Some(fetched.aborted.into_iter().map(to_message).collect()),
+            aborted_transactions: Some(fetched.aborted.into_iter().map(aborted_transaction).collect()),
             records: fetched.records,
             next_offset: Some(fetched.next_offset),
             last_fetched_epoch: fetched.leader_epoch,
             ..empty
         },
         Err(error) => FetchPartitionData { error: Some(error), ..empty },
+    }
+}
+
+const fn aborted_transaction(range: AbortedRange) -> AbortedTransaction {
+    AbortedTransaction {
+        producer_id: range.producer_id,
+        first_offset: range.first_offset,
+        last_offset: Some(range.last_offset),
     }
 }
 
@@ -87,22 +94,32 @@ async fn list_offsets(reads: Arc<ReadService>, request: ListOffsetsRequest) -> R
         }
     }
     let mut results = reads.list_offsets(&queries, request.isolation_level).await.into_iter();
-    let topics = request.topics.into_iter().map(|topic| {
-        let results = topic.partitions.iter().zip(&mut results);
-        let partitions = results.map(|(partition, result)| ListOffsetsPartitionResponse {
-            partition_index: partition.partition_index,
-            offset: result.as_ref().ok().copied(),
-            error: result.err(),
-            ..ListOffsetsPartitionResponse::default()
-        });
-        ListOffsetsTopicResponse { name: topic.name, partitions: partitions.collect() }
-    });
-    Ok(ListOffsetsResponse { topics: topics.collect(), ..ListOffsetsResponse::default() })
+    let mut topics = Vec::with_capacity(request.topics.len());
+    for topic in request.topics {
+        let mut partitions = Vec::with_capacity(topic.partitions.len());
+        for (partition, result) in topic.partitions.iter().zip(&mut results) {
+            let mut response = ListOffsetsPartitionResponse {
+                partition_index: partition.partition_index,
+                offset: None,
+                error: None,
+                ..ListOffsetsPartitionResponse::default()
+            };
+            match result {
+                Ok(offset) => response.offset = Some(offset),
+                Err(error) => response.error = Some(error),
+            }
+            partitions.push(response);
+        }
+        topics.push(ListOffsetsTopicResponse { name: topic.name, partitions });
+    }
+    Ok(ListOffsetsResponse { topics, ..ListOffsetsResponse::default() })
 }
 
 fn offset_spec(partition: &ListOffsetsPartition) -> Result<OffsetSpec> {
+    if partition.is_search {
+        return Ok(OffsetSpec::Time(Timestamp(partition.timestamp)));
+    }
     match partition.timestamp {
-        timestamp if partition.is_search => Ok(OffsetSpec::Time(Timestamp(timestamp))),
         EARLIEST_TIMESTAMP => Ok(OffsetSpec::Earliest),
         LATEST_TIMESTAMP => Ok(OffsetSpec::Latest),
         other => Err(Error::invalid_request(format!("unsupported offset lookup {other}"))),
@@ -113,14 +130,18 @@ async fn partition_stats(reads: Arc<ReadService>, request: PartitionStatsRequest
     check_partition_count(request.partitions.len())?;
     let mut queries = Vec::new();
     for query in request.partitions {
-        let (last_epoch, cached_offset) = (query.committed_leader_epoch, query.cached_offset);
+        let last_epoch = query.committed_leader_epoch;
+        let cached_offset = query.cached_offset;
         let spec = query.committed_offset.map(|offset| LocateSpec { offset, last_epoch, cached_offset });
         let leader_epoch = query.current_leader_epoch;
         queries.push(PartitionQuery { topic_id: query.topic_id, partition: query.partition, leader_epoch, spec });
     }
-    let failed = |error| PartitionStatsData { error: Some(error), ..PartitionStatsData::default() };
-    let results = reads.stats(&queries).await.into_iter();
-    Ok(PartitionStatsResponse { partitions: results.map(|result| result.map_or_else(failed, Into::into)).collect() })
+    let results = reads.stats(&queries).await;
+    let partitions = results.into_iter().map(|result| match result {
+        Ok(stats) => stats.into(),
+        Err(error) => PartitionStatsData { error: Some(error), ..PartitionStatsData::default() },
+    });
+    Ok(PartitionStatsResponse { partitions: partitions.collect() })
 }
 
 fn check_partition_count(count: usize) -> Result<()> {

@@ -42,7 +42,9 @@ async fn heartbeat(
     groups: Coordinator,
     request: ConsumerGroupHeartbeatRequest,
 ) -> Result<ConsumerGroupHeartbeatResponse> {
-    groups.handle(messages::decode_heartbeat(request)?.into()).await.map(messages::encode_heartbeat_reply)
+    let heartbeat = messages::decode_heartbeat(request)?;
+    let reply = groups.handle(heartbeat.into()).await?;
+    Ok(messages::encode_heartbeat_reply(reply))
 }
 
 async fn commit_offsets(groups: Coordinator, request: OffsetCommitRequest) -> Result<OffsetCommitResponse> {
@@ -62,7 +64,8 @@ async fn commit_txn_offsets(groups: Coordinator, request: TxnOffsetCommitRequest
     let member = member(request.generation_id, request.member_id, request.group_instance_id);
     let producer = Some(ProducerIdentity { id: request.producer_id, epoch: request.producer_epoch });
     let command = Command::CommitOffsets { group: request.group_id, member, offsets, producer };
-    let (transactional_id, coordinator_epoch) = (Some(request.transactional_id), request.coordinator_epoch);
+    let transactional_id = Some(request.transactional_id);
+    let coordinator_epoch = request.coordinator_epoch;
     groups.handle(GroupRequest { command, topic_ids, transactional_id, coordinator_epoch, verified_at: None }).await?;
     Ok(TxnOffsetCommitResponse::default())
 }
@@ -73,28 +76,32 @@ async fn fetch_offsets(groups: Coordinator, request: OffsetFetchRequest) -> Resu
         group.topics.map(|topics| partitions(topics.into_iter().map(|topic| (topic.name, topic.partition_indexes))));
     let fetch =
         Command::FetchOffsets { group: group.group_id.clone(), partitions, require_stable: request.require_stable };
-    let topics = messages::encode_committed_offsets(groups.handle(fetch.into()).await?.into_offsets()?);
+    let reply = groups.handle(fetch.into()).await?;
+    let topics = messages::encode_committed_offsets(reply.into_offsets()?);
     let group = OffsetFetchResponseGroup { group_id: group.group_id, topics, error: None };
     Ok(OffsetFetchResponse { groups: vec![group], ..OffsetFetchResponse::default() })
 }
 
 async fn delete_offsets(groups: Coordinator, request: OffsetDeleteRequest) -> Result<OffsetDeleteResponse> {
-    let topics = request.topics.into_iter();
-    let partitions = partitions(
-        topics.map(|topic| (topic.name, topic.partitions.iter().map(|entry| entry.partition_index).collect())),
-    );
+    let topics = request.topics.into_iter().map(|topic| {
+        let indexes = topic.partitions.iter().map(|entry| entry.partition_index).collect();
+        (topic.name, indexes)
+    });
+    let partitions = partitions(topics);
     groups.handle(Command::DeleteOffsets { group: request.group_id, partitions }.into()).await?;
     Ok(OffsetDeleteResponse::default())
 }
 
 async fn describe(groups: Coordinator, request: ConsumerGroupDescribeRequest) -> Result<ConsumerGroupDescribeResponse> {
     let describe = Command::Describe { group: only_group(request.group_ids)? };
-    let group = messages::encode_description(groups.handle(describe.into()).await?.into_description()?);
+    let reply = groups.handle(describe.into()).await?;
+    let group = messages::encode_description(reply.into_description()?);
     Ok(ConsumerGroupDescribeResponse { groups: vec![group], ..ConsumerGroupDescribeResponse::default() })
 }
 
 async fn list(groups: Coordinator, request: ListGroupsRequest) -> Result<ListGroupsResponse> {
-    let groups = groups.list(request.partition).await?.into_iter().map(messages::encode_summary).collect();
+    let summaries = groups.list(request.partition).await?;
+    let groups = summaries.into_iter().map(messages::encode_summary).collect();
     Ok(ListGroupsResponse { groups, ..ListGroupsResponse::default() })
 }
 
@@ -106,7 +113,8 @@ async fn delete(groups: Coordinator, request: DeleteGroupsRequest) -> Result<Del
 
 /// Returns the member that commits offsets. A request without an epoch comes from outside the group, and gives `None`.
 fn member(epoch: Option<u32>, member_id: String, instance_id: Option<String>) -> Option<MemberIdentity> {
-    Some(MemberIdentity { member_id, instance_id, epoch: Epoch(epoch?) })
+    let epoch = Epoch(epoch?);
+    Some(MemberIdentity { member_id, instance_id, epoch })
 }
 
 /// Flattens the topics of a request into partitions. Drops duplicates and invalid topic names. The names are checked

@@ -50,8 +50,10 @@ impl ProduceHandler {
         let transactional_id = transactional_id.map(Arc::from);
         let mut topics = Vec::new();
         for TopicProduceData { topic_id, partition_data, .. } in topic_data {
-            let batches = partition_data.into_iter().map(|data| {
-                let (index, leader_epoch) = (data.index, data.current_leader_epoch);
+            let mut batches = Vec::with_capacity(partition_data.len());
+            for data in partition_data {
+                let index = data.index;
+                let leader_epoch = data.current_leader_epoch;
                 let options = AppendOptions {
                     acks,
                     transactional_id: transactional_id.clone(),
@@ -59,10 +61,13 @@ impl ProduceHandler {
                     leader_epoch,
                     deadline,
                 };
-                let attempt = self.append(data, options).unwrap_or_else(|error| Box::pin(ready(Err(error))));
-                PendingBatch { index, attempt, result: Poll::Pending }
-            });
-            topics.push((topic_id, batches.collect::<Vec<_>>()));
+                let attempt: Attempt = match self.append(data, options) {
+                    Ok(attempt) => attempt,
+                    Err(error) => Box::pin(ready(Err(error))),
+                };
+                batches.push(PendingBatch { index, attempt, result: Poll::Pending });
+            }
+            topics.push(PendingTopic { topic_id, batches });
         }
 
         // Wait for the first result. The other batches then get at most `MAX_RESULT_DELAY` more.
@@ -70,7 +75,7 @@ impl ProduceHandler {
         let deadline = deadline.min(self.executor.now().after(MAX_RESULT_DELAY));
         self.executor.timeout_at(deadline, poll_fn(|context| poll_results(&mut topics, count, context))).await;
 
-        let responses = topics.into_iter().map(|(topic_id, batches)| TopicProduceResponse {
+        let responses = topics.into_iter().map(|PendingTopic { topic_id, batches }| TopicProduceResponse {
             topic_id,
             partition_responses: batches.into_iter().map(|batch| batch.into_response(self.node)).collect(),
             ..TopicProduceResponse::default()
@@ -90,6 +95,12 @@ impl ProduceHandler {
     }
 }
 
+/// The batches that a request has for one topic.
+struct PendingTopic {
+    topic_id: TopicId,
+    batches: Vec<PendingBatch>,
+}
+
 struct PendingBatch {
     index: u32,
     attempt: Attempt,
@@ -101,7 +112,8 @@ impl PendingBatch {
         let mut response = PartitionProduceResponse { index: self.index, ..PartitionProduceResponse::default() };
         match self.result {
             Poll::Ready(Ok(Acknowledgement { base_offset, append_time })) => {
-                (response.base_offset, response.log_append_time) = (Some(base_offset), append_time);
+                response.base_offset = Some(base_offset);
+                response.log_append_time = append_time;
             }
             Poll::Ready(Err(error)) => response.error = Some(error),
             Poll::Pending => response.error = Some(Error::RequestTimedOut { node }),
@@ -111,13 +123,15 @@ impl PendingBatch {
 }
 
 /// Polls the unfinished batches, and is ready once `required` batches have a result.
-fn poll_results(topics: &mut [(TopicId, Vec<PendingBatch>)], required: usize, context: &mut Context<'_>) -> Poll<()> {
+fn poll_results(topics: &mut [PendingTopic], required: usize, context: &mut Context<'_>) -> Poll<()> {
     let mut finished = 0;
-    for batch in topics.iter_mut().flat_map(|(_, batches)| batches) {
+    for batch in topics.iter_mut().flat_map(|topic| &mut topic.batches) {
         if batch.result.is_pending() {
             batch.result = batch.attempt.as_mut().poll(context);
         }
-        finished += usize::from(batch.result.is_ready());
+        if batch.result.is_ready() {
+            finished += 1;
+        }
     }
     if finished >= required { Poll::Ready(()) } else { Poll::Pending }
 }

@@ -11,7 +11,10 @@ pub(crate) fn register(router: &Router, replicas: &ReplicaManager) {
     let sessions = Arc::clone(replicas.sessions());
     router.register(move |context, request: ReplicaFetchRequest| {
         let sessions = Arc::clone(&sessions);
-        async move { Ok(ReplicaFetchResponse { fetch: sessions.fetch(context.from, request.fetch).await? }) }
+        async move {
+            let fetch = sessions.fetch(context.from, request.fetch).await?;
+            Ok(ReplicaFetchResponse { fetch })
+        }
     });
     let sessions = Arc::clone(replicas.sessions());
     router.register(move |context, request: InterruptFetchRequest| {

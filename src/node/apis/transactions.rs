@@ -44,7 +44,8 @@ async fn init_producer_id(
         _ => return Err(Error::invalid_request("a producer id and epoch must be given together")),
     };
     let request = TxnRequest::InitProducerId { timeout: message.transaction_timeout, expected };
-    let next = expect_identity(coordinator.handle(&id, request, message.coordinator_epoch, context.deadline).await?)?;
+    let reply = coordinator.handle(&id, request, message.coordinator_epoch, context.deadline).await?;
+    let next = expect_identity(reply)?;
     Ok(InitProducerIdResponse { producer_id: Some(next.id), producer_epoch: Some(next.epoch), ..Default::default() })
 }
 
@@ -77,7 +78,8 @@ async fn end_txn(
 ) -> Result<EndTxnResponse> {
     let producer = ProducerIdentity { id: message.producer_id, epoch: message.producer_epoch };
     let request = TxnRequest::EndTxn { producer, outcome: to_result(message.committed) };
-    let next = expect_identity(coordinator.handle(&message.transactional_id, request, None, context.deadline).await?)?;
+    let reply = coordinator.handle(&message.transactional_id, request, None, context.deadline).await?;
+    let next = expect_identity(reply)?;
     Ok(EndTxnResponse { producer_id: Some(next.id), producer_epoch: Some(next.epoch), ..Default::default() })
 }
 
@@ -99,11 +101,13 @@ async fn write_markers(
     let results = coordinator.markers().write(entry, partitions).await.into_iter();
     let mut errors =
         results.map(|(name, result)| PartitionError { partition_index: name.partition, error: result.err() });
-    let topics = marker.topics.iter().map(|topic| TopicErrors {
-        name: topic.name.clone(),
-        partitions: errors.by_ref().take(topic.partition_indexes.len()).collect(),
-    });
-    let result = WritableTxnMarkerResult { producer_id: marker.producer_id, topics: topics.collect() };
+    // The results are in the order of the request, so each topic takes the next ones.
+    let mut topics = Vec::with_capacity(marker.topics.len());
+    for topic in &marker.topics {
+        let partitions = errors.by_ref().take(topic.partition_indexes.len()).collect();
+        topics.push(TopicErrors { name: topic.name.clone(), partitions });
+    }
+    let result = WritableTxnMarkerResult { producer_id: marker.producer_id, topics };
     Ok(WriteTxnMarkersResponse { markers: vec![result] })
 }
 

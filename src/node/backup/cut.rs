@@ -39,8 +39,12 @@ enum Phase {
     Records,
 }
 
-/// A producer epoch and a phase.
-type Stage = (i16, Phase);
+/// A producer epoch and a phase. Stages are ordered by epoch first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Stage {
+    epoch: i16,
+    phase: Phase,
+}
 
 /// The facts about a batch that order it relative to the batches of other partitions.
 #[derive(Debug, Default)]
@@ -54,27 +58,30 @@ pub(super) struct Dependencies {
 impl Dependencies {
     pub(super) fn of_batch(topic: &str, header: &BatchHeader, bytes: &[u8]) -> Result<Self> {
         let mut found = Self::default();
-        if let Some((id, epoch)) =
-            header.producer_id().zip(header.producer_epoch()).filter(|_| header.is_transactional())
+        if header.is_transactional()
+            && let Some(id) = header.producer_id()
+            && let Some(epoch) = header.producer_epoch()
         {
-            found.stages.push((id, (epoch.0, if header.is_control() { Phase::Markers } else { Phase::Records })));
+            let phase = if header.is_control() { Phase::Markers } else { Phase::Records };
+            found.stages.push((id, Stage { epoch: epoch.0, phase }));
         }
         if header.is_control() || !is_internal(topic) {
             return Ok(found);
         }
         let batches = Batches::parse(Bytes::copy_from_slice(bytes), PartitionConfig::new().max_decompressed_bytes)?;
         for record in batches.iter().flat_map(|batch| batch.records()) {
-            let (key, value) = (record.key().unwrap_or_default(), record.value());
+            let key = record.key().unwrap_or_default();
+            let value = record.value();
             if topic == OFFSETS_TOPIC {
-                if let Ok(Some(group::Event::OffsetCommit { partition, committed: Some(commit), .. })) =
-                    GroupCoordinatorShard::decode(key, value)
-                {
+                let event = GroupCoordinatorShard::decode(key, value);
+                if let Ok(Some(group::Event::OffsetCommit { partition, committed: Some(commit), .. })) = event {
                     found.commits.push((partition, commit.value.offset));
                 }
-            } else if let Ok(Some(txn::Event::Updated { metadata, .. })) =
-                TransactionCoordinatorShard::decode(key, value)
-            {
-                found.add_transaction_state(&metadata);
+            } else {
+                let event = TransactionCoordinatorShard::decode(key, value);
+                if let Ok(Some(txn::Event::Updated { metadata, .. })) = event {
+                    found.add_transaction_state(&metadata);
+                }
             }
         }
         Ok(found)
@@ -85,20 +92,26 @@ impl Dependencies {
     }
 
     fn add_transaction_state(&mut self, metadata: &TransactionMetadata) {
-        let (id, epoch) = (metadata.producer_id, metadata.producer_epoch.0);
+        let id = metadata.producer_id;
+        let epoch = metadata.producer_epoch.0;
         let stage = match metadata.state {
-            TransactionState::Ongoing => (epoch, Phase::Records),
-            TransactionState::Prepared(TransactionResult::Committed) => (epoch, Phase::Decision),
+            TransactionState::Ongoing => Stage { epoch, phase: Phase::Records },
+            TransactionState::Prepared(TransactionResult::Committed) => Stage { epoch, phase: Phase::Decision },
             // The decision to abort does not depend on the transaction's records, which may even be written later. The
             // decision therefore gets the same stage as those records. They have the previous epoch, because the
             // decision bumped it.
-            TransactionState::Prepared(TransactionResult::Aborted) => (epoch.saturating_sub(1), Phase::Records),
-            TransactionState::Empty | TransactionState::Complete(_) => (epoch, Phase::Completion),
+            TransactionState::Prepared(TransactionResult::Aborted) => {
+                Stage { epoch: epoch.saturating_sub(1), phase: Phase::Records }
+            }
+            TransactionState::Empty | TransactionState::Complete(_) => Stage { epoch, phase: Phase::Completion },
         };
         self.stages.push((id, stage));
         // A producer that has used up its epochs completes its last transaction under a new id.
-        let previous_id = metadata.previous_producer_id.filter(|previous| *previous != id);
-        self.stages.extend(previous_id.map(|previous| (previous, (i16::MAX, Phase::Completion))));
+        if let Some(previous_id) = metadata.previous_producer_id
+            && previous_id != id
+        {
+            self.stages.push((previous_id, Stage { epoch: i16::MAX, phase: Phase::Completion }));
+        }
     }
 }
 
@@ -107,8 +120,10 @@ impl Dependencies {
 pub(super) struct Boundary {
     pub(super) offset: Offset,
     pub(super) last_stable: Offset,
-    /// The base offset of the last segment, and the state of that segment's copy at this point.
-    pub(super) segment: (Offset, FileCopy),
+    /// The base offset of the last segment.
+    pub(super) segment_base: Offset,
+    /// The state of the last segment's copy at this point.
+    pub(super) segment_copy: FileCopy,
 }
 
 /// The batches that a backup copied from one partition in its three final passes.
@@ -118,6 +133,20 @@ pub(super) struct Window {
     pub(super) batches: Vec<(Boundary, Dependencies)>,
     /// The end of the partition in each pass.
     pub(super) ends: [Boundary; 3],
+}
+
+impl Window {
+    const fn first_pass_end(&self) -> Boundary {
+        self.ends[0]
+    }
+
+    const fn second_pass_end(&self) -> Boundary {
+        self.ends[1]
+    }
+
+    const fn third_pass_end(&self) -> Boundary {
+        self.ends[2]
+    }
 }
 
 /// The point at which each partition ends in the backup.
@@ -134,39 +163,60 @@ pub(super) fn find_cut(windows: &BTreeMap<TopicPartition, Window>) -> Option<Cut
 /// Starts at the ends of the second pass, and moves the cut back until no included batch depends on an excluded one.
 /// Returns `None` if that would exclude a batch of the first pass.
 fn search(windows: &BTreeMap<TopicPartition, Window>, isolation_level: IsolationLevel) -> Option<Cut> {
-    let mut cut: Cut = windows.iter().map(|(name, window)| (name.clone(), window.ends[1])).collect();
+    let mut cut: Cut = windows.iter().map(|(name, window)| (name.clone(), window.second_pass_end())).collect();
     loop {
-        // For each producer, the earliest stage that has a batch after the cut.
-        let mut first_excluded = BTreeMap::new();
-        for (window, end) in windows.values().zip(cut.values()) {
-            let excluded = window.batches.iter().filter(|(start, _)| start.offset >= end.offset);
-            for &(producer, stage) in excluded.flat_map(|(_, batch)| &batch.stages) {
-                first_excluded.entry(producer).and_modify(|first| *first = stage.min(*first)).or_insert(stage);
-            }
-        }
-        let skips_stage = |(id, stage): &(ProducerId, Stage)| first_excluded.get(id).is_some_and(|first| first < stage);
-        // Whether a committed offset depends on batches after the cut. An offset that is also beyond the end of the
-        // source partition does not count, because no cut could reach it.
-        let is_ahead = |(partition, offset): &(TopicPartition, Offset)| {
-            cut.get(partition).zip(windows.get(partition)).is_some_and(|(end, Window { ends: [.., source], .. })| {
-                let is_unstable = end.last_stable < *offset && *offset <= source.last_stable;
-                (end.offset < *offset && *offset <= source.offset)
-                    || (is_unstable && isolation_level == IsolationLevel::ReadCommitted)
-            })
+        let first_excluded = first_excluded_stages(windows, &cut);
+        let depends_on_excluded = |batch: &Dependencies| {
+            let skips_stage =
+                batch.stages.iter().any(|(id, stage)| first_excluded.get(id).is_some_and(|first| first < stage));
+            skips_stage
+                || batch
+                    .commits
+                    .iter()
+                    .any(|(partition, offset)| is_ahead_of_cut(partition, *offset, windows, &cut, isolation_level))
         };
         let mut lowered = Vec::new();
         for ((name, window), end) in windows.iter().zip(cut.values()) {
             let mut included = window.batches.iter().take_while(|(start, _)| start.offset < end.offset);
-            match included.find(|(_, batch)| batch.stages.iter().any(skips_stage) || batch.commits.iter().any(is_ahead))
-            {
-                Some((start, _)) if start.offset < window.ends[0].offset => return None,
-                Some((start, _)) => lowered.push((name.clone(), *start)),
-                None => {}
+            let Some((start, _)) = included.find(|(_, batch)| depends_on_excluded(batch)) else { continue };
+            if start.offset < window.first_pass_end().offset {
+                return None;
             }
+            lowered.push((name.clone(), *start));
         }
         if lowered.is_empty() {
             return Some(cut);
         }
         cut.extend(lowered);
     }
+}
+
+/// Returns, for each producer, the earliest stage that has a batch after the cut.
+fn first_excluded_stages(windows: &BTreeMap<TopicPartition, Window>, cut: &Cut) -> BTreeMap<ProducerId, Stage> {
+    let mut first_excluded = BTreeMap::new();
+    for (window, end) in windows.values().zip(cut.values()) {
+        let excluded = window.batches.iter().filter(|(start, _)| start.offset >= end.offset);
+        for &(producer, stage) in excluded.flat_map(|(_, batch)| &batch.stages) {
+            let first = first_excluded.entry(producer).or_insert(stage);
+            *first = stage.min(*first);
+        }
+    }
+    first_excluded
+}
+
+/// Returns whether a committed `offset` depends on batches after the cut. An offset that is also beyond the end of the
+/// source partition does not count, because no cut could reach it.
+fn is_ahead_of_cut(
+    partition: &TopicPartition,
+    offset: Offset,
+    windows: &BTreeMap<TopicPartition, Window>,
+    cut: &Cut,
+    isolation_level: IsolationLevel,
+) -> bool {
+    let Some(end) = cut.get(partition) else { return false };
+    let Some(window) = windows.get(partition) else { return false };
+    let source_end = window.third_pass_end();
+    let needs_records = end.offset < offset && offset <= source_end.offset;
+    let needs_markers = end.last_stable < offset && offset <= source_end.last_stable;
+    needs_records || (needs_markers && isolation_level == IsolationLevel::ReadCommitted)
 }

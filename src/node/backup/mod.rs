@@ -40,7 +40,7 @@ use crate::error::{Error, Result};
 use crate::partition::{CheckpointKind, PartitionSource, Visibility};
 use crate::storage::checkpoint::{OffsetCheckpoint, line_checksum};
 use crate::storage::directory::parent_of;
-use crate::types::{Offset, Timestamp, TopicPartition};
+use crate::types::{Offset, Timestamp, TopicId, TopicPartition};
 use crate::{sync, trace};
 use cut::{Cut, Window, find_cut};
 use partition_copy::PartitionCopy;
@@ -70,9 +70,12 @@ pub(crate) fn backup(
     if target == log.source.directory || ancestors.any(is_log) {
         return Err(Error::PolicyViolation("a backup cannot be stored inside a log directory; choose another path"));
     }
-    let cluster_id = current_image(log, node)?.cluster_id().map(str::to_owned).ok_or(Error::PolicyViolation(
-        "the topic configs are not available; back up a voter, or call `Log::backup` on a node that has joined its cluster",
-    ))?;
+    let cluster_id = current_image(log, node)?.cluster_id().map(str::to_owned);
+    let Some(cluster_id) = cluster_id else {
+        return Err(Error::PolicyViolation(
+            "the topic configs are not available; back up a voter, or call `Log::backup` on a node that has joined its cluster",
+        ));
+    };
     let (dir, previous_files) = BackupDir::begin(storage, target, &cluster_id)?;
     dir.restrict_access(&log.source.directory.join(META_PROPERTIES_FILE))?;
     dir.restrict_access(&log.source.directory.join(METADATA_DIR))?;
@@ -81,15 +84,16 @@ pub(crate) fn backup(
         previous.entry(file.directory.clone()).or_default().push(file);
     }
     let mut backup = Backup { log, node, previous, staging: Staging::new(&dir, options), copies: BTreeMap::new() };
-    let result = backup
-        .run()
-        .and_then(|(files, report)| dir.commit(&FileList { cluster_id, created: now, files }).map(|()| report));
+    let result = backup.run().and_then(|(files, report)| {
+        dir.commit(&FileList { cluster_id, created: now, files })?;
+        Ok(report)
+    });
     match &result {
         Ok(report) => trace::info(target, || format!("completed a backup of {} bytes", report.size_bytes)),
         Err(error) => {
             trace::warn(target, || format!("the backup failed: {error}"));
             // Free the space of the staged files. If that fails too, the next backup or open does it.
-            drop(dir.recover());
+            let _ = dir.recover();
         }
     }
     result
@@ -100,6 +104,12 @@ fn current_image(log: &StoredLog, node: Option<&Node>) -> Result<sync::Arc<Metad
         Some(node) if log.is_cluster_node => Ok(node.metadata().image()),
         _ => log.image(),
     }
+}
+
+/// Returns whether two images have the same topics, with the same partition counts.
+fn has_same_partitions(a: &MetadataImage, b: &MetadataImage) -> bool {
+    let layout = |topic: &TopicImage| (topic.id, topic.config.partitions);
+    a.topics().map(layout).eq(b.topics().map(layout))
 }
 
 fn all_partitions(image: &MetadataImage) -> impl Iterator<Item = (&TopicImage, TopicPartition)> {
@@ -128,11 +138,13 @@ impl Backup<'_> {
         for _ in 0..MAX_ATTEMPTS {
             let result = self.copy_partitions(&image);
             // The metadata is read last, so that it covers every producer id in the copies.
-            let earlier = std::mem::replace(&mut image, current_image(self.log, self.node)?);
-            let layout = |topic: &TopicImage| (topic.id, topic.config.partitions);
-            match result {
+            let earlier = image;
+            image = current_image(self.log, self.node)?;
+            if !has_same_partitions(&earlier, &image) {
                 // Topics or partitions were added or removed during the attempt, so try again.
-                _ if earlier.topics().map(layout).ne(image.topics().map(layout)) => {}
+                continue;
+            }
+            match result {
                 Ok(Some(cut)) => return self.list_files(&image, &cut),
                 Ok(None) => {}
                 Err(Error::LogChanged { offset }) => last_offset = offset,
@@ -145,7 +157,8 @@ impl Backup<'_> {
     /// Makes one attempt. Returns `None` if it found no consistent cut.
     fn copy_partitions(&mut self, image: &MetadataImage) -> Result<Option<Cut>> {
         self.select_partitions(image)?;
-        let (count, mut budget) = (self.copies.len(), MAX_DEPENDENCIES);
+        let count = self.copies.len();
+        let mut budget = MAX_DEPENDENCIES;
         // Synchronize twice. The first round can take hours. The second round copies what was written in the meantime,
         // which keeps the three passes short.
         for _ in 0..2 {
@@ -175,29 +188,38 @@ impl Backup<'_> {
             let visibility = if !self.log.is_cluster_node {
                 Visibility::Written
             } else if topic_id == Some(topic.id) {
-                let local = self.node.and_then(|node| node.local_topics().get_by_id(topic.id).ok());
-                let high_watermark =
-                    local.and_then(|topic| Some(topic.partition(name.partition).ok()?.high_watermark()));
-                Visibility::Replicated(high_watermark.unwrap_or_default())
+                Visibility::Replicated(self.high_watermark(topic.id, name.partition).unwrap_or_default())
             } else {
                 continue;
             };
-            let topic_id = topic_id.map(|_| topic.id);
+            let topic_id = if topic_id.is_some() { Some(topic.id) } else { None };
             let source =
                 PartitionSource { log: Arc::clone(&self.log.source), name: name.clone(), topic_id, visibility };
             self.staging.dir.restrict_access(&source.directory())?;
-            let copy = earlier_copies.remove(&name).filter(|copy| copy.topic_id == topic.id).unwrap_or_else(|| {
-                let previous = self.previous.remove(&name.to_string()).unwrap_or_default();
-                PartitionCopy::new(source, topic, &previous, &mut self.staging)
-            });
+            let copy = match earlier_copies.remove(&name) {
+                Some(copy) if copy.topic_id == topic.id => copy,
+                _ => {
+                    let previous = self.previous.remove(&name.to_string()).unwrap_or_default();
+                    PartitionCopy::new(source, topic, &previous, &mut self.staging)
+                }
+            };
             self.copies.insert(name, copy);
         }
         Ok(())
     }
 
+    /// Returns the high watermark of a partition, if the node is running and has opened that partition.
+    fn high_watermark(&self, topic_id: TopicId, partition: u32) -> Option<Offset> {
+        let topic = self.node?.local_topics().get_by_id(topic_id).ok()?;
+        let partition = topic.partition(partition).ok()?;
+        Some(partition.high_watermark())
+    }
+
     /// Stages the metadata, and returns all files of the backup.
     fn list_files(&mut self, image: &MetadataImage, cut: &Cut) -> Result<(Vec<BackupFile>, BackupReport)> {
-        let (mut files, mut start_offsets, mut end_offsets) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
+        let mut files = Vec::new();
+        let mut start_offsets = BTreeMap::new();
+        let mut end_offsets = BTreeMap::new();
         for (copy, (name, end)) in self.copies.values().zip(cut) {
             files.extend(copy.files(*end, &mut self.staging)?);
             start_offsets.insert(name.clone(), copy.log_start.min(end.offset));
@@ -206,9 +228,8 @@ impl Backup<'_> {
         for (name, bytes) in files_for_image(&image.to_standalone())? {
             files.push(self.staging.add_file(METADATA_DIR, name, &bytes)?);
         }
-        for (kind, offsets) in
-            [(CheckpointKind::LogStart, &start_offsets), (CheckpointKind::RecoveryPoint, &end_offsets)]
-        {
+        let checkpoints = [(CheckpointKind::LogStart, &start_offsets), (CheckpointKind::RecoveryPoint, &end_offsets)];
+        for (kind, offsets) in checkpoints {
             let bytes = line_checksum::add(&OffsetCheckpoint::render(offsets));
             files.push(self.staging.add_file("", kind.file_name(), &bytes)?);
         }

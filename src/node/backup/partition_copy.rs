@@ -39,14 +39,17 @@ impl PartitionCopy {
         previous: &[BackupFile],
         staging: &mut Staging<'_>,
     ) -> Self {
-        let segments = previous.iter().filter_map(|file| {
-            Some((Offset(file.name.strip_suffix(".log")?.parse().ok()?), staging.continue_file(file.copy)))
-        });
+        let mut segments = BTreeMap::new();
+        for file in previous {
+            if let Some(base) = parse_segment_name(&file.name) {
+                segments.insert(base, staging.continue_file(file.copy));
+            }
+        }
         Self {
             source,
             topic_id: topic.id,
             log_start: Offset::ZERO,
-            segments: segments.collect(),
+            segments,
             needs_full_comparison: topic.config.partition.cleanup_policy.compacts(),
             tail: Tail::default(),
             epoch: None,
@@ -63,11 +66,14 @@ impl PartitionCopy {
             let count = files.segments.partition_point(|segment| segment.base_offset <= tail.high_watermark);
             let wanted = &files.segments[..count];
             self.segments.retain(|base, _| wanted.binary_search_by_key(base, |segment| segment.base_offset).is_ok());
-            (0..count).try_for_each(|index| self.copy_segment(files, index, tail.high_watermark, staging))?;
+            for index in 0..count {
+                self.copy_segment(files, index, tail.high_watermark, staging)?;
+            }
             if self.segments.is_empty() {
                 self.segments.insert(files.log_start, empty_segment(files.log_start, staging));
             }
-            (self.log_start, self.epoch) = (files.log_start, files.latest_epoch());
+            self.log_start = files.log_start;
+            self.epoch = files.latest_epoch();
             self.metadata_files = files.metadata_files(self.topic_id, self.end().offset).into();
             Ok(tail)
         })?;
@@ -82,19 +88,23 @@ impl PartitionCopy {
     pub(super) fn extend(&mut self, window: &mut Window, budget: &mut usize, staging: &mut Staging<'_>) -> Result<()> {
         let changed = Error::LogChanged { offset: self.end().offset };
         self.source.clone().with_files(|files| {
-            let (from, mut hint) = (self.end().offset, self.tail.last_batch);
+            let from = self.end().offset;
+            let mut hint = self.tail.last_batch;
             if files.latest_epoch() != self.epoch || files.log_start > from {
                 return Err(changed.clone());
             }
             let log_end = files.scan(from, &mut hint, &mut |batch, bytes| {
-                let (start, header) = (self.end(), &batch.header);
-                let mut copy = match start.segment {
-                    (base, copy) if base == batch.segment => copy,
-                    _ => empty_segment(batch.segment, staging),
+                let start = self.end();
+                let header = &batch.header;
+                let mut copy = if start.segment_base == batch.segment {
+                    start.segment_copy
+                } else {
+                    empty_segment(batch.segment, staging)
                 };
                 // A batch that compaction has not changed has a record for every offset.
                 let is_complete = header.next_offset() == start.offset.plus(header.record_count().into());
-                if !is_complete || (header.base_offset(), batch.position) != (copy.end_offset, copy.len) {
+                let continues_copy = header.base_offset() == copy.end_offset && batch.position == copy.len;
+                if !is_complete || !continues_copy {
                     return Err(changed.clone());
                 }
                 let dependencies = Dependencies::of_batch(&self.source.name.topic, header, bytes)?;
@@ -114,8 +124,11 @@ impl PartitionCopy {
     }
 
     pub(super) fn end(&self) -> Boundary {
-        let segment = self.segments.last_key_value().map(|(base, copy)| (*base, *copy)).unwrap_or_default();
-        Boundary { offset: segment.1.end_offset, last_stable: self.tail.last_stable, segment }
+        let (segment_base, segment_copy) = match self.segments.last_key_value() {
+            Some((base, copy)) => (*base, *copy),
+            None => (Offset::default(), FileCopy::default()),
+        };
+        Boundary { offset: segment_copy.end_offset, last_stable: self.tail.last_stable, segment_base, segment_copy }
     }
 
     /// Returns the files of the partition up to `end`.
@@ -123,14 +136,14 @@ impl PartitionCopy {
         let directory = self.source.name.to_string();
         let mut files = Vec::new();
         let mut sizes = Vec::new();
-        let sealed = self.segments.range(..end.segment.0).map(|(base, copy)| (*base, *copy));
-        for (base, copy) in sealed.chain([end.segment]) {
+        let sealed = self.segments.range(..end.segment_base).map(|(base, copy)| (*base, *copy));
+        for (base, copy) in sealed.chain([(end.segment_base, end.segment_copy)]) {
             files.push(BackupFile { directory: directory.clone(), name: segment_name(base), copy });
             sizes.push((base, copy.len));
         }
         // The recovery point checkpoint has the exact end. This offset changes less often, which saves copying the
         // file.
-        let synced_offset = end.segment.0;
+        let synced_offset = end.segment_base;
         let manifest = manifest_for_copy(sizes, self.log_start.min(end.offset), synced_offset);
         for (name, bytes) in self.metadata_files.iter().chain([&manifest]) {
             files.push(staging.add_file(&directory, name, bytes)?);
@@ -146,17 +159,25 @@ impl PartitionCopy {
         limit: Offset,
         staging: &mut Staging<'_>,
     ) -> Result<()> {
-        let (base, path, dir) = (files.segments[index].base_offset, &files.segments[index].path, staging.dir);
+        let base = files.segments[index].base_offset;
+        let path = &files.segments[index].path;
+        let dir = staging.dir;
         staging.flush()?;
         // Keep the existing copy only if it is a prefix of the source. If that comparison fails with a read error, copy
         // the segment again. If the source is unreadable, the scan below reports that.
-        let existing =
-            self.segments.remove(&base).filter(|copy| self.is_prefix(base, copy, path, dir).unwrap_or(false));
-        let copy = self.segments.entry(base).or_insert(existing.unwrap_or_else(|| empty_segment(base, staging)));
-        let is_linked = staging.options.hard_links
-            && existing.is_none()
-            && index + 1 < files.segments.len()
-            && dir.storage.link(path, &dir.staged_path(copy.staged)).is_ok();
+        let previous = self.segments.remove(&base);
+        let existing = previous.filter(|copy| self.is_prefix(base, copy, path, dir).unwrap_or(false));
+        let initial = match existing {
+            Some(copy) => copy,
+            None => empty_segment(base, staging),
+        };
+        let copy = self.segments.entry(base).or_insert(initial);
+        let is_sealed = index + 1 < files.segments.len();
+        let mut is_linked = false;
+        if staging.options.hard_links && existing.is_none() && is_sealed {
+            // If the link cannot be created, the segment is copied instead.
+            is_linked = dir.storage.link(path, &dir.staged_path(copy.staged)).is_ok();
+        }
         let last_batch =
             IndexEntry { offset: Offset(copy.end_offset.0.saturating_sub(1)), position: copy.last_batch_position };
         files.scan_segment(index, copy.end_offset, Some(last_batch), &mut |batch, bytes| {
@@ -166,7 +187,8 @@ impl PartitionCopy {
             if batch.header.next_offset() > copy.end_offset {
                 if batch.position != copy.len {
                     return Err(Error::LogChanged { offset: limit });
-                } else if !is_linked {
+                }
+                if !is_linked {
                     staging.append(copy, bytes)?;
                 }
                 *copy = ending_with(*copy, batch);
@@ -183,12 +205,17 @@ impl PartitionCopy {
         } else {
             (dir.path(&self.source.name.to_string(), &segment_name(base)), 0)
         };
-        let (source, target) = (dir.storage.open_read_only(source)?, dir.storage.open_read_only(&path)?);
+        let source = dir.storage.open_read_only(source)?;
+        let target = dir.storage.open_read_only(&path)?;
         let mut position = if self.needs_full_comparison { file_start } else { copy.last_batch_position };
         while position < copy.len {
             let end = copy.len.min(position + COPY_BYTES);
             let bytes = source.read(position..end)?;
-            if bytes.len() as u64 != end - position || bytes != target.read(position - file_start..end - file_start)? {
+            if bytes.len() as u64 != end - position {
+                return Ok(false);
+            }
+            let copied = target.read(position - file_start..end - file_start)?;
+            if bytes != copied {
                 return Ok(false);
             }
             position = end;
@@ -203,10 +230,17 @@ fn empty_segment(base: Offset, staging: &mut Staging<'_>) -> FileCopy {
 
 /// Returns `copy`, updated so that `batch` is its last batch.
 const fn ending_with(copy: FileCopy, batch: &BatchLocation) -> FileCopy {
-    let (len, end_offset) = (batch.position + batch.header.size(), batch.header.next_offset());
+    let len = batch.position + batch.header.size();
+    let end_offset = batch.header.next_offset();
     FileCopy { len, last_batch_position: batch.position, end_offset, ..copy }
 }
 
 fn segment_name(base: Offset) -> String {
     format!("{:020}.log", base.0)
+}
+
+/// Returns the base offset in the name of a segment file, or `None` for any other file.
+fn parse_segment_name(name: &str) -> Option<Offset> {
+    let digits = name.strip_suffix(".log")?;
+    digits.parse().ok().map(Offset)
 }

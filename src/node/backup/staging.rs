@@ -15,15 +15,30 @@ pub(super) struct Staging<'a> {
     file_count: u64,
     buffer: Vec<u8>,
     /// The number of the staged file that `buffer` belongs to, and its byte position there.
-    destination: (u64, u64),
+    destination: Destination,
     /// The error of the first failed write. The buffered bytes were discarded, so every later flush fails too.
     failure: Option<Error>,
+}
+
+/// A position in a staged file.
+#[derive(Clone, Copy, Default)]
+struct Destination {
+    file_number: u64,
+    position: u64,
 }
 
 impl<'a> Staging<'a> {
     pub(super) fn new(dir: &'a BackupDir, options: &'a BackupOptions) -> Self {
         let progress = BackupProgress::default();
-        Self { dir, options, progress, file_count: 0, buffer: Vec::new(), destination: (0, 0), failure: None }
+        Self {
+            dir,
+            options,
+            progress,
+            file_count: 0,
+            buffer: Vec::new(),
+            destination: Destination::default(),
+            failure: None,
+        }
     }
 
     pub(super) const fn copied_bytes(&self) -> u64 {
@@ -37,8 +52,11 @@ impl<'a> Staging<'a> {
     }
 
     pub(super) fn append(&mut self, copy: &mut FileCopy, bytes: &[u8]) -> Result<()> {
-        let (destination, buffered) = ((copy.staged, copy.len - copy.reused), self.buffer.len() as u64);
-        if buffered >= COPY_BYTES || destination != (self.destination.0, self.destination.1 + buffered) {
+        let destination = Destination { file_number: copy.staged, position: copy.len - copy.reused };
+        let buffered = self.buffer.len() as u64;
+        let continues_buffer = destination.file_number == self.destination.file_number
+            && destination.position == self.destination.position + buffered;
+        if buffered >= COPY_BYTES || !continues_buffer {
             self.flush()?;
             self.destination = destination;
         }
@@ -49,9 +67,13 @@ impl<'a> Staging<'a> {
 
     /// Adds a small file to the backup. Its bytes are staged, unless the previous backup has the same content.
     pub(super) fn add_file(&mut self, directory: &str, name: &str, bytes: &[u8]) -> Result<BackupFile> {
-        let (mut copy, len) = (self.continue_file(FileCopy::default()), bytes.len() as u64);
+        let mut copy = self.continue_file(FileCopy::default());
+        let len = bytes.len() as u64;
         match read_all(&*self.dir.storage, &self.dir.path(directory, name), len) {
-            Ok(Some(existing)) if existing == bytes => (copy.reused, copy.len) = (len, len),
+            Ok(Some(existing)) if existing == bytes => {
+                copy.reused = len;
+                copy.len = len;
+            }
             _ => self.append(&mut copy, bytes)?,
         }
         Ok(BackupFile { directory: directory.to_owned(), name: name.to_owned(), copy })
@@ -59,16 +81,20 @@ impl<'a> Staging<'a> {
 
     pub(super) fn flush(&mut self) -> Result<()> {
         if self.failure.is_none() && !self.buffer.is_empty() {
-            let (number, position) = self.destination;
-            let written = self.dir.modify(&self.dir.staged_path(number), &|file| {
-                file.unshare().and_then(|()| file.write(position, &[IoSlice::new(&self.buffer)]))
+            let Destination { file_number, position } = self.destination;
+            let written = self.dir.modify(&self.dir.staged_path(file_number), &|file| {
+                file.unshare()?;
+                file.write(position, &[IoSlice::new(&self.buffer)])
             });
             self.failure = written.err();
             self.progress.copied_bytes += self.buffer.len() as u64;
             self.buffer.clear();
             self.report(self.progress.partitions_done, self.progress.partitions);
         }
-        self.failure.clone().map_or(Ok(()), Err)
+        match &self.failure {
+            Some(error) => Err(error.clone()),
+            None => Ok(()),
+        }
     }
 
     /// Calls the progress callback. Repeated passes over the partitions do not reset the reported `partitions_done`.

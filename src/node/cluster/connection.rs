@@ -78,7 +78,8 @@ impl ControllerConnection {
             self.locator.until_replaced(node).await;
             Err(Error::NotController { node })
         };
-        let result = race(self.router.call(node, request, deadline.min(self.request_deadline())), replaced).await;
+        let deadline = deadline.min(self.request_deadline());
+        let result = race(self.router.call(node, request, deadline), replaced).await;
         if matches!(result, Err(Error::NotController { .. })) {
             self.locator.mark_unavailable(node);
         }
@@ -127,7 +128,10 @@ pub(super) fn single_result<T>(results: Vec<T>) -> Result<T> {
 
 /// Returns `Err` if the error field of a response is set.
 pub(super) fn check_error_field(error: Option<Error>) -> Result<()> {
-    error.map_or(Ok(()), Err)
+    match error {
+        Some(error) => Err(error),
+        None => Ok(()),
+    }
 }
 
 pub(super) fn invalid_response(reason: impl std::fmt::Display) -> Error {

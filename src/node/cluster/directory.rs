@@ -90,18 +90,23 @@ impl ClusterDirectory {
         let has_other_voters = self.state.known_voters(config) != [node_id];
         let voter = match storage.open(log_dir, self.state.directory_id, self.state.log_id.is_some()) {
             Err(error) if error.kind() == ErrorKind::Corruption && has_other_voters => {
-                storage.set_aside(log_dir, &error).map(|()| None)?
+                storage.set_aside(log_dir, &error)?;
+                None
             }
             result => result?,
         };
-        let is_only_voter = voter.as_ref().map_or(!has_other_voters, |voter| voter.is_only_voter);
+        let is_only_voter = match &voter {
+            Some(voter) => voter.is_only_voter,
+            None => !has_other_voters,
+        };
         if is_only_voter {
             self.check_metadata(&log_dir.directory, &storage.feed.image())?;
             // This node is its cluster's only voter. If it founded the cluster, reject a configuration that names
             // different voters, because that suggests an attempt to merge two clusters.
             let is_founder = voter.as_ref().is_some_and(|voter| voter.directory_id == self.state.directory_id);
             let is_first_start = self.state.voters.is_empty();
-            if is_founder && (!config.voters.contains(&node_id) || is_first_start && has_other_voters) {
+            let names_different_voters = !config.voters.contains(&node_id) || (is_first_start && has_other_voters);
+            if is_founder && names_different_voters {
                 let reason = format!(
                     "node {node_id} is the only voter of its own cluster, and cannot join another one; configure it \
                      as the only voter, and add others with `Log::add_voter`"
@@ -137,7 +142,8 @@ impl ClusterDirectory {
         if config.voters.len() > 1 {
             log.partition().close_with_reason(CloseReason::LogClosed)?;
             checkpoints.save()?;
-            return VoterIdentity { directory_id: random.uuid(), initial_voters: config.voters.clone() }.write(log_dir);
+            let identity = VoterIdentity { directory_id: random.uuid(), initial_voters: config.voters.clone() };
+            return identity.write(log_dir);
         }
         let mut controller = QuorumController::open(log, node_id)?;
         for command in bootstrap_commands(&config.id, node_id, &mut random) {
@@ -155,23 +161,31 @@ impl ClusterDirectory {
         let seed = Random::seeded(mix_seed(seed, node_id.0.into())).below(u64::MAX);
         let mut random = Random::seeded(mix_seed(seed, clock.wall().0.cast_unsigned()));
         let state = NodeState::read_or_create(log_dir, random.uuid())?;
-        match log_dir.read_meta_properties()?.map(|meta| (meta.node_id, meta.cluster_id)) {
-            Some((found, _)) if found != node_id => {
-                return Err(log_dir.error(LogDirProblem::WrongNodeId { found, expected: node_id }));
+        let is_claimed = match log_dir.read_meta_properties()? {
+            Some(meta) if meta.node_id != node_id => {
+                return Err(log_dir.error(LogDirProblem::WrongNodeId { found: meta.node_id, expected: node_id }));
             }
-            Some((_, found)) if found.as_ref().is_none_or(|id| *id == config.id) => {}
+            Some(meta) => match &meta.cluster_id {
+                Some(cluster_id) => *cluster_id == config.id,
+                None => true,
+            },
+            None => false,
+        };
+        if !is_claimed {
             // The file is missing or names another cluster. In the second case the directory is unused, because startup
             // has already rejected a used directory of another cluster.
-            _ => log_dir.write_meta_properties(&config.id, node_id, &TopicId(state.directory_id).to_string())?,
+            log_dir.write_meta_properties(&config.id, node_id, &TopicId(state.directory_id).to_string())?;
         }
         Ok(Self { state, clean_node_epoch: None, random })
     }
 
     /// Returns `true` if the directory was never formatted and has never joined a cluster.
     pub(in crate::node) fn is_unused(log_dir: &LogDir) -> Result<bool> {
-        Ok(!log_dir.has_metadata_log
-            && log_dir.list_partitions()?.is_empty()
-            && NodeState::read(log_dir)?.is_none_or(|state| state.log_id.is_none()))
+        if log_dir.has_metadata_log || !log_dir.list_partitions()?.is_empty() {
+            return Ok(false);
+        }
+        let has_joined_cluster = NodeState::read(log_dir)?.is_some_and(|state| state.log_id.is_some());
+        Ok(!has_joined_cluster)
     }
 
     /// Returns a seed that differs for each node and each start.

@@ -56,8 +56,8 @@ impl Elections {
         loop {
             self.publisher.sync(deadline, deadline).await?;
             let image = self.publisher.image();
-            let (topic, partition) =
-                image.topic_by_id(id).zip(image.partition(id, index)).ok_or(Error::UnknownTopicId { id })?;
+            let topic = image.topic_by_id(id).ok_or(Error::UnknownTopicId { id })?;
+            let partition = image.partition(id, index).ok_or(Error::UnknownTopicId { id })?;
             initial_epoch.get_or_insert(partition.state.leader_epoch);
             if partition.state.leader.is_some() {
                 return Ok(partition.unclean_leader_epoch > initial_epoch);
@@ -98,7 +98,9 @@ impl Elections {
                         offline.push((topic.id, index));
                     }
                     has_losses |= topic.unacknowledged_loss(index).is_some();
-                    reports.extend(self.unreported_loss(topic, index));
+                    if let Some(report) = self.unreported_loss(topic, index) {
+                        reports.push(report);
+                    }
                 }
             }
             // Failed requests are repeated in the next round.
@@ -141,14 +143,16 @@ impl Elections {
         for &(topic_id, index) in partitions {
             let Some(partition) = image.partition(topic_id, index) else { continue };
             for node in image.available_replicas(partition) {
-                let new_request =
-                    || ReplicaLogInfoRequest { metadata_version: image.version(), partitions: Vec::new() };
-                let request = requests.entry(node).or_insert_with(new_request);
+                let request = requests.entry(node).or_insert_with(|| ReplicaLogInfoRequest {
+                    metadata_version: image.version(),
+                    partitions: Vec::new(),
+                });
                 request.partitions.push(OfflinePartition { topic_id, partition: index });
             }
         }
         let queries = requests.iter().map(|(&(node, node_epoch), request)| self.query(node, node_epoch, request));
-        join_all(queries.collect()).await.into_iter().flatten().collect()
+        let logs_by_node = join_all(queries.collect()).await;
+        logs_by_node.into_iter().flatten().collect()
     }
 
     /// Asks one node about its logs. Gives up when the node is fenced or restarts, or after one session timeout.
@@ -209,16 +213,27 @@ impl Elections {
     /// Returns the lost offsets that the local replica knows of, if the partition's report does not include them yet.
     fn unreported_loss(&self, topic: &TopicImage, index: u32) -> Option<ReportLossRequest> {
         let (epoch, known) = topic.unacknowledged_loss(index)?;
-        let replica = Arc::clone(self.topics.get_by_id(topic.id).ok()?.replica(index).ok()?);
-        let (first_offset, end_offset) = if let Some(removed) = replica.cluster()?.offsets_lost_to(epoch) {
-            (removed.start, Some(removed.end))
+        let replica = {
+            let local_topic = self.topics.get_by_id(topic.id).ok()?;
+            Arc::clone(local_topic.replica(index).ok()?)
+        };
+        let first_offset;
+        let end_offset;
+        if let Some(removed) = replica.cluster()?.offsets_lost_to(epoch) {
+            first_offset = removed.start;
+            end_offset = Some(removed.end);
         } else {
             // On the leader, the loss begins at the start offset of the first leader epoch since the election.
             replica.check_leader(None).ok()?;
-            (replica.partition().log_state().epochs().iter().find(|(other, _)| *other >= epoch)?.1, None)
-        };
-        let request = ReportLossRequest { topic_id: topic.id, partition: index, epoch, first_offset, end_offset };
-        (known.including(first_offset, end_offset) != known).then_some(request)
+            let log = replica.partition().log_state();
+            let (_, epoch_start) = log.epochs().iter().find(|(other, _)| *other >= epoch)?;
+            first_offset = *epoch_start;
+            end_offset = None;
+        }
+        if known.including(first_offset, end_offset) == known {
+            return None;
+        }
+        Some(ReportLossRequest { topic_id: topic.id, partition: index, epoch, first_offset, end_offset })
     }
 }
 

@@ -40,12 +40,21 @@ struct Reporter<'a> {
 
 impl Reporter<'_> {
     fn report_nodes(&self, previous: &MetadataImage, image: &MetadataImage) {
+        // The first image shows the current state rather than changes.
+        if previous.version() == 0 {
+            return;
+        }
+        let directory = self.env.directory();
         for node in image.nodes() {
-            let (id, directory) = (node.registration.id, self.env.directory());
-            let old = previous.node(id).map_or(NodeStatus::Fenced, |old| old.status);
+            let id = node.registration.id;
+            let old = match previous.node(id) {
+                Some(old) => old.status,
+                None => NodeStatus::Fenced,
+            };
+            if old == node.status {
+                continue;
+            }
             match (old, node.status) {
-                // The first image shows the current state rather than changes.
-                _ if previous.version() == 0 || old == node.status => continue,
                 (_, NodeStatus::Active) => trace::info(directory, || format!("node {id} is active")),
                 (_, NodeStatus::ShutDown) => {
                     trace::info(directory, || format!("node {id} began a controlled shutdown"));
@@ -63,11 +72,14 @@ impl Reporter<'_> {
 
     fn report_cordons_and_removals(&self, previous: &MetadataImage, image: &MetadataImage) {
         for id in previous.nodes().map(|node| node.registration.id) {
-            let change = match (previous.is_cordoned(id), image.is_cordoned(id)) {
-                _ if image.node(id).is_none() => "unregistered",
-                (false, true) => "cordoned",
-                (true, false) => "uncordoned",
-                _ => continue,
+            let change = if image.node(id).is_none() {
+                "unregistered"
+            } else {
+                match (previous.is_cordoned(id), image.is_cordoned(id)) {
+                    (false, true) => "cordoned",
+                    (true, false) => "uncordoned",
+                    _ => continue,
+                }
             };
             trace::info(self.env.directory(), || format!("node {id} was {change}"));
         }
@@ -75,9 +87,11 @@ impl Reporter<'_> {
 
     fn report_loss(&self, old: Option<&TopicImage>, topic: &TopicImage, index: u32) {
         let loss = topic.unacknowledged_loss(index);
-        let Some((epoch, report)) = loss.filter(|_| loss != old.and_then(|old| old.unacknowledged_loss(index))) else {
+        let old_loss = old.and_then(|old| old.unacknowledged_loss(index));
+        if loss == old_loss {
             return;
-        };
+        }
+        let Some((epoch, report)) = loss else { return };
         trace::warn(self.env.directory(), || {
             let offsets = match (report.first_offset, report.end_offset) {
                 (Some(first), Some(end)) => format!("at offsets {first}..{end}"),
@@ -89,7 +103,10 @@ impl Reporter<'_> {
     }
 
     fn report_partition(&self, topic: &TopicImage, index: u32, old: &PartitionImage, new: &PartitionImage) {
-        let (name, directory, before, after) = (&topic.name, self.env.directory(), &old.state, &new.state);
+        let name = &topic.name;
+        let directory = self.env.directory();
+        let before = &old.state;
+        let after = &new.state;
         if before.leader.is_some() && after.leader.is_none() {
             trace::warn(directory, || {
                 format!("{name}-{index} is offline; its eligible leaders are {:?}", ids(&after.eligible_leaders))
@@ -108,11 +125,8 @@ impl Reporter<'_> {
         let is_unclean = old.unclean_leader_epoch != new.unclean_leader_epoch;
         if is_unclean || before.leader != after.leader {
             trace::info(directory, || format!("became the leader of {name}-{index} in epoch {}", after.leader_epoch));
-            self.count(
-                &metrics::CLUSTER_ELECTIONS,
-                if is_unclean { "unclean" } else { "clean" },
-                /* has occurred */ true,
-            );
+            let kind = if is_unclean { "unclean" } else { "clean" };
+            self.count(&metrics::CLUSTER_ELECTIONS, kind, /* has occurred */ true);
         }
         if before.isr != after.isr {
             let change =
@@ -122,8 +136,10 @@ impl Reporter<'_> {
             } else {
                 trace::info(directory, change);
             }
-            self.count(&metrics::CLUSTER_ISR_CHANGES, "shrink", before.isr.iter().any(|id| !after.isr.contains(id)));
-            self.count(&metrics::CLUSTER_ISR_CHANGES, "expand", after.isr.iter().any(|id| !before.isr.contains(id)));
+            let has_shrunk = before.isr.iter().any(|id| !after.isr.contains(id));
+            let has_expanded = after.isr.iter().any(|id| !before.isr.contains(id));
+            self.count(&metrics::CLUSTER_ISR_CHANGES, "shrink", has_shrunk);
+            self.count(&metrics::CLUSTER_ISR_CHANGES, "expand", has_expanded);
         }
     }
 
@@ -132,14 +148,15 @@ impl Reporter<'_> {
             metric.set(&[&self.node_label, label], metrics::to_f64(count as u64));
         };
         for status in [NodeStatus::Active, NodeStatus::Fenced, NodeStatus::ShutDown] {
-            set(
-                &metrics::CLUSTER_NODES,
-                status_label(status),
-                image.nodes().filter(|node| node.status == status).count(),
-            );
+            let count = image.nodes().filter(|node| node.status == status).count();
+            set(&metrics::CLUSTER_NODES, status_label(status), count);
         }
-        let [mut under_replicated, mut under_min_isr, mut offline, mut possible_loss, mut leaders, mut replicas] =
-            [0; 6];
+        let mut under_replicated = 0;
+        let mut under_min_isr = 0;
+        let mut offline = 0;
+        let mut possible_loss = 0;
+        let mut leaders = 0;
+        let mut replicas = 0;
         for topic in image.topics() {
             for (index, partition) in (0..).zip(&topic.partitions) {
                 under_replicated += usize::from(partition.is_under_replicated());

@@ -16,7 +16,7 @@ use crate::node::environment::Environment;
 use crate::node::metadata_feed::{MetadataFeed, Snapshot};
 use crate::node::metadata_log::MAX_SNAPSHOT_BYTES;
 use crate::protocol::{
-    FetchMetadataRequest, FetchSnapshotPartition, FetchSnapshotRequest, FetchSnapshotTopic, SnapshotId,
+    FetchMetadataRequest, FetchSnapshotPartition, FetchSnapshotRequest, FetchSnapshotTopic, QuorumState, SnapshotId,
 };
 use crate::quorum::{Entry, EntryId};
 use crate::state_machine::RaftStateMachine;
@@ -36,7 +36,8 @@ pub(super) struct MetadataFetcher {
 impl MetadataFetcher {
     /// Fetches metadata continuously. Returns only if the controller's metadata log was replaced or rolled back.
     pub(super) async fn run(self) -> Error {
-        let (executor, locator) = (self.connection.executor(), self.connection.locator());
+        let executor = self.connection.executor();
+        let locator = self.connection.locator();
         loop {
             locator.until(|quorum| !quorum.is_active || quorum.controller != self.env.node_id()).await;
             let controller = locator.controller();
@@ -53,7 +54,8 @@ impl MetadataFetcher {
     }
 
     async fn fetch(&self, controller: NodeId) -> Result<()> {
-        let (connection, start) = (&self.connection, self.feed.end());
+        let connection = &self.connection;
+        let start = self.feed.end();
         let known = std::cmp::max_by_key(self.feed.image().position(), self.applied, |position| position.version);
         let request = FetchMetadataRequest {
             start: Some(start),
@@ -64,19 +66,7 @@ impl MetadataFetcher {
         };
         let response = connection.call_controller(controller, &request, connection.request_deadline()).await?;
         if let Some(quorum) = response.quorum {
-            // Ignore a voter that was formatted as a new cluster by mistake. The other voters may still have the right
-            // log.
-            if connection.locator().is_unrelated(&quorum) {
-                connection.locator().mark_unavailable(controller);
-                return Err(Error::NotController { node: controller });
-            }
-            if !response.is_rolled_back {
-                connection.locator().confirm(&quorum);
-            } else if connection.locator().search_other_voters(&quorum) {
-                // The controller is an old copy from when it was the only voter.
-                return Err(Error::NotController { node: controller });
-            }
-            connection.locator().observe(controller, quorum);
+            self.observe_quorum(controller, quorum, response.is_rolled_back)?;
         }
         check_log_id(self.env.directory(), connection.locator().log_id(), Some(response.log_id))?;
         if response.is_rolled_back {
@@ -101,6 +91,27 @@ impl MetadataFetcher {
         }
         Ok(())
     }
+
+    /// Passes the description of the quorum in a response to the locator. Fails if the response must be ignored.
+    fn observe_quorum(&self, controller: NodeId, quorum: QuorumState, is_rolled_back: bool) -> Result<()> {
+        let locator = self.connection.locator();
+        // Ignore a voter that was formatted as a new cluster by mistake. The other voters may still have the right log.
+        if locator.is_unrelated(&quorum) {
+            locator.mark_unavailable(controller);
+            return Err(Error::NotController { node: controller });
+        }
+        if is_rolled_back {
+            let has_restarted_search = locator.search_other_voters(&quorum);
+            if has_restarted_search {
+                // The controller is an old copy from when it was the only voter.
+                return Err(Error::NotController { node: controller });
+            }
+        } else {
+            locator.confirm(&quorum);
+        }
+        locator.observe(controller, quorum);
+        Ok(())
+    }
 }
 
 /// Downloads a snapshot from a voter in chunks (KIP-630).
@@ -112,7 +123,8 @@ async fn download_snapshot(connection: &ControllerConnection, from: NodeId, id: 
         let topic = FetchSnapshotTopic { partitions: vec![partition], ..Default::default() };
         let request = FetchSnapshotRequest { topics: vec![topic], ..Default::default() };
         let response = connection.call_controller(from, &request, connection.request_deadline()).await?;
-        let chunk = single_result(single_result(response.topics)?.partitions)?;
+        let topic_response = single_result(response.topics)?;
+        let chunk = single_result(topic_response.partitions)?;
         check_error_field(chunk.error)?;
         if chunk.unaligned_records.is_empty() || chunk.size as u64 > MAX_SNAPSHOT_BYTES {
             return Err(invalid_response("the snapshot is truncated or too large"));

@@ -74,19 +74,24 @@ impl Lifecycle {
     pub(super) async fn shut_down(&self, deadline: MonotonicTime) -> Result<()> {
         self.is_shutting_down.store(true, Ordering::Release);
         let Some(node_epoch) = self.node_epoch() else { return Ok(()) };
-        self.heartbeat(node_epoch, deadline).await.map(drop)
+        self.heartbeat(node_epoch, deadline).await?;
+        Ok(())
     }
 
     async fn register(&self, metadata_log_id: Option<[u8; 16]>, previous_run: PreviousRun) -> Result<u64> {
-        let (config, executor) = (self.connection.config(), self.connection.executor());
+        let config = self.connection.config();
+        let executor = self.connection.executor();
         let Registration { id, incarnation_id, directory_id, rack, client_only, session_timeout, client_address } =
             self.registration.clone();
-        let listener = client_address.map(|(host, port)| Listener { host, port, ..Listener::default() });
+        let listeners = match client_address {
+            Some((host, port)) => vec![Listener { host, port, ..Listener::default() }],
+            None => Vec::new(),
+        };
         let request = BrokerRegistrationRequest {
             broker_id: id,
             cluster_id: config.id.clone(),
             incarnation_id,
-            listeners: Vec::from_iter(listener),
+            listeners,
             rack,
             log_dirs: vec![directory_id],
             session_timeout,
@@ -100,9 +105,9 @@ impl Lifecycle {
         let mut duplicate_since = None;
         loop {
             self.connection.locator().until_safe_to_register().await;
-            let response = self.connection.call_once(&request, self.connection.request_deadline()).await;
-            match response.and_then(|response| check_error_field(response.error).map(|()| response.broker_epoch)) {
-                Ok(node_epoch) => return node_epoch.ok_or_else(|| invalid_response("the node epoch is missing")),
+            match self.send_registration(&request).await {
+                Ok(Some(node_epoch)) => return Ok(node_epoch),
+                Ok(None) => return Err(invalid_response("the node epoch is missing")),
                 // If the directory is new or an old copy, the id may still be held by its previous run. Retry for two
                 // session timeouts, so that the old session can expire.
                 Err(error @ Error::DuplicateNodeId { .. }) => {
@@ -119,15 +124,24 @@ impl Lifecycle {
         }
     }
 
+    /// Sends the registration once. Returns the node epoch in the response.
+    async fn send_registration(&self, request: &BrokerRegistrationRequest) -> Result<Option<u64>> {
+        let response = self.connection.call_once(request, self.connection.request_deadline()).await?;
+        check_error_field(response.error)?;
+        Ok(response.broker_epoch)
+    }
+
     /// Sends heartbeats until the node must register again.
     async fn send_heartbeats(&self, node_epoch: u64) {
-        let (config, executor) = (self.connection.config(), self.connection.executor());
+        let config = self.connection.config();
+        let executor = self.connection.executor();
         let mut was_reachable = true;
         loop {
             if !was_reachable {
                 self.wait_for_round_trip().await;
             }
-            let (sent_at, version) = (executor.now(), self.publisher.ready_version());
+            let sent_at = executor.now();
+            let version = self.publisher.ready_version();
             let next = sent_at.after(config.heartbeat_interval);
             let wanted_fence = self.wants_fence();
             let result = self.heartbeat(node_epoch, sent_at.after(config.session_timeout / 2)).await;
@@ -164,7 +178,8 @@ impl Lifecycle {
     /// kept sending heartbeats, it would keep its leaderships, although it cannot serve them.
     async fn wait_for_round_trip(&self) {
         let request = FindControllerRequest::default();
-        drop(self.connection.call(&request, MonotonicTime(u64::MAX)).await);
+        // The content of the response does not matter, and neither does a rejection.
+        let _ = self.connection.call(&request, MonotonicTime(u64::MAX)).await;
     }
 
     /// Sends one heartbeat. Returns `true` if the controller reports that the node is fenced.
@@ -178,6 +193,7 @@ impl Lifecycle {
             want_shut_down: self.is_shutting_down.load(Ordering::Acquire),
         };
         let response = self.connection.call(&request, deadline).await?;
-        check_error_field(response.error).map(|()| response.is_fenced)
+        check_error_field(response.error)?;
+        Ok(response.is_fenced)
     }
 }

@@ -20,7 +20,7 @@ use crate::sync::{Mutex, Notify};
 use crate::types::{LeaderEpoch, NodeId};
 use crate::{metrics, trace};
 
-/// How many nodes to ask in each round of the search for the controller, in addition to the known voters.
+/// The number of nodes to ask in each round of the search for the controller, in addition to the known voters.
 const OTHER_NODES_PER_ROUND: usize = 3;
 
 /// This node's knowledge of the quorum.
@@ -44,6 +44,36 @@ struct LocatorState {
     confirmed_voters: Vec<NodeId>,
 }
 
+/// The parts of a [`QuorumState`] whose changes wake the waiters.
+#[derive(PartialEq)]
+struct QuorumSummary {
+    controller: NodeId,
+    epoch: LeaderEpoch,
+    is_active: bool,
+    voters: Vec<MemberIdentity>,
+    learners: Vec<MemberIdentity>,
+}
+
+#[derive(PartialEq)]
+struct MemberIdentity {
+    node_id: NodeId,
+    directory_id: Option<[u8; 16]>,
+}
+
+impl QuorumSummary {
+    fn of(quorum: &QuorumState) -> Self {
+        let identity =
+            |member: &QuorumReplica| MemberIdentity { node_id: member.node_id, directory_id: member.directory_id };
+        Self {
+            controller: quorum.controller,
+            epoch: quorum.epoch,
+            is_active: quorum.is_active,
+            voters: quorum.voters.iter().map(identity).collect(),
+            learners: quorum.learners.iter().map(identity).collect(),
+        }
+    }
+}
+
 impl ControllerLocator {
     pub(super) fn new(
         env: Arc<Environment>,
@@ -57,8 +87,15 @@ impl ControllerLocator {
             last_contact: env.clock().monotonic(),
             confirmed_voters: voters.to_vec(),
         });
-        let (stored_log_id, stored_nodes) = (stored.log_id, stored.nodes.clone());
-        Self { env, config, feed, stored_log_id, stored_nodes, state, changed: Notify::default() }
+        Self {
+            env,
+            config,
+            feed,
+            stored_log_id: stored.log_id,
+            stored_nodes: stored.nodes.clone(),
+            state,
+            changed: Notify::default(),
+        }
     }
 
     /// Returns the last known controller.
@@ -110,7 +147,8 @@ impl ControllerLocator {
     /// happens if a voter is formatted as a new cluster by mistake. Such a quorum is ignored, because the other voters
     /// may still have the right log.
     pub(super) fn is_unrelated(&self, quorum: &QuorumState) -> bool {
-        self.log_id().is_some_and(|id| Some(id) != quorum.log_id) && !includes_voters(quorum, &self.voters())
+        let has_different_log = self.log_id().is_some_and(|id| Some(id) != quorum.log_id);
+        has_different_log && !includes_voters(quorum, &self.voters())
     }
 
     /// Adopts the description of the quorum that node `from` sent, unless it is outdated, invalid or
@@ -120,7 +158,10 @@ impl ControllerLocator {
         if !is_valid || self.is_unrelated(&quorum) {
             return;
         }
-        quorum.is_active &= from == quorum.controller;
+        // Only the controller itself can show that it is active.
+        if from != quorum.controller {
+            quorum.is_active = false;
+        }
         let now = self.env.clock().monotonic();
         self.update(|state| {
             let order = (quorum.epoch, quorum.high_watermark).cmp(&(state.quorum.epoch, state.quorum.high_watermark));
@@ -164,37 +205,40 @@ impl ControllerLocator {
     pub(super) fn observe_election(&self, epoch: LeaderEpoch, leader: NodeId) {
         self.update(|LocatorState { quorum, .. }| {
             if epoch > quorum.epoch {
-                (quorum.epoch, quorum.controller, quorum.is_active) = (epoch, leader, false);
+                quorum.epoch = epoch;
+                quorum.controller = leader;
+                quorum.is_active = false;
             }
         });
     }
 
     /// If `node` is the last known controller, marks it as inactive, which starts a search for the active one.
     pub(super) fn mark_unavailable(&self, node: NodeId) {
-        self.update(|state| state.quorum.is_active &= state.quorum.controller != node);
+        self.update(|state| {
+            if state.quorum.controller == node {
+                state.quorum.is_active = false;
+            }
+        });
     }
 
     /// Applies `change`. If the controller, its epoch, its availability or the members changed, wakes the waiters and
     /// reports the new state.
     fn update(&self, change: impl FnOnce(&mut LocatorState)) {
-        let summarize = |quorum: &QuorumState| {
-            let keys = |members: &[QuorumReplica]| -> (Vec<_>, Vec<_>) {
-                members.iter().map(|member| (member.node_id.0, member.directory_id)).unzip()
-            };
-            (quorum.controller, quorum.epoch, quorum.is_active, keys(&quorum.voters), keys(&quorum.learners))
-        };
         let mut state = self.state.lock();
-        let before = summarize(&state.quorum);
+        let before = QuorumSummary::of(&state.quorum);
         change(&mut state);
-        let after = summarize(&state.quorum);
+        let after = QuorumSummary::of(&state.quorum);
         drop(state);
         if before == after {
             return;
         }
         self.changed.notify();
-        let (controller, epoch, is_active, (voters, _), (learners, _)) = after;
-        if is_active {
+        if after.is_active {
             trace::info(self.env.directory(), || {
+                let controller = after.controller;
+                let epoch = after.epoch;
+                let voters: Vec<_> = after.voters.iter().map(|voter| voter.node_id.0).collect();
+                let learners: Vec<_> = after.learners.iter().map(|learner| learner.node_id.0).collect();
                 format!(
                     "node {controller} is the active controller in epoch {epoch}, with voters {voters:?} and \
                      learners {learners:?}"
@@ -208,7 +252,8 @@ impl ControllerLocator {
         if !metrics::ENABLED {
             return;
         }
-        let (quorum, node) = (self.quorum(), self.env.node_id().to_string());
+        let quorum = self.quorum();
+        let node = self.env.node_id().to_string();
         let labels = [node.as_str()];
         let lag = quorum
             .voters
@@ -232,11 +277,13 @@ impl ControllerLocator {
     async fn detect_silence(&self, executor: &Executor) {
         loop {
             self.report_metrics();
-            let (now, controller) = (executor.now(), self.controller());
+            let now = executor.now();
+            let controller = self.controller();
             let last_contact = if controller == self.env.node_id() { now } else { self.state.lock().last_contact };
             let deadline = last_contact.after(self.config.election_timeout);
             if deadline <= now {
-                return self.mark_unavailable(controller);
+                self.mark_unavailable(controller);
+                return;
             }
             executor.sleep_until(deadline).await;
         }
@@ -246,7 +293,8 @@ impl ControllerLocator {
     async fn search(&self, executor: &Executor, router: &Router) {
         let timeout = self.config.election_timeout;
         for round in 0_usize.. {
-            let (deadline, voters) = (executor.now().after(timeout), self.voters());
+            let deadline = executor.now().after(timeout);
+            let voters = self.voters();
             // Warn once, when the search has taken longer than a normal election.
             if round == 3 {
                 trace::warn(self.env.directory(), || {
@@ -257,7 +305,7 @@ impl ControllerLocator {
                     )
                 });
             }
-            let ask = |(node, interval): (NodeId, Duration)| async move {
+            let ask_repeatedly = |node: NodeId, interval: Duration| async move {
                 loop {
                     if let Ok(response) = router.call(node, &FindControllerRequest::default(), deadline).await {
                         self.observe(node, response.quorum);
@@ -265,9 +313,15 @@ impl ControllerLocator {
                     executor.sleep(interval).await;
                 }
             };
-            let others = self.other_nodes(&voters, round).into_iter().map(|node| (node, timeout));
-            let nodes = voters.iter().map(|node| (*node, timeout / 5)).chain(others);
-            let _: Option<Vec<()>> = executor.timeout_at(deadline, join_all(nodes.map(ask).collect())).await;
+            let mut requests = Vec::new();
+            for &voter in &voters {
+                requests.push(ask_repeatedly(voter, timeout / 5));
+            }
+            for node in self.other_nodes(&voters, round) {
+                requests.push(ask_repeatedly(node, timeout));
+            }
+            // The requests never finish, so this always waits until the deadline.
+            let _: Option<Vec<()>> = executor.timeout_at(deadline, join_all(requests)).await;
         }
     }
 
@@ -277,7 +331,8 @@ impl ControllerLocator {
         nodes.extend(self.config.voters.iter().chain(&self.stored_nodes));
         nodes.retain(|node| !voters.contains(node) && *node != self.env.node_id());
         let first = round.wrapping_mul(OTHER_NODES_PER_ROUND) % nodes.len().max(1);
-        nodes.iter().cycle().skip(first).take(nodes.len().min(OTHER_NODES_PER_ROUND)).copied().collect()
+        let count = nodes.len().min(OTHER_NODES_PER_ROUND);
+        nodes.iter().cycle().skip(first).take(count).copied().collect()
     }
 }
 

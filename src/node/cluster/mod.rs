@@ -71,7 +71,7 @@ pub(super) use service::ControllerService;
 pub(super) use topic_admin::TOPIC_RESOURCE;
 pub(crate) use voter_storage::QuorumProtocol;
 
-/// How long to wait for the controller's response if the caller can continue without it.
+/// The time to wait for the controller's response if the caller can continue without it.
 const OPTIONAL_CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The settings with which this node joins a cluster.
@@ -130,7 +130,9 @@ impl ClusterMember {
         let LoadedMember { options, directory, voter_storage, voter } = loaded;
         let MemberContext { env, scheduler, router, metadata, log_manager, replicas, disk } = *context;
         let MemberOptions { node_id: id, config, rack, client_only, client_address, .. } = options;
-        let (executor, state, incarnation_id) = (scheduler.executor(), directory.state.clone(), env.new_topic_id().0);
+        let executor = scheduler.executor();
+        let state = directory.state.clone();
+        let incarnation_id = env.new_topic_id().0;
         let registration = Registration {
             id,
             incarnation_id,
@@ -280,7 +282,12 @@ impl ClusterMember {
                 || self.connection.config().voters.contains(&node)
                 || voter_changes::identities(&self.quorum(), node).count() > 0
         };
-        if is_known() || self.publisher.sync(deadline, deadline).await.map(|()| is_known())? {
+        if is_known() {
+            return Ok(());
+        }
+        // The node may have joined in metadata that this node has not applied yet.
+        self.publisher.sync(deadline, deadline).await?;
+        if is_known() {
             return Ok(());
         }
         Err(Error::InvalidVoterChange { node, reason: "no node with this id has joined the cluster".to_owned() })
@@ -296,13 +303,14 @@ impl ClusterMember {
 
     /// Blocks until this node is unfenced and knows of at least `count` unfenced nodes.
     pub(crate) fn wait_for_nodes(&self, count: usize, timeout: Duration) -> Result<()> {
-        let result =
-            self.scheduler.block_on(self.wait_for_active_nodes(count, self.env.clock().monotonic().after(timeout)))?;
+        let deadline = self.env.clock().monotonic().after(timeout);
+        let result = self.scheduler.block_on(self.wait_for_active_nodes(count, deadline))?;
         result.map_err(|_| Error::WaitTimedOut { condition: self.describe_missing_nodes(count) })
     }
 
     fn describe_missing_nodes(&self, count: usize) -> String {
-        let (image, node_id) = (self.publisher.image(), self.env.node_id());
+        let image = self.publisher.image();
+        let node_id = self.env.node_id();
         let active: Vec<_> = image.active_nodes().iter().map(|id| id.0).collect();
         if !self.quorum().is_active || image.log_id().is_none() {
             "an active controller; check that a majority of the voters (all, in a new cluster) is reachable, and \
@@ -322,15 +330,19 @@ impl ClusterMember {
     pub(crate) fn wait_for_reassignments(&self, timeout: Duration) -> Result<()> {
         let deadline = self.env.clock().monotonic().after(timeout);
         self.scheduler.block_on(async {
-            let synced = self.publisher.sync(deadline, deadline).await;
-            synced.map_err(|error| if is_unavailable(&error) { Error::TimedOut } else { error })?;
+            match self.publisher.sync(deadline, deadline).await {
+                Ok(()) => {}
+                Err(error) if is_unavailable(&error) => return Err(Error::TimedOut),
+                Err(error) => return Err(error),
+            }
             self.publisher.wait_for(deadline, |image| image.reassignment_count() == 0).await
         })?
     }
 
     /// Blocks until this node has applied the committed metadata, and returns it.
     pub(crate) fn latest_image(&self) -> Result<crate::sync::Arc<MetadataImage>> {
-        self.block_on(|deadline| self.publisher.sync(deadline, deadline)).map(|()| self.publisher.image())
+        self.block_on(|deadline| self.publisher.sync(deadline, deadline))?;
+        Ok(self.publisher.image())
     }
 
     async fn wait_for_active_nodes(&self, count: usize, deadline: MonotonicTime) -> Result<()> {
@@ -402,8 +414,10 @@ impl ClusterMember {
         let broker_epoch = self.lifecycle.node_epoch().unwrap_or_default();
         let request = AllocateProducerIdsRequest { broker_id: self.env.node_id(), broker_epoch };
         let response = self.connection.call(&request, deadline).await?;
+        check_error_field(response.error)?;
         let first = response.producer_id_start.0;
-        check_error_field(response.error).map(|()| first..first.saturating_add(response.producer_id_len.into()))
+        let end = first.saturating_add(response.producer_id_len.into());
+        Ok(first..end)
     }
 
     /// Tries to transfer this node's leaderships to other nodes, so that its partitions get new leaders without waiting
@@ -414,7 +428,7 @@ impl ClusterMember {
             return;
         }
         let leave = shutdown::hand_over(self.env.node_id(), &self.connection, &self.lifecycle, &self.service);
-        if let Err(error) = self.scheduler.block_on(leave).and_then(|result| result) {
+        if let Err(error) | Ok(Err(error)) = self.scheduler.block_on(leave) {
             trace::info(self.env.directory(), || format!("shutting down without a complete handover: {error}"));
         }
     }
@@ -431,20 +445,20 @@ impl ClusterMember {
     }
 }
 
+fn encode_isr_change(change: &IsrChange) -> AlterPartitionData {
+    let members = change.isr.iter().map(|&(broker_id, broker_epoch)| BrokerState { broker_id, broker_epoch });
+    AlterPartitionData {
+        partition_index: change.partition,
+        leader_epoch: change.leader_epoch,
+        new_isr_with_epochs: members.collect(),
+        leader_recovery_state: 0,
+        partition_epoch: change.partition_epoch,
+    }
+}
+
 impl ControllerChannel for ClusterMember {
     fn alter_partition(&self, node_epoch: u64, changes: Vec<IsrChange>) -> BoxFuture<'_, Result<Vec<Result<()>>>> {
-        let encode_partition = |change: &IsrChange| AlterPartitionData {
-            partition_index: change.partition,
-            leader_epoch: change.leader_epoch,
-            new_isr_with_epochs: change
-                .isr
-                .iter()
-                .map(|&(broker_id, broker_epoch)| BrokerState { broker_id, broker_epoch })
-                .collect(),
-            leader_recovery_state: 0,
-            partition_epoch: change.partition_epoch,
-        };
-        let topics = group_by_topic(changes.iter().map(|change| (change.topic_id, encode_partition(change))))
+        let topics = group_by_topic(changes.iter().map(|change| (change.topic_id, encode_isr_change(change))))
             .map(|(topic_id, partitions)| AlterPartitionTopic { topic_id, partitions });
         let request =
             AlterPartitionRequest { broker_id: self.env.node_id(), broker_epoch: node_epoch, topics: topics.collect() };
@@ -474,7 +488,10 @@ impl ControllerChannel for ClusterMember {
             first_offset: divergence.offsets.start,
             end_offset: divergence.offsets.end,
         };
-        Box::pin(async move { self.connection.call(&request, self.connection.request_deadline()).await.map(drop) })
+        Box::pin(async move {
+            self.connection.call(&request, self.connection.request_deadline()).await?;
+            Ok(())
+        })
     }
 
     fn report_replicas(
@@ -487,7 +504,8 @@ impl ControllerChannel for ClusterMember {
             .into_iter()
             .map(|(topic_id, partition)| ReplicaReport { topic_id, partition, condition })
             .collect();
-        let (publisher, deadline) = (&self.publisher, self.connection.request_deadline());
+        let publisher = &self.publisher;
+        let deadline = self.connection.request_deadline();
         Box::pin(async move {
             let version = publisher.report(node_epoch, &reports).await?;
             publisher.wait_for(deadline, |image| image.version() >= version).await

@@ -59,9 +59,10 @@ impl NodeState {
     pub(super) fn read(log_dir: &LogDir) -> Result<Option<Self>> {
         let path = log_dir.path(NODE_STATE_FILE);
         let Some(bytes) = read_correcting(&*log_dir.storage, &path, VERSION, MAX_FILE_BYTES)? else { return Ok(None) };
-        Self::decode(&bytes)
-            .map(Some)
-            .map_err(|reason| Error::CorruptFile { path, reason: Corruption::Malformed(reason) })
+        match Self::decode(&bytes) {
+            Ok(state) => Ok(Some(state)),
+            Err(reason) => Err(Error::CorruptFile { path, reason: Corruption::Malformed(reason) }),
+        }
     }
 
     /// Reads the file, or creates it if the directory is unused.
@@ -83,7 +84,8 @@ impl NodeState {
         directory_id: [u8; 16],
         image: &MetadataImage,
     ) -> Result<()> {
-        Self { directory_id, log_id: image.log_id(), applied: image.position(), ..Self::default() }.write(log_dir)
+        let state = Self { directory_id, log_id: image.log_id(), applied: image.position(), ..Self::default() };
+        state.write(log_dir)
     }
 
     /// Returns the last known voters, or else the configured ones.
@@ -96,7 +98,10 @@ impl NodeState {
     pub(super) fn record_start(&mut self, log_dir: &LogDir, was_clean: bool) -> Result<()> {
         let boot_id = log_dir.storage.boot_id().map(|id| id.0);
         let boot_id = boot_id.filter(|id| id.len() <= MAX_BOOT_ID_BYTES).unwrap_or_default();
-        self.may_have_lost_data |= !was_clean && (boot_id.is_empty() || boot_id != self.boot_id);
+        let may_have_rebooted = boot_id.is_empty() || boot_id != self.boot_id;
+        if !was_clean && may_have_rebooted {
+            self.may_have_lost_data = true;
+        }
         self.boot_id = boot_id;
         self.start_count = self.start_count.wrapping_add(1);
         match self.write(log_dir) {
@@ -150,12 +155,16 @@ impl NodeState {
             ..Self::default()
         };
         for _ in 0..reader.u32("the replica count")? {
-            state.incomplete.insert((TopicId(reader.array("the topic id")?), reader.u32("the partition index")?));
+            let topic_id = TopicId(reader.array("the topic id")?);
+            let index = reader.u32("the partition index")?;
+            state.incomplete.insert((topic_id, index));
         }
         if !reader.remaining().is_empty() {
-            (state.voters, state.nodes) = (read_node_ids(&mut reader)?, read_node_ids(&mut reader)?);
+            state.voters = read_node_ids(&mut reader)?;
+            state.nodes = read_node_ids(&mut reader)?;
         }
-        reader.finish().map(|()| state)
+        reader.finish()?;
+        Ok(state)
     }
 }
 
@@ -165,5 +174,10 @@ pub(super) fn put_node_ids(ids: &[NodeId], into: &mut Vec<u8>) {
 }
 
 pub(super) fn read_node_ids(reader: &mut FieldReader<'_>) -> std::result::Result<Vec<NodeId>, String> {
-    (0..reader.u32("the node count")?).map(|_| reader.u32("the node id").map(NodeId)).collect()
+    let count = reader.u32("the node count")?;
+    let mut ids = Vec::new();
+    for _ in 0..count {
+        ids.push(NodeId(reader.u32("the node id")?));
+    }
+    Ok(ids)
 }

@@ -18,7 +18,7 @@ use crate::node::environment::Environment;
 use crate::node::executor::{race, yield_now};
 use crate::node::metadata_cache::MetadataCache;
 use crate::node::metadata_feed::MetadataFeed;
-use crate::protocol::{FetchMetadataRequest, ReportReplicasRequest, ReportedReplica};
+use crate::protocol::{FetchMetadataRequest, QuorumState, ReportReplicasRequest, ReportedReplica};
 use crate::sync::{self, Mutex, Notify};
 
 /// The pause before a failed disk operation is repeated.
@@ -95,11 +95,13 @@ impl MetadataPublisher {
         deadline: MonotonicTime,
         condition: impl Fn(&MetadataImage) -> bool,
     ) -> Result<()> {
-        let version =
-            self.changed.until(|| Some(self.image()).filter(|image| condition(image)).map(|image| image.version()));
+        let matching_version = || {
+            let image = self.image();
+            if condition(&image) { Some(image.version()) } else { None }
+        };
         let applied = async {
+            let version = self.changed.until(matching_version).await;
             // The image is published before the partition routes are updated, so also wait for that update.
-            let version = version.await;
             self.changed.until(|| (self.applied_version.load(Ordering::Acquire) >= version).then_some(())).await;
         };
         self.connection.executor().timeout_at(deadline, applied).await.ok_or(Error::TimedOut)
@@ -128,12 +130,18 @@ impl MetadataPublisher {
         };
         let request =
             ReportReplicasRequest { broker_epoch: node_epoch, replicas: reports.iter().map(encode).collect() };
-        Ok(self.connection.call(&request, self.connection.request_deadline()).await?.metadata_version)
+        let response = self.connection.call(&request, self.connection.request_deadline()).await?;
+        Ok(response.metadata_version)
     }
 
     /// Waits for a committed image that has the registration of this process.
     pub(super) async fn first_image(&self) -> sync::Arc<MetadataImage> {
-        self.feed.changed().until(|| Some(self.feed.image()).filter(|image| self.node_epoch(image).is_some())).await
+        let image_with_registration = || {
+            let image = self.feed.image();
+            let is_registered = self.node_epoch(&image).is_some();
+            if is_registered { Some(image) } else { None }
+        };
+        self.feed.changed().until(image_with_registration).await
     }
 
     /// Applies each new image. Call this once [`Self::first_image`] has returned.
@@ -142,21 +150,24 @@ impl MetadataPublisher {
         // The replica reports that the controller has recorded since the previous round.
         let mut recorded = Vec::new();
         loop {
-            let (image, voters) = (self.feed.image(), self.connection.locator().voters());
-            let (version, node_epoch) = (image.version(), self.node_epoch(&image));
-            let (publisher, already_recorded) = (Arc::clone(&self), std::mem::take(&mut recorded));
+            let image = self.feed.image();
+            let voters = self.connection.locator().voters();
+            let version = image.version();
+            let node_epoch = self.node_epoch(&image);
+            let publisher = Arc::clone(&self);
+            let already_recorded = std::mem::take(&mut recorded);
             let remaining = executor.run_blocking(move || publisher.apply(&image, &already_recorded)).await;
-            if let Some(node_epoch) = node_epoch.filter(|_| !remaining.reports.is_empty())
+            if !remaining.reports.is_empty()
+                && let Some(node_epoch) = node_epoch
                 && let Ok(version) = self.report(node_epoch, &remaining.reports).await
             {
                 self.committed(version).await;
                 recorded = remaining.reports;
             } else {
                 let wait = if remaining.needs_retry { RETRY_INTERVAL } else { Duration::MAX };
-                let voters_changed = self
-                    .connection
-                    .locator()
-                    .until(|quorum| quorum.voters.iter().map(|voter| &voter.node_id).ne(&voters));
+                let has_other_voters =
+                    |quorum: &QuorumState| quorum.voters.iter().map(|voter| &voter.node_id).ne(&voters);
+                let voters_changed = self.connection.locator().until(has_other_voters);
                 let changed = race(self.committed(version.saturating_add(1)), voters_changed);
                 executor.timeout_at(executor.now().after(wait), changed).await;
             }
@@ -172,7 +183,7 @@ impl MetadataPublisher {
     /// Returns the node epoch if `image` has the registration of this process.
     pub(super) fn node_epoch(&self, image: &MetadataImage) -> Option<u64> {
         let node = image.node(self.env.node_id())?;
-        (node.registration.incarnation_id == self.incarnation_id).then_some(node.epoch)
+        if node.registration.incarnation_id == self.incarnation_id { Some(node.epoch) } else { None }
     }
 
     /// Applies `image`. `recorded` lists the replica reports that the controller has already recorded in that image.

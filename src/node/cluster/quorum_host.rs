@@ -68,19 +68,17 @@ impl QuorumHost {
         storage: VoterStorage,
         voter: Option<LocalVoter>,
     ) -> Arc<Self> {
-        let (inputs, input_queued, state, round_finished) = Default::default();
-        let storage = Mutex::new(storage);
         let host = Arc::new(Self {
             env,
             connection,
             log_manager,
             disk,
             has_resigned: AtomicBool::new(false),
-            storage,
-            inputs,
-            input_queued,
-            state,
-            round_finished,
+            storage: Mutex::new(storage),
+            inputs: Mutex::default(),
+            input_queued: Notify::default(),
+            state: Mutex::default(),
+            round_finished: Notify::default(),
         });
         if let Some(voter) = voter {
             host.spawn(voter);
@@ -117,9 +115,12 @@ impl QuorumHost {
 
     /// Waits until `condition` holds. Fails if this node stops being the active controller.
     pub(super) async fn leadership_until(&self, condition: impl Fn(&QuorumState) -> bool) -> Result<QuorumState> {
-        self.round_finished
-            .until(|| self.leadership().map(|quorum| condition(&quorum).then_some(quorum)).transpose())
-            .await
+        let outcome = || match self.leadership() {
+            Ok(quorum) if condition(&quorum) => Some(Ok(quorum)),
+            Ok(_) => None,
+            Err(error) => Some(Err(error)),
+        };
+        self.round_finished.until(outcome).await
     }
 
     /// Responds to a node that is looking for the controller, or to a leader that is confirming its epoch.
@@ -133,23 +134,31 @@ impl QuorumHost {
     /// paused or cut off would otherwise answer from outdated metadata.
     pub(super) async fn confirm_leadership(&self) -> Result<()> {
         let QuorumState { epoch, voters, .. } = self.leadership()?;
-        let (confirmation_count, confirmation_received) = (&AtomicUsize::new(0), &Notify::default());
+        let confirmation_count = &AtomicUsize::new(0);
+        let confirmation_received = &Notify::default();
         let ask = |&QuorumReplica { node_id, directory_id, .. }| async move {
             let timeout = self.connection.config().request_timeout;
-            if let Ok(response) = self.connection.call_node(node_id, &FindControllerRequest::default(), timeout).await
-                && response.member_epoch.is_some_and(|member_epoch| member_epoch <= epoch)
-                && directory_id.is_none_or(|id| Some(id) == response.directory_id)
-            {
+            let result = self.connection.call_node(node_id, &FindControllerRequest::default(), timeout).await;
+            let Ok(response) = result else { return };
+            let confirms_epoch = response.member_epoch.is_some_and(|member_epoch| member_epoch <= epoch);
+            let has_listed_directory = directory_id.is_none() || directory_id == response.directory_id;
+            if confirms_epoch && has_listed_directory {
                 confirmation_count.fetch_add(1, Ordering::Relaxed);
                 confirmation_received.notify();
             }
         };
-        let has_majority = || (confirmation_count.load(Ordering::Relaxed) > voters.len() / 2).then_some(());
+        let has_majority = || confirmation_count.load(Ordering::Relaxed) > voters.len() / 2;
         let requests = join_all(voters.iter().map(ask).collect());
-        let all_answered = async { drop(requests.await) };
-        let deposed = async { drop(self.leadership_until(|quorum| quorum.epoch != epoch).await) };
-        race(all_answered, race(confirmation_received.until(has_majority), deposed)).await;
-        has_majority().ok_or_else(|| self.not_controller())
+        let all_responded = async {
+            requests.await;
+        };
+        let majority_confirmed = confirmation_received.until(|| has_majority().then_some(()));
+        let leadership_ended = async {
+            // Both a new epoch and an error mean that the leadership in `epoch` has ended.
+            let _ = self.leadership_until(|quorum| quorum.epoch != epoch).await;
+        };
+        race(all_responded, race(majority_confirmed, leadership_ended)).await;
+        if has_majority() { Ok(()) } else { Err(self.not_controller()) }
     }
 
     /// Submits a command, and returns its reply once the command is committed.
@@ -159,7 +168,8 @@ impl QuorumHost {
 
     /// Starts a change of the voters, unless another one is in progress.
     pub(super) async fn change_voters(&self, change: VoterChange) -> Result<()> {
-        self.submit(|responder| Input::ChangeVoters(change, responder)).await.map(drop)
+        self.submit(|responder| Input::ChangeVoters(change, responder)).await?;
+        Ok(())
     }
 
     /// Asks the quorum to elect another leader.
@@ -186,7 +196,9 @@ impl QuorumHost {
     }
 
     fn enqueue(&self, input: Input) -> Result<()> {
-        self.directory_id().ok_or_else(|| self.not_controller())?;
+        if self.directory_id().is_none() {
+            return Err(self.not_controller());
+        }
         let mut inputs = self.inputs.lock();
         if inputs.len() >= MAX_QUEUED_INPUTS {
             return Err(Error::NodeUnavailable { node: self.env.node_id() });
@@ -284,34 +296,43 @@ impl QuorumHost {
         // old leader's `confirm_leadership` after helping to elect a new leader.
         self.publish_state(controller);
         for Outbound { to, message } in outbound {
-            let (connection, request) = (Arc::clone(&self.connection), QuorumMessageRequest { message });
-            // Errors are ignored, because the quorum resends lost messages.
-            let send =
-                async move { drop(connection.call_node(to, &request, connection.config().election_timeout).await) };
+            let connection = Arc::clone(&self.connection);
+            let request = QuorumMessageRequest { message };
+            let send = async move {
+                // Errors are ignored, because the quorum resends lost messages.
+                let _ = connection.call_node(to, &request, connection.config().election_timeout).await;
+            };
             self.connection.executor().spawn_control(send).detach();
         }
         self.round_finished.notify();
     }
 
     fn publish_state(&self, controller: &mut QuorumController) {
-        let (status, log_id, node_id) = (controller.check_status(), controller.image().log_id(), self.env.node_id());
+        let status = controller.check_status();
+        let log_id = controller.image().log_id();
+        let node_id = self.env.node_id();
         let describe = |&ReplicaStatus { node_id, directory_id, end_index, .. }| QuorumReplica {
             node_id,
             directory_id,
             end_index,
         };
         // The first leader of a cluster is not active until it has committed the log id.
-        let leadership = (controller.is_leader() && log_id.is_some()).then(|| QuorumState {
-            log_id,
-            controller: node_id,
-            is_active: true,
-            epoch: status.epoch,
-            high_watermark: status.high_watermark,
-            voters: status.voters.iter().map(describe).collect(),
-            learners: status.learners.iter().map(describe).collect(),
-        });
+        let is_active = controller.is_leader() && log_id.is_some();
+        let leadership = if is_active {
+            Some(QuorumState {
+                log_id,
+                controller: node_id,
+                is_active: true,
+                epoch: status.epoch,
+                high_watermark: status.high_watermark,
+                voters: status.voters.iter().map(describe).collect(),
+                learners: status.learners.iter().map(describe).collect(),
+            })
+        } else {
+            None
+        };
         let mut state = self.state.lock();
-        state.epoch = status.error.is_none().then_some(status.epoch);
+        state.epoch = if status.error.is_none() { Some(status.epoch) } else { None };
         state.leadership.clone_from(&leadership);
         drop(state);
         let locator = self.connection.locator();

@@ -86,8 +86,12 @@ impl ReplicaLoader {
             return Ok(());
         }
         let result = self.state.update(self.log_manager.log_dir(), |state| {
-            (state.log_id, state.applied) = (state.log_id.or(image.log_id()), image.position());
-            (state.voters, state.nodes) = (voters, image.nodes().map(|node| node.registration.id).collect());
+            if state.log_id.is_none() {
+                state.log_id = image.log_id();
+            }
+            state.applied = image.position();
+            state.voters = voters;
+            state.nodes = image.nodes().map(|node| node.registration.id).collect();
         });
         if self.state.log_id.is_none() {
             return result;
@@ -103,17 +107,18 @@ impl ReplicaLoader {
 
     /// Returns the reports that the controller has yet to record.
     pub(super) fn reports(&self) -> Vec<ReplicaReport> {
-        let unreported = self.withheld.iter().filter(|(_, replica)| replica.needs_report);
-        unreported
-            .map(|(&(topic_id, partition), replica)| ReplicaReport {
-                topic_id,
-                partition,
-                condition: match replica.opened {
-                    None => ReplicaCondition::Offline,
-                    Some(_) => ReplicaCondition::Incomplete,
-                },
-            })
-            .collect()
+        let mut reports = Vec::new();
+        for (&(topic_id, partition), replica) in &self.withheld {
+            if !replica.needs_report {
+                continue;
+            }
+            let condition = match replica.opened {
+                None => ReplicaCondition::Offline,
+                Some(_) => ReplicaCondition::Incomplete,
+            };
+            reports.push(ReplicaReport { topic_id, partition, condition });
+        }
+        reports
     }
 
     /// Returns `true` if applying the same image again could make progress.
@@ -135,17 +140,18 @@ impl ReplicaLoader {
         self.acknowledge(node_epoch, recorded);
         self.remove_deleted(image);
         self.close_replicas_without_files();
-        let (previous, current) = (cache.image(), self.log_manager.topics().snapshot());
+        let previous = cache.image();
+        let current = self.log_manager.topics().snapshot();
         let reconfigure_all = std::mem::take(&mut self.has_stale_config);
-        let needs_update = |topic: &&TopicImage| {
-            reconfigure_all
-                || previous.topic_by_id(topic.id).is_none_or(|previous| !std::ptr::eq(previous, *topic))
-                || self.withheld.range((topic.id, 0)..=(topic.id, u32::MAX)).next().is_some()
-        };
-        let changed: Vec<_> = image.topics().filter(needs_update).collect();
+        let changed: Vec<_> =
+            image.topics().filter(|topic| reconfigure_all || self.needs_update(&previous, topic)).collect();
         self.open_assigned(&changed, &current);
-        let updated: Vec<_> =
-            changed.iter().filter_map(|topic| self.update_topic(image, topic, &current, reconfigure_all)).collect();
+        let mut updated = Vec::new();
+        for metadata in &changed {
+            if let Some(topic) = self.update_topic(image, metadata, &current, reconfigure_all) {
+                updated.push(topic);
+            }
+        }
         self.clear_reported_losses();
         self.log_manager.set_needs_recovery(!self.withheld.is_empty());
         self.replicas.apply_image(image, node_epoch);
@@ -164,6 +170,17 @@ impl ReplicaLoader {
         }
     }
 
+    /// Returns `true` if `topic` has changed since the `previous` image, or has a withheld replica.
+    fn needs_update(&self, previous: &MetadataImage, topic: &TopicImage) -> bool {
+        // Images share their unchanged topics, so the same address means that nothing changed.
+        let is_unchanged = previous.topic_by_id(topic.id).is_some_and(|old| std::ptr::eq(old, topic));
+        if !is_unchanged {
+            return true;
+        }
+        let mut withheld = self.withheld.range((topic.id, 0)..=(topic.id, u32::MAX));
+        withheld.next().is_some()
+    }
+
     /// Makes all replicas stop leading and following, after the node has failed.
     pub(super) fn resign(&self, image: &MetadataImage) {
         self.replicas.apply_image(image, None);
@@ -172,12 +189,15 @@ impl ReplicaLoader {
     /// Closes the withheld replicas that `select` returns `true` for.
     pub(super) fn close_withheld(&mut self, reason: CloseReason, select: impl Fn(&PartitionId) -> bool) {
         self.withheld.retain(|id, replica| {
-            if let Some(partition) = replica.opened.as_ref().filter(|_| select(id)) {
+            if !select(id) {
+                return true;
+            }
+            if let Some(partition) = &replica.opened {
                 // Ignore errors, because the partition is either about to be deleted or will be recovered at the next
                 // start.
-                drop(partition.close_with_reason(reason));
+                let _ = partition.close_with_reason(reason);
             }
-            !select(id)
+            false
         });
     }
 
@@ -185,18 +205,25 @@ impl ReplicaLoader {
     /// needing a report.
     fn acknowledge(&mut self, node_epoch: Option<u64>, recorded: &[ReplicaReport]) {
         for report in recorded {
-            self.withheld.entry((report.topic_id, report.partition)).and_modify(|replica| replica.needs_report = false);
+            if let Some(replica) = self.withheld.get_mut(&(report.topic_id, report.partition)) {
+                replica.needs_report = false;
+            }
         }
         // A registration clears the controller's list of offline replicas, so they must be reported again.
-        if std::mem::replace(&mut self.node_epoch, node_epoch) != node_epoch {
-            self.withheld.values_mut().for_each(|replica| replica.needs_report = true);
+        if self.node_epoch != node_epoch {
+            self.node_epoch = node_epoch;
+            for replica in self.withheld.values_mut() {
+                replica.needs_report = true;
+            }
         }
     }
 
     fn remove_deleted(&mut self, image: &MetadataImage) {
         self.close_withheld(CloseReason::TopicDeleted, |(topic_id, _)| image.topic_by_id(*topic_id).is_none());
-        for topic in self.log_manager.topics().snapshot().values().filter(|topic| image.topic_by_id(topic.id).is_none())
-        {
+        for topic in self.log_manager.topics().snapshot().values() {
+            if image.topic_by_id(topic.id).is_some() {
+                continue;
+            }
             for replica in topic.routes.iter().filter_map(|route| route.replica.as_ref()) {
                 self.replicas.remove_replica(replica);
             }
@@ -267,9 +294,8 @@ impl ReplicaLoader {
         self.close_withheld(CloseReason::ReplicaRemoved, |id| withheld.contains(id));
         if self.has_strays || !withheld.is_empty() {
             let result = self.log_manager.remove_strays(image, &|id, name| {
-                image
-                    .topic_by_id(id)
-                    .is_none_or(|topic| topic.name == name.topic && self.is_unassigned(image, (id, name.partition)))
+                let Some(topic) = image.topic_by_id(id) else { return true };
+                topic.name == name.topic && self.is_unassigned(image, (id, name.partition))
             });
             self.has_strays = !self.succeeded("delete a replica", result);
         }
@@ -292,10 +318,13 @@ impl ReplicaLoader {
         for &metadata in topics {
             let existing = current.get(metadata.name.as_str());
             for (index, partition) in (0..).zip(&metadata.partitions) {
-                if self.is_assigned(partition)
-                    && existing.is_none_or(|topic| topic.replica(index).is_err())
-                    && self.withheld.get(&(metadata.id, index)).is_none_or(|replica| replica.opened.is_none())
-                {
+                if !self.is_assigned(partition) {
+                    continue;
+                }
+                let is_in_use = existing.is_some_and(|topic| topic.replica(index).is_ok());
+                let is_open_but_withheld =
+                    self.withheld.get(&(metadata.id, index)).is_some_and(|replica| replica.opened.is_some());
+                if !is_in_use && !is_open_but_withheld {
                     requests.push(PartitionToOpen { metadata, index });
                 }
             }
@@ -311,17 +340,20 @@ impl ReplicaLoader {
             }
         }
         for (request, result) in requests.iter().zip(self.log_manager.open_replicas(&requests)) {
-            match result.and_then(|opened| Ok((self.check_for_loss(request, &opened)?, opened))) {
-                Ok((is_incomplete, opened)) => {
-                    let needs_report = is_incomplete || self.withheld.contains_key(&request.id());
-                    self.withheld.insert(request.id(), Withheld { opened: Some(opened), needs_report });
-                }
-                Err(error) => {
-                    self.env.background_errors().report(&format!("open {}", request.name()), &error);
-                    self.set_offline(request.id());
-                }
+            let result = result.and_then(|opened| self.withhold_opened(request, opened));
+            if let Err(error) = result {
+                self.env.background_errors().report(&format!("open {}", request.name()), &error);
+                self.set_offline(request.id());
             }
         }
+    }
+
+    /// Checks a replica that was just opened for lost data, and adds it to `withheld`.
+    fn withhold_opened(&mut self, request: &PartitionToOpen<'_>, opened: Partition) -> Result<()> {
+        let is_incomplete = self.check_for_loss(request, &opened)?;
+        let needs_report = is_incomplete || self.withheld.contains_key(&request.id());
+        self.withheld.insert(request.id(), Withheld { opened: Some(opened), needs_report });
+        Ok(())
     }
 
     fn set_offline(&mut self, id: PartitionId) {
@@ -340,8 +372,10 @@ impl ReplicaLoader {
             || report.truncated_tail.as_ref().is_some_and(|tail| tail.saved_to.is_some());
         // If `may_have_lost_data` is set, the node's registration has already reported that unsynced records may be
         // lost. Such a loss then needs no report for the individual replica.
-        if has_lost_end || has_lost_unsynced && !self.state.may_have_lost_data {
-            self.state.update(self.log_manager.log_dir(), |state| state.incomplete.extend([request.id()]))?;
+        if has_lost_end || (has_lost_unsynced && !self.state.may_have_lost_data) {
+            self.state.update(self.log_manager.log_dir(), |state| {
+                state.incomplete.insert(request.id());
+            })?;
         }
         let is_incomplete = self.state.incomplete.contains(&request.id());
         if partition.is_discarding_log() || (partition.has_lost_compacted_tail() && self.has_complete_replica(request))
@@ -365,9 +399,9 @@ impl ReplicaLoader {
 
     /// Returns `true` if another replica has all committed records.
     fn has_complete_replica(&self, request: &PartitionToOpen<'_>) -> bool {
-        request.metadata.partitions.get(request.index as usize).is_some_and(|partition| {
-            partition.state.isr.iter().chain(&partition.state.eligible_leaders).any(|node| *node != self.env.node_id())
-        })
+        let Some(partition) = request.metadata.partitions.get(request.index as usize) else { return false };
+        let mut complete_replicas = partition.state.isr.iter().chain(&partition.state.eligible_leaders);
+        complete_replicas.any(|node| *node != self.env.node_id())
     }
 
     /// Reconfigures a topic's replicas and releases the usable ones. Returns the new topic if anything changed.
@@ -379,19 +413,30 @@ impl ReplicaLoader {
         reconfigure: bool,
     ) -> Option<Topic> {
         let existing = current.get(metadata.name.as_str());
-        let has_new_config = existing.is_none_or(|topic| topic.config != metadata.config);
+        let has_new_config = match existing {
+            Some(topic) => topic.config != metadata.config,
+            None => true,
+        };
         let mut is_changed = has_new_config;
         let mut routes = Vec::with_capacity(metadata.partitions.len());
         for (index, partition) in (0..).zip(&metadata.partitions) {
             let previous = existing.and_then(|topic| topic.routes.get(index as usize));
             let released = self.release((metadata.id, index));
             let released = released.map(|partition| self.replicas.create_replica(metadata.id, partition));
-            is_changed |= released.is_some() || previous.is_none_or(|route| route.state != partition.state);
+            let has_same_state = previous.is_some_and(|route| route.state == partition.state);
+            if released.is_some() || !has_same_state {
+                is_changed = true;
+            }
             let needs_config = existing.is_some() && (reconfigure || has_new_config || released.is_some());
-            let replica = released.or_else(|| previous?.replica.clone());
-            if let Some(replica) = replica.as_ref().filter(|_| needs_config) {
+            let replica = match released {
+                Some(replica) => Some(replica),
+                None => previous.and_then(|route| route.replica.clone()),
+            };
+            if needs_config && let Some(replica) = &replica {
                 let result = replica.partition().apply_config(self.log_manager.partition_config(metadata));
-                self.has_stale_config |= !self.succeeded("reconfigure a partition", result);
+                if !self.succeeded("reconfigure a partition", result) {
+                    self.has_stale_config = true;
+                }
             }
             let mut route = Route::new(self.env.node_id(), partition.state.clone(), replica);
             if self.env.cluster().is_some_and(|cluster| cluster.fetch_from_followers) {
@@ -399,17 +444,19 @@ impl ReplicaLoader {
             }
             routes.push(route);
         }
-        is_changed.then(|| Topic {
-            name: metadata.name.as_str().into(),
-            id: metadata.id,
-            config: metadata.config.clone(),
-            routes,
-        })
+        if !is_changed {
+            return None;
+        }
+        Some(Topic { name: metadata.name.as_str().into(), id: metadata.id, config: metadata.config.clone(), routes })
     }
 
     /// Stops withholding a replica and returns it, provided that it is open and has no pending report.
     fn release(&mut self, id: PartitionId) -> Option<Partition> {
-        let opened = self.withheld.get_mut(&id).filter(|replica| !replica.needs_report)?.opened.take()?;
+        let replica = self.withheld.get_mut(&id)?;
+        if replica.needs_report {
+            return None;
+        }
+        let opened = replica.opened.take()?;
         self.withheld.remove(&id);
         Some(opened)
     }
@@ -425,6 +472,12 @@ impl ReplicaLoader {
 
     /// Returns `true` on success, and reports a failure.
     fn succeeded(&self, action: &str, result: Result<()>) -> bool {
-        result.inspect_err(|error| self.env.background_errors().report(action, error)).is_ok()
+        match result {
+            Ok(()) => true,
+            Err(error) => {
+                self.env.background_errors().report(action, &error);
+                false
+            }
+        }
     }
 }

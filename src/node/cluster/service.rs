@@ -42,8 +42,15 @@ impl ControllerService {
         host: Arc<QuorumHost>,
         feed: Arc<MetadataFeed>,
     ) -> Self {
-        let (snapshot, observers, observer_fetched) = Default::default();
-        Self { node_id, connection, host, feed, snapshot, observers, observer_fetched }
+        Self {
+            node_id,
+            connection,
+            host,
+            feed,
+            snapshot: Mutex::default(),
+            observers: Mutex::default(),
+            observer_fetched: Notify::default(),
+        }
     }
 
     pub(in crate::node) const fn host(&self) -> &Arc<QuorumHost> {
@@ -70,7 +77,8 @@ impl ControllerService {
 
     pub(in crate::node) async fn change_voters(&self, request: ChangeVotersRequest) -> Result<ChangeVotersResponse> {
         self.host.leadership()?;
-        self.confirmed(voter_changes::handle(&self.connection, &self.host, &self.image(), request).await).await
+        let result = voter_changes::handle(&self.connection, &self.host, &self.image(), request).await;
+        self.confirmed(result).await
     }
 
     /// Returns `result` after confirming that this node is still the controller, so that the result cannot be based on
@@ -92,10 +100,8 @@ impl ControllerService {
     ) -> Result<FetchMetadataResponse> {
         let executor = self.connection.executor();
         let FetchMetadataRequest { start, max_wait, known_version, known_incarnation_id } = request;
-        let (locator, known) = (
-            self.connection.locator(),
-            MetadataPosition { version: known_version, incarnation_id: known_incarnation_id },
-        );
+        let locator = self.connection.locator();
+        let known = MetadataPosition { version: known_version, incarnation_id: known_incarnation_id };
         let quorum = Some(self.host.leadership()?);
         // Confirm the leadership before reporting the latest version or a rollback, because another controller may have
         // been elected without this node's knowledge.
@@ -106,24 +112,34 @@ impl ControllerService {
             let log_id = self.image().log_id().unwrap_or_default();
             return Ok(FetchMetadataResponse { log_id, is_rolled_back: true, quorum, ..Default::default() });
         }
-        if let Some(start) = start.filter(|_| self.image().node(from).is_some()) {
+        if let Some(start) = start
+            && self.image().node(from).is_some()
+        {
             self.observers.lock().insert(from, start);
             self.observer_fetched.notify();
         }
-        let available = || start.filter(|start| *start < self.feed.end());
-        let has_entries = self.feed.changed().until(|| available().map(drop));
-        executor
-            .timeout_at(executor.now().after(max_wait), race(has_entries, locator.until_replaced(self.node_id)))
-            .await;
-        let start = available();
-        let entries = start.map_or_else(Vec::new, |start| self.feed.read(start, MAX_RESPONSE_BYTES));
+        let available_start = || start.filter(|start| *start < self.feed.end());
+        let has_entries = self.feed.changed().until(|| available_start().is_some().then_some(()));
+        let deadline = executor.now().after(max_wait);
+        executor.timeout_at(deadline, race(has_entries, locator.until_replaced(self.node_id))).await;
+
+        let start = available_start();
+        let entries = match start {
+            Some(start) => self.feed.read(start, MAX_RESPONSE_BYTES),
+            None => Vec::new(),
+        };
         let image = self.feed.image();
+        let quorum = locator.quorum();
+        let snapshot_id = match start {
+            Some(start) if entries.is_empty() => self.prepare_snapshot(start),
+            _ => None,
+        };
         Ok(FetchMetadataResponse {
             log_id: image.log_id().unwrap_or_default(),
             metadata_version: image.version(),
             is_rolled_back: false,
-            quorum: Some(locator.quorum()),
-            snapshot_id: start.filter(|_| entries.is_empty()).and_then(|start| self.prepare_snapshot(start)),
+            quorum: Some(quorum),
+            snapshot_id,
             entries: entries
                 .into_iter()
                 .map(|entry| MetadataEntry { epoch: entry.epoch, payload: entry.payload })
@@ -138,7 +154,8 @@ impl ControllerService {
 
     /// Waits until the other unfenced nodes have fetched everything that is committed now, or until `deadline`.
     pub(super) async fn wait_for_observers(&self, deadline: MonotonicTime) {
-        let (end, image) = (self.feed.end(), self.image());
+        let end = self.feed.end();
+        let image = self.image();
         let is_current = |id| id == self.node_id || self.observers.lock().get(&id).is_some_and(|start| *start >= end);
         let all_current = || image.nodes().all(|node| !node.is_active() || is_current(node.registration.id));
         let fetched = self.observer_fetched.until(|| all_current().then_some(()));
@@ -152,9 +169,10 @@ impl ControllerService {
         position: usize,
         max_bytes: usize,
     ) -> Result<(usize, Bytes)> {
-        let snapshot = self.snapshot.lock().clone().filter(|(last, _)| last.index.plus(1) == id.end_offset);
-        let Some((_, bytes)) = snapshot.filter(|(_, bytes)| position < bytes.len()) else {
-            return Err(Error::InvalidRequest { reason: "the snapshot or position does not exist".to_owned() });
+        let snapshot = self.snapshot.lock().clone();
+        let bytes = match snapshot {
+            Some((last, bytes)) if last.index.plus(1) == id.end_offset && position < bytes.len() => bytes,
+            _ => return Err(Error::InvalidRequest { reason: "the snapshot or position does not exist".to_owned() }),
         };
         let end = bytes.len().min(position + max_bytes.min(MAX_RESPONSE_BYTES));
         Ok((bytes.len(), bytes.slice(position..end)))
@@ -165,7 +183,11 @@ impl ControllerService {
     /// metadata changes.
     fn prepare_snapshot(&self, index: Offset) -> Option<SnapshotId> {
         let mut snapshot = self.snapshot.lock();
-        if snapshot.as_ref().is_none_or(|(last, _)| last.index < index || last.index.plus(1) < self.feed.start()) {
+        let is_reusable = match &*snapshot {
+            Some((last, _)) => last.index >= index && last.index.plus(1) >= self.feed.start(),
+            None => false,
+        };
+        if !is_reusable {
             *snapshot = self.feed.snapshot();
         }
         snapshot.as_ref().map(|(last, _)| SnapshotId { end_offset: last.index.plus(1), epoch: last.epoch })

@@ -1,5 +1,7 @@
 //! Controlled shutdown: moves a node's partition leaderships, and then the controller, to other nodes.
 
+use std::time::Duration;
+
 use super::connection::ControllerConnection;
 use super::lifecycle::Lifecycle;
 use super::service::ControllerService;
@@ -18,10 +20,12 @@ pub(super) async fn hand_over(
     lifecycle: &Lifecycle,
     service: &ControllerService,
 ) -> Result<()> {
-    let (config, executor, locator) = (connection.config(), connection.executor(), connection.locator());
+    let config = connection.config();
+    let executor = connection.executor();
+    let locator = connection.locator();
     let voters = locator.voters();
     // With several voters, allow time for a controller election, which may coincide with the shutdown.
-    let election_time = config.election_timeout.saturating_mul(if voters.len() > 1 { 2 } else { 0 });
+    let election_time = if voters.len() > 1 { config.election_timeout.saturating_mul(2) } else { Duration::ZERO };
     let timeout = config.heartbeat_interval.max(election_time).min(config.shutdown_timeout);
     let deadline = executor.now().after(timeout);
 
@@ -44,13 +48,14 @@ pub(super) async fn hand_over(
     service.host().resign()?;
     executor.timeout_at(deadline, locator.until_replaced(node_id)).await.ok_or(Error::TimedOut)?;
     // Stay until the successor is active. Until then, this node can tell other nodes which voter has succeeded it.
-    connection.call(&FetchMetadataRequest::default(), deadline).await.map(drop)
+    connection.call(&FetchMetadataRequest::default(), deadline).await?;
+    Ok(())
 }
 
 /// Returns `true` if a majority of `voters` has not announced a shutdown. The node `running` counts towards that
 /// majority even if it has announced one.
 fn has_majority(image: &MetadataImage, voters: &[NodeId], running: Option<NodeId>) -> bool {
-    let may_run =
-        |id: &&NodeId| Some(**id) == running || image.node(**id).is_none_or(|node| node.status != NodeStatus::ShutDown);
-    voters.iter().filter(may_run).count() > voters.len() / 2
+    let has_announced_shutdown = |id| image.node(id).is_some_and(|node| node.status == NodeStatus::ShutDown);
+    let remaining = voters.iter().filter(|&&id| Some(id) == running || !has_announced_shutdown(id));
+    remaining.count() > voters.len() / 2
 }

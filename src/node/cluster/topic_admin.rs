@@ -53,7 +53,10 @@ impl TopicAdmin<'_> {
                 self.create(name, id, &config, /* is internal */ true).await
             }
             Command::EnsureTopic { name, id, config } => self.ensure(name, id, config).await,
-            Command::DeleteTopic { name } => self.delete(self.look_up(&name).await?.0).await,
+            Command::DeleteTopic { name } => {
+                let (id, _) = self.look_up(&name).await?;
+                self.delete(id).await
+            }
             Command::DeleteTopicById { id } => self.delete(id).await,
             Command::AddPartitions { name, total } => self.add_partitions(name, total).await,
             Command::SetTopicConfig { name, config } => self.set_config(name, None, &config).await,
@@ -63,17 +66,21 @@ impl TopicAdmin<'_> {
             Command::AlterReassignments { targets, throttle } => self.alter_reassignments(targets, throttle).await,
             Command::CordonNode { node, is_cordoned } => {
                 let request = CordonNodeRequest { node_id: node, is_cordoned };
-                check_error_field(self.connection.call(&request, self.deadline).await?.error).map(|()| Reply::Done)
+                let response = self.connection.call(&request, self.deadline).await?;
+                check_error_field(response.error)?;
+                Ok(Reply::Done)
             }
             Command::UnregisterNode { node } => {
                 let request = UnregisterBrokerRequest { broker_id: node };
-                check_error_field(self.connection.call(&request, self.deadline).await?.error).map(|()| Reply::Done)
+                let response = self.connection.call(&request, self.deadline).await?;
+                check_error_field(response.error)?;
+                Ok(Reply::Done)
             }
             Command::ElectPreferredLeaders => self.elect_preferred_leaders(None).await,
             Command::ElectPreferredLeadersOf { partitions } => {
                 let topics = partitions
                     .into_iter()
-                    .map(|(topic, indexes)| ElectLeadersTopic { topic, partitions: Vec::from_iter(indexes) });
+                    .map(|(topic, indexes)| ElectLeadersTopic { topic, partitions: indexes.into_iter().collect() });
                 self.elect_preferred_leaders(Some(topics.collect())).await
             }
             _ => Err(Error::Internal("not an administrative command")),
@@ -83,22 +90,29 @@ impl TopicAdmin<'_> {
     async fn elect_preferred_leaders(&self, topic_partitions: Option<Vec<ElectLeadersTopic>>) -> Result<Reply> {
         let request = ElectLeadersRequest { topic_partitions, ..Default::default() };
         let response = self.connection.call(&request, self.deadline).await?;
-        check_error_field(response.error).map(|()| Reply::LeadersElected { count: response.elected_count })
+        check_error_field(response.error)?;
+        Ok(Reply::LeadersElected { count: response.elected_count })
     }
 
     async fn create(&self, name: String, id: TopicId, config: &TopicConfig, is_internal: bool) -> Result<Reply> {
+        let replication_factor = match config.replication_factor {
+            Some(factor) => i16::try_from(factor).unwrap_or(i16::MAX),
+            None => -1,
+        };
         let topic = CreatableTopic {
             name,
             num_partitions: Some(config.partitions),
-            replication_factor: config.replication_factor.map_or(-1, |factor| factor.try_into().unwrap_or(i16::MAX)),
+            replication_factor,
             assignments: Vec::new(),
             configs: encode_config(config)?,
             topic_id: Some(id),
             is_internal,
         };
         let request = CreateTopicsRequest { topics: vec![topic], ..Default::default() };
-        let result = single_result(self.connection.call(&request, self.deadline).await?.topics)?;
-        check_error_field(result.error).map(|()| Reply::Created { id: result.topic_id.unwrap_or(id) })
+        let response = self.connection.call(&request, self.deadline).await?;
+        let result = single_result(response.topics)?;
+        check_error_field(result.error)?;
+        Ok(Reply::Created { id: result.topic_id.unwrap_or(id) })
     }
 
     async fn ensure(&self, name: String, id: TopicId, config: TopicConfig) -> Result<Reply> {
@@ -118,16 +132,18 @@ impl TopicAdmin<'_> {
 
     async fn delete(&self, id: TopicId) -> Result<Reply> {
         let topics = vec![DeleteTopicState { name: None, topic_id: Some(id) }];
-        let response =
-            self.connection.call(&DeleteTopicsRequest { topics, ..Default::default() }, self.deadline).await?;
-        check_error_field(single_result(response.responses)?.error).map(|()| Reply::Done)
+        let request = DeleteTopicsRequest { topics, ..Default::default() };
+        let response = self.connection.call(&request, self.deadline).await?;
+        let result = single_result(response.responses)?;
+        check_error_field(result.error)?;
+        Ok(Reply::Done)
     }
 
     async fn add_partitions(&self, name: String, total: u32) -> Result<Reply> {
         let (_, previous_count) = self.look_up(&name).await?;
         let topics = vec![CreatePartitionsTopic { name, count: total, assignments: None }];
-        let response =
-            self.connection.call(&CreatePartitionsRequest { topics, ..Default::default() }, self.deadline).await?;
+        let request = CreatePartitionsRequest { topics, ..Default::default() };
+        let response = self.connection.call(&request, self.deadline).await?;
         match single_result(response.results)?.error {
             // An earlier attempt may have added the partitions before its response was lost.
             Some(Error::InvalidPartitions { partitions, .. }) if previous_count < total && partitions == total => {}
@@ -151,7 +167,9 @@ impl TopicAdmin<'_> {
             throttle_bytes_per_second: throttle.map_or(0, NonZeroU64::get),
             ..Default::default()
         };
-        check_error_field(self.connection.call(&request, self.deadline).await?.error).map(|()| Reply::Done)
+        let response = self.connection.call(&request, self.deadline).await?;
+        check_error_field(response.error)?;
+        Ok(Reply::Done)
     }
 
     async fn set_config(&self, name: String, fingerprint: Option<String>, config: &TopicConfig) -> Result<Reply> {
@@ -164,8 +182,10 @@ impl TopicAdmin<'_> {
             fingerprint,
         };
         let request = AlterConfigsRequest { resources: vec![resource], validate_only: false };
-        let result = single_result(self.connection.call(&request, self.deadline).await?.responses)?;
-        check_error_field(result.error).map(|()| if result.has_conflict { Reply::Conflict } else { Reply::Done })
+        let response = self.connection.call(&request, self.deadline).await?;
+        let result = single_result(response.responses)?;
+        check_error_field(result.error)?;
+        if result.has_conflict { Ok(Reply::Conflict) } else { Ok(Reply::Done) }
     }
 
     /// Returns a topic's current id and partition count.

@@ -30,7 +30,8 @@ pub(super) async fn request(
         // Stop if the next attempt might not finish before the deadline. A timeout of that attempt would be reported as
         // an unavailable controller, although the change is only slow.
         if connection.executor().now().after(connection.config().election_timeout) >= deadline {
-            let (node, action) = (request.node_id, if request.is_removal { "leave" } else { "catch up and join" });
+            let node = request.node_id;
+            let action = if request.is_removal { "leave" } else { "catch up and join" };
             let condition = format!("node {node} to {action} the quorum; check the lag with `Log::describe_cluster`");
             return Err(Error::WaitTimedOut { condition });
         }
@@ -77,19 +78,25 @@ pub(super) async fn handle(
     } else {
         VoterChange::Add(invite(connection, image, node_id).await?)
     };
-    let is_complete = |quorum: &QuorumState| match change {
-        _ if identities(quorum, node_id).count() == 0 => is_removal || only_if_member,
-        VoterChange::Add(key) => {
-            quorum.voters.iter().any(|voter| voter.node_id == node_id && has_directory(voter, key.directory_id))
+    let is_complete = |quorum: &QuorumState| {
+        let is_member = identities(quorum, node_id).count() > 0;
+        if !is_member {
+            return is_removal || only_if_member;
         }
-        VoterChange::Remove(_) => false,
+        match change {
+            VoterChange::Add(key) => {
+                quorum.voters.iter().any(|voter| voter.node_id == node_id && has_directory(voter, key.directory_id))
+            }
+            VoterChange::Remove(_) => false,
+        }
     };
     if !is_complete(&host.leadership()?) {
         host.change_voters(change).await?;
         let deadline = connection.executor().now().after(connection.config().election_timeout / 5);
         connection.executor().timeout_at(deadline, host.leadership_until(is_complete)).await;
     }
-    host.leadership().map(|quorum| ChangeVotersResponse { is_complete: is_complete(&quorum), quorum })
+    let quorum = host.leadership()?;
+    Ok(ChangeVotersResponse { is_complete: is_complete(&quorum), quorum })
 }
 
 /// Fails unless a majority of the voters other than `removed` responds now, from the directories that the quorum lists.
@@ -103,7 +110,8 @@ async fn check_remaining_voters(
     if remaining.is_empty() || remaining.len() == quorum.voters.len() {
         return Ok(());
     }
-    let (request, timeout) = (JoinQuorumRequest::default(), connection.config().election_timeout);
+    let request = JoinQuorumRequest::default();
+    let timeout = connection.config().election_timeout;
     let calls = remaining.iter().map(|voter| connection.call_node(voter.node_id, &request, timeout)).collect();
     let responses = join_all(calls).await;
     let mut silent = Vec::new();
@@ -140,5 +148,8 @@ pub(super) fn identities(quorum: &QuorumState, node_id: NodeId) -> impl Iterator
 
 /// Returns `true` if `member` has `directory_id`, or if the quorum records no directory id for it.
 fn has_directory(member: &QuorumReplica, directory_id: [u8; 16]) -> bool {
-    member.directory_id.is_none_or(|id| id == directory_id)
+    match member.directory_id {
+        Some(id) => id == directory_id,
+        None => true,
+    }
 }

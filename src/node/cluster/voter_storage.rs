@@ -45,8 +45,11 @@ pub(crate) struct QuorumProtocol(pub(crate) Option<Arc<QuorumFactory>>);
 
 impl QuorumProtocol {
     pub(super) fn check_supports_several_voters(&self) -> Result<()> {
+        if self.0.is_some() {
+            return Ok(());
+        }
         let reason = "several voters need the `raft` feature, or a quorum set with `LogBuilder::quorum`";
-        self.0.as_ref().map(drop).ok_or_else(|| Error::InvalidConfig { setting: "voters", reason: reason.to_owned() })
+        Err(Error::InvalidConfig { setting: "voters", reason: reason.to_owned() })
     }
 
     /// Checks that `node_id` can take the role that `config` gives it.
@@ -81,9 +84,11 @@ pub(super) struct VoterIdentity {
 impl VoterIdentity {
     pub(super) fn read(log_dir: &LogDir) -> Result<Option<Self>> {
         let path = log_dir.path(METADATA_DIR).join(VOTER_FILE);
-        let bytes = read_framed(&*log_dir.storage, &path, VERSION, MAX_FILE_BYTES)?;
-        let identity = bytes.map(|bytes| Self::decode(&bytes)).transpose();
-        identity.map_err(|reason| Error::CorruptFile { path, reason: Corruption::Malformed(reason) })
+        let Some(bytes) = read_framed(&*log_dir.storage, &path, VERSION, MAX_FILE_BYTES)? else { return Ok(None) };
+        match Self::decode(&bytes) {
+            Ok(identity) => Ok(Some(identity)),
+            Err(reason) => Err(Error::CorruptFile { path, reason: Corruption::Malformed(reason) }),
+        }
     }
 
     pub(super) fn write(&self, log_dir: &LogDir) -> Result<()> {
@@ -94,9 +99,10 @@ impl VoterIdentity {
 
     fn decode(bytes: &[u8]) -> std::result::Result<Self, String> {
         let mut reader = FieldReader::new(bytes);
-        let identity =
-            Self { directory_id: reader.array("the directory id")?, initial_voters: read_node_ids(&mut reader)? };
-        reader.finish().map(|()| identity)
+        let directory_id = reader.array("the directory id")?;
+        let initial_voters = read_node_ids(&mut reader)?;
+        reader.finish()?;
+        Ok(Self { directory_id, initial_voters })
     }
 }
 
@@ -163,16 +169,25 @@ impl VoterStorage {
 
     fn start(&mut self, log: MetadataLog, identity: VoterIdentity) -> Result<LocalVoter> {
         let VoterIdentity { directory_id, initial_voters } = identity;
-        let (node_id, election_timeout, seed) = (self.node_id, self.election_timeout, self.random.below(u64::MAX));
-        let (local, is_only_founder) = (ReplicaKey { node_id, directory_id }, initial_voters == [node_id]);
+        let node_id = self.node_id;
+        let election_timeout = self.election_timeout;
+        let seed = self.random.below(u64::MAX);
+        let local = ReplicaKey { node_id, directory_id };
+        let is_only_founder = initial_voters == [node_id];
         if !is_only_founder {
             self.protocol.check_supports_several_voters()?;
         }
         let protocol = self.protocol.clone();
         let factory = move |log: &RaftLog, snapshot| {
-            let (initial_voters, max_message_bytes) = (&initial_voters[..], MAX_QUORUM_MESSAGE_BYTES);
-            let context =
-                QuorumContext { local, initial_voters, log, snapshot, election_timeout, max_message_bytes, seed };
+            let context = QuorumContext {
+                local,
+                initial_voters: &initial_voters,
+                log,
+                snapshot,
+                election_timeout,
+                max_message_bytes: MAX_QUORUM_MESSAGE_BYTES,
+                seed,
+            };
             let quorum = match &protocol.0 {
                 Some(factory) => factory(&context),
                 None => SingleNodeQuorum::restore(node_id, log).map(|quorum| Box::new(quorum) as _),
@@ -190,7 +205,8 @@ impl VoterStorage {
 
     /// Moves the files of a corrupt metadata log to a directory that the node ignores.
     pub(super) fn set_aside(&mut self, log_dir: &LogDir, cause: &Error) -> Result<()> {
-        let (storage, source) = (&*log_dir.storage, log_dir.path(METADATA_DIR));
+        let storage = &*log_dir.storage;
+        let source = log_dir.path(METADATA_DIR);
         let target = log_dir.path(&format!("{METADATA_DIR}.{}-stray", TopicId(self.random.uuid())));
         trace::warn(&source, || {
             format!(
@@ -202,7 +218,7 @@ impl VoterStorage {
         restrict_access(storage, &target, &source)?;
         // Ignore errors, because the identity file is saved only for diagnosis, and may be missing.
         let identity = source.join(VOTER_FILE);
-        drop(storage.link(&identity, &target.join(VOTER_FILE)));
+        let _ = storage.link(&identity, &target.join(VOTER_FILE));
         // Corrupt the identity on purpose by emptying it. After a crash, the next start then calls this method again,
         // instead of using a log that lacks some of its files.
         write_framed(storage, &identity, VERSION, &[])?;
@@ -238,8 +254,11 @@ pub(super) fn bootstrap_commands(cluster_id: &str, node: NodeId, random: &mut Ra
 /// Returns `true` if `local` is the only voter for every entry of `log`.
 fn is_only_voter(log: &RaftLog, local: ReplicaKey, is_only_founder: bool) -> bool {
     let mut changes = log.entries().iter().filter_map(|entry| entry.voter_set.as_ref());
-    log.voter_set_before(log.start_index()).map_or(is_only_founder, |set| set.voters == [local])
-        && changes.all(|set| set.voters == [local])
+    let is_only_voter_at_start = match log.voter_set_before(log.start_index()) {
+        Some(set) => set.voters == [local],
+        None => is_only_founder,
+    };
+    is_only_voter_at_start && changes.all(|set| set.voters == [local])
 }
 
 /// Returns `true` if `log` knows the node of `key`, but never with that directory id.

@@ -81,8 +81,8 @@ pub(super) struct QuorumController {
     committed_end: Offset,
     /// The commands that each new leader executes first.
     bootstrap_commands: Vec<Command>,
-    /// The last leader other than this node, and the times of its two latest messages in ascending order.
-    previous_leader: Option<(NodeId, [MonotonicTime; 2])>,
+    /// The last leader other than this node.
+    previous_leader: Option<PreviousLeader>,
     /// The earliest time at which another invalid message is logged.
     next_warning: MonotonicTime,
     leadership: Option<Leadership>,
@@ -102,9 +102,24 @@ struct Leadership {
     image: MetadataImage,
     /// The index after the last entry that `image` reflects.
     end: Offset,
-    /// The replies that wait for a commit, each with the value of `end` after its command. A reply is sent once all
-    /// entries below that index are committed, even if its own command changed nothing.
-    deferred: VecDeque<(Offset, Responder, Result<Reply>)>,
+    /// The replies that wait for a commit, in the order of their commands.
+    deferred: VecDeque<DeferredReply>,
+}
+
+/// A reply that waits for a commit.
+struct DeferredReply {
+    /// The value of [`Leadership::end`] after the command. The reply is sent once all entries below this index are
+    /// committed, even if its own command changed nothing.
+    end: Offset,
+    responder: Responder,
+    reply: Result<Reply>,
+}
+
+/// Another node that has led the quorum, and the times of its two latest messages.
+struct PreviousLeader {
+    node: NodeId,
+    last_contact: MonotonicTime,
+    second_to_last_contact: MonotonicTime,
 }
 
 impl QuorumController {
@@ -164,8 +179,10 @@ impl QuorumController {
     /// Returns the status of the quorum. If the quorum has stopped by itself, marks the controller as failed.
     pub(super) fn check_status(&mut self) -> QuorumStatus {
         let status = self.quorum.status();
-        if let Some(error) = status.error.clone().filter(|_| self.failure.is_none()) {
-            self.fail(error);
+        if self.failure.is_none()
+            && let Some(error) = &status.error
+        {
+            self.fail(error.clone());
         }
         status
     }
@@ -193,7 +210,7 @@ impl QuorumController {
 
     /// Returns the time at which [`Self::process`] must be called even without inputs.
     pub(super) fn deadline(&self) -> Option<MonotonicTime> {
-        self.quorum.deadline().into_iter().chain(self.session_deadline()).min()
+        [self.quorum.deadline(), self.session_deadline()].into_iter().flatten().min()
     }
 
     fn session_deadline(&self) -> Option<MonotonicTime> {
@@ -227,7 +244,8 @@ impl QuorumController {
         }
         // Check the sessions after the inputs, so that a node is not fenced while its heartbeat is in the queue.
         if self.session_deadline().is_some_and(|deadline| deadline <= now.monotonic) {
-            drop(self.propose(now, Command::FenceExpiredNodes));
+            // No caller waits for the reply.
+            let _ = self.propose(now, Command::FenceExpiredNodes);
         }
         self.sync_writes(now);
         self.maybe_snapshot();
@@ -241,14 +259,20 @@ impl QuorumController {
         }
         self.resign(&self.not_leader());
         self.failure = None;
-        let reopened = if self.partition().is_poisoned() { self.partition().reopen() } else { Ok(()) };
-        match reopened.and_then(|()| load(&self.metadata_log, &self.feed, self.committed_end, &self.factory)) {
-            Ok(loaded) => {
-                (self.raft_log, self.quorum) = loaded;
-                self.committed_end = self.committed_end.max(self.raft_log.start_index());
-            }
-            Err(error) => self.fail(error),
+        if let Err(error) = self.reload() {
+            self.fail(error);
         }
+    }
+
+    fn reload(&mut self) -> Result<()> {
+        if self.partition().is_poisoned() {
+            self.partition().reopen()?;
+        }
+        let (raft_log, quorum) = load(&self.metadata_log, &self.feed, self.committed_end, &self.factory)?;
+        self.raft_log = raft_log;
+        self.quorum = quorum;
+        self.committed_end = self.committed_end.max(self.raft_log.start_index());
+        Ok(())
     }
 
     fn not_leader(&self) -> Error {
@@ -256,10 +280,14 @@ impl QuorumController {
     }
 
     fn step(&mut self, now: MonotonicTime, from: NodeId, message: &[u8]) {
-        if let Some((_, contacts)) = self.previous_leader.as_mut().filter(|(leader, _)| *leader == from) {
-            *contacts = [contacts[1], now];
+        if let Some(leader) = &mut self.previous_leader
+            && leader.node == from
+        {
+            leader.second_to_last_contact = leader.last_contact;
+            leader.last_contact = now;
         }
-        if let Err(error) = self.quorum.step(from, message)
+        let result = self.quorum.step(from, message);
+        if let Err(error) = result
             && now >= self.next_warning
         {
             self.next_warning = now.after(WARNING_INTERVAL);
@@ -268,7 +296,8 @@ impl QuorumController {
     }
 
     fn change_voters(&mut self, change: VoterChange) -> Result<Reply> {
-        let epoch = self.leadership.as_ref().ok_or_else(|| self.not_leader())?.epoch;
+        let Some(leader) = &self.leadership else { return Err(self.not_leader()) };
+        let epoch = leader.epoch;
         let node = match change {
             VoterChange::Add(key) => key.node_id,
             VoterChange::Remove(node) => node,
@@ -286,22 +315,25 @@ impl QuorumController {
         // Shorten the previous leader's session by the time for which it has been silent, so that it is fenced sooner.
         // Count from its second-to-last message, because the last message does not prove that it was healthy: a leader
         // that can send but not receive steps down, and then sends a vote request.
-        if let Some((node, [last_contact, _])) = self.previous_leader.take() {
-            image.shorten_session(node, now.monotonic.since(last_contact), now.monotonic);
+        if let Some(previous) = self.previous_leader.take() {
+            let silence = now.monotonic.since(previous.second_to_last_contact);
+            image.shorten_session(previous.node, silence, now.monotonic);
         }
         self.leadership = Some(Leadership { epoch, image, end: self.feed.end(), deferred: VecDeque::new() });
         for command in self.bootstrap_commands.clone() {
-            drop(self.propose(now, command));
+            // No caller waits for the reply.
+            let _ = self.propose(now, command);
         }
     }
 
     fn submit(&mut self, now: ClockReading, command: Command, responder: Responder) {
         if self.leadership.as_ref().is_some_and(|leader| leader.deferred.len() >= MAX_DEFERRED_REPLIES) {
-            return responder.complete(Err(Error::NodeUnavailable { node: self.node_id }));
+            responder.complete(Err(Error::NodeUnavailable { node: self.node_id }));
+            return;
         }
         let reply = self.propose(now, command);
         match &mut self.leadership {
-            Some(leader) => leader.deferred.push_back((leader.end, responder, reply)),
+            Some(leader) => leader.deferred.push_back(DeferredReply { end: leader.end, responder, reply }),
             None => responder.complete(reply),
         }
     }
@@ -329,8 +361,9 @@ impl QuorumController {
     /// Discards the leader's uncommitted state, and fails the waiting commands with `error`. Those commands may still
     /// be committed later.
     fn resign(&mut self, error: &Error) {
-        for (_, responder, _) in self.leadership.take().into_iter().flat_map(|leader| leader.deferred) {
-            responder.complete(Err(error.clone()));
+        let Some(leader) = self.leadership.take() else { return };
+        for deferred in leader.deferred {
+            deferred.responder.complete(Err(error.clone()));
         }
     }
 
@@ -372,7 +405,13 @@ impl QuorumController {
                 self.resign(&self.not_leader());
                 match leader {
                     Some(leader) if leader == self.node_id => self.become_leader(now, epoch),
-                    Some(leader) => self.previous_leader = Some((leader, [now.monotonic; 2])),
+                    Some(node) => {
+                        self.previous_leader = Some(PreviousLeader {
+                            node,
+                            last_contact: now.monotonic,
+                            second_to_last_contact: now.monotonic,
+                        });
+                    }
                     None => {}
                 }
             }
@@ -385,23 +424,33 @@ impl QuorumController {
     }
 
     fn persist(&mut self, persist: &Persist) -> Result<()> {
-        let result = self.raft_log.apply_write(persist);
-        result.map_err(|reason| self.metadata_log.corruption_error(self.raft_log.end_index(), reason))?;
-        self.unsynced = Some((persist.seq, self.metadata_log.append(persist)?));
+        if let Err(reason) = self.raft_log.apply_write(persist) {
+            return Err(self.metadata_log.corruption_error(self.raft_log.end_index(), reason));
+        }
+        let ticket = self.metadata_log.append(persist)?;
+        self.unsynced = Some((persist.seq, ticket));
         Ok(())
     }
 
     fn entries(&self, range: Range<Offset>) -> Result<Vec<Entry>> {
-        let missing = |index| self.metadata_log.corruption_error(index, "the quorum refers to a missing entry");
-        let entry = |index| self.raft_log.entry(index).cloned().ok_or_else(|| missing(index));
-        (range.start.0..range.end.0).map(Offset).map(entry).collect()
+        let mut entries = Vec::new();
+        for index in (range.start.0..range.end.0).map(Offset) {
+            let Some(entry) = self.raft_log.entry(index) else {
+                return Err(self.metadata_log.corruption_error(index, "the quorum refers to a missing entry"));
+            };
+            entries.push(entry.clone());
+        }
+        Ok(entries)
     }
 
     fn commit(&mut self, range: Range<Offset>) -> Result<()> {
         let entries = self.entries(range.start.max(self.committed_end)..range.end)?;
         // An entry from a later epoch comes from a successor, and may have replaced one of this node's proposals.
         // Resign first, so that no such proposal is reported as committed.
-        if self.leadership.as_ref().zip(entries.last()).is_some_and(|(leader, last)| last.epoch > leader.epoch) {
+        if let Some(leader) = &self.leadership
+            && let Some(last) = entries.last()
+            && last.epoch > leader.epoch
+        {
             self.resign(&self.not_leader());
         }
         self.publish(&entries)?;
@@ -416,8 +465,10 @@ impl QuorumController {
     fn release_replies(&mut self) {
         let Some(leader) = &mut self.leadership else { return };
 
-        let count = leader.deferred.partition_point(|(end, ..)| *end <= self.committed_end);
-        leader.deferred.drain(..count).for_each(|(_, responder, reply)| responder.complete(reply));
+        let count = leader.deferred.partition_point(|deferred| deferred.end <= self.committed_end);
+        for deferred in leader.deferred.drain(..count) {
+            deferred.responder.complete(deferred.reply);
+        }
     }
 
     fn install_snapshot(&mut self, last_included: EntryId, voter_set: Option<VoterSet>, bytes: &[u8]) -> Result<()> {
@@ -449,8 +500,10 @@ impl QuorumController {
     }
 
     fn take_snapshot(&mut self) -> Result<()> {
-        let snapshot = self.feed.snapshot().filter(|(last_included, _)| last_included.index < self.committed_end);
-        let Some((last_included, bytes)) = snapshot else { return Ok(()) };
+        let Some((last_included, bytes)) = self.feed.snapshot() else { return Ok(()) };
+        if last_included.index >= self.committed_end {
+            return Ok(());
+        }
         let raft_log = self.log_after_snapshot(self.raft_log.snapshot_marker(last_included))?;
         self.metadata_log.write_snapshot(&raft_log, last_included, &bytes)?;
         self.raft_log = raft_log;
@@ -460,10 +513,10 @@ impl QuorumController {
 
     fn log_after_snapshot(&self, marker: RaftRecord) -> Result<RaftLog> {
         let mut raft_log = self.raft_log.clone();
-        let result = raft_log.apply(marker);
-        result
-            .map(|()| raft_log)
-            .map_err(|reason| self.metadata_log.corruption_error(self.raft_log.end_index(), reason))
+        if let Err(reason) = raft_log.apply(marker) {
+            return Err(self.metadata_log.corruption_error(self.raft_log.end_index(), reason));
+        }
+        Ok(raft_log)
     }
 }
 
@@ -482,7 +535,11 @@ fn load(
     if end < committed_end {
         return Err(metadata_log.corruption_error(end, "committed entries are missing"));
     }
-    let quorum = factory(&raft_log, snapshot.map(|(_, bytes)| bytes).unwrap_or_default())?;
+    let snapshot_bytes = match snapshot {
+        Some((_, bytes)) => bytes,
+        None => Bytes::new(),
+    };
+    let quorum = factory(&raft_log, snapshot_bytes)?;
     Ok((raft_log, quorum))
 }
 

@@ -98,7 +98,11 @@ impl DiskMonitor {
     /// If an operation has failed since the previous call, tests whether the disk is broken. Blocks on the disk then.
     pub(super) fn check_errors(&self) {
         let _guard = self.probe_lock.lock();
-        if self.has_failed() || !self.activity.take_error() {
+        if self.has_failed() {
+            return;
+        }
+        let has_new_error = self.activity.take_error();
+        if !has_new_error {
             return;
         }
         if let Err(error) = self.probe() {

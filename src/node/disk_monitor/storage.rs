@@ -13,7 +13,7 @@ use crate::storage::{BootId, DirEntry, LockMode, Storage, StorageFile, StorageLo
 use crate::sync::Notify;
 use crate::types::Timestamp;
 
-/// What the operations of a [`MonitoredStorage`] are doing, on all threads.
+/// Tracks the running and the failed operations of a [`MonitoredStorage`], on all threads.
 ///
 /// Reading the clock for every operation would be too slow. Instead, each operation is counted in one of two *groups*,
 /// and the groups swap roles whenever a sample finds that the older one has finished.

@@ -61,7 +61,6 @@ impl GroupClient {
         controller: Arc<ControllerClient>,
         coordinator: Arc<GroupCoordinator>,
     ) -> Arc<Self> {
-        let (leaving, leave_finished) = (Mutex::default(), Notify::default());
         Arc::new_cyclic(|this| Self {
             this: Weak::clone(this),
             env,
@@ -70,8 +69,8 @@ impl GroupClient {
             router,
             controller,
             coordinator,
-            leaving,
-            leave_finished,
+            leaving: Mutex::default(),
+            leave_finished: Notify::default(),
         })
     }
 
@@ -90,14 +89,16 @@ impl GroupClient {
 
     /// Creates `__consumer_offsets` unless it exists.
     pub(crate) fn ensure_offsets_topic(&self) -> Result<()> {
-        self.coordinator.runtime().ensure_contexts().map(drop)
+        self.coordinator.runtime().ensure_contexts()?;
+        Ok(())
     }
 
     /// Returns the topic id and name of the `__consumer_offsets` partition that stores a group, creating the topic if
     /// necessary.
     pub(crate) fn offsets_partition_for(&self, group: &str) -> Result<(TopicId, TopicPartition)> {
         let topic = self.coordinator.runtime().ensure_state_topic()?;
-        Ok((topic.id, (OFFSETS_TOPIC, shard_index(group, topic.routes.len())).into()))
+        let index = shard_index(group, topic.routes.len());
+        Ok((topic.id, TopicPartition::from((OFFSETS_TOPIC, index))))
     }
 }
 
@@ -116,7 +117,8 @@ impl GroupClient {
         if self.is_standalone() {
             // Mix in the log end offset of the group's partition of the offsets topic. Every join appends records to
             // that partition, so earlier members used a different value.
-            return Ok(mix_seed(seed, self.coordinator.log_end_offset(group).map_or(0, |end| end.0)));
+            let end_offset = self.coordinator.log_end_offset(group).unwrap_or(Offset::ZERO);
+            return Ok(mix_seed(seed, end_offset.0));
         }
         let node_seed = mix_seed(seed, self.env.node_id().0.into()).rotate_left(32);
         Ok(mix_seed(node_seed, self.env.clock().wall().0.cast_unsigned()))
@@ -139,19 +141,25 @@ impl GroupClient {
         if !self.is_standalone() {
             self.leaving.lock().push(group.clone());
         }
-        let on_reply = move |client: &Self| {
-            let mut leaving = client.leaving.lock();
-            if let Some(index) = leaving.iter().position(|other| *other == group) {
-                leaving.swap_remove(index);
-            }
-            drop(leaving);
-            client.leave_finished.notify();
-        };
-        if let Ok(PendingReply { task: Some(task), .. }) =
-            self.begin(leave.into(), self.env.api_deadline(), |_| Ok(()), on_reply)
-        {
+        let on_reply = move |client: &Self| client.on_leave_finished(&group);
+        let pending = self.begin(leave.into(), self.env.api_deadline(), |_| Ok(()), on_reply);
+        if let Ok(PendingReply { task: Some(task), .. }) = pending {
             task.detach();
         }
+    }
+
+    fn on_leave_finished(&self, group: &str) {
+        let mut leaving = self.leaving.lock();
+        if let Some(index) = leaving.iter().position(|other| other == group) {
+            leaving.swap_remove(index);
+        }
+        drop(leaving);
+        self.leave_finished.notify();
+    }
+
+    /// Returns `true` if a background leave request for `group` is in flight.
+    fn is_leaving(&self, group: &str) -> bool {
+        self.leaving.lock().iter().any(|other| other == group)
     }
 
     /// Sends the leave requests of the members that were dropped.
@@ -163,8 +171,10 @@ impl GroupClient {
 
     fn leave_all(&self) {
         self.send_pending_leaves();
-        for leave in self.members().live().iter().filter_map(|member| member.prepare_leave()) {
-            self.leave_in_background(leave);
+        for member in &self.members().live() {
+            if let Some(leave) = member.prepare_leave() {
+                self.leave_in_background(leave);
+            }
         }
     }
 }
@@ -198,7 +208,8 @@ impl GroupClient {
         offsets: NewOffsets<'_>,
     ) -> Result<()> {
         let request = commit_request(group, member, offsets, Some(producer));
-        self.call(GroupRequest { transactional_id: Some(transactional_id.to_owned()), ..request }).map(drop)
+        self.call(GroupRequest { transactional_id: Some(transactional_id.to_owned()), ..request })?;
+        Ok(())
     }
 
     /// Returns the group's committed offsets for `partitions`, or for all partitions if it is `None`. With
@@ -214,8 +225,9 @@ impl GroupClient {
         let mut offsets = self.send(fetch.into(), deadline).await?.into_offsets()?;
         // Drop the offsets of a topic that has since been recreated, because the coordinator may not know of that yet.
         let topics = self.topics.snapshot();
-        offsets.retain(|(partition, committed)| {
-            topics.get(&*partition.topic).is_none_or(|topic| committed.applies_to(topic.id))
+        offsets.retain(|(partition, committed)| match topics.get(&*partition.topic) {
+            Some(topic) => committed.applies_to(topic.id),
+            None => true,
         });
         Ok(offsets)
     }
@@ -276,7 +288,10 @@ impl GroupClient {
             return Ok(Vec::new());
         };
         let shards = (0..topic.partition_count()).map(|index| self.list_shard(&topic, index, deadline)).collect();
-        let mut groups = join_all(shards).await.into_iter().collect::<Result<Vec<_>>>()?.concat();
+        let mut groups = Vec::new();
+        for shard_groups in join_all(shards).await {
+            groups.extend(shard_groups?);
+        }
         groups.sort_by(|left, right| left.group.cmp(&right.group));
         Ok(groups)
     }
@@ -304,7 +319,8 @@ impl GroupClient {
     /// Overwrites the offsets of a group that has no members.
     pub(crate) fn reset_offsets(&self, group: &str, (offsets, topic_ids): NewOffsets<'_>) -> Result<()> {
         let reset = Command::ResetOffsets { group: group.to_owned(), offsets };
-        self.call(GroupRequest { topic_ids: topic_ids.to_vec(), ..reset.into() }).map(drop)
+        self.call(GroupRequest { topic_ids: topic_ids.to_vec(), ..reset.into() })?;
+        Ok(())
     }
 
     pub(crate) fn delete_offsets(&self, group: &str, partitions: Vec<TopicPartition>) -> Result<()> {
@@ -327,20 +343,22 @@ impl GroupClient {
         }
         // Replaced members go first, so that none of them becomes the owner of the instance id again.
         members.sort_by_key(|member| !member.is_replaced);
-        members.into_iter().try_for_each(|member| {
+        for member in members {
             self.leave(HeartbeatRequest {
                 group: group.to_owned(),
                 member_id: member.member_id,
                 intent: HeartbeatIntent::Leave,
                 details: member.details.unwrap_or_default(),
                 report: MemberReport::default(),
-            })
-        })
+            })?;
+        }
+        Ok(())
     }
 
     fn delete(&self, group: &str, command: Command) -> Result<()> {
         if self.is_standalone() {
-            return self.call(command.into()).map(drop);
+            self.call(command.into())?;
+            return Ok(());
         }
         // A retry fails with `UnknownGroup` if an earlier attempt removed the group, so that error is ignored below. To
         // still report a group that never existed, check for the group first.
@@ -372,19 +390,16 @@ impl GroupClient {
         let client = self.this.upgrade().ok_or(Error::Internal("the group client was dropped"))?;
         let group = request.group().to_owned();
         if self.is_standalone() {
-            return Ok(PendingReply {
-                client,
-                group,
-                responder: self.coordinator.submit(request)?,
-                convert,
-                task: None,
-            });
+            let responder = self.coordinator.submit(request)?;
+            return Ok(PendingReply { client, group, responder, convert, task: None });
         }
         let responder = Responder::new(Completion::new());
-        let (sender, result) = (Arc::clone(&client), Arc::clone(&responder));
+        let task_client = Arc::clone(&client);
+        let task_responder = Arc::clone(&responder);
         let task = self.scheduler.executor().spawn(async move {
-            result.complete(sender.send(request, deadline).await);
-            on_reply(&sender);
+            let reply = task_client.send(request, deadline).await;
+            task_responder.complete(reply);
+            on_reply(&task_client);
         });
         Ok(PendingReply { client, group, responder, convert, task: Some(task) })
     }
@@ -411,7 +426,7 @@ impl GroupClient {
     async fn send_with_retries(&self, topic: &Topic, request: &GroupRequest, deadline: MonotonicTime) -> Result<Reply> {
         // A join waits until this node's background leave requests for the same group have finished.
         if matches!(&request.command, Command::Heartbeat(heartbeat) if heartbeat.intent == HeartbeatIntent::Join) {
-            let has_left = || self.leaving.lock().iter().all(|group| group != request.group()).then_some(());
+            let has_left = || if self.is_leaving(request.group()) { None } else { Some(()) };
             self.leave_finished.until(has_left).await;
         }
         let check_topics = || request.check_topic_ids(|name| Some(self.topics.snapshot().get(name)?.id));
@@ -427,10 +442,11 @@ impl GroupClient {
                 return Ok(Err(error));
             }
             let request = GroupRequest { coordinator_epoch: Some(leader.epoch), ..request.clone() };
-            match leader.replica {
-                Some(_) => self.coordinator.handle(request).await.map(Ok),
-                None => remote::call(&self.router, leader.node, request, deadline).await.map(Ok),
-            }
+            let reply = match leader.replica {
+                Some(_) => self.coordinator.handle(request).await?,
+                None => remote::call(&self.router, leader.node, request, deadline).await?,
+            };
+            Ok(Ok(reply))
         };
         let index = shard_index(request.group(), topic.routes.len());
         self.coordinator.runtime().call_coordinator(&self.router, topic, index, deadline, attempt).await?
@@ -442,8 +458,9 @@ impl ScheduledTask for GroupClient {
         // Urgent work gets a deadline of zero rather than the current time. The current time could be later than the
         // caller's own clock reading, so the work would never appear to be due.
         let is_urgent = self.members().has_pending_leaves() || self.coordinator.has_stale_metadata();
-        let urgent = is_urgent.then(MonotonicTime::default);
-        urgent.into_iter().chain(self.members().deadline()).chain(self.coordinator.runtime().deadline()).min()
+        let urgent_deadline = if is_urgent { Some(MonotonicTime(0)) } else { None };
+        let deadlines = [urgent_deadline, self.members().deadline(), self.coordinator.runtime().deadline()];
+        deadlines.into_iter().flatten().min()
     }
 
     fn run(&self, now: ClockReading) {
@@ -455,7 +472,8 @@ impl ScheduledTask for GroupClient {
         let topics_changed = self.coordinator.has_stale_metadata();
         self.send_pending_leaves();
         self.members().send_heartbeats(now.monotonic);
-        if self.coordinator.runtime().clear_expired_deadline(now.monotonic) || topics_changed {
+        let deadline_expired = self.coordinator.runtime().clear_expired_deadline(now.monotonic);
+        if deadline_expired || topics_changed {
             self.coordinator.advance(now);
         }
         self.members().process_responses(now.monotonic);
@@ -498,7 +516,8 @@ pub(crate) struct PendingReply<T> {
 impl<T> PendingReply<T> {
     /// Takes the result if the request has finished. The result is returned only once.
     pub(crate) fn try_take(&self) -> Option<Result<T>> {
-        self.responder.try_take().map(|reply| reply.and_then(self.convert))
+        let reply = self.responder.try_take()?;
+        Some(reply.and_then(self.convert))
     }
 
     /// In a standalone log, syncs the coordinator's writes on this thread until the request has finished. Does nothing

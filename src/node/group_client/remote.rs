@@ -24,23 +24,25 @@ pub(super) async fn call(router: &Router, to: NodeId, request: GroupRequest, dea
             return Ok(messages::decode_heartbeat_reply(sequence, response));
         }
         Command::FetchOffsets { group: group_id, partitions, require_stable } => {
-            let topic = |(name, partition_indexes)| OffsetFetchRequestTopic { name, partition_indexes };
-            let topics = partitions.map(|partitions| indexes_by_topic(partitions).map(topic).collect());
+            let topics = partitions.map(offset_fetch_topics);
             let groups = vec![OffsetFetchRequestGroup { group_id, topics, ..OffsetFetchRequestGroup::default() }];
-            let response = router
-                .call(to, &OffsetFetchRequest { groups, require_stable, ..OffsetFetchRequest::default() }, deadline)
-                .await?;
-            return messages::decode_committed_offsets(only_group(response.groups)?.topics).map(Reply::Offsets);
+            let request = OffsetFetchRequest { groups, require_stable, ..OffsetFetchRequest::default() };
+            let response = router.call(to, &request, deadline).await?;
+            let group = only_group(response.groups)?;
+            return Ok(Reply::Offsets(messages::decode_committed_offsets(group.topics)?));
         }
         Command::Describe { group } => {
             let request = ConsumerGroupDescribeRequest { group_ids: vec![group], include_authorized_operations: false };
-            let group = only_group(router.call(to, &request, deadline).await?.groups)?;
+            let response = router.call(to, &request, deadline).await?;
+            let group = only_group(response.groups)?;
             return Ok(Reply::Description(Box::new(messages::decode_description(group)?)));
         }
         Command::CommitOffsets { group: group_id, member, offsets, producer } => {
             let topics = messages::encode_new_offsets(offsets, topic_ids);
-            let member = member.map(|member| (Some(member.epoch.0), member.member_id, member.instance_id));
-            let (epoch, member_id, group_instance_id) = member.unwrap_or_default();
+            let (epoch, member_id, group_instance_id) = match member {
+                Some(member) => (Some(member.epoch.0), member.member_id, member.instance_id),
+                None => (None, String::new(), None),
+            };
             if let Some(producer) = producer {
                 let request = TxnOffsetCommitRequest {
                     transactional_id: transactional_id.unwrap_or_default(),
@@ -79,12 +81,7 @@ pub(super) async fn call(router: &Router, to: NodeId, request: GroupRequest, dea
             router.call(to, &request, deadline).await?;
         }
         Command::DeleteOffsets { group: group_id, partitions } => {
-            let topic = |(name, indexes): (String, Vec<u32>)| {
-                let partitions =
-                    indexes.into_iter().map(|partition_index| OffsetDeleteRequestPartition { partition_index });
-                OffsetDeleteRequestTopic { name, partitions: partitions.collect() }
-            };
-            let topics = indexes_by_topic(partitions).map(topic).collect();
+            let topics = offset_delete_topics(partitions);
             router.call(to, &OffsetDeleteRequest { group_id, topics }, deadline).await?;
         }
         Command::DeleteGroup { group } => {
@@ -104,6 +101,21 @@ pub(super) async fn list(
 ) -> Result<Vec<GroupSummary>> {
     let response = router.call(to, &ListGroupsRequest { partition, ..ListGroupsRequest::default() }, deadline).await?;
     response.groups.into_iter().map(messages::decode_summary).collect()
+}
+
+fn offset_fetch_topics(partitions: Vec<TopicPartition>) -> Vec<OffsetFetchRequestTopic> {
+    indexes_by_topic(partitions)
+        .map(|(name, partition_indexes)| OffsetFetchRequestTopic { name, partition_indexes })
+        .collect()
+}
+
+fn offset_delete_topics(partitions: Vec<TopicPartition>) -> Vec<OffsetDeleteRequestTopic> {
+    let mut topics = Vec::new();
+    for (name, indexes) in indexes_by_topic(partitions) {
+        let partitions = indexes.into_iter().map(|partition_index| OffsetDeleteRequestPartition { partition_index });
+        topics.push(OffsetDeleteRequestTopic { name, partitions: partitions.collect() });
+    }
+    topics
 }
 
 fn indexes_by_topic(partitions: Vec<TopicPartition>) -> impl Iterator<Item = (String, Vec<u32>)> {

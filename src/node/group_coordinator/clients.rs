@@ -10,7 +10,7 @@ use crate::group::{ClassicReply, ClassicRequest, Command, GroupSummary, OFFSETS_
 use crate::node::local_topics::{LocalTopics, Target};
 use crate::types::{ProducerId, TopicId};
 
-/// How long a node waits for the controller before it tells a client that it is not the coordinator.
+/// The timeout for the controller to confirm an election. After it, the client gets `NOT_COORDINATOR`.
 const METADATA_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Handles the requests of Kafka clients for the groups that this node coordinates.
@@ -44,7 +44,8 @@ impl ClientRequests<'_> {
     ) -> Result<impl Future<Output = Result<Reply>> + use<>> {
         self.0.env.check_open()?;
         let request = GroupRequest { topic_ids, ..command.into() };
-        let (runtime, group) = (Arc::clone(&self.0.runtime), request.group().to_owned());
+        let runtime = Arc::clone(&self.0.runtime);
+        let group = request.group().to_owned();
         let responder = self.0.submit(request)?;
         Ok(async move { runtime.complete(runtime.local_context(&group)?, &responder).await })
     }
@@ -70,16 +71,16 @@ impl ClientRequests<'_> {
                 if !driver.is_standalone() && !driver.is_loaded() {
                     return Err(driver.unavailable_error());
                 }
-                ((!driver.is_standalone()).then(|| driver.coordinator_epoch()), context.markers.count())
+                let epoch = if driver.is_standalone() { None } else { Some(driver.coordinator_epoch()) };
+                (epoch, context.markers.count())
             };
             verify().await?;
             let verified_at = Some((producer, seen_markers));
-            match self
-                .0
-                .submit_to_shard(context, GroupRequest { coordinator_epoch: epoch, verified_at, ..request.clone() })
-            {
+            let attempt = GroupRequest { coordinator_epoch: epoch, verified_at, ..request.clone() };
+            match self.0.submit_to_shard(context, attempt) {
+                Ok((responder, _)) => return self.0.runtime.complete(context, &responder).await,
                 Err(Error::ConcurrentTransactions) => {}
-                submitted => return self.0.runtime.complete(context, &submitted?.0).await,
+                Err(error) => return Err(error),
             }
         }
     }
@@ -97,7 +98,7 @@ impl ClientRequests<'_> {
                 self.0.env.check_open().is_ok()
                     && context.lock().inner.driver.shard().is_some_and(|shard| shard.is_waiting(group, &ticket))
             };
-            self.0.classic_progress.until(|| (!is_waiting()).then_some(())).await;
+            self.0.classic_progress.until(|| if is_waiting() { None } else { Some(()) }).await;
             request = ClassicRequest::Resume(ticket);
         }
     }
@@ -105,8 +106,9 @@ impl ClientRequests<'_> {
     /// Returns the groups of all partitions that this node leads.
     pub(crate) async fn list(self, topics: &LocalTopics) -> Result<Vec<GroupSummary>> {
         self.0.env.check_open()?;
-        let (topic, mut groups) = (topics.get(OFFSETS_TOPIC).ok(), Vec::new());
-        for (index, route) in (0..).zip(topic.as_ref().map_or(&[][..], |topic| &topic.routes)) {
+        let Ok(topic) = topics.get(OFFSETS_TOPIC) else { return Ok(Vec::new()) };
+        let mut groups = Vec::new();
+        for (index, route) in (0..).zip(&topic.routes) {
             if matches!(route.target(), Target::Local(_)) {
                 groups.extend(self.0.list(index).await?);
             }

@@ -105,6 +105,20 @@ impl GroupContext {
         self.inner.driver.shard().is_some_and(|shard| shard.has_offsets_for_topic(topic))
     }
 
+    /// Returns the time at which this node was last known to lead the partition, or `None` if it no longer leads it in
+    /// the shard's epoch.
+    pub(super) fn leadership_confirmed_at(&self, now: MonotonicTime) -> Option<MonotonicTime> {
+        let driver = &self.inner.driver;
+        let replica = driver.replica()?;
+        // Read the confirmation time before checking the leader epoch. In the opposite order, this node could be
+        // re-elected in between, and the time would belong to an epoch in which this shard is outdated.
+        let confirmed_at = replica.leadership_confirmed_at(now)?;
+        if replica.check_leader(Some(driver.coordinator_epoch())).is_err() {
+            return None;
+        }
+        Some(confirmed_at)
+    }
+
     /// Loads the shard if necessary, and supplies the configuration and topic metadata. Returns that metadata.
     pub(super) fn ensure_ready(&mut self, metadata: &ShardMetadata, now: ClockReading) -> Arc<TopicsSnapshot> {
         let driver = &self.inner.driver;
@@ -150,8 +164,11 @@ impl GroupContext {
     /// that the shard was unloaded.
     pub(super) fn take_wake_up(&mut self) -> bool {
         let load_count = self.inner.driver.load_count();
-        let was_reloaded = std::mem::replace(&mut self.seen_load_count, load_count) != load_count;
-        self.inner.driver.shard_mut().is_some_and(GroupCoordinatorShard::take_wake_up) || was_reloaded
+        let was_reloaded = self.seen_load_count != load_count;
+        self.seen_load_count = load_count;
+        let Some(shard) = self.inner.driver.shard_mut() else { return was_reloaded };
+        let has_wake_up = shard.take_wake_up();
+        has_wake_up || was_reloaded
     }
 
     pub(super) fn take_changed_groups(&mut self) -> BTreeSet<String> {
@@ -167,8 +184,9 @@ impl GroupContext {
         }
         self.inner.poll_writes(now);
         // Like other commands, timers act on uncommitted state, so they need not wait for writes in flight.
-        let actions = self.inner.driver.shard().map(|shard| shard.actions(now));
-        for action in actions.unwrap_or_default() {
+        let Some(shard) = self.inner.driver.shard() else { return };
+        let actions = shard.actions(now);
+        for action in actions {
             let command = match action {
                 Action::Tick => Command::Tick,
                 Action::Expire => Command::Expire,
@@ -182,8 +200,13 @@ impl GroupContext {
 pub(super) struct ShardMetadata {
     pub(super) config: GroupConfig,
     metadata: Arc<MetadataCache>,
-    /// The topic metadata, and the image that it was derived from.
-    topic_cache: Mutex<Option<(sync::Arc<MetadataImage>, Arc<TopicsSnapshot>)>>,
+    topic_cache: Mutex<Option<CachedTopics>>,
+}
+
+/// The topic metadata, and the image that it was derived from.
+struct CachedTopics {
+    image: sync::Arc<MetadataImage>,
+    topics: Arc<TopicsSnapshot>,
 }
 
 impl ShardMetadata {
@@ -193,37 +216,45 @@ impl ShardMetadata {
 
     /// Returns `true` if the cluster metadata has changed since a shard last asked for the topics.
     pub(super) fn is_stale(&self) -> bool {
-        self.topic_cache.lock().as_ref().is_none_or(|(image, _)| !self.metadata.is_latest(image))
+        match &*self.topic_cache.lock() {
+            Some(cached) => !self.metadata.is_latest(&cached.image),
+            None => true,
+        }
     }
 
     /// Returns the topic metadata for the shards. The same `Arc` is returned until the content changes.
     fn topics(&self) -> Arc<TopicsSnapshot> {
         let image = self.metadata.image();
         let mut cache = self.topic_cache.lock();
-        if let Some((cached_image, topics)) = &mut *cache {
-            if !sync::Arc::ptr_eq(cached_image, &image) {
+        if let Some(cached) = &mut *cache {
+            if !sync::Arc::ptr_eq(&cached.image, &image) {
                 let latest = topics_from_image(&image);
-                *cached_image = image;
-                if **topics != latest {
-                    *topics = Arc::new(latest);
+                cached.image = image;
+                if *cached.topics != latest {
+                    cached.topics = Arc::new(latest);
                 }
             }
-            return Arc::clone(topics);
+            return Arc::clone(&cached.topics);
         }
         let topics = Arc::new(topics_from_image(&image));
-        *cache = Some((image, Arc::clone(&topics)));
+        *cache = Some(CachedTopics { image, topics: Arc::clone(&topics) });
         topics
     }
 }
 
 fn topics_from_image(image: &MetadataImage) -> TopicsSnapshot {
+    let topics = image.topics().map(|topic| (topic.name.clone(), assignable_topic(image, topic)));
+    TopicsSnapshot(topics.collect())
+}
+
+fn assignable_topic(image: &MetadataImage, topic: &TopicImage) -> AssignableTopic {
     let replica_racks = |partition: &PartitionImage| {
         partition.state.replicas.iter().filter_map(|id| image.node(*id)?.registration.rack.clone()).collect()
     };
-    let topic = |metadata: &TopicImage| {
-        let (id, partitions, is_internal) = (metadata.id, metadata.config.partitions, is_internal(&metadata.name));
-        let racks = metadata.partitions.iter().map(replica_racks).collect();
-        (metadata.name.clone(), AssignableTopic { id, partitions, racks, is_internal })
-    };
-    TopicsSnapshot(image.topics().map(topic).collect())
+    AssignableTopic {
+        id: topic.id,
+        partitions: topic.config.partitions,
+        racks: topic.partitions.iter().map(replica_racks).collect(),
+        is_internal: is_internal(&topic.name),
+    }
 }

@@ -68,8 +68,17 @@ impl State {
         ids.into_iter().filter_map(|id| self.members.get(id)?.member.upgrade()).collect()
     }
 
+    fn ids_in_group(&self, group: &str) -> impl Iterator<Item = &LocalMemberId> {
+        let start = (group.to_owned(), LocalMemberId(0));
+        let end = (group.to_owned(), LocalMemberId(u64::MAX));
+        self.by_group.range(start..end).map(|(_, id)| id)
+    }
+
     fn deadline(&self) -> Option<MonotonicTime> {
-        self.has_response.then(MonotonicTime::default).or(self.by_deadline.first().map(|(deadline, _)| *deadline))
+        if self.has_response {
+            return Some(MonotonicTime(0));
+        }
+        self.by_deadline.first().map(|(deadline, _)| *deadline)
     }
 }
 
@@ -90,7 +99,8 @@ impl LocalMembers {
 
     pub(crate) fn unregister(&self, group: &str, id: LocalMemberId) {
         let mut state = self.state.lock();
-        if let Some(deadline) = state.members.remove(&id).and_then(|entry| entry.deadline) {
+        let deadline = state.members.remove(&id).and_then(|entry| entry.deadline);
+        if let Some(deadline) = deadline {
             state.by_deadline.remove(&(deadline, id));
         }
         state.by_group.remove(&(group.to_owned(), id));
@@ -99,11 +109,18 @@ impl LocalMembers {
 
     /// Ensures that the member's `send_heartbeats` is called no later than `deadline`.
     pub(crate) fn schedule(&self, id: LocalMemberId, deadline: MonotonicTime) {
-        let is_earlier_than = |current: Option<MonotonicTime>| current.is_none_or(|current| deadline < current);
+        let is_earlier_than = |current: Option<MonotonicTime>| match current {
+            Some(current) => deadline < current,
+            None => true,
+        };
         let mut state = self.state.lock();
         let is_earliest = is_earlier_than(state.deadline());
-        let Some(entry) = state.members.get_mut(&id).filter(|entry| is_earlier_than(entry.deadline)) else { return };
-        if let Some(previous) = entry.deadline.replace(deadline) {
+        let Some(entry) = state.members.get_mut(&id) else { return };
+        if !is_earlier_than(entry.deadline) {
+            return;
+        }
+        let previous = entry.deadline.replace(deadline);
+        if let Some(previous) = previous {
             state.by_deadline.remove(&(previous, id));
         }
         state.by_deadline.insert((deadline, id));
@@ -166,7 +183,9 @@ impl LocalMembers {
         let expired = state.by_deadline.extract_if(..=(now, LocalMemberId(u64::MAX)), |_| true);
         let ids: BTreeSet<_> = expired.map(|(_, id)| id).collect();
         for id in &ids {
-            state.members.entry(*id).and_modify(|entry| entry.deadline = None);
+            if let Some(entry) = state.members.get_mut(id) {
+                entry.deadline = None;
+            }
         }
         let members = state.upgrade(&ids);
         drop(state);
@@ -192,13 +211,11 @@ impl LocalMembers {
             return;
         }
         let state = self.state.lock();
-        let keys = |group: &String| (group.clone(), LocalMemberId(0))..(group.clone(), LocalMemberId(u64::MAX));
-        let members =
-            state.upgrade(groups.iter().flat_map(|group| state.by_group.range(keys(group))).map(|(_, id)| id));
+        let members = state.upgrade(groups.iter().flat_map(|group| state.ids_in_group(group)));
         drop(state);
         // Scale the delay with the member count, so that a burst of joins shares one round of heartbeats.
-        let deadline = now
-            .after(EXPEDITE_BASE_DELAY + EXPEDITE_DELAY_PER_MEMBER * u32::try_from(members.len()).unwrap_or(u32::MAX));
+        let member_count = u32::try_from(members.len()).unwrap_or(u32::MAX);
+        let deadline = now.after(EXPEDITE_BASE_DELAY + EXPEDITE_DELAY_PER_MEMBER * member_count);
         for member in &members {
             member.expedite_heartbeat(now, deadline);
         }

@@ -32,7 +32,7 @@ use crate::config::GroupConfig;
 use crate::error::{Error, Result};
 use crate::group::{
     Command, GroupCoordinatorShard, GroupSummary, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, MemberDetails,
-    MemberReport, OFFSETS_TOPIC, OffsetAndMetadata, Reply,
+    MemberReport, OFFSETS_TOPIC, OffsetAndMetadata, Reply, TopicsSnapshot,
 };
 use crate::mutants;
 use crate::partition::Partition;
@@ -107,10 +107,13 @@ impl GroupCoordinator {
     pub(super) fn start(self: &Arc<Self>) {
         if self.env.cluster().is_some() {
             let this = Arc::clone(self);
-            return self.runtime.start_shards(move |context| {
+            self.runtime.start_shards(move |context| {
                 let now = this.env.now();
-                this.with_context(context, now, |context| drop(context.update_metadata(&this.shard_metadata, now)));
+                this.with_context(context, now, |context| {
+                    context.update_metadata(&this.shard_metadata, now);
+                });
             });
+            return;
         }
         let now = self.env.now();
         for context in self.runtime.contexts_if_topic_exists() {
@@ -132,7 +135,8 @@ impl GroupCoordinator {
     pub(super) async fn handle(&self, request: GroupRequest) -> Result<Reply> {
         let context = self.runtime.local_context(request.group())?;
         self.verify_transaction(&request).await?;
-        let (group, received_at) = (request.group().to_owned(), self.env.clock().monotonic());
+        let group = request.group().to_owned();
+        let received_at = self.env.clock().monotonic();
         // A fetch of specific partitions comes from a consumer, which must not resume from the offsets of a replaced
         // coordinator, so confirm the leadership first. A fetch of all offsets skips this step, because it is used for
         // monitoring, which tolerates outdated offsets.
@@ -156,10 +160,10 @@ impl GroupCoordinator {
         let Some(verifier) = self.txn_verifier.get().and_then(Weak::upgrade) else { return Ok(()) };
         let deadline = self.env.api_deadline();
         let topic = self.runtime.state_topic(deadline).await?;
-        let partition = (topic.id, (OFFSETS_TOPIC, shard_index(group, topic.routes.len())).into());
-        verifier
-            .verify(request.transactional_id.as_deref().unwrap_or_default(), *producer, &[partition], deadline)
-            .await
+        let index = shard_index(group, topic.routes.len());
+        let partition = (topic.id, TopicPartition::from((OFFSETS_TOPIC, index)));
+        let transactional_id = request.transactional_id.as_deref().unwrap_or_default();
+        verifier.verify(transactional_id, *producer, &[partition], deadline).await
     }
 
     /// Shortens the session timeout in a heartbeat response, so that the member stops using its partitions before a
@@ -181,17 +185,15 @@ impl GroupCoordinator {
         let driver = &context.inner.driver;
         // The incarnation is the shard's load time. It differs if the shard was reloaded after it built `response`.
         let shard = driver.shard().filter(|shard| shard.incarnation() == response.incarnation);
-        // Read the confirmation time before checking the leader epoch. In the opposite order, this node could be
-        // re-elected in between, and the time would belong to an epoch in which this shard is outdated.
-        let confirmed_at = driver.replica().and_then(|replica| {
-            replica
-                .leadership_confirmed_at(received_at)
-                .filter(|_| replica.check_leader(Some(driver.coordinator_epoch())).is_ok())
-        });
-        let limit = confirmed_at.map(|time| time.after(self.shard_metadata.config.session_timeout).since(received_at));
-        let (Some(shard), Some(limit)) = (shard, limit.filter(|limit| !limit.is_zero())) else {
+        let confirmed_at = context.leadership_confirmed_at(received_at);
+        let (Some(shard), Some(confirmed_at)) = (shard, confirmed_at) else {
             return Err(driver.unavailable_error());
         };
+        let session_end = confirmed_at.after(self.shard_metadata.config.session_timeout);
+        let limit = session_end.since(received_at);
+        if limit.is_zero() {
+            return Err(driver.unavailable_error());
+        }
         let interval = if shard.is_stable(group) { limit / 3 } else { Duration::ZERO };
         response.heartbeat_interval = response.heartbeat_interval.min(interval.max(FAST_HEARTBEAT_INTERVAL));
         response.session_timeout = response.session_timeout.min(limit);
@@ -200,7 +202,8 @@ impl GroupCoordinator {
 
     /// Submits a request, and leaves its completion to the scheduler. Also works during shutdown.
     pub(super) fn submit(&self, request: GroupRequest) -> Result<Responder<Reply>> {
-        let (responder, deadline) = self.submit_to_shard(self.runtime.local_context(request.group())?, request)?;
+        let context = self.runtime.local_context(request.group())?;
+        let (responder, deadline) = self.submit_to_shard(context, request)?;
         self.runtime.schedule(deadline);
         Ok(responder)
     }
@@ -244,27 +247,21 @@ impl GroupCoordinator {
         context: &Mutex<GroupContext>,
         request: GroupRequest,
     ) -> Result<(Responder<Reply>, Option<MonotonicTime>)> {
-        let (responder, now) = (Responder::new(Completion::new()), self.env.now());
+        let responder = Responder::new(Completion::new());
+        let now = self.env.now();
         let mut validation = Ok(());
         let deadline = self.with_context(context, now, |context| {
             let topics = context.ensure_ready(&self.shard_metadata, now);
-            validation = match request.coordinator_epoch {
-                Some(epoch) if epoch != context.inner.driver.coordinator_epoch() => {
-                    Err(context.inner.driver.unavailable_error())
-                }
-                _ if request
-                    .verified_at
-                    .is_some_and(|(producer, count)| context.markers.has_since(producer, count)) =>
-                {
-                    Err(Error::ConcurrentTransactions)
-                }
-                _ => request.check_topic_ids(|name| topics.id(name)),
-            };
+            validation = request.check_conditions(context, &topics);
             if validation.is_ok() {
                 context.inner.step(now, Input::Command(request.command, Arc::clone(&responder)));
             }
         });
-        validation.inspect_err(|_| self.runtime.schedule(deadline)).map(|()| (responder, deadline))
+        if let Err(error) = validation {
+            self.runtime.schedule(deadline);
+            return Err(error);
+        }
+        Ok((responder, deadline))
     }
 
     /// Durably deletes all committed offsets for a deleted topic of a standalone log.
@@ -340,11 +337,13 @@ impl GroupCoordinator {
         now: ClockReading,
         operation: impl FnOnce(&mut GroupContext),
     ) -> Option<MonotonicTime> {
-        let (changed_groups, wakes_waiters, deadline) = {
-            let mut context = context.lock();
-            operation(&mut context);
-            (context.take_changed_groups(), context.take_wake_up(), context.deadline(now))
-        };
+        let mut context = context.lock();
+        operation(&mut context);
+        let changed_groups = context.take_changed_groups();
+        let wakes_waiters = context.take_wake_up();
+        let deadline = context.deadline(now);
+        drop(context);
+
         if wakes_waiters {
             self.classic_progress.notify();
         }
@@ -417,9 +416,26 @@ impl GroupRequest {
 
     /// Fails with [`Error::UnknownTopic`] unless every topic has the expected id.
     pub(super) fn check_topic_ids(&self, current_id: impl Fn(&str) -> Option<TopicId>) -> Result<()> {
-        let mut expected = self.new_offsets().iter().map(|(partition, _)| &partition.topic).zip(&self.topic_ids);
-        let unknown = expected.find(|(name, id)| current_id(name) != Some(**id));
-        unknown.map_or(Ok(()), |(name, _)| Err(Error::UnknownTopic { name: name.clone() }))
+        for ((partition, _), expected_id) in self.new_offsets().iter().zip(&self.topic_ids) {
+            if current_id(&partition.topic) != Some(*expected_id) {
+                return Err(Error::UnknownTopic { name: partition.topic.clone() });
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails unless the shard meets all conditions of the request. `topics` is the metadata that the shard has.
+    fn check_conditions(&self, context: &GroupContext, topics: &TopicsSnapshot) -> Result<()> {
+        let driver = &context.inner.driver;
+        if self.coordinator_epoch.is_some_and(|epoch| epoch != driver.coordinator_epoch()) {
+            return Err(driver.unavailable_error());
+        }
+        if let Some((producer, marker_count)) = self.verified_at
+            && context.markers.has_since(producer, marker_count)
+        {
+            return Err(Error::ConcurrentTransactions);
+        }
+        self.check_topic_ids(|name| topics.id(name))
     }
 }
 

@@ -64,12 +64,10 @@ pub(super) fn records(
             records.push(record(PARTITION, |writer| {
                 writer.put(&index.to_be_bytes());
                 writer.put(&topic.id.0);
-                for nodes in [&replicas[..], &[leader], &[], &[]] {
-                    writer.array_len(Some(nodes.len()));
-                    for node in nodes {
-                        writer.put(&node.0.to_be_bytes());
-                    }
-                }
+                write_nodes(writer, &replicas);
+                write_nodes(writer, &[leader]); // The ISR.
+                write_nodes(writer, &[]); // The replicas being removed.
+                write_nodes(writer, &[]); // The replicas being added.
                 writer.put(&leader.0.to_be_bytes());
                 writer.put(&leader_epoch.0.to_be_bytes());
                 writer.put(&0_i32.to_be_bytes());
@@ -79,6 +77,13 @@ pub(super) fn records(
         }
     }
     records
+}
+
+fn write_nodes(writer: &mut FlexibleWriter, nodes: &[NodeId]) {
+    writer.array_len(Some(nodes.len()));
+    for node in nodes {
+        writer.put(&node.0.to_be_bytes());
+    }
 }
 
 /// Returns `true` for the first value that [`records`] returns. `kafka-storage format` writes no such record.

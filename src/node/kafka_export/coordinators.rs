@@ -24,10 +24,17 @@ use crate::types::{Offset, ProducerId, TopicPartition};
 #[derive(Default)]
 pub(super) struct Coordinators {
     /// The partitions of the offsets topic.
-    groups: Vec<(TopicPartition, LoadedShard<GroupCoordinatorShard>, OpenTransactions)>,
+    groups: Vec<OffsetsPartition>,
     transactions: BTreeMap<String, TransactionMetadata>,
     /// The transactional id of each current or just replaced producer id.
     ids: BTreeMap<ProducerId, String>,
+}
+
+/// A replayed partition of the offsets topic.
+struct OffsetsPartition {
+    name: TopicPartition,
+    loaded: LoadedShard<GroupCoordinatorShard>,
+    open_transactions: OpenTransactions,
 }
 
 impl Coordinators {
@@ -35,14 +42,16 @@ impl Coordinators {
     pub(super) fn load(&mut self, topic: &TopicImage, partitions: &[PartitionSource]) -> Result<()> {
         for source in partitions {
             if topic.name == OFFSETS_TOPIC {
-                let (loaded, open) = replay(topic, source)?;
-                self.groups.push((source.name.clone(), loaded, open));
+                let (loaded, open_transactions) = replay(topic, source)?;
+                self.groups.push(OffsetsPartition { name: source.name.clone(), loaded, open_transactions });
                 continue;
             }
             let (loaded, _) = replay::<TransactionCoordinatorShard>(topic, source)?;
             for (id, entry) in loaded.shard.transactions() {
-                let producers = entry.metadata.previous_producer_id.into_iter().chain([entry.metadata.producer_id]);
-                self.ids.extend(producers.map(|producer| (producer, id.clone())));
+                if let Some(previous_id) = entry.metadata.previous_producer_id {
+                    self.ids.insert(previous_id, id.clone());
+                }
+                self.ids.insert(entry.metadata.producer_id, id.clone());
                 self.transactions.insert(id.clone(), entry.metadata.clone());
             }
         }
@@ -53,8 +62,12 @@ impl Coordinators {
     /// had decided so.
     pub(super) fn result(&self, producer: ProducerIdentity, partition: &TopicPartition) -> TransactionResult {
         let metadata = self.ids.get(&producer.id).and_then(|id| self.transactions.get(id));
-        match metadata.map(|metadata| (metadata.resolve_hanging_txn(producer, partition), metadata.state)) {
-            Some((Some(result), _) | (None, TransactionState::Prepared(result))) => result,
+        let Some(metadata) = metadata else { return TransactionResult::Aborted };
+        if let Some(result) = metadata.resolve_hanging_txn(producer, partition) {
+            return result;
+        }
+        match metadata.state {
+            TransactionState::Prepared(result) => result,
             _ => TransactionResult::Aborted,
         }
     }
@@ -82,15 +95,21 @@ impl Coordinators {
             }
             return Ok(partitions);
         }
-        for (name, LoadedShard { mut shard, end_offset, .. }, open) in std::mem::take(&mut self.groups) {
-            open.iter().for_each(|producer| shard.end_transaction(end_offset, producer, self.result(producer, &name)));
-            for summary in shard.decide(now, group::Command::List).reply?.into_groups()? {
+        for OffsetsPartition { name, loaded, open_transactions } in std::mem::take(&mut self.groups) {
+            let LoadedShard { mut shard, end_offset, .. } = loaded;
+            for producer in open_transactions.iter() {
+                shard.end_transaction(end_offset, producer, self.result(producer, &name));
+            }
+            let summaries = shard.decide(now, group::Command::List).reply?.into_groups()?;
+            for summary in summaries {
                 let group = summary.group;
                 let fetch =
                     group::Command::FetchOffsets { group: group.clone(), partitions: None, require_stable: false };
                 let mut offsets = shard.decide(now, fetch).reply?.into_offsets()?;
                 offsets.retain(|(name, commit)| exported(&name.topic).is_some_and(|topic| commit.applies_to(topic.id)));
-                groups.extend(offsets.first().map(|_| group.clone()));
+                if !offsets.is_empty() {
+                    groups.push(group.clone());
+                }
                 for (partition, OffsetCommit { value, .. }) in offsets {
                     maxima.include(None, value.leader_epoch);
                     // Kafka expires the offsets of a group without members by their commit time. Start that period now.
@@ -113,7 +132,8 @@ fn replay<M: CoordinatorShard + Default>(
     let directory = source.directory();
     source.with_files(|files| {
         files.check_no_loss()?;
-        let (mut loaded, mut open) = (LoadedShard::<M>::new(Offset::ZERO), OpenTransactions::default());
+        let mut loaded = LoadedShard::<M>::new(Offset::ZERO);
+        let mut open = OpenTransactions::default();
         files.scan(files.log_start, &mut None, &mut |_, bytes| {
             let batches = Batches::parse(Bytes::copy_from_slice(bytes), topic.config.partition.max_decompressed_bytes)?;
             for batch in &batches {
@@ -121,7 +141,10 @@ fn replay<M: CoordinatorShard + Default>(
                 loaded.end_offset = batch.header().next_offset();
                 open.push(batch.header(), batch.control());
             }
-            loaded.load_errors.pop().map_or(Ok(true), Err)
+            match loaded.load_errors.pop() {
+                Some(error) => Err(error),
+                None => Ok(true),
+            }
         })?;
         Ok((loaded, open))
     })

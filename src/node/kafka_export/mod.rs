@@ -94,7 +94,8 @@ struct Source<'a> {
 
 impl<'a> Source<'a> {
     fn new(log: &'a StoredLog, image: &'a MetadataImage) -> Result<Self> {
-        let (storage, directory) = (&*log.source.storage, &log.source.directory);
+        let storage = &*log.source.storage;
+        let directory = &log.source.directory;
         let invalid = |reason| Error::InvalidLogDir { path: directory.clone(), reason };
         if storage.modified(&directory.join(REPAIR_MARKER_FILE)).is_ok() {
             return Err(invalid(LogDirProblem::UnfinishedRepair));
@@ -116,24 +117,31 @@ impl<'a> Source<'a> {
     ///
     /// A replica is read up to its log end offset, as it would be if it were elected leader.
     fn partitions(&self, topic: &TopicImage) -> Result<Vec<PartitionSource>> {
-        let open = |partition| {
-            let name = TopicPartition { topic: topic.name.clone(), partition };
-            let log = Arc::clone(&self.log.source);
-            let topic_id = log.topic_id(&name)?;
-            let source = PartitionSource { log, name, topic_id, visibility: Visibility::Written };
-            let is_in_sync = self.node_id.is_none_or(|id| {
-                let state = self.image.partition(topic.id, partition).map(|partition| &partition.state);
-                state.is_some_and(|state| state.isr.contains(&id) || state.eligible_leaders.contains(&id))
-            });
-            let is_present = topic_id.is_none_or(|id| id == topic.id)
-                && source.with_files(|files| Ok(!files.segments.is_empty()))?;
-            if is_in_sync && is_present {
-                Ok(source)
-            } else {
-                Err(Error::InvalidLogDir { path: source.directory(), reason: LogDirProblem::IncompletePartition })
-            }
+        (0..topic.config.partitions).map(|partition| self.partition(topic, partition)).collect()
+    }
+
+    fn partition(&self, topic: &TopicImage, partition: u32) -> Result<PartitionSource> {
+        let name = TopicPartition { topic: topic.name.clone(), partition };
+        let log = Arc::clone(&self.log.source);
+        let topic_id = log.topic_id(&name)?;
+        let source = PartitionSource { log, name, topic_id, visibility: Visibility::Written };
+        let is_in_sync = self.is_in_sync(topic, partition);
+        let is_present = match topic_id {
+            Some(id) if id != topic.id => false,
+            _ => source.with_files(|files| Ok(!files.segments.is_empty()))?,
         };
-        (0..topic.config.partitions).map(open).collect()
+        if is_in_sync && is_present {
+            Ok(source)
+        } else {
+            Err(Error::InvalidLogDir { path: source.directory(), reason: LogDirProblem::IncompletePartition })
+        }
+    }
+
+    /// Returns whether this node is in the ISR of a partition or is an eligible leader. A standalone log always is.
+    fn is_in_sync(&self, topic: &TopicImage, partition: u32) -> bool {
+        let Some(id) = self.node_id else { return true };
+        let Some(partition) = self.image.partition(topic.id, partition) else { return false };
+        partition.state.isr.contains(&id) || partition.state.eligible_leaders.contains(&id)
     }
 }
 
@@ -154,18 +162,24 @@ struct Export<'a> {
 
 impl<'a> Export<'a> {
     fn plan(source: &Source<'a>, options: &ExportOptions, replicas: Vec<NodeId>, now: ClockReading) -> Result<Self> {
-        let (mut report, mut topics, mut copies) = (ExportReport::default(), Vec::new(), Vec::new());
+        let mut report = ExportReport::default();
+        let mut topics = Vec::new();
+        let mut copies = Vec::new();
         let is_selected = |name: &String| options.topics.is_empty() || options.topics.contains(name);
         let (internal, mut selected): (Vec<_>, Vec<_>) =
             source.image.topics().partition(|topic| is_internal(&topic.name));
         selected.retain(|topic| is_selected(&topic.name));
         // Reading the records can take long, so check the settings first.
-        selected.iter().try_for_each(|topic| settings::check(topic, replicas.len()))?;
+        for topic in &selected {
+            settings::check(topic, replicas.len())?;
+        }
 
         let mut maxima = Maxima { producer_id: source.image.next_producer_id(), leader_epoch: LeaderEpoch(0) };
         for &topic in &selected {
-            let scan = |partition| ScannedPartition::scan(&partition, &topic.config, &mut maxima);
-            let partitions = source.partitions(topic)?.into_iter().map(scan).collect::<Result<Vec<_>>>()?;
+            let mut partitions = Vec::new();
+            for partition in source.partitions(topic)? {
+                partitions.push(ScannedPartition::scan(&partition, &topic.config, &mut maxima)?);
+            }
             let index_entries = partitions.iter().map(|partition| partition.max_index_entries).max().unwrap_or(0);
             let settings = settings::convert(topic, replicas.len(), index_entries, &mut report.skipped_settings);
             topics.push(KafkaTopic::new(topic, settings));
@@ -181,7 +195,8 @@ impl<'a> Export<'a> {
         let exported = |name: &str| source.image.topic(name).filter(|topic| is_selected(&topic.name));
         let mut state_topics = Vec::new();
         for topic in internal {
-            state_topics.push((topic, coordinators.records(topic, &exported, now, &mut maxima, &mut report.groups)?));
+            let records = coordinators.records(topic, &exported, now, &mut maxima, &mut report.groups)?;
+            state_topics.push((topic, records));
         }
         report.groups.sort();
 
@@ -206,7 +221,8 @@ impl<'a> Export<'a> {
         let total_bytes = self.copies.iter().map(|(_, partition)| partition.bytes).sum();
         let mut progress = ExportProgress { copied_bytes: 0, total_bytes };
         on_progress(progress);
-        let (mut start_offsets, mut end_offsets) = (BTreeMap::new(), BTreeMap::new());
+        let mut start_offsets = BTreeMap::new();
+        let mut end_offsets = BTreeMap::new();
         for (topic, partition) in &self.copies {
             let name = &partition.source.name;
             let to_marker = |producer: ProducerIdentity| EndTxnMarker {
@@ -242,12 +258,17 @@ impl<'a> Export<'a> {
         // Without this, nothing would be readable until the ISR has reached its minimum size.
         target.write_checkpoint(CheckpointKind::HighWatermark, &end_offsets)?;
         // Kafka uses the leader epochs of the internal topics as coordinator epochs, so those increase as well.
-        let (next_epoch, next_id) = (LeaderEpoch(epoch.0 + 1), ProducerId(self.maxima.producer_id.0 + 1));
-        target.finish(&bootstrap::records(&self.topics, &self.replicas, next_epoch, next_id), self.now)?;
+        let next_epoch = LeaderEpoch(epoch.0 + 1);
+        let next_id = ProducerId(self.maxima.producer_id.0 + 1);
+        let metadata = bootstrap::records(&self.topics, &self.replicas, next_epoch, next_id);
+        target.finish(&metadata, self.now)?;
         Ok(ExportReport { copied_bytes: total_bytes, ..self.report })
     }
 }
 
 fn to_record(record: &CoordinatorRecord) -> Record<'_> {
-    record.value.as_ref().map_or_else(Record::null, Record::new).key(&record.key)
+    match &record.value {
+        Some(value) => Record::new(value).key(&record.key),
+        None => Record::null().key(&record.key),
+    }
 }

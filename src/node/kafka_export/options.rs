@@ -38,19 +38,19 @@ impl ExportOptions {
 
     /// Returns `target` and the followers.
     pub(super) fn replicas(&self, target: NodeId) -> Result<Vec<NodeId>> {
+        let invalid = |reason| Error::InvalidConfig { setting: "followers", reason };
         let mut replicas = vec![target];
         for &id in &self.followers {
-            let reason = if id == target {
-                format!("broker {id} is the target; list only the other brokers")
-            } else if replicas.contains(&id) {
-                format!("broker {id} is listed twice")
-            } else if i32::try_from(id.0).is_err() {
-                format!("{id} is too large for a broker id")
-            } else {
-                replicas.push(id);
-                continue;
-            };
-            return Err(Error::InvalidConfig { setting: "followers", reason });
+            if id == target {
+                return Err(invalid(format!("broker {id} is the target; list only the other brokers")));
+            }
+            if replicas.contains(&id) {
+                return Err(invalid(format!("broker {id} is listed twice")));
+            }
+            if i32::try_from(id.0).is_err() {
+                return Err(invalid(format!("{id} is too large for a broker id")));
+            }
+            replicas.push(id);
         }
         Ok(replicas)
     }

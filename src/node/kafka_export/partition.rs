@@ -30,8 +30,12 @@ pub(super) struct Maxima {
 
 impl Maxima {
     pub(super) fn include(&mut self, producer_id: Option<ProducerId>, leader_epoch: Option<LeaderEpoch>) {
-        self.producer_id = self.producer_id.max(producer_id.unwrap_or(self.producer_id));
-        self.leader_epoch = self.leader_epoch.max(leader_epoch.unwrap_or(self.leader_epoch));
+        if let Some(producer_id) = producer_id {
+            self.producer_id = self.producer_id.max(producer_id);
+        }
+        if let Some(leader_epoch) = leader_epoch {
+            self.leader_epoch = self.leader_epoch.max(leader_epoch);
+        }
     }
 }
 
@@ -48,14 +52,16 @@ pub(super) struct OpenTransactions {
 impl OpenTransactions {
     /// Applies the next batch of the partition. `control` is its control record, if it has one.
     pub(super) fn push(&mut self, header: &BatchHeader, control: Option<ControlRecord>) {
-        let Some((id, epoch)) = header.producer_id().zip(header.producer_epoch()) else { return };
+        let Some(id) = header.producer_id() else { return };
+        let Some(epoch) = header.producer_epoch() else { return };
         let is_marker = control.and_then(ControlRecord::transaction_result).is_some();
         if header.is_control() && !is_marker {
             return;
         }
         if let Some(&(open_epoch, first_offset)) = self.current.get(&id) {
             // A transaction's own marker can have the epoch of its records plus one.
-            let is_later = i32::from(epoch.0) > i32::from(open_epoch.0) + i32::from(is_marker);
+            let max_own_epoch = if is_marker { i32::from(open_epoch.0) + 1 } else { i32::from(open_epoch.0) };
+            let is_later = i32::from(epoch.0) > max_own_epoch;
             if is_later {
                 self.abandoned.push((id, first_offset..header.base_offset()));
             }
@@ -75,11 +81,17 @@ impl OpenTransactions {
 
     /// Returns whether a batch belongs to a transaction whose marker was lost.
     fn is_abandoned(&self, header: &BatchHeader) -> bool {
-        let contains = |(id, offsets): &(_, Range<_>)| {
-            header.producer_id() == Some(*id) && offsets.contains(&header.base_offset())
-        };
-        self.abandoned.iter().any(contains)
+        self.abandoned
+            .iter()
+            .any(|(id, offsets)| header.producer_id() == Some(*id) && offsets.contains(&header.base_offset()))
     }
+}
+
+/// The number of batches and bytes in a segment.
+#[derive(Default)]
+struct SegmentSize {
+    batches: u64,
+    bytes: u64,
 }
 
 /// A partition whose batches have all been verified.
@@ -99,8 +111,7 @@ impl ScannedPartition {
         source.with_files(|files| {
             files.check_no_loss()?;
             let mut open_transactions = OpenTransactions::default();
-            // The number of batches and bytes in each segment.
-            let mut segments = BTreeMap::<Offset, (u64, u64)>::new();
+            let mut segments = BTreeMap::<Offset, SegmentSize>::new();
             maxima.include(None, files.latest_epoch());
             let log_end = files.scan(files.log_start, &mut None, &mut |batch, bytes| {
                 let header = &batch.header;
@@ -112,17 +123,18 @@ impl ScannedPartition {
                 }
                 maxima.include(header.producer_id(), header.leader_epoch());
                 open_transactions.push(header, control);
-                let (batches, size) = segments.entry(batch.segment).or_default();
-                (*batches, *size) = (*batches + 1, *size + header.size());
+                let size = segments.entry(batch.segment).or_default();
+                size.batches += 1;
+                size.bytes += header.size();
                 Ok(true)
             })?;
             let interval = u64::from(config.partition.index_interval_bytes).max(1);
-            let index_entries = segments.values().map(|&(batches, size)| batches.min(size / interval));
+            let index_entries = segments.values().map(|size| size.batches.min(size.bytes / interval));
             Ok(Self {
                 source: source.clone(),
                 log_start: files.log_start,
                 log_end: log_end.unwrap_or(files.log_start),
-                bytes: segments.values().map(|(_, size)| size).sum(),
+                bytes: segments.values().map(|size| size.bytes).sum(),
                 max_index_entries: index_entries.max().unwrap_or(0),
                 open_transactions,
             })
@@ -143,7 +155,9 @@ impl ScannedPartition {
         let directory = target.create_partition(name, topic_id, &self.source.directory())?;
         self.source.with_files(|files| {
             let count = files.segments.partition_point(|segment| segment.base_offset < self.log_end);
-            (0..count).try_for_each(|index| self.copy_segment(files, index, target, on_copied))?;
+            for index in 0..count {
+                self.copy_segment(files, index, target, on_copied)?;
+            }
             let (file, bytes) = files.epoch_checkpoint(self.log_end);
             write_atomically(target.storage, &directory.join(file), &bytes)
         })?;
@@ -165,11 +179,14 @@ impl ScannedPartition {
         target: &Target<'_>,
         on_copied: &mut dyn FnMut(u64),
     ) -> Result<()> {
-        let (segment, storage) = (&files.segments[index], target.storage);
+        let segment = &files.segments[index];
+        let storage = target.storage;
         let path = target.segment_path(&self.source.name, segment.base_offset);
         let write_error = |error| Error::io("write", &path, error);
         let file = storage.create(&path, 0).map_err(write_error)?;
-        let (mut buffer, mut position, mut omitted_bytes) = (Vec::new(), 0, 0);
+        let mut buffer = Vec::new();
+        let mut position = 0;
+        let mut omitted_bytes = 0;
         let mut flush = |buffer: &mut Vec<u8>| {
             file.write(position, &[IoSlice::new(buffer)]).map_err(write_error)?;
             position += buffer.len() as u64;
@@ -194,7 +211,8 @@ impl ScannedPartition {
         }
         // Retention uses the modification time for a segment whose records have no timestamps.
         let modified = storage.modified(&segment.path).map_err(|error| Error::io("read", &segment.path, error))?;
-        storage.set_modified(&path, modified).and_then(|()| file.sync()).map_err(write_error)
+        storage.set_modified(&path, modified).map_err(write_error)?;
+        file.sync().map_err(write_error)
     }
 }
 

@@ -19,17 +19,23 @@ const TIME_INDEX_ENTRY_BYTES: u64 = 12;
 
 /// Rejects a topic that would lose a guarantee on `replicas` brokers.
 pub(super) fn check(topic: &TopicImage, replicas: usize) -> Result<()> {
-    let (name, config) = (&topic.name, &topic.config);
-    let (setting, reason) = if !config.partition.retention.held_groups.is_empty() {
-        ("taffrail.hold.groups", format!("Kafka would delete unread records of {name}; remove the hold first"))
-    } else if config.partition.high_watermark_mode != HighWatermarkMode::Automatic {
-        ("taffrail.commits", format!("Kafka would expose the uncommitted records of {name}; remove the setting first"))
-    } else if let Some(min) = config.min_insync_replicas.filter(|min| *min as usize > replicas) {
-        ("min.insync.replicas", format!("{name} needs {min} replicas, but would have {replicas}; add followers"))
-    } else {
-        return Ok(());
-    };
-    Err(Error::InvalidConfig { setting, reason })
+    let name = &topic.name;
+    let config = &topic.config;
+    if !config.partition.retention.held_groups.is_empty() {
+        let reason = format!("Kafka would delete unread records of {name}; remove the hold first");
+        return Err(Error::InvalidConfig { setting: "taffrail.hold.groups", reason });
+    }
+    if config.partition.high_watermark_mode != HighWatermarkMode::Automatic {
+        let reason = format!("Kafka would expose the uncommitted records of {name}; remove the setting first");
+        return Err(Error::InvalidConfig { setting: "taffrail.commits", reason });
+    }
+    if let Some(min) = config.min_insync_replicas
+        && min as usize > replicas
+    {
+        let reason = format!("{name} needs {min} replicas, but would have {replicas}; add followers");
+        return Err(Error::InvalidConfig { setting: "min.insync.replicas", reason });
+    }
+    Ok(())
 }
 
 /// Returns the settings of `topic` on `replicas` brokers, and adds those that differ from the log's to `skipped`.
@@ -42,18 +48,24 @@ pub(super) fn convert(
     skipped: &mut Vec<SkippedSetting>,
 ) -> Settings {
     let changed = topic.config.settings();
-    let mut settings = Settings::from_iter(default_min_isr(replicas));
+    let mut settings = Settings::new();
+    set_default_min_isr(&mut settings, replicas);
     for (name, value) in topic.config.all_settings() {
         let Some(value) = value else { continue };
         let mut skip = |reason: String| {
-            let (topic, name, value) = (topic.name.clone(), name.to_owned(), Some(value.clone()));
-            skipped.push(SkippedSetting { topic, name, value, reason });
+            skipped.push(SkippedSetting {
+                topic: topic.name.clone(),
+                name: name.to_owned(),
+                value: Some(value.clone()),
+                reason,
+            });
         };
         if name.starts_with("taffrail.") || name == "producer.id.expiration.ms" {
             if name != "taffrail.durability" && changed.iter().any(|(changed, _)| *changed == name) {
                 skip("Kafka has no such topic setting".to_owned());
             }
-        } else if let Some((range, number)) = allowed_range(name, index_entries).zip(value.parse::<u64>().ok())
+        } else if let Some(range) = allowed_range(name, index_entries)
+            && let Ok(number) = value.parse::<u64>()
             && !range.contains(&number)
         {
             let closest = number.min(*range.end()).max(*range.start());
@@ -77,11 +89,15 @@ pub(super) fn for_internal_topic(replicas: usize) -> Settings {
         ("segment.bytes", "104857600"),
         ("unclean.leader.election.enable", "false"),
     ];
-    fixed.into_iter().map(|(name, value)| (name, value.to_owned())).chain(default_min_isr(replicas)).collect()
+    let mut settings: Settings = fixed.into_iter().map(|(name, value)| (name, value.to_owned())).collect();
+    set_default_min_isr(&mut settings, replicas);
+    settings
 }
 
-fn default_min_isr(replicas: usize) -> Option<(&'static str, String)> {
-    (replicas >= 3).then(|| ("min.insync.replicas", "2".to_owned()))
+fn set_default_min_isr(settings: &mut Settings, replicas: usize) {
+    if replicas >= 3 {
+        settings.insert("min.insync.replicas", "2".to_owned());
+    }
 }
 
 /// Returns the values that Kafka allows, if it is stricter than a log. A broker does not start with any other value.

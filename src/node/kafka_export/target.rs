@@ -42,11 +42,13 @@ impl<'a> Target<'a> {
         let mut snapshot = None;
         // An older Kafka version can have both files. The first then has only the voters.
         for path in [directory.join(KAFKA_METADATA_DIR).join(SNAPSHOT_FILE), directory.join(LEGACY_SNAPSHOT_FILE)] {
-            if storage.modified(&path).is_ok() {
-                snapshot = Snapshot::read(storage, &path)?.or(snapshot);
+            let exists = storage.modified(&path).is_ok();
+            if exists && let Some(found) = Snapshot::read(storage, &path)? {
+                snapshot = Some(found);
             }
         }
-        Ok(Self { storage, directory, node_id: meta.node_id, snapshot: snapshot.ok_or_else(|| invalid(directory))? })
+        let snapshot = snapshot.ok_or_else(|| invalid(directory))?;
+        Ok(Self { storage, directory, node_id: meta.node_id, snapshot })
     }
 
     /// Locks the directory, marks it as unfinished, and removes the partitions of an earlier attempt.
@@ -60,11 +62,12 @@ impl<'a> Target<'a> {
             if entry.is_directory && !FORMATTED_ENTRIES.contains(&entry.name.as_str()) {
                 let path = self.directory.join(entry.name);
                 let files = list(storage, &path)?;
-                let removed = files.iter().try_for_each(|file| storage.remove(&path.join(&file.name)));
-                removed
-                    .and_then(|()| storage.sync_directory(&path))
-                    .and_then(|()| storage.remove_directory(&path))
-                    .map_err(|error| Error::io("remove", &path, error))?;
+                let remove_error = |error| Error::io("remove", &path, error);
+                for file in &files {
+                    storage.remove(&path.join(&file.name)).map_err(remove_error)?;
+                }
+                storage.sync_directory(&path).map_err(remove_error)?;
+                storage.remove_directory(&path).map_err(remove_error)?;
             }
         }
         sync_directory(storage, self.directory)?;
@@ -130,7 +133,8 @@ impl Snapshot {
     fn read(storage: &dyn Storage, path: &Path) -> Result<Option<Self>> {
         let mut snapshot =
             Self { path: path.to_owned(), batches: Vec::new(), next_offset: Offset::ZERO, footer: Vec::new() };
-        let (mut has_metadata, mut is_exported) = (false, false);
+        let mut has_metadata = false;
+        let mut is_exported = false;
         for_each_batch(storage, path, Offset::ZERO, &mut |batch| {
             let is_control = batch.header().is_control();
             for record in batch.records() {
@@ -143,18 +147,22 @@ impl Snapshot {
                     // Another voter could become the first controller, and would not know the topics.
                     return Err(invalid(&snapshot.path));
                 }
-                is_exported |= !is_control && is_first_record(value);
+                if !is_control && is_first_record(value) {
+                    is_exported = true;
+                }
             }
             if batch.control() == Some(ControlRecord::SnapshotFooter) {
                 snapshot.footer = batch.bytes().to_vec();
             } else if !is_exported {
-                has_metadata |= !is_control;
+                if !is_control {
+                    has_metadata = true;
+                }
                 snapshot.batches.extend_from_slice(batch.bytes());
                 snapshot.next_offset = batch.header().next_offset();
             }
             Ok(())
         })?;
-        Ok((has_metadata && !snapshot.footer.is_empty()).then_some(snapshot))
+        if has_metadata && !snapshot.footer.is_empty() { Ok(Some(snapshot)) } else { Ok(None) }
     }
 }
 
@@ -190,12 +198,14 @@ pub(super) fn encode_batches<'a>(
     epoch: LeaderEpoch,
     now: Timestamp,
 ) -> Result<(Vec<u8>, Offset)> {
-    let (mut records, mut bytes) = (records.peekable(), Vec::new());
+    let mut records = records.peekable();
+    let mut bytes = Vec::new();
     while records.peek().is_some() {
         let mut batch = BatchBuilder::new();
         batch.base_offset(offset);
         batch.leader_epoch(epoch);
-        while let Some(record) = records.next_if(|_| batch.size_bytes() < BATCH_BYTES) {
+        while batch.size_bytes() < BATCH_BYTES {
+            let Some(record) = records.next() else { break };
             batch.push(&record.timestamp(now))?;
         }
         offset = offset.plus(batch.len() as u64);

@@ -63,14 +63,18 @@ impl BrokerMetadata {
         let first = segments.iter().rposition(|(base, _)| *base <= replay.next_offset).unwrap_or(0);
         for (index, (base, path)) in segments.iter().enumerate().skip(first) {
             replay.check_no_gap(path, *base)?;
-            replay.read_segment(storage, path, *base, !was_clean && index + 1 == segments.len())?;
+            let is_last = index + 1 == segments.len();
+            let may_be_torn = is_last && !was_clean;
+            replay.read_segment(storage, path, *base, may_be_torn)?;
         }
         Ok(replay.before_transaction.unwrap_or(replay.metadata))
     }
 
     fn apply_partition(&mut self, record_type: i8, reader: &mut MessageReader<'_>) -> DecodeResult<()> {
-        let index = u32::try_from(reader.i32("the partition index")?).ok().filter(|index| *index < MAX_PARTITIONS);
-        let index = index.ok_or("the partition index is out of range")?;
+        let index = match u32::try_from(reader.i32("the partition index")?) {
+            Ok(index) if index < MAX_PARTITIONS => index,
+            _ => return Err("the partition index is out of range".to_owned()),
+        };
         let id = TopicId(reader.uuid("the topic id")?);
         let topic = self.topics.get_mut(&id).ok_or_else(|| format!("topic id {id} is unknown"))?;
         let isr = topic.isrs.entry(index).or_default();
@@ -80,13 +84,14 @@ impl BrokerMetadata {
             return Ok(());
         }
         reader.tagged_fields(|tag, field| {
-            if tag == ISR_TAG {
-                let nodes = read_nodes(field, "the ISR")?;
-                if !nodes.is_empty() {
-                    *isr = nodes;
-                }
+            if tag != ISR_TAG {
+                return Ok(false);
             }
-            Ok(tag == ISR_TAG)
+            let nodes = read_nodes(field, "the ISR")?;
+            if !nodes.is_empty() {
+                *isr = nodes;
+            }
+            Ok(true)
         })
     }
 
@@ -96,7 +101,8 @@ impl BrokerMetadata {
             BROKER_RESOURCE => &mut self.broker_settings,
             _ => return Ok(()),
         };
-        let settings = resources.entry(reader.string("the resource name")?.to_owned()).or_default();
+        let resource_name = reader.string("the resource name")?;
+        let settings = resources.entry(resource_name.to_owned()).or_default();
         let name = reader.string("the setting's name")?;
         match reader.nullable_string("the setting's value")? {
             Some(value) => settings.insert(name.to_owned(), value.to_owned()),
@@ -149,29 +155,34 @@ impl Replay {
             return Ok(());
         }
         let start = self.next_offset;
-        batch.records().filter(|record| record.offset() >= start).try_for_each(|record| {
-            self.apply_record(record.value().unwrap_or_default()).map_err(|reason| {
-                corrupt(path, &format!("cannot read the metadata record at offset {}: {reason}", record.offset()))
-            })
-        })
+        for record in batch.records().filter(|record| record.offset() >= start) {
+            if let Err(reason) = self.apply_record(record.value().unwrap_or_default()) {
+                let reason = format!("cannot read the metadata record at offset {}: {reason}", record.offset());
+                return Err(corrupt(path, &reason));
+            }
+        }
+        Ok(())
     }
 
     fn apply_record(&mut self, value: &[u8]) -> DecodeResult<()> {
-        let (mut reader, metadata) = (MessageReader::new(value, Encoding::Flexible), &mut self.metadata);
+        let mut reader = MessageReader::new(value, Encoding::Flexible);
+        let metadata = &mut self.metadata;
         if reader.i8("the frame version")? != FRAME_VERSION {
             return Err("the frame version is not supported".to_owned());
         }
-        match (reader.i8("the record type")?, reader.i8("the record version")?) {
+        let record_type = reader.i8("the record type")?;
+        let version = reader.i8("the record version")?;
+        match (record_type, version) {
             (TOPIC, 0) => {
-                let topic = BrokerTopic { name: reader.string("the topic name")?.to_owned(), isrs: BTreeMap::new() };
-                metadata.topics.insert(TopicId(reader.uuid("the topic id")?), topic);
+                let name = reader.string("the topic name")?.to_owned();
+                let id = TopicId(reader.uuid("the topic id")?);
+                metadata.topics.insert(id, BrokerTopic { name, isrs: BTreeMap::new() });
             }
-            (record_type @ (PARTITION | PARTITION_CHANGE), 0..=2) => {
-                metadata.apply_partition(record_type, &mut reader)?;
-            }
+            (PARTITION | PARTITION_CHANGE, 0..=2) => metadata.apply_partition(record_type, &mut reader)?,
             (CONFIG, 0) => metadata.apply_config(&mut reader)?,
             (REMOVE_TOPIC, 0) => {
-                if let Some(topic) = metadata.topics.remove(&TopicId(reader.uuid("the topic id")?)) {
+                let id = TopicId(reader.uuid("the topic id")?);
+                if let Some(topic) = metadata.topics.remove(&id) {
                     metadata.topic_settings.remove(&topic.name);
                 }
             }
@@ -180,7 +191,7 @@ impl Replay {
                 reader.i64("the broker epoch")?;
                 metadata.next_producer_id = reader.i64("the next producer id")?;
             }
-            (record_type @ (TOPIC | PARTITION | CONFIG | PARTITION_CHANGE | REMOVE_TOPIC | PRODUCER_IDS), version) => {
+            (TOPIC | PARTITION | CONFIG | PARTITION_CHANGE | REMOVE_TOPIC | PRODUCER_IDS, _) => {
                 return Err(format!("version {version} of record type {record_type} is not supported"));
             }
             (BEGIN_TRANSACTION, _) => self.before_transaction = Some(metadata.clone()),
@@ -193,7 +204,12 @@ impl Replay {
 }
 
 fn read_nodes(reader: &mut MessageReader<'_>, field: &str) -> DecodeResult<Vec<NodeId>> {
-    (0..reader.array_len(field)?.unwrap_or(0)).map(|_| Ok(NodeId(reader.i32(field)?.cast_unsigned()))).collect()
+    let count = reader.array_len(field)?.unwrap_or(0);
+    let mut nodes = Vec::new();
+    for _ in 0..count {
+        nodes.push(NodeId(reader.i32(field)?.cast_unsigned()));
+    }
+    Ok(nodes)
 }
 
 fn corrupt(path: &Path, reason: &str) -> Error {

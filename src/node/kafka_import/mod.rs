@@ -64,9 +64,13 @@ pub(crate) fn import_from_kafka(
         for partition in 0..topic.config.partitions {
             let name = TopicPartition { topic: topic.name.clone(), partition };
             if source.partitions.contains_key(&name) {
-                // If the copy fails, first check whether the source has changed, and report that instead. A running
-                // broker is the most likely reason for a file to disappear.
-                import.copy_partition(&name, topic.id).or_else(|error| source.check_unchanged().and(Err(error)))?;
+                let copied = import.copy_partition(&name, topic.id);
+                if let Err(error) = copied {
+                    // If the copy fails, first check whether the source has changed, and report that instead. A running
+                    // broker is the most likely reason for a file to disappear.
+                    source.check_unchanged()?;
+                    return Err(error);
+                }
             }
             let recovery = import.recover_partition(&name, topic)?;
             if !recovery.is_intact() {
@@ -78,7 +82,8 @@ pub(crate) fn import_from_kafka(
     import.finish()?;
     report.copied_bytes = total_bytes;
     trace::info(&options.directory, || {
-        let (topics, absent) = (report.topics.len(), report.absent_partitions.len());
+        let topics = report.topics.len();
+        let absent = report.absent_partitions.len();
         format!("imported {topics} topics from {}, with {absent} absent partitions", source.directory.display())
     });
     Ok(report)
@@ -96,10 +101,11 @@ struct Import<'a> {
 
 impl Import<'_> {
     fn write_metadata(&self, topics: &[ImportedTopic]) -> Result<()> {
-        let (clock, node_id) = (&self.options.clock, NodeId::default());
+        let clock = &self.options.clock;
+        let node_id = NodeId::default();
         let cluster_id = self.options.cluster_id.as_ref().unwrap_or(&self.source.cluster_id);
-        let mut controller =
-            QuorumController::open(MetadataLog::open(&self.target, &self.checkpoints, clock)?, node_id)?;
+        let metadata_log = MetadataLog::open(&self.target, &self.checkpoints, clock)?;
+        let mut controller = QuorumController::open(metadata_log, node_id)?;
         let now = clock.now();
         controller.process(now, []);
         controller.call(now, Command::Format { cluster_id: cluster_id.clone() })?;
@@ -114,8 +120,10 @@ impl Import<'_> {
     }
 
     fn copy_partition(&mut self, name: &TopicPartition, id: TopicId) -> Result<()> {
-        let (storage, source) = (&*self.options.storage, self.source);
-        let (from, to) = (source.directory.join(name.to_string()), self.target.path(&name.to_string()));
+        let storage = &*self.options.storage;
+        let source = self.source;
+        let from = source.directory.join(name.to_string());
+        let to = self.target.path(&name.to_string());
         storage.create_directory(&to).map_err(|error| Error::io("create", &to, error))?;
         restrict_access(storage, &to, &from)?;
         for file in source.files(name) {
@@ -127,7 +135,8 @@ impl Import<'_> {
 
     fn copy_file(&mut self, from: &Path, to: &Path, len: u64) -> Result<()> {
         let storage = &*self.options.storage;
-        let (read_error, write_error) = (|error| Error::io("read", from, error), |error| Error::io("write", to, error));
+        let read_error = |error| Error::io("read", from, error);
+        let write_error = |error| Error::io("write", to, error);
         let original = storage.open_read_only(from).map_err(read_error)?;
         let copy = storage.create(to, 0).map_err(write_error)?;
         for start in (0..len.div_ceil(COPY_CHUNK_BYTES)).map(|chunk| chunk * COPY_CHUNK_BYTES) {
@@ -137,7 +146,8 @@ impl Import<'_> {
             (self.on_progress)(self.progress);
         }
         // Preserve the modification time, because retention uses it for a segment whose records have no timestamps.
-        storage.set_modified(to, storage.modified(from).map_err(read_error)?).map_err(write_error)?;
+        let modified = storage.modified(from).map_err(read_error)?;
+        storage.set_modified(to, modified).map_err(write_error)?;
         copy.sync().map_err(write_error)
     }
 
@@ -173,7 +183,8 @@ impl Import<'_> {
 /// Locks the target, marks it as unfinished, and removes the partitions of an earlier attempt. The other files of that
 /// attempt are overwritten later.
 fn prepare_target(options: &NodeOptions) -> Result<LogDir> {
-    let (storage, directory) = (&*options.storage, &options.directory);
+    let storage = &*options.storage;
+    let directory = &options.directory;
     check_outside_broker(storage, directory)?;
     // Check before locking too, to avoid creating a lock file in a directory that is rejected.
     leftover_partitions(storage, directory)?;
@@ -184,7 +195,9 @@ fn prepare_target(options: &NodeOptions) -> Result<LogDir> {
     created.and_then(|file| file.sync()).map_err(|error| Error::io("create", marker, error))?;
     target.sync()?;
     for path in leftovers.iter().map(|name| target.path(name)) {
-        list(storage, &path)?.iter().try_for_each(|file| remove(storage, &path.join(&file.name)))?;
+        for file in list(storage, &path)? {
+            remove(storage, &path.join(&file.name))?;
+        }
         sync_directory(storage, &path)?;
         storage.remove_directory(&path).map_err(|error| Error::io("remove", &path, error))?;
     }
@@ -194,10 +207,14 @@ fn prepare_target(options: &NodeOptions) -> Result<LogDir> {
 
 /// Rejects a target inside a broker's directory, because a broker does not start if it finds unknown subdirectories.
 fn check_outside_broker(storage: &dyn Storage, target: &Path) -> Result<()> {
-    // The directories that precede a `..` in the path do not contain the target.
-    let mut enclosing = std::iter::successors(Some(target), |path| path.file_name().and(path.parent()));
-    if enclosing.any(|path| storage.list(&path.join(KAFKA_METADATA_DIR)).is_ok()) {
-        return Err(Error::InvalidLogDir { path: target.to_owned(), reason: LogDirProblem::InvalidImportTarget });
+    for path in target.ancestors() {
+        if storage.list(&path.join(KAFKA_METADATA_DIR)).is_ok() {
+            return Err(Error::InvalidLogDir { path: target.to_owned(), reason: LogDirProblem::InvalidImportTarget });
+        }
+        // The directories that precede a `..` in the path do not contain the target.
+        if path.file_name().is_none() {
+            break;
+        }
     }
     Ok(())
 }
@@ -206,15 +223,20 @@ fn check_outside_broker(storage: &dyn Storage, target: &Path) -> Result<()> {
 fn leftover_partitions(storage: &dyn Storage, target: &Path) -> Result<Vec<String>> {
     let mut entries = list_or_create(storage, target)?;
     entries.retain(|entry| ![LOCK_FILE_NAME, "lost+found", ".snapshot"].contains(&entry.name.as_str()));
-    let mut is_usable = entries.is_empty() || entries.iter().any(|entry| entry.name == IMPORT_MARKER_FILE);
+    let invalid = || Error::InvalidLogDir { path: target.to_owned(), reason: LogDirProblem::InvalidImportTarget };
+    let has_marker = entries.iter().any(|entry| entry.name == IMPORT_MARKER_FILE);
+    if !entries.is_empty() && !has_marker {
+        return Err(invalid());
+    }
     let names: Vec<_> = entries.into_iter().filter(|entry| entry.is_directory).map(|entry| entry.name).collect();
     for name in &names {
-        is_usable = is_usable
-            && TopicPartition::from_directory_name(name).is_ok()
-            && list(storage, &target.join(name))?.iter().all(|entry| !entry.is_directory);
-    }
-    if !is_usable {
-        return Err(Error::InvalidLogDir { path: target.to_owned(), reason: LogDirProblem::InvalidImportTarget });
+        if TopicPartition::from_directory_name(name).is_err() {
+            return Err(invalid());
+        }
+        let files = list(storage, &target.join(name))?;
+        if files.iter().any(|entry| entry.is_directory) {
+            return Err(invalid());
+        }
     }
     Ok(names)
 }

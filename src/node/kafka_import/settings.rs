@@ -49,7 +49,7 @@ pub(super) fn topic_config(
         let value = settings.get(name).cloned();
         skipped.push(SkippedSetting { topic: topic.to_owned(), name: name.to_owned(), value, reason });
     };
-    let mut ordered = Vec::from_iter(&settings);
+    let mut ordered: Vec<_> = settings.iter().collect();
     ordered.sort_by_key(|(name, _)| name.as_str() != APPLIED_FIRST);
     let mut config = TopicConfig::with_unlimited_retention();
     for (name, value) in ordered {
@@ -72,12 +72,18 @@ pub(super) fn topic_config(
 /// Merges the cluster's defaults, the broker's defaults and the topic's settings, in increasing order of precedence.
 fn effective_settings(metadata: &BrokerMetadata, broker: NodeId, topic: &str) -> Settings {
     let mut settings = Settings::new();
-    for defaults in [String::new(), broker.0.to_string()].iter().filter_map(|id| metadata.broker_settings.get(id)) {
+    // The empty name stands for the defaults of all brokers, which those of this broker override.
+    for resource_name in [String::new(), broker.0.to_string()] {
+        let Some(defaults) = metadata.broker_settings.get(&resource_name) else { continue };
         for (broker_name, topic_name) in BROKER_DEFAULTS {
-            settings.extend(defaults.get(*broker_name).map(|value| ((*topic_name).to_owned(), value.clone())));
+            if let Some(value) = defaults.get(*broker_name) {
+                settings.insert((*topic_name).to_owned(), value.clone());
+            }
         }
     }
-    settings.extend(metadata.topic_settings.get(topic).cloned().unwrap_or_default());
+    if let Some(overrides) = metadata.topic_settings.get(topic) {
+        settings.extend(overrides.clone());
+    }
     settings
 }
 
@@ -91,8 +97,11 @@ fn apply(config: TopicConfig, name: &str, value: &str) -> Result<TopicConfig, St
         ("remote.storage.enable", "true") => return Err("records in tiered storage are not imported".to_owned()),
         _ => {}
     }
-    config.set(name, value).and_then(|config| config.validate().map(|()| config)).map_err(|error| match error {
+    let to_reason = |error: Error| match error {
         Error::UnknownSetting { .. } => "there is no equivalent setting".to_owned(),
         other => other.to_string(),
-    })
+    };
+    let config = config.set(name, value).map_err(to_reason)?;
+    config.validate().map_err(to_reason)?;
+    Ok(config)
 }

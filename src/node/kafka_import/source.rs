@@ -35,9 +35,15 @@ impl<'a> Source<'a> {
         let mut directories = list(storage, directory)?;
         directories.retain(|entry| entry.is_directory);
         let meta = properties::read(storage, &directory.join(META_PROPERTIES_FILE))?;
-        let meta = meta.filter(|_| directories.iter().any(|entry| entry.name == KAFKA_METADATA_DIR));
-        let Some(MetaProperties { cluster_id: Some(cluster_id), node_id }) = meta else {
-            return Err(Error::InvalidLogDir { path: directory.to_owned(), reason: LogDirProblem::NothingToImport });
+        let has_metadata_dir = directories.iter().any(|entry| entry.name == KAFKA_METADATA_DIR);
+        let (cluster_id, node_id) = match meta {
+            Some(MetaProperties { cluster_id: Some(cluster_id), node_id }) if has_metadata_dir => (cluster_id, node_id),
+            _ => {
+                return Err(Error::InvalidLogDir {
+                    path: directory.to_owned(),
+                    reason: LogDirProblem::NothingToImport,
+                });
+            }
         };
         let was_clean = clean_shutdown_file::is_present(storage, &directory.join(clean_shutdown_file::NAME))?;
         let metadata_dir = directory.join(KAFKA_METADATA_DIR);
@@ -50,15 +56,17 @@ impl<'a> Source<'a> {
         for entry in directories.into_iter().filter(|entry| entry.name != KAFKA_METADATA_DIR) {
             let Ok(name) = TopicPartition::from_directory_name(&entry.name) else { continue };
             let path = directory.join(&entry.name);
-            let known = topics.get(&name.topic).and_then(|(id, topic)| Some((*id, topic.isrs.get(&name.partition)?)));
-            match known {
-                Some((id, isr)) if name.to_string() == entry.name && may_belong_to(storage, &path, id)? => {
-                    if !isr.is_empty() && !isr.contains(&node_id) {
-                        report.out_of_sync_partitions.push(name.clone());
-                    }
-                    partitions.insert(name, list(storage, &path)?);
+            if let Some((id, topic)) = topics.get(&name.topic)
+                && let Some(isr) = topic.isrs.get(&name.partition)
+                && name.to_string() == entry.name
+                && may_belong_to(storage, &path, *id)?
+            {
+                if !isr.is_empty() && !isr.contains(&node_id) {
+                    report.out_of_sync_partitions.push(name.clone());
                 }
-                _ => report.skipped_directories.push(entry.name),
+                partitions.insert(name, list(storage, &path)?);
+            } else {
+                report.skipped_directories.push(entry.name);
             }
         }
         partitions.retain(|_, files| last_segment(files).is_some());
@@ -84,7 +92,7 @@ impl<'a> Source<'a> {
         let Some(files) = self.partitions.get(name) else { return Vec::new() };
         // After a crash, omit the active segment's indexes. They are sparse files of 10 MiB each, which recovery
         // rebuilds anyway.
-        let recovered_segment = last_segment(files).filter(|_| !self.was_clean);
+        let recovered_segment = if self.was_clean { None } else { last_segment(files) };
         let is_needed = |name: &str| match name.rsplit_once('.') {
             Some((base, "index" | "timeindex")) => Some(base) != recovered_segment,
             Some((_, "deleted")) => false,
@@ -98,12 +106,17 @@ impl<'a> Source<'a> {
     /// This detects a running broker, whose metadata log grows twice a second by default. The broker's file lock cannot
     /// be used for that, because it is not visible through [`Storage`].
     pub(super) fn check_unchanged(&self) -> Result<()> {
-        let partitions = self.partitions.iter().map(|(name, files)| (name.to_string(), files));
-        for (name, files) in std::iter::once((KAFKA_METADATA_DIR.to_owned(), &self.metadata_files)).chain(partitions) {
-            let path = self.directory.join(name);
-            if list(self.storage, &path)? != *files {
-                return Err(Error::InvalidLogDir { path, reason: LogDirProblem::ChangedDuringImport });
-            }
+        self.check_directory_unchanged(KAFKA_METADATA_DIR, &self.metadata_files)?;
+        for (name, files) in &self.partitions {
+            self.check_directory_unchanged(&name.to_string(), files)?;
+        }
+        Ok(())
+    }
+
+    fn check_directory_unchanged(&self, name: &str, files: &[DirEntry]) -> Result<()> {
+        let path = self.directory.join(name);
+        if list(self.storage, &path)? != files {
+            return Err(Error::InvalidLogDir { path, reason: LogDirProblem::ChangedDuringImport });
         }
         Ok(())
     }
@@ -111,13 +124,15 @@ impl<'a> Source<'a> {
 
 /// Returns the name of the last segment in `files`, without its extension.
 fn last_segment(files: &[DirEntry]) -> Option<&str> {
-    files.iter().rfind(|file| base_offset(&file.name, ".log").is_some())?.name.strip_suffix(".log")
+    let segment = files.iter().rfind(|file| base_offset(&file.name, ".log").is_some())?;
+    segment.name.strip_suffix(".log")
 }
 
 /// Returns `false` if the partition directory has a valid topic id other than `id`.
 fn may_belong_to(storage: &dyn Storage, directory: &Path, id: TopicId) -> Result<bool> {
     match partition_metadata::read(storage, &directory.join(partition_metadata::NAME)) {
-        Err(Error::CorruptFile { .. }) => Ok(true),
-        found => Ok(found?.is_none_or(|found| found == id.0)),
+        Ok(Some(found)) => Ok(found == id.0),
+        Ok(None) | Err(Error::CorruptFile { .. }) => Ok(true),
+        Err(error) => Err(error),
     }
 }

@@ -39,15 +39,21 @@ pub(super) fn fetch_results(
     queries: &[PartitionQuery<FetchSpec>],
     response: FetchResponse,
 ) -> Result<Vec<Result<RawFetch>>> {
-    response.error.map_or(Ok(()), Err)?;
+    if let Some(error) = response.error {
+        return Err(error);
+    }
     let mut results = Vec::new();
     for topic in response.responses {
-        for mut data in topic.partitions {
+        for data in topic.partitions {
             let expected = queries.get(results.len()).map(|query| (query.topic_id, query.partition));
             if expected != Some((topic.topic_id, data.partition_index)) {
                 return Err(mismatch());
             }
-            results.push(data.error.take().map_or_else(|| raw_fetch(data).ok_or_else(mismatch), Err));
+            let result = match data.error {
+                Some(error) => Err(error),
+                None => raw_fetch(data).ok_or_else(mismatch),
+            };
+            results.push(result);
         }
     }
     Ok(results)
@@ -93,10 +99,16 @@ pub(super) fn list_offsets_results(
     response: ListOffsetsResponse,
 ) -> Result<Vec<Result<Offset>>> {
     let partitions: Vec<_> = response.topics.into_iter().flat_map(|topic| topic.partitions).collect();
-    if !partitions.iter().map(|found| found.partition_index).eq(queries.iter().map(|query| query.partition)) {
+    let found_indexes = partitions.iter().map(|found| found.partition_index);
+    let expected_indexes = queries.iter().map(|query| query.partition);
+    if !found_indexes.eq(expected_indexes) {
         return Err(mismatch());
     }
-    Ok(partitions.into_iter().map(|found| found.error.map_or_else(|| found.offset.ok_or_else(mismatch), Err)).collect())
+    let results = partitions.into_iter().map(|found| match found.error {
+        Some(error) => Err(error),
+        None => found.offset.ok_or_else(mismatch),
+    });
+    Ok(results.collect())
 }
 
 pub(super) fn stats_request(queries: &[PartitionQuery<Option<LocateSpec>>]) -> PartitionStatsRequest {

@@ -18,7 +18,7 @@ use crate::error::{Error, Result};
 use crate::partition::RawFetch;
 use crate::types::{IsolationLevel, LeaderEpoch, NodeId, Offset};
 
-/// How long a consumer waits for a follower, in addition to the long poll, before it fetches from the leader.
+/// The timeout of a fetch from a follower, in addition to the long poll. The consumer then fetches from the leader.
 const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout of calls with [`RetryPolicy::BestEffort`].
 const BEST_EFFORT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -34,6 +34,14 @@ pub(crate) enum RetryPolicy {
 
 /// Sends queries to one node, and returns one result for each.
 type Attempt<'a, T, R> = dyn Fn(NodeId, Vec<PartitionQuery<T>>) -> BoxFuture<'a, Vec<Result<R>>> + Sync + 'a;
+
+/// A query that has no final result yet.
+#[derive(Clone, Copy)]
+struct PendingQuery<T> {
+    /// The position of the query in the original call.
+    index: usize,
+    query: PartitionQuery<T>,
+}
 
 /// The client of every node's [`ReadService`]. Results are in the order of the queries. In a standalone log, they are
 /// ready on the first poll.
@@ -148,12 +156,12 @@ impl PartitionClient {
 
     /// Returns the deadline of a call that starts now.
     pub(crate) fn deadline(&self, policy: RetryPolicy) -> MonotonicTime {
-        self.env.cluster().map_or(MonotonicTime(u64::MAX), |cluster| {
-            self.executor.now().after(match policy {
-                RetryPolicy::UntilApiTimeout => cluster.api_timeout,
-                RetryPolicy::BestEffort => cluster.api_timeout.min(BEST_EFFORT_TIMEOUT),
-            })
-        })
+        let Some(cluster) = self.env.cluster() else { return MonotonicTime(u64::MAX) };
+        let timeout = match policy {
+            RetryPolicy::UntilApiTimeout => cluster.api_timeout,
+            RetryPolicy::BestEffort => cluster.api_timeout.min(BEST_EFFORT_TIMEOUT),
+        };
+        self.executor.now().after(timeout)
     }
 
     async fn call_leaders<T: Copy + Send + Sync, R: Clone + Send + Sync>(
@@ -168,7 +176,8 @@ impl PartitionClient {
         // The queries for each leader are retried separately, so that a node that is down does not delay the others.
         let mut by_initial_leader: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (index, query) in queries.iter().enumerate() {
-            by_initial_leader.entry(self.leader(query).ok().map(|(node, _)| node)).or_default().push((index, *query));
+            let leader = self.leader(query).ok().map(|(node, _)| node);
+            by_initial_leader.entry(leader).or_default().push(PendingQuery { index, query: *query });
         }
         let chunks = by_initial_leader.values().flat_map(|entries| entries.chunks(MAX_PARTITIONS_PER_REQUEST));
         let calls: Vec<_> = chunks.map(|chunk| self.retry(chunk.to_vec(), policy, attempt)).collect();
@@ -177,43 +186,44 @@ impl PartitionClient {
     }
 
     /// Retries each query until its result is not a [routing error](is_routing_error), or the deadline passes.
-    /// `pending` pairs each query with its index in the original call. Returns the last result of each query, keyed by
-    /// that index.
+    /// Returns the last result of each query, keyed by its index in the original call.
     async fn retry<T: Copy + Send + Sync, R: Clone + Send + Sync>(
         &self,
-        mut pending: Vec<(usize, PartitionQuery<T>)>,
+        mut pending: Vec<PendingQuery<T>>,
         policy: RetryPolicy,
         attempt: &Attempt<'_, T, R>,
     ) -> BTreeMap<usize, Result<R>> {
-        let (deadline, mut backoff, mut results) = (self.deadline(policy), self.router.backoff(), BTreeMap::new());
+        let deadline = self.deadline(policy);
+        let mut backoff = self.router.backoff();
+        let mut results = BTreeMap::new();
         loop {
-            let mut by_leader: BTreeMap<_, (Vec<_>, Vec<_>)> = BTreeMap::new();
-            for (index, query) in std::mem::take(&mut pending) {
+            let mut by_leader: BTreeMap<NodeId, Vec<PendingQuery<T>>> = BTreeMap::new();
+            for PendingQuery { index, mut query } in std::mem::take(&mut pending) {
                 match self.leader(&query) {
                     Ok((node, epoch)) => {
-                        let (indexes, queries) = by_leader.entry(node).or_default();
-                        indexes.push(index);
-                        queries.push(PartitionQuery { leader_epoch: Some(epoch), ..query });
+                        query.leader_epoch = Some(epoch);
+                        by_leader.entry(node).or_default().push(PendingQuery { index, query });
                     }
                     Err(error) => {
                         if matches!(error, Error::LeaderNotAvailable { .. }) && policy != RetryPolicy::BestEffort {
-                            pending.push((index, query));
+                            pending.push(PendingQuery { index, query });
                         }
                         results.insert(index, Err(error));
                     }
                 }
             }
-            for (node, (indexes, queries)) in by_leader {
+            for (node, entries) in by_leader {
+                let queries: Vec<_> = entries.iter().map(|entry| entry.query).collect();
                 let abandoned = async {
                     self.executor.timeout_at(deadline, self.leader_change(&queries)).await;
                     vec![Err(Error::RequestTimedOut { node }); queries.len()]
                 };
                 let attempted = race(attempt(node, queries.clone()), abandoned).await;
-                for ((index, query), result) in indexes.into_iter().zip(queries).zip(attempted) {
+                for (entry, result) in entries.into_iter().zip(attempted) {
                     if result.as_ref().is_err_and(is_routing_error) {
-                        pending.push((index, query));
+                        pending.push(entry);
                     }
-                    results.insert(index, result);
+                    results.insert(entry.index, result);
                 }
             }
             let retry_at = self.executor.now().after(backoff.next_delay());
@@ -226,12 +236,15 @@ impl PartitionClient {
 
     /// Waits until the leader epoch of any query differs from the one in this node's metadata.
     async fn leader_change<T>(&self, queries: &[PartitionQuery<T>]) {
-        let is_stale =
-            |query: &PartitionQuery<T>| self.leader(query).ok().map(|(_, epoch)| epoch) != query.leader_epoch;
+        let is_stale = |query: &PartitionQuery<T>| {
+            let current_epoch = self.leader(query).ok().map(|(_, epoch)| epoch);
+            current_epoch != query.leader_epoch
+        };
         self.local.topics().changed().until(|| queries.iter().any(is_stale).then_some(())).await;
     }
 
     fn leader<T>(&self, query: &PartitionQuery<T>) -> Result<(NodeId, LeaderEpoch)> {
-        Leader::find(self.local.topics(), query.topic_id, query.partition).map(|leader| (leader.node, leader.epoch))
+        let leader = Leader::find(self.local.topics(), query.topic_id, query.partition)?;
+        Ok((leader.node, leader.epoch))
     }
 }

@@ -71,10 +71,12 @@ impl LeaderAppender {
     ) -> Result<Attempt> {
         check_replicas(replica, options.acks)?;
         let partition = replica.partition();
-        if options.transactional_id.is_some()
-            && let Some(start) = TransactionStart::of(partition, batch.seal(None)?)
-        {
-            return Ok(self.start_transaction(replica, Bytes::copy_from_slice(batch.encode()?), start, options));
+        if options.transactional_id.is_some() {
+            let header = batch.seal(None)?;
+            if let Some(start) = TransactionStart::of(partition, header) {
+                let batch = Bytes::copy_from_slice(batch.encode()?);
+                return Ok(self.start_transaction(replica, batch, start, options));
+            }
         }
         let appended = partition.append_sealed(batch, AppendOrigin::VerifiedClient, options.leader_epoch)?;
         Ok(acknowledge(replica, &appended, options.acks))
@@ -89,7 +91,8 @@ impl LeaderAppender {
         is_pipelined: bool,
         options: AppendOptions,
     ) -> Result<Attempt> {
-        let (partition, header) = (replica.partition(), check_encoded(replica, &batch, &options)?);
+        let partition = replica.partition();
+        let header = check_encoded(replica, &batch, &options)?;
         // Reject a pipelined batch from an unknown producer. The partition accepts any sequence once the producer's
         // state has expired, so this batch could otherwise be appended before its predecessor.
         if is_pipelined
@@ -105,8 +108,12 @@ impl LeaderAppender {
     }
 
     fn append_untrusted(&self, replica: &Arc<Replica>, batch: &[u8], options: &AppendOptions) -> Result<Attempt> {
-        let (origin, slots) = (AppendOrigin::VerifiedClient, &self.decompression_slots);
-        let appended = replica.partition().append_encoded(batch, origin, options.leader_epoch, slots)?;
+        let appended = replica.partition().append_encoded(
+            batch,
+            AppendOrigin::VerifiedClient,
+            options.leader_epoch,
+            &self.decompression_slots,
+        )?;
         Ok(acknowledge(replica, &appended, options.acks))
     }
 
@@ -121,11 +128,16 @@ impl LeaderAppender {
         start: TransactionStart,
         options: AppendOptions,
     ) -> Attempt {
-        let (appender, batch) = (self.clone(), UnverifiedBatch { replica: Arc::clone(replica), batch, start, options });
-        Box::pin(self.executor.spawn(async move {
-            let attempt = appender.verify_and_append(vec![batch], TransactionVersion::V2).await.pop();
-            attempt.ok_or(Error::Internal("a verified batch has no result"))??.await
-        }))
+        let appender = self.clone();
+        let batch = UnverifiedBatch { replica: Arc::clone(replica), batch, start, options };
+        let task = self.executor.spawn(async move {
+            let Some(result) = appender.verify_and_append(vec![batch], TransactionVersion::V2).await.pop() else {
+                return Err(Error::Internal("a verified batch has no result"));
+            };
+            let attempt = result?;
+            attempt.await
+        });
+        Box::pin(task)
     }
 
     /// Appends the batches of a Kafka client's request, which must all have the same transactional id. Returns a result
@@ -137,21 +149,42 @@ impl LeaderAppender {
         batches: Vec<(Arc<Replica>, Bytes, AppendOptions)>,
         version: TransactionVersion,
     ) -> Vec<Result<Attempt>> {
-        let mut unverified: Vec<UnverifiedBatch> = Vec::new();
-        let mut append = |(replica, batch, options): (Arc<Replica>, Bytes, AppendOptions)| {
-            let (partition, header) = (replica.partition(), check_encoded(&replica, &batch, &options)?);
-            let Some(start) = TransactionStart::of(partition, &header) else {
-                return self.append_untrusted(&replica, &batch, &options).map(Some);
-            };
-            if unverified.first().is_some_and(|first| first.start.producer != start.producer) {
-                return Err(Error::InvalidRecord("the batches of a request must have the same producer"));
-            }
-            unverified.push(UnverifiedBatch { replica, batch, start, options });
-            Ok(None)
+        let mut unverified = Vec::new();
+        let mut immediate_results = Vec::with_capacity(batches.len());
+        for (replica, batch, options) in batches {
+            immediate_results.push(self.append_or_defer(replica, batch, options, &mut unverified));
+        }
+        let mut deferred_results = self.verify_and_append(unverified, version).await.into_iter();
+        immediate_results
+            .into_iter()
+            .filter_map(|result| match result {
+                Ok(Some(attempt)) => Some(Ok(attempt)),
+                Ok(None) => deferred_results.next(),
+                Err(error) => Some(Err(error)),
+            })
+            .collect()
+    }
+
+    /// Appends one batch of a Kafka client's request. If the batch starts a transaction in its partition, adds it to
+    /// `unverified` instead and returns `None`.
+    #[cfg(feature = "wire")]
+    fn append_or_defer(
+        &self,
+        replica: Arc<Replica>,
+        batch: Bytes,
+        options: AppendOptions,
+        unverified: &mut Vec<UnverifiedBatch>,
+    ) -> Result<Option<Attempt>> {
+        let header = check_encoded(&replica, &batch, &options)?;
+        let Some(start) = TransactionStart::of(replica.partition(), &header) else {
+            let attempt = self.append_untrusted(&replica, &batch, &options)?;
+            return Ok(Some(attempt));
         };
-        let results: Vec<_> = batches.into_iter().map(|batch| append(batch).transpose()).collect();
-        let mut verified = self.verify_and_append(unverified, version).await.into_iter();
-        results.into_iter().filter_map(|result| result.or_else(|| verified.next())).collect()
+        if unverified.first().is_some_and(|first| first.start.producer != start.producer) {
+            return Err(Error::InvalidRecord("the batches of a request must have the same producer"));
+        }
+        unverified.push(UnverifiedBatch { replica, batch, start, options });
+        Ok(None)
     }
 
     /// Confirms with the coordinator that the batches of one producer are part of its transaction, and appends them.
@@ -161,7 +194,8 @@ impl LeaderAppender {
         version: TransactionVersion,
     ) -> Vec<Result<Attempt>> {
         let Some(UnverifiedBatch { start, options, .. }) = batches.first() else { return Vec::new() };
-        let (producer, id) = (start.producer, options.transactional_id.as_deref().unwrap_or_default());
+        let producer = start.producer;
+        let id = options.transactional_id.as_deref().unwrap_or_default();
         let _guards: Vec<_> =
             batches.iter().map(|batch| VerificationGuard::set(batch.replica.partition(), producer)).collect();
         let partitions: Vec<_> =
@@ -171,7 +205,15 @@ impl LeaderAppender {
         } else {
             self.transactions.add_partitions_async(id, producer, &partitions, options.deadline).await
         };
-        batches.iter().map(|batch| verified.clone().and_then(|()| batch.append(self, version))).collect()
+        let mut results = Vec::with_capacity(batches.len());
+        for batch in &batches {
+            let result = match &verified {
+                Ok(()) => batch.append(self, version),
+                Err(error) => Err(error.clone()),
+            };
+            results.push(result);
+        }
+        results
     }
 }
 
@@ -230,8 +272,12 @@ fn acknowledge(replica: &Arc<Replica>, appended: &AppendInfo<'_>, acks: Acks) ->
     if acks != Acks::All {
         return Box::pin(ready(Ok(acknowledgement)));
     }
-    let (replica, ticket) = (Arc::clone(replica), appended.ticket());
-    Box::pin(async move { replica.committed(ticket).await.map(|()| acknowledgement) })
+    let replica = Arc::clone(replica);
+    let ticket = appended.ticket();
+    Box::pin(async move {
+        replica.committed(ticket).await?;
+        Ok(acknowledgement)
+    })
 }
 
 /// A transactional batch whose transaction is not open in the partition.
@@ -245,9 +291,13 @@ impl TransactionStart {
     /// Returns `Some` if the batch would start a transaction in `partition`. An existing verification guard does not
     /// count as an open transaction, because the attempt that set it may still be waiting for the coordinator.
     fn of(partition: &Partition, header: &BatchHeader) -> Option<Self> {
-        let (id, epoch, sequence) = (header.producer_id()?, header.producer_epoch()?, header.base_sequence()?);
-        (header.is_transactional() && partition.open_transaction_epoch(id) != Some(epoch))
-            .then_some(Self { producer: ProducerIdentity { id, epoch }, sequence })
+        let id = header.producer_id()?;
+        let epoch = header.producer_epoch()?;
+        let sequence = header.base_sequence()?;
+        if !header.is_transactional() || partition.open_transaction_epoch(id) == Some(epoch) {
+            return None;
+        }
+        Some(Self { producer: ProducerIdentity { id, epoch }, sequence })
     }
 }
 

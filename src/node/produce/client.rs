@@ -28,9 +28,16 @@ pub(crate) struct ProduceClient {
     request_timeout: Duration,
     acks: Acks,
     transactional_id: Option<Arc<str>>,
-    /// The latest request to each node, to which batches can be added until it is sent. The `bool` in the key is
-    /// [`Destination::is_retry`].
-    latest: Mutex<BTreeMap<(NodeId, bool), Weak<PendingRequest>>>,
+    /// The latest request to each node, to which batches can be added until it is sent.
+    latest: Mutex<BTreeMap<RequestKey, Weak<PendingRequest>>>,
+}
+
+/// Batches can share a request only if they have the same key.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct RequestKey {
+    node: NodeId,
+    /// See [`Destination::is_retry`].
+    is_retry: bool,
 }
 
 /// Where and how to send a batch.
@@ -90,11 +97,14 @@ impl ProduceClient {
             is_pipelined: to.is_pipelined,
         };
         let mut latest = self.latest.lock();
-        let latest = latest.entry((to.leader.node, to.is_retry)).or_default();
+        let latest = latest.entry(RequestKey { node: to.leader.node, is_retry: to.is_retry }).or_default();
         if can_share && let Some(request) = latest.upgrade() {
             let mut unsent = request.exchange.unsent.lock();
-            if let Some(batches) = unsent.as_mut().filter(|batches| batches.has_room(&data)) {
-                return Ok(request.attempt(batches.push(to.topic_id, data)));
+            if let Some(batches) = unsent.as_mut()
+                && batches.has_room(&data)
+            {
+                let position = batches.push(to.topic_id, data);
+                return Ok(request.attempt(position));
             }
         }
         let mut batches = RequestBatches::default();
@@ -107,14 +117,18 @@ impl ProduceClient {
     /// Spawns a task that sends `batches`, and any that are added before it runs.
     fn start_request(&self, to: NodeId, batches: RequestBatches) -> Arc<PendingRequest> {
         let exchange = Arc::new(Exchange { unsent: Mutex::new(Some(batches)), ..Exchange::default() });
-        let (shared, router) = (Arc::clone(&exchange), Arc::clone(&self.router));
+        let shared = Arc::clone(&exchange);
+        let router = Arc::clone(&self.router);
         let transactional_id = self.transactional_id.as_deref().map(str::to_owned);
-        let (acks, timeout) = (self.acks, self.request_timeout);
+        let acks = self.acks;
+        let timeout = self.request_timeout;
         let deadline = self.executor.now().after(timeout);
         let task = self.executor.spawn(async move {
             let topic_data = shared.unsent.lock().take().unwrap_or_default().topics;
             let request = ProduceRequest { transactional_id, acks: encode_acks(acks), timeout, topic_data };
-            drop(shared.response.set(router.call(to, &request, deadline).await));
+            let response = router.call(to, &request, deadline).await;
+            // This cannot fail, because only this task sets the response.
+            let _ = shared.response.set(response);
             shared.responded.notify();
         });
         Arc::new(PendingRequest { exchange, _task: task })
@@ -138,17 +152,24 @@ struct Exchange {
 }
 
 /// The indexes of a topic in a request, and of a batch in that topic. The response has the same order.
-type Position = (usize, usize);
+#[derive(Clone, Copy)]
+struct Position {
+    topic: usize,
+    batch: usize,
+}
 
 impl PendingRequest {
-    fn attempt(self: &Arc<Self>, (topic, batch): Position) -> Attempt {
+    fn attempt(self: &Arc<Self>, position: Position) -> Attempt {
         let request = Arc::clone(self);
         Box::pin(async move {
             let exchange = &request.exchange;
-            let response = exchange.responded.until(|| exchange.response.get()).await.as_ref().map_err(Clone::clone)?;
+            let response = match exchange.responded.until(|| exchange.response.get()).await {
+                Ok(response) => response,
+                Err(error) => return Err(error.clone()),
+            };
             let missing = || Error::InvalidRequest { reason: "a produce response omits a batch".to_owned() };
-            let results = &response.responses.get(topic).ok_or_else(missing)?.partition_responses;
-            let result = results.get(batch).ok_or_else(missing)?;
+            let topic = response.responses.get(position.topic).ok_or_else(missing)?;
+            let result = topic.partition_responses.get(position.batch).ok_or_else(missing)?;
             if let Some(error) = &result.error {
                 return Err(error.clone());
             }
@@ -175,12 +196,14 @@ impl RequestBatches {
     fn push(&mut self, topic_id: TopicId, data: PartitionProduceData) -> Position {
         self.count += 1;
         self.bytes += data.records.len();
-        let topic = self.topics.iter().position(|topic| topic.topic_id == topic_id).unwrap_or_else(|| {
+        let topic = if let Some(index) = self.topics.iter().position(|topic| topic.topic_id == topic_id) {
+            index
+        } else {
             self.topics.push(TopicProduceData { topic_id, ..TopicProduceData::default() });
             self.topics.len() - 1
-        });
+        };
         let batches = &mut self.topics[topic].partition_data;
         batches.push(data);
-        (topic, batches.len() - 1)
+        Position { topic, batch: batches.len() - 1 }
     }
 }

@@ -14,11 +14,11 @@ pub(crate) struct StandaloneLeader(Partition);
 impl StandaloneLeader {
     /// Returns the leader of a standalone log's partition, or `None` in a cluster.
     pub(crate) fn of(route: &Route) -> Option<Self> {
-        route
-            .replica
-            .as_ref()
-            .filter(|replica| replica.is_standalone())
-            .map(|replica| Self(replica.partition().clone()))
+        let replica = route.replica.as_ref()?;
+        if !replica.is_standalone() {
+            return None;
+        }
+        Some(Self(replica.partition().clone()))
     }
 
     pub(crate) fn limits(&self) -> BatchLimits {
@@ -41,9 +41,16 @@ impl StandaloneLeader {
         producer: ProducerIdentity,
         add_partitions: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
-        leaders.clone().for_each(|leader| leader.0.begin_txn_verification(producer.id, producer.epoch));
-        add_partitions()
-            .inspect_err(|_| leaders.for_each(|leader| leader.0.cancel_txn_verification(producer.id, producer.epoch)))
+        for leader in leaders.clone() {
+            leader.0.begin_txn_verification(producer.id, producer.epoch);
+        }
+        let result = add_partitions();
+        if result.is_err() {
+            for leader in leaders {
+                leader.0.cancel_txn_verification(producer.id, producer.epoch);
+            }
+        }
+        result
     }
 
     /// Blocks until an append is durable. The calling thread performs the sync or shares one.

@@ -47,7 +47,9 @@ pub(super) fn read(
         } else {
             query.read(topics, read)
         };
-        remaining = remaining.saturating_sub(result.as_ref().map_or(0, |fetched| fetched.records.len()));
+        if let Ok(fetched) = &result {
+            remaining = remaining.saturating_sub(fetched.records.len());
+        }
         results.push(result);
         if remaining == 0 {
             break;
@@ -92,19 +94,29 @@ impl ParkedFetches {
     ) -> Vec<Result<RawFetch>> {
         let waker = current_waker().await;
         let parked = self.park(client, waker.clone());
-        let (mut subscribed_version, mut subscriptions) = (None, Vec::new());
-        let mut check = || {
+        let mut subscribed_version = None;
+        let mut replica_subscriptions = Vec::new();
+        let _topics_subscription = topics.changed().subscribe(waker.clone());
+        poll_fn(|_| {
+            // The replicas may have been replaced whenever the topics change.
             let version = topics.version();
-            if subscribed_version.replace(version) != Some(version) {
-                let replicas = queries.iter().filter_map(|query| query.replica(topics).ok());
-                subscriptions.clear();
-                subscriptions.extend(replicas.map(|replica| replica.changed().subscribe(waker.clone())));
+            if subscribed_version != Some(version) {
+                subscribed_version = Some(version);
+                replica_subscriptions.clear();
+                for query in queries {
+                    if let Ok(replica) = query.replica(topics) {
+                        replica_subscriptions.push(replica.changed().subscribe(waker.clone()));
+                    }
+                }
             }
-            Some(read(topics, queries, limits))
-                .filter(|results| has_progress_or_error(queries, results) || parked.is_evicted())
-        };
-        let _subscription = topics.changed().subscribe(waker.clone());
-        poll_fn(|_| check().map_or(Poll::Pending, Poll::Ready)).await
+            let results = read(topics, queries, limits);
+            if has_progress_or_error(queries, &results) || parked.is_evicted() {
+                Poll::Ready(results)
+            } else {
+                Poll::Pending
+            }
+        })
+        .await
     }
 
     fn park(&self, client: NodeId, waker: Waker) -> ParkedFetch<'_> {
@@ -112,9 +124,12 @@ impl ParkedFetches {
         let key = (client, state.next_id);
         state.next_id += 1;
         state.wakers.insert(key, waker);
-        let surplus = state.wakers.range((client, 0)..=key).nth_back(MAX_PARKED_PER_CLIENT).map(|(key, _)| *key);
-        if let Some(waker) = surplus.and_then(|key| state.wakers.remove(&key)) {
-            waker.wake();
+        let mut newest_first = state.wakers.range((client, 0)..=key).rev();
+        if let Some((&oldest_key, _)) = newest_first.nth(MAX_PARKED_PER_CLIENT) {
+            let evicted = state.wakers.remove(&oldest_key);
+            if let Some(waker) = evicted {
+                waker.wake();
+            }
         }
         ParkedFetch { fetches: self, key }
     }

@@ -48,7 +48,8 @@ impl<T> PartitionQuery<T> {
     /// Returns the local replica if it leads the partition in the expected epoch.
     fn leader(&self, topics: &LocalTopics) -> Result<Arc<Replica>> {
         let replica = self.replica(topics)?;
-        replica.check_leader(self.leader_epoch).map(|()| replica)
+        replica.check_leader(self.leader_epoch)?;
+        Ok(replica)
     }
 
     /// Returns the local replica if it is an in-sync follower that can serve consumers in the expected epoch.
@@ -58,7 +59,8 @@ impl<T> PartitionQuery<T> {
         if !topic.route(self.partition)?.is_in_sync() {
             return Err(Error::NotLeader { partition: replica.partition().name().clone() });
         }
-        replica.check_readable_follower(self.leader_epoch).map(|()| Arc::clone(replica))
+        replica.check_readable_follower(self.leader_epoch)?;
+        Ok(Arc::clone(replica))
     }
 
     fn replica(&self, topics: &LocalTopics) -> Result<Arc<Replica>> {
@@ -68,7 +70,12 @@ impl<T> PartitionQuery<T> {
     /// Calls `read` with the local leader. If `read` fails and the replica is no longer the leader, returns the
     /// leadership error instead.
     fn read<R>(&self, topics: &LocalTopics, read: impl FnOnce(&Replica) -> Result<R>) -> Result<R> {
-        read(&*self.leader(topics)?).map_err(|error| self.leader(topics).err().unwrap_or(error))
+        let leader = self.leader(topics)?;
+        let result = read(&leader);
+        if result.is_err() {
+            self.leader(topics)?;
+        }
+        result
     }
 }
 
@@ -177,7 +184,9 @@ impl ReadService {
         let mut results = self.read_each(queries, |replica, spec| LeaderStats::read(replica.partition(), spec)).await;
         let now = self.executor.now();
         for (query, result) in queries.iter().zip(&mut results) {
-            if let (None, Ok(stats)) = (query.spec, result) {
+            if query.spec.is_none()
+                && let Ok(stats) = result
+            {
                 stats.leader_epoch = query.leader_epoch;
                 stats.copied_offset =
                     query.replica(&self.topics).ok().and_then(|replica| replica.cluster()?.copied_offset());
@@ -198,7 +207,8 @@ impl ReadService {
         queries: &[PartitionQuery<T>],
         read: impl Fn(&Replica, T) -> Result<R> + Send + 'static,
     ) -> Vec<Result<R>> {
-        let (topics, queries) = (Arc::clone(&self.topics), queries.to_vec());
+        let topics = Arc::clone(&self.topics);
+        let queries = queries.to_vec();
         let read = move |query: PartitionQuery<T>| query.read(&topics, |replica| read(replica, query.spec));
         self.executor.run_scan(move || queries.into_iter().map(read).collect()).await
     }
@@ -216,7 +226,10 @@ impl ReadService {
         selected.retain(|(query, result)| result.as_ref().is_ok_and(|value| select(&query.spec, value)));
         let leaders: Vec<_> = selected.iter().filter_map(|(query, _)| query.leader(&self.topics).ok()).collect();
         let read_at = self.executor.now();
-        let is_confirmed = |leader: &Arc<Replica>| leader.leadership_confirmed_at(self.executor.now()) >= Some(read_at);
+        let is_confirmed = |leader: &Arc<Replica>| {
+            let confirmed_at = leader.leadership_confirmed_at(self.executor.now());
+            confirmed_at.is_some_and(|confirmed_at| confirmed_at >= read_at)
+        };
 
         // A follower's fetch proves only that it still followed this node when the previous response was sent. An idle
         // follower may therefore need two long polls to confirm the leadership as of `read_at`.
@@ -245,11 +258,12 @@ fn find_offset(partition: &Partition, spec: OffsetSpec, isolation: IsolationLeve
     // Never return an end below the start. During deletion, the log start offset advances before the high watermark and
     // last stable offset do.
     let end = end.max(start);
-    Ok(match spec {
-        OffsetSpec::Earliest => start,
-        OffsetSpec::Latest => end,
-        OffsetSpec::Time(time) => {
-            partition.offset_for_timestamp_with(time, isolation)?.map_or(end, |found| found.offset)
-        }
-    })
+    match spec {
+        OffsetSpec::Earliest => Ok(start),
+        OffsetSpec::Latest => Ok(end),
+        OffsetSpec::Time(time) => match partition.offset_for_timestamp_with(time, isolation)? {
+            Some(found) => Ok(found.offset),
+            None => Ok(end),
+        },
+    }
 }

@@ -46,8 +46,12 @@ pub(crate) struct LeaderStats {
 impl LeaderStats {
     pub(super) fn read(partition: &Partition, locate: Option<LocateSpec>) -> Result<Self> {
         let Some(LocateSpec { offset, last_epoch, cached_offset }) = locate else {
-            let (stats, appended) = (partition.stats(), partition.append_totals());
-            return Ok(Self { stats, appended, compaction_error: partition.compaction_error(), ..Self::default() });
+            return Ok(Self {
+                stats: partition.stats(),
+                appended: partition.append_totals(),
+                compaction_error: partition.compaction_error(),
+                ..Self::default()
+            });
         };
         let location = partition.locate(offset, last_epoch)?;
         let offset = location.truncated_at.unwrap_or(offset).max(location.log_start_offset);
@@ -134,7 +138,9 @@ impl TryFrom<PartitionStatsData> for LeaderStats {
     type Error = Error;
 
     fn try_from(data: PartitionStatsData) -> Result<Self> {
-        data.error.map_or(Ok(()), Err)?;
+        if let Some(error) = data.error {
+            return Err(error);
+        }
         let losses = data.losses.into_iter().map(|LossData { group, start_offset, end_offset, bytes, age_ms }| {
             let loss = RetentionLoss { offsets: start_offset..end_offset, bytes };
             RecentLoss { group, loss, age: Duration::from_millis(age_ms) }

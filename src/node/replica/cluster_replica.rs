@@ -82,8 +82,8 @@ struct State {
     log: ReplicatedLog,
     role: Role,
     assignment: Option<Assignment>,
-    /// The log start offset, high watermark and last stable offset at the latest notification.
-    notified: [Offset; 3],
+    /// The offsets at the latest notification.
+    notified: WatchedOffsets,
     /// Whether the replica has given up its leadership since it became corrupt. It does so only once. Otherwise, if all
     /// replicas were corrupt, they would pass the leadership around forever.
     has_given_up_leadership: bool,
@@ -94,6 +94,14 @@ struct State {
     should_discard: bool,
     /// The latest partition epoch in which the replica has asked to leave the ISR, because its writes fail.
     reported_unwritable_in: Option<u32>,
+}
+
+/// The offsets whose changes wake the tasks that wait for a replica.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct WatchedOffsets {
+    log_start: Offset,
+    high_watermark: Offset,
+    last_stable: Offset,
 }
 
 #[derive(Debug)]
@@ -125,7 +133,7 @@ impl ClusterReplica {
             log,
             role: Role::Inactive,
             assignment: None,
-            notified: [Offset::ZERO; 3],
+            notified: WatchedOffsets::default(),
             has_given_up_leadership: false,
             is_replaying: false,
             should_discard: false,
@@ -154,7 +162,9 @@ impl ClusterReplica {
         let mut timer = None;
         poll_fn(|context| {
             timer = self.poll().map(|deadline| self.executor.sleep_until(deadline));
-            if timer.as_mut().is_some_and(|timer| Pin::new(timer).poll(context).is_ready()) {
+            if let Some(timer) = &mut timer
+                && Pin::new(timer).poll(context).is_ready()
+            {
                 self.wake();
             }
             Poll::<()>::Pending
@@ -170,7 +180,8 @@ impl ClusterReplica {
 
     fn poll(&self) -> Option<MonotonicTime> {
         let mut guard = self.state.lock();
-        let (state, now) = (&mut *guard, self.executor.now());
+        let state = &mut *guard;
+        let now = self.executor.now();
         if !self.partition.is_writable()
             && let Some(cause) = self.partition.poison_cause()
         {
@@ -181,27 +192,43 @@ impl ClusterReplica {
         }
         self.request_repair(state);
         self.handle_failed_writes(state, now);
-        let (deadline, waiters_must_fail) = match &mut state.role {
-            Role::Leader(leader) => {
-                (leader.poll(&mut state.log, &self.controller.isr_changes, now), leader.has_violation())
-            }
-            Role::Follower(follower) => {
-                if follower.has_unreported_divergence() {
-                    self.controller.divergences.push(self.id);
-                }
-                (follower.poll(&state.log, now), false)
-            }
-            Role::Inactive | Role::Failed => (None, true),
+        let role_deadline = self.poll_role(state, now);
+        let waiters_must_fail = match &state.role {
+            Role::Leader(leader) => leader.has_violation(),
+            Role::Follower(_) => false,
+            Role::Inactive | Role::Failed => true,
         };
-        let deadline = deadline.into_iter().chain(state.log.writes.next_probe()).min();
-        let offsets = self.partition.log_state();
-        let offsets = [offsets.log_start, offsets.high_watermark, offsets.last_stable];
-        let has_changed = std::mem::replace(&mut state.notified, offsets) != offsets;
+        let next_probe = state.log.writes.next_probe();
+
+        let log = self.partition.log_state();
+        let offsets = WatchedOffsets {
+            log_start: log.log_start,
+            high_watermark: log.high_watermark,
+            last_stable: log.last_stable,
+        };
+        let has_changed = state.notified != offsets;
+        state.notified = offsets;
         drop(guard);
         if has_changed || waiters_must_fail {
             self.changed.notify();
         }
-        deadline.map(|deadline| if deadline > now { deadline } else { now.after(OVERDUE_POLL_DELAY) })
+
+        let deadline = [role_deadline, next_probe].into_iter().flatten().min()?;
+        if deadline > now { Some(deadline) } else { Some(now.after(OVERDUE_POLL_DELAY)) }
+    }
+
+    /// Polls the leader or the follower. Returns the next time to poll it.
+    fn poll_role(&self, state: &mut State, now: MonotonicTime) -> Option<MonotonicTime> {
+        match &mut state.role {
+            Role::Leader(leader) => leader.poll(&mut state.log, &self.controller.isr_changes, now),
+            Role::Follower(follower) => {
+                if follower.has_unreported_divergence() {
+                    self.controller.divergences.push(self.id);
+                }
+                follower.poll(&state.log, now)
+            }
+            Role::Inactive | Role::Failed => None,
+        }
     }
 
     // Role changes. Only the thread that applies metadata calls these.
@@ -242,8 +269,13 @@ impl ClusterReplica {
     pub(crate) fn follow(&self, assignment: &Assignment, fetcher: Option<Arc<WorkQueue>>) {
         let epoch = assignment.state.leader_epoch;
         let mut state = self.state.lock();
-        if !matches!(&state.role, Role::Follower(follower) if follower.epoch() == epoch) {
-            state.set_role(fetcher.map_or(Role::Inactive, |fetcher| Role::Follower(Follower::new(epoch, fetcher))));
+        let is_following_in_epoch = matches!(&state.role, Role::Follower(follower) if follower.epoch() == epoch);
+        if !is_following_in_epoch {
+            let role = match fetcher {
+                Some(fetcher) => Role::Follower(Follower::new(epoch, fetcher)),
+                None => Role::Inactive,
+            };
+            state.set_role(role);
         }
         // The controller lists a working replica as offline if a report about an earlier copy or failure arrived late.
         // Only another report clears that.
@@ -298,7 +330,9 @@ impl ClusterReplica {
     /// metadata that reflects the failure.
     pub(crate) fn recover(&self) -> Result<()> {
         let state = self.state.lock();
-        let Role::Failed = state.role else { return Ok(()) };
+        if !matches!(state.role, Role::Failed) {
+            return Ok(());
+        }
         if let Some(cause) = state.log.writes.lost_files() {
             return Err(cause.clone());
         }
@@ -319,13 +353,15 @@ impl ClusterReplica {
         // only copy of the records after the corrupt batch.
         if (should_discard && has_leader) || self.partition.is_discarding_log() {
             self.partition.discard_log()?;
-        } else if let Some(offset) = corrupt_offset.filter(|_| has_leader) {
-            self.partition
-                .truncate_whole_batches(offset.max(self.partition.log_start_offset()), TruncateMode::Force)?;
+        } else if has_leader && let Some(corrupt_offset) = corrupt_offset {
+            let offset = corrupt_offset.max(self.partition.log_start_offset());
+            self.partition.truncate_whole_batches(offset, TruncateMode::Force)?;
         }
         self.partition.repair_remaining_ranges();
         let mut state = self.state.lock();
-        (state.role, state.assignment, state.should_discard) = (Role::Inactive, None, false);
+        state.role = Role::Inactive;
+        state.assignment = None;
+        state.should_discard = false;
         self.wake();
         Ok(())
     }
@@ -389,7 +425,10 @@ impl ClusterReplica {
     /// replica has failed or has no assignment, in which case a repair has to wait.
     pub(crate) fn repair_sources(&self) -> Option<Vec<(NodeId, bool)>> {
         let state = self.state.lock();
-        let assignment = state.assignment.as_ref().filter(|_| !matches!(state.role, Role::Failed))?;
+        if matches!(state.role, Role::Failed) {
+            return None;
+        }
+        let assignment = state.assignment.as_ref()?;
         let mut nodes = assignment.state.replicas.clone();
         nodes.sort_by_key(|node| !assignment.state.isr.contains(node));
         Some(nodes.into_iter().map(|node| (node, assignment.active_nodes.contains_key(&node))).collect())
@@ -397,11 +436,9 @@ impl ClusterReplica {
 
     /// Returns `true` if `node` is in the ISR or an eligible leader, and so has all committed records.
     pub(crate) fn is_electable(&self, node: NodeId) -> bool {
-        self.state
-            .lock()
-            .assignment
-            .as_ref()
-            .is_some_and(|Assignment { state, .. }| state.isr.contains(&node) || state.eligible_leaders.contains(&node))
+        let state = self.state.lock();
+        let Some(assignment) = &state.assignment else { return false };
+        assignment.state.isr.contains(&node) || assignment.state.eligible_leaders.contains(&node)
     }
 
     /// Marks the replica as failed, so that it leaves the ISR. [`Self::recover`] then discards the log, which is
@@ -417,7 +454,7 @@ impl ClusterReplica {
     pub(crate) fn replay_after_repair(&self) {
         self.state.lock().is_replaying = true;
         // A failure poisons the partition, which the next poll handles.
-        drop(self.partition.replay_after_repair());
+        let _ = self.partition.replay_after_repair();
         let mut state = self.state.lock();
         state.is_replaying = false;
         // During the replay, a leader's high watermark updates and a follower's fetch responses were ignored. Repeat
@@ -463,12 +500,17 @@ impl ClusterReplica {
     }
 
     pub(super) fn leadership_confirmed_at(&self, now: MonotonicTime) -> Option<MonotonicTime> {
-        self.with_leader(None, |leader, _| Ok(leader.confirmed_at(now))).ok()?
+        self.with_leader(None, |leader, _| Ok(leader.confirmed_at(now))).ok().flatten()
     }
 
     pub(super) fn poll_committed(&self, ticket: AppendTicket) -> Option<Result<()>> {
-        let error = || self.with_leader(None, |leader, log| Ok(leader.commit_error(&log.partition))).ok()?;
-        self.partition.poll_committed(ticket).or_else(|| error().map(Err))
+        if let Some(result) = self.partition.poll_committed(ticket) {
+            return Some(result);
+        }
+        match self.with_leader(None, |leader, log| Ok(leader.commit_error(&log.partition))) {
+            Ok(Some(error)) => Some(Err(error)),
+            Ok(None) | Err(_) => None,
+        }
     }
 
     /// Returns the rate limit for `follower` in bytes per second, if any. Only a replica that a reassignment adds is
@@ -477,24 +519,26 @@ impl ClusterReplica {
         let state = self.state.lock();
         let assignment = state.assignment.as_ref()?;
         let reassignment = assignment.reassignment.as_ref()?;
-        reassignment.throttle.filter(|_| {
-            reassignment.added.contains_key(&follower)
-                && !assignment.state.isr.contains(&follower)
-                && !state.log.replication.waits_for(follower, self.executor.now())
-        })
+        let rate = reassignment.throttle?;
+        let is_throttled = reassignment.added.contains_key(&follower)
+            && !assignment.state.isr.contains(&follower)
+            && !state.log.replication.waits_for(follower, self.executor.now());
+        if is_throttled { Some(rate) } else { None }
     }
 
     /// During a reassignment, returns the offset up to which all target replicas have copied the leader's log.
     pub(crate) fn copied_offset(&self) -> Option<Offset> {
         let state = self.state.lock();
         let Role::Leader(leader) = &state.role else { return None };
-        let target = &state.assignment.as_ref()?.reassignment.as_ref()?.target;
-        let offsets = target.iter().filter_map(|node| leader.fetch_offset(*node));
-        Some(offsets.fold(self.partition.log_end_offset(), Offset::min).max(self.partition.log_start_offset()))
+        let assignment = state.assignment.as_ref()?;
+        let reassignment = assignment.reassignment.as_ref()?;
+        let fetch_offsets = reassignment.target.iter().filter_map(|node| leader.fetch_offset(*node));
+        let slowest = fetch_offsets.fold(self.partition.log_end_offset(), Offset::min);
+        Some(slowest.max(self.partition.log_start_offset()))
     }
 
     pub(crate) fn take_isr_change(&self) -> Option<IsrChange> {
-        self.with_leader(None, |leader, _| Ok(leader.take_isr_change())).ok()?
+        self.with_leader(None, |leader, _| Ok(leader.take_isr_change())).ok().flatten()
     }
 
     pub(crate) fn on_isr_outcome(&self, change: &IsrChange, outcome: IsrOutcome) {
@@ -552,16 +596,14 @@ impl ClusterReplica {
     pub(super) fn check_readable_follower(&self, expected: Option<LeaderEpoch>) -> Result<()> {
         let state = self.state.lock();
         state.check_epoch(expected)?;
-        match &state.role {
-            Role::Follower(follower)
-                if self.partition.is_writable()
-                    && !self.partition.needs_repair()
-                    && !follower.is_stalled(self.executor.now()) =>
-            {
-                Ok(())
-            }
-            _ => Err(Error::NotLeader { partition: self.partition.name().clone() }),
+        if let Role::Follower(follower) = &state.role
+            && self.partition.is_writable()
+            && !self.partition.needs_repair()
+            && !follower.is_stalled(self.executor.now())
+        {
+            return Ok(());
         }
+        Err(Error::NotLeader { partition: self.partition.name().clone() })
     }
 
     /// Returns the fetch that `fetcher` should send, or `None` if the partition must not be in its session.
@@ -583,16 +625,17 @@ impl ClusterReplica {
     pub(crate) fn offsets_lost_to(&self, epoch: LeaderEpoch) -> Option<Range<Offset>> {
         let state = self.state.lock();
         let truncation = state.log.last_truncation.as_ref()?;
-        (truncation.last_record_epoch < Some(epoch) && epoch <= truncation.leader_epoch)
-            .then(|| truncation.offsets.clone())
+        let was_stored_before_election = truncation.last_record_epoch < Some(epoch);
+        let was_truncated_after_election = epoch <= truncation.leader_epoch;
+        if was_stored_before_election && was_truncated_after_election { Some(truncation.offsets.clone()) } else { None }
     }
 
     fn with_follower<T>(&self, operation: impl FnOnce(&mut Follower, &mut ReplicatedLog) -> T) -> Option<T> {
         let state = &mut *self.state.lock();
-        let (Role::Follower(follower), true) = (&mut state.role, self.partition.is_writable() && !state.is_replaying)
-        else {
+        if !self.partition.is_writable() || state.is_replaying {
             return None;
-        };
+        }
+        let Role::Follower(follower) = &mut state.role else { return None };
         // Wake the replica's task, because the operation may set a new deadline.
         self.wake();
         Some(operation(follower, &mut state.log))
@@ -603,7 +646,8 @@ impl State {
     /// Replaces the role, unless the replica has failed.
     fn set_role(&mut self, role: Role) {
         if !matches!(self.role, Role::Failed) {
-            match std::mem::replace(&mut self.role, role) {
+            let previous = std::mem::replace(&mut self.role, role);
+            match previous {
                 Role::Leader(leader) => leader.resign(self.log.id),
                 Role::Follower(follower) => follower.resign(self.log.id),
                 Role::Inactive | Role::Failed => {}
@@ -631,16 +675,19 @@ impl State {
         // waits for the old members.
         let is_sole = matches!(self.role, Role::Leader(_)) && state.isr.len() < 2;
         // A replica that is about to be the only one must have synced its records before the others are deleted.
-        partition.set_sole_replica(is_sole || reassignment.as_ref().is_some_and(|running| running.target.len() == 1));
+        let will_be_sole = reassignment.as_ref().is_some_and(|running| running.target.len() == 1);
+        partition.set_sole_replica(is_sole || will_be_sole);
         let metadata = PartitionMetadata { state, min_insync_replicas: *min_isr as usize, active_nodes };
         self.log.replication.on_metadata(&metadata, &view(&partition.log_state()), now);
     }
 
     fn check_epoch(&self, expected: Option<LeaderEpoch>) -> Result<()> {
-        let current = self.assignment.as_ref().map(|assignment| assignment.state.leader_epoch);
-        let Some((epoch, current)) = expected.zip(current).filter(|(epoch, current)| epoch != current) else {
+        let Some(epoch) = expected else { return Ok(()) };
+        let Some(assignment) = &self.assignment else { return Ok(()) };
+        let current = assignment.state.leader_epoch;
+        if epoch == current {
             return Ok(());
-        };
+        }
         let partition = self.log.partition.name().clone();
         Err(if epoch < current {
             Error::FencedLeaderEpoch { partition, epoch, current }

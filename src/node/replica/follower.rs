@@ -22,7 +22,7 @@ const MAX_FETCH_BYTES: u32 = 1 << 20;
 /// The first retry delay. It is short, because the usual error is that the leader has yet to apply the latest metadata.
 const MIN_BACKOFF: Duration = Duration::from_millis(5);
 const MAX_BACKOFF: Duration = Duration::from_millis(500);
-/// How long a follower serves consumers while its high watermark is stuck below its log end offset.
+/// The time for which a follower serves consumers while its high watermark is stuck below its log end offset.
 const MAX_HIGH_WATERMARK_DELAY: Duration = Duration::from_secs(1);
 
 /// A follower's state within one leader epoch.
@@ -47,8 +47,15 @@ pub(super) struct Follower {
     retry_at: Option<MonotonicTime>,
     backoff: Duration,
     has_logged_error: bool,
-    /// The high watermark, and the time since which it has stayed at that value while below the log end offset.
-    awaiting_commit: Option<(Offset, MonotonicTime)>,
+    /// Set while the high watermark is below the log end offset.
+    awaiting_commit: Option<AwaitingCommit>,
+}
+
+/// A high watermark below the log end offset, and the time since which it has not changed.
+#[derive(Clone, Copy, Debug)]
+struct AwaitingCommit {
+    high_watermark: Offset,
+    since: MonotonicTime,
 }
 
 /// Whether a follower has refused to truncate committed records in its epoch.
@@ -90,7 +97,7 @@ impl Follower {
     /// the leader's updates are not arriving. The ISR does not reveal this, because such a follower may have every
     /// record and so stay in sync.
     pub(super) fn is_stalled(&self, now: MonotonicTime) -> bool {
-        self.awaiting_commit.is_some_and(|(_, since)| now.since(since) > MAX_HIGH_WATERMARK_DELAY)
+        self.awaiting_commit.is_some_and(|awaiting| now.since(awaiting.since) > MAX_HIGH_WATERMARK_DELAY)
     }
 
     pub(super) const fn has_unreported_divergence(&self) -> bool {
@@ -106,12 +113,14 @@ impl Follower {
 
     /// Wakes the fetcher if the leader needs a new position. Returns the next time to poll.
     pub(super) fn poll(&mut self, log: &ReplicatedLog, now: MonotonicTime) -> Option<MonotonicTime> {
-        self.retry_at.take_if(|time| *time <= now);
-        self.recheck_pins_at.take_if(|time| *time <= now);
+        if self.retry_at.is_some_and(|time| time <= now) {
+            self.retry_at = None;
+        }
+        if self.recheck_pins_at.is_some_and(|time| time <= now) {
+            self.recheck_pins_at = None;
+        }
         let offsets = log.partition.log_state();
-        let unchanged = self.awaiting_commit.filter(|(high_watermark, _)| *high_watermark == offsets.high_watermark);
-        self.awaiting_commit =
-            (offsets.high_watermark < offsets.log_end).then(|| unchanged.unwrap_or((offsets.high_watermark, now)));
+        self.track_high_watermark(&offsets, now);
         let has_changed = self.reported != Some(view(&offsets).fetch_position())
             || self.reported_synced_offset != log.partition.synced_offset()
             || self.reported_standing_aside != log.writes.stands_aside()
@@ -120,6 +129,19 @@ impl Follower {
             self.fetcher.push(log.id);
         }
         self.retry_at.or(self.recheck_pins_at)
+    }
+
+    /// Updates the state on which [`Self::is_stalled`] is based.
+    fn track_high_watermark(&mut self, offsets: &LogState, now: MonotonicTime) {
+        let high_watermark = offsets.high_watermark;
+        if high_watermark >= offsets.log_end {
+            self.awaiting_commit = None;
+            return;
+        }
+        let is_unchanged = self.awaiting_commit.is_some_and(|awaiting| awaiting.high_watermark == high_watermark);
+        if !is_unchanged {
+            self.awaiting_commit = Some(AwaitingCommit { high_watermark, since: now });
+        }
     }
 
     /// Returns the fetch that `fetcher` should send, or `None` if the partition must not be in its session.
@@ -158,8 +180,8 @@ impl Follower {
     fn position(&mut self, log: &mut ReplicatedLog, now: MonotonicTime) -> Result<FetchPosition> {
         if self.can_advance_log_start(&log.partition.log_state()) {
             log.partition.follow_log_start_offset(self.target_log_start)?;
-            self.recheck_pins_at =
-                self.can_advance_log_start(&log.partition.log_state()).then(|| now.after(MAX_BACKOFF));
+            let is_blocked_by_pin = self.can_advance_log_start(&log.partition.log_state());
+            self.recheck_pins_at = if is_blocked_by_pin { Some(now.after(MAX_BACKOFF)) } else { None };
         }
         let mut offsets = log.partition.log_state();
         let mut position = log.replication.fetch_position(&view(&offsets));
@@ -297,7 +319,8 @@ impl Follower {
 
     /// Applies a response to the log. Returns `false` if fetching again immediately would only repeat the response.
     fn apply(&mut self, log: &mut ReplicatedLog, response: &PartitionResponse) -> Result<bool> {
-        let (partition, summary) = (&log.partition, &response.summary);
+        let partition = &log.partition;
+        let summary = &response.summary;
         let before = partition.log_state();
         match log.replication.on_fetch_response(summary, &view(&before)) {
             FollowerAction::Append { high_watermark, log_start_offset }
@@ -333,8 +356,11 @@ impl Follower {
                 ));
             }
         }
-        Ok(!response.changes_position()
-            || view(&log.partition.log_state()).fetch_position() != view(&before).fetch_position())
+        if !response.changes_position() {
+            return Ok(true);
+        }
+        let after = log.partition.log_state();
+        Ok(view(&after).fetch_position() != view(&before).fetch_position())
     }
 
     /// Handles an error of this replica, rather than of the leader. `bytes` is the size of the records to append.
@@ -349,7 +375,8 @@ impl Follower {
 
     fn on_error(&mut self, log: &ReplicatedLog, error: &Error, now: MonotonicTime) {
         let is_routine = error.kind() == ErrorKind::Retriable && !matches!(error, Error::Io { .. });
-        if !is_routine && !std::mem::replace(&mut self.has_logged_error, true) {
+        if !is_routine && !self.has_logged_error {
+            self.has_logged_error = true;
             trace::warn(log.partition.path(), || format!("failed to replicate from the leader, retrying: {error}"));
         }
         self.back_off(log.id, now);

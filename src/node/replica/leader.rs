@@ -74,17 +74,18 @@ impl Leader {
     }
 
     fn retry_catch_up(&mut self, log: &mut ReplicatedLog, now: MonotonicTime) {
-        if self.retry_catch_up_at.is_none_or(|time| now < time) {
+        let Some(retry_at) = self.retry_catch_up_at else { return };
+        if now < retry_at {
             return;
         }
         let point = CatchUpPoint { epoch: self.epoch(), offset: self.epoch_start_offset };
-        self.retry_catch_up_at = match log.partition.record_catch_up(point) {
-            Ok(()) => None,
+        match log.partition.record_catch_up(point) {
+            Ok(()) => self.retry_catch_up_at = None,
             Err(error) => {
                 log.writes.on_failure(log.partition.path(), 0, &error, now);
-                Some(now.after(CATCH_UP_RETRY_INTERVAL))
+                self.retry_catch_up_at = Some(now.after(CATCH_UP_RETRY_INTERVAL));
             }
-        };
+        }
     }
 
     fn new(epoch_start_offset: Offset, caught_up_epoch: Option<LeaderEpoch>) -> Self {
@@ -115,7 +116,8 @@ impl Leader {
         for &node in state.replicas.iter().filter(|node| Some(**node) != state.leader) {
             self.followers.entry(node).or_default();
         }
-        (self.state, self.min_isr) = (state.clone(), min_isr);
+        self.state = state.clone();
+        self.min_isr = min_isr;
     }
 
     /// Returns the offset of a follower's latest valid fetch, or `None` if `node` is not a follower.
@@ -140,7 +142,8 @@ impl Leader {
     }
 
     pub(super) fn check_min_isr(&self, partition: &Partition) -> Result<()> {
-        let (in_sync, required) = (self.isr_size(), self.min_isr);
+        let in_sync = self.isr_size();
+        let required = self.min_isr;
         if in_sync < required {
             return Err(Error::NotEnoughReplicas { partition: partition.name().clone(), in_sync, required });
         }
@@ -169,8 +172,11 @@ impl Leader {
     /// Returns the latest time at which every replica that can be elected was still following this leader.
     pub(super) fn confirmed_at(&self, now: MonotonicTime) -> Option<MonotonicTime> {
         let electable = self.state.isr.iter().chain(&self.state.eligible_leaders).chain(&self.proposed_members);
-        let mut followers = electable.filter_map(|node| self.followers.get(node));
-        followers.try_fold(now, |earliest, follower| Some(earliest.min(follower.confirmed_at()?)))
+        let mut earliest = now;
+        for follower in electable.filter_map(|node| self.followers.get(node)) {
+            earliest = earliest.min(follower.confirmed_at()?);
+        }
+        Some(earliest)
     }
 
     /// Polls the protocol and wakes the sessions that have something to send. Returns the next time to poll.
@@ -187,7 +193,9 @@ impl Leader {
         }
         let output = log.replication.poll(&view(&offsets), now);
         let violation = self.find_violation(&output, &offsets);
-        if let Some(violation) = violation.filter(|_| self.violation.is_none()) {
+        if self.violation.is_none()
+            && let Some(violation) = violation
+        {
             trace::warn(log.partition.path(), || violation);
         }
         self.violation = violation;
@@ -200,14 +208,20 @@ impl Leader {
             Some(change) if violation.is_none() => {
                 self.proposed_members.extend(change.isr.iter().map(|(node, _)| *node));
                 isr_changes.push(log.id);
-                self.unsent_change.replace(change)
+                // An earlier change that was never sent counts as rejected.
+                let superseded = self.unsent_change.take();
+                self.unsent_change = Some(change);
+                superseded
             }
-            invalid => invalid,
+            Some(invalid) => Some(invalid),
+            None => None,
         };
         self.update_followers(log, &offsets);
-        let Some(rejected) = rejected else { return output.deadline.into_iter().chain(self.retry_catch_up_at).min() };
-        log.replication.on_isr_outcome(&rejected, IsrOutcome::Rejected, now);
-        Some(now)
+        if let Some(rejected) = rejected {
+            log.replication.on_isr_outcome(&rejected, IsrOutcome::Rejected, now);
+            return Some(now);
+        }
+        [output.deadline, self.retry_catch_up_at].into_iter().flatten().min()
     }
 
     fn find_violation(&self, output: &LeaderOutput, offsets: &LogState) -> Option<&'static str> {
@@ -216,18 +230,20 @@ impl Leader {
         }
         let isr = &output.isr_change.as_ref()?.isr;
         let is_member = |node: &NodeId| isr.iter().any(|(member, _)| member == node);
-        let is_valid = self.state.leader.iter().all(is_member)
-            && self.state.replicas.iter().filter(|node| is_member(node)).count() == isr.len();
-        (!is_valid)
-            .then_some("the `Replication` implementation must propose the leader and distinct replicas as the ISR")
+        let omits_leader = self.state.leader.is_some_and(|leader| !is_member(&leader));
+        let distinct_replicas = self.state.replicas.iter().filter(|node| is_member(node)).count();
+        if omits_leader || distinct_replicas != isr.len() {
+            return Some("the `Replication` implementation must propose the leader and distinct replicas as the ISR");
+        }
+        None
     }
 
     fn update_followers(&mut self, log: &ReplicatedLog, offsets: &LogState) {
         // Compaction may remove tombstones below the fully replicated offset, so only synced records count towards it.
         // A replica that loses an unsynced tombstone in a power failure must be able to fetch it again.
         let replicated = self.followers.values().map(|follower| follower.replicated_offset);
-        self.fully_replicated_offset =
-            replicated.fold(offsets.high_watermark.min(log.partition.synced_offset()), Offset::min);
+        let local = offsets.high_watermark.min(log.partition.synced_offset());
+        self.fully_replicated_offset = replicated.fold(local, Offset::min);
         log.partition.set_fully_replicated_offset(self.fully_replicated_offset);
         let announcement = self.announcement(offsets);
         for entry in self.session_entries().filter(|entry| entry.needs_response(offsets.log_end, announcement)) {
@@ -261,8 +277,13 @@ impl Leader {
         } else {
             log.replication.on_fetch(&input, &view(&log.partition.log_state()), now)
         };
-        follower.replicated_offset = if decision == FetchDecision::Serve { fetch.synced_offset } else { Offset::ZERO };
-        follower.fetch_offset = if decision == FetchDecision::Serve { position.offset } else { Offset::ZERO };
+        if decision == FetchDecision::Serve {
+            follower.replicated_offset = fetch.synced_offset;
+            follower.fetch_offset = position.offset;
+        } else {
+            follower.replicated_offset = Offset::ZERO;
+            follower.fetch_offset = Offset::ZERO;
+        }
         follower.entry =
             Some(SessionEntry { session: Arc::clone(session), fetch, decision: Some(decision), announced: None });
         session.changed.push(log.id);
@@ -287,8 +308,11 @@ impl Leader {
         let announcement = self.announcement(&offsets);
         let required = self.required_catch_up();
         let entry = self.followers.get_mut(&follower)?.entry.as_mut()?;
+        if !entry.needs_response(offsets.log_end, announcement) {
+            return None;
+        }
         let summary = FetchResponse {
-            decision: entry.decision.filter(|_| entry.needs_response(offsets.log_end, announcement))?,
+            decision: entry.decision?,
             log_start_offset: offsets.log_start,
             log_end_offset: offsets.log_end,
             high_watermark: offsets.high_watermark,
@@ -313,7 +337,9 @@ impl Leader {
 
     /// Wakes the fetch sessions, so that they return an error to the followers if this replica no longer leads.
     pub(super) fn resign(self, id: PartitionId) {
-        self.session_entries().for_each(|entry| entry.session.changed.push(id));
+        for entry in self.session_entries() {
+            entry.session.changed.push(id);
+        }
     }
 
     fn session_entries(&self) -> impl Iterator<Item = &SessionEntry> {
@@ -321,7 +347,11 @@ impl Leader {
     }
 
     const fn announcement(&self, offsets: &LogState) -> Announcement {
-        [offsets.log_start, offsets.high_watermark, self.fully_replicated_offset]
+        Announcement {
+            log_start: offsets.log_start,
+            high_watermark: offsets.high_watermark,
+            fully_replicated: self.fully_replicated_offset,
+        }
     }
 }
 
@@ -359,13 +389,19 @@ struct RemoteReplica {
 
 impl RemoteReplica {
     fn confirmed_at(&self) -> Option<MonotonicTime> {
-        self.entry.as_ref().and_then(|entry| *entry.session.confirmed_at.lock()).max(self.last_confirmed_at)
+        let Some(entry) = &self.entry else { return self.last_confirmed_at };
+        let in_session = *entry.session.confirmed_at.lock();
+        in_session.max(self.last_confirmed_at)
     }
 }
 
-/// The log start offset, the high watermark and the fully replicated offset. Changes to them must reach a follower even
-/// if there are no new records.
-type Announcement = [Offset; 3];
+/// The offsets whose changes must reach a follower even if there are no new records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Announcement {
+    log_start: Offset,
+    high_watermark: Offset,
+    fully_replicated: Offset,
+}
 
 /// The partition's state in one fetch session.
 #[derive(Debug)]

@@ -40,7 +40,8 @@ impl Replica {
     }
 
     pub(super) fn in_cluster(replica: Arc<ClusterReplica>) -> Arc<Self> {
-        let (partition, changed) = (replica.partition().clone(), replica.changed().clone());
+        let partition = replica.partition().clone();
+        let changed = replica.changed().clone();
         Arc::new(Self { partition, changed, cluster: Some(replica) })
     }
 
@@ -61,23 +62,35 @@ impl Replica {
     /// Fails unless this replica is the leader, in the `expected` epoch if one is given.
     #[inline]
     pub(crate) fn check_leader(&self, expected: Option<LeaderEpoch>) -> Result<()> {
-        self.cluster().map_or(Ok(()), |replica| replica.check_leader(expected))
+        match self.cluster() {
+            Some(replica) => replica.check_leader(expected),
+            None => Ok(()),
+        }
     }
 
     /// Fails unless this replica follows in the `expected` epoch and its high watermark keeps up with the leader's.
     pub(crate) fn check_readable_follower(&self, expected: Option<LeaderEpoch>) -> Result<()> {
-        self.cluster().map_or(Ok(()), |replica| replica.check_readable_follower(expected))
+        match self.cluster() {
+            Some(replica) => replica.check_readable_follower(expected),
+            None => Ok(()),
+        }
     }
 
     /// Fails unless this replica is the leader and its ISR is large enough to commit records.
     #[inline]
     pub(crate) fn check_min_isr(&self) -> Result<()> {
-        self.cluster().map_or(Ok(()), ClusterReplica::check_min_isr)
+        match self.cluster() {
+            Some(replica) => replica.check_min_isr(),
+            None => Ok(()),
+        }
     }
 
     /// Fails while the high watermark of a new leader may be below that of its predecessor (KIP-207).
     pub(crate) fn check_offsets_available(&self) -> Result<()> {
-        self.cluster().map_or(Ok(()), ClusterReplica::check_offsets_available)
+        match self.cluster() {
+            Some(replica) => replica.check_offsets_available(),
+            None => Ok(()),
+        }
     }
 
     /// Returns `Ok` if an append was committed, an error if it failed, or `None` if it is still pending. In a cluster,
@@ -109,6 +122,9 @@ impl Replica {
     /// Returns the latest time at which this replica is known to have been the only leader, or `None` if there is no
     /// such time.
     pub(crate) fn leadership_confirmed_at(&self, now: MonotonicTime) -> Option<MonotonicTime> {
-        self.cluster().map_or(Some(now), |replica| replica.leadership_confirmed_at(now))
+        match self.cluster() {
+            Some(replica) => replica.leadership_confirmed_at(now),
+            None => Some(now),
+        }
     }
 }

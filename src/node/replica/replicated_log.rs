@@ -26,12 +26,18 @@ impl ReplicatedLog {
     /// Records that the log was truncated from the state `before`, to match the leader of `leader_epoch`.
     pub(super) fn record_truncation(&mut self, before: &LogState, leader_epoch: LeaderEpoch) {
         let offsets = self.partition.log_end_offset()..before.log_end;
-        match &mut self.last_truncation {
-            _ if offsets.is_empty() => {}
+        if offsets.is_empty() {
+            return;
+        }
+        if let Some(last) = &mut self.last_truncation
+            && last.leader_epoch == leader_epoch
+        {
             // Merge truncations for the same leader epoch, because finding the point of divergence can take several
             // fetches.
-            Some(last) if last.leader_epoch == leader_epoch => last.offsets.start = offsets.start,
-            last => *last = Some(Truncation { leader_epoch, last_record_epoch: before.last_record_epoch(), offsets }),
+            last.offsets.start = offsets.start;
+        } else {
+            let last_record_epoch = before.last_record_epoch();
+            self.last_truncation = Some(Truncation { leader_epoch, last_record_epoch, offsets });
         }
     }
 }

@@ -25,7 +25,8 @@ impl WorkQueue {
     /// Adds a partition. If it is already queued, it keeps its place.
     pub(crate) fn push(&self, id: PartitionId) {
         let mut entries = self.entries.lock();
-        if entries.members.insert(id) {
+        let is_new = entries.members.insert(id);
+        if is_new {
             entries.order.push_back(id);
             drop(entries);
             self.pushed.notify();

@@ -19,7 +19,7 @@ use crate::types::NodeId;
 
 /// The size limit of a response, which may be exceeded by one batch. Kafka: `replica.fetch.response.max.bytes`.
 pub(super) const MAX_RESPONSE_BYTES: u32 = 8 << 20;
-/// How long to wait for records before sending a response that has only offset updates, such as a new high watermark.
+/// The time to wait for records before sending a response that has only offset updates, such as a new high watermark.
 /// If that response were sent at once, the next append of a synchronous producer would find no fetch waiting, and take
 /// two round trips.
 const OFFSET_UPDATE_DELAY: Duration = Duration::from_millis(10);
@@ -54,12 +54,14 @@ impl FetchSessions {
 
     /// Records the follower's positions, and responds when there is something to send or the wait is over.
     pub(crate) async fn fetch(&self, from: NodeId, request: FetchRequest) -> Result<FetchResponse> {
-        let replica = require(request.replica_state.as_ref().filter(|state| state.replica_id == from), "replica id")?;
+        let sender_state = request.replica_state.as_ref().filter(|state| state.replica_id == from);
+        let replica = require(sender_state, "replica id")?;
         let node_epoch = require(replica.replica_epoch, "node epoch")?;
         let mut fetches = Vec::new();
         for topic in &request.topics {
             for fetch in &topic.partitions {
-                fetches.push(((topic.topic_id, fetch.partition), decode_fetch(fetch)?));
+                let id = (topic.topic_id, fetch.partition);
+                fetches.push((id, decode_fetch(fetch)?));
             }
         }
         let session = self.find_or_create(from, node_epoch, &request)?;
@@ -75,7 +77,8 @@ impl FetchSessions {
         self.wait_for_responses(&session, &request, &mut responses).await?;
         session.end_fetch(request.session_epoch, self.executor.now());
 
-        let partitions = responses.into_iter().map(|(id, response)| (id.0, encode_response(id.1, response)));
+        let partitions =
+            responses.into_iter().map(|((topic_id, index), response)| (topic_id, encode_response(index, response)));
         let topics = group_by_topic(partitions).map(|(topic_id, partitions)| FetchableTopicResponse {
             topic_id,
             partitions,
@@ -87,7 +90,10 @@ impl FetchSessions {
     /// Makes the fetch with this session id and epoch return without further waiting. This works even if the interrupt
     /// arrives before the fetch.
     pub(crate) fn interrupt(&self, from: NodeId, session_id: i32, session_epoch: i32) {
-        if let Some(session) = self.state.lock().sessions.get(&from).filter(|session| session.id == session_id) {
+        let state = self.state.lock();
+        if let Some(session) = state.sessions.get(&from)
+            && session.id == session_id
+        {
             session.interrupt(session_epoch);
         }
     }
@@ -95,13 +101,16 @@ impl FetchSessions {
     fn find_or_create(&self, from: NodeId, node_epoch: u64, request: &FetchRequest) -> Result<Arc<Session>> {
         let mut state = self.state.lock();
         let current = state.sessions.get(&from);
-        if state.node_epochs.get(&from).is_none_or(|registered| node_epoch < *registered) {
+        let has_current_epoch = state.node_epochs.get(&from).is_some_and(|registered| node_epoch >= *registered);
+        if !has_current_epoch {
             return Err(Error::StaleNodeEpoch { node: from });
         }
         if request.session_epoch != 0 {
-            let session =
-                current.filter(|session| (session.id, session.link.node_epoch) == (request.session_id, node_epoch));
-            return session.cloned().ok_or(Error::InvalidFetchSession);
+            let Some(session) = current else { return Err(Error::InvalidFetchSession) };
+            if session.id != request.session_id || session.link.node_epoch != node_epoch {
+                return Err(Error::InvalidFetchSession);
+            }
+            return Ok(Arc::clone(session));
         }
         let session = Arc::new(Session {
             id: current.and_then(|session| session.id.checked_add(1)).unwrap_or(1),
@@ -110,7 +119,8 @@ impl FetchSessions {
             interrupted: Notify::default(),
             throttled: WorkQueue::default(),
         });
-        if let Some(replaced) = state.sessions.insert(from, Arc::clone(&session)) {
+        let replaced = state.sessions.insert(from, Arc::clone(&session));
+        if let Some(replaced) = replaced {
             replaced.close();
         }
         Ok(session)
@@ -128,8 +138,14 @@ impl FetchSessions {
                 replica.forget(link.follower);
             }
         }
-        let update = |id, fetch| self.replica(id)?.on_fetch(link, fetch);
-        fetches.into_iter().filter_map(|(id, fetch)| Some((id, Err(update(id, fetch).err()?)))).collect()
+        let mut errors = Responses::new();
+        for (id, fetch) in fetches {
+            let result = self.replica(id).and_then(|replica| replica.on_fetch(link, fetch));
+            if let Err(error) = result {
+                errors.insert(id, Err(error));
+            }
+        }
+        errors
     }
 
     async fn wait_for_responses(
@@ -153,7 +169,11 @@ impl FetchSessions {
                 deadline = deadline.min(now.after(OFFSET_UPDATE_DELAY));
             }
             let interrupted = session.interrupted.until(|| is_interrupted().then_some(()));
-            let wake_at = session.progress.lock().resume_at.map_or(deadline, |time| time.min(deadline));
+            let resume_at = session.progress.lock().resume_at;
+            let wake_at = match resume_at {
+                Some(resume_at) => resume_at.min(deadline),
+                None => deadline,
+            };
             self.executor.timeout_at(wake_at, race(session.link.changed.ready(), interrupted)).await;
         }
     }
@@ -170,10 +190,18 @@ impl FetchSessions {
                 continue;
             }
             let response = self.replica(id).and_then(|replica| self.read(session, &replica, max_bytes));
-            let Some(response) = response.transpose() else { continue };
-            is_urgent |= response.as_ref().map_or(true, PartitionResponse::changes_position);
-            max_bytes = max_bytes.saturating_sub(response.as_ref().map_or(0, |response| response.records.len()));
-            responses.insert(id, response);
+            match response {
+                Ok(None) => continue,
+                Ok(Some(response)) => {
+                    is_urgent |= response.changes_position();
+                    max_bytes = max_bytes.saturating_sub(response.records.len());
+                    responses.insert(id, Ok(response));
+                }
+                Err(error) => {
+                    is_urgent = true;
+                    responses.insert(id, Err(error));
+                }
+            }
             if max_bytes == 0 {
                 break;
             }
@@ -193,7 +221,10 @@ impl FetchSessions {
             return Ok(None);
         }
         let response = replica.read_for(follower, max_bytes.min(allowance))?;
-        Ok(response.inspect(|response| self.throttle.lock().record(response.records.len(), rate, now)))
+        if let Some(response) = &response {
+            self.throttle.lock().record(response.records.len(), rate, now);
+        }
+        Ok(response)
     }
 
     fn replica(&self, id: PartitionId) -> Result<Arc<ClusterReplica>> {
@@ -228,24 +259,38 @@ impl Session {
     /// Checks the session epoch, and returns the time of the previous response.
     fn begin_fetch(&self, epoch: i32) -> Result<Option<MonotonicTime>> {
         let mut progress = self.progress.lock();
-        progress.next_epoch.take_if(|next| *next == epoch).ok_or(Error::InvalidFetchSession)?;
+        if progress.next_epoch != Some(epoch) {
+            return Err(Error::InvalidFetchSession);
+        }
+        progress.next_epoch = None;
         Ok(progress.responded_at)
     }
 
     fn end_fetch(&self, epoch: i32, now: MonotonicTime) {
         let mut progress = self.progress.lock();
-        (progress.next_epoch, progress.responded_at) = (Some(next_session_epoch(epoch)), Some(now));
+        progress.next_epoch = Some(next_session_epoch(epoch));
+        progress.responded_at = Some(now);
     }
 
     fn postpone(&self, id: PartitionId, until: MonotonicTime) {
         self.throttled.push(id);
         let mut progress = self.progress.lock();
-        progress.resume_at = Some(progress.resume_at.map_or(until, |time| time.min(until)));
+        progress.resume_at = match progress.resume_at {
+            Some(resume_at) => Some(resume_at.min(until)),
+            None => Some(until),
+        };
     }
 
     fn resume_throttled(&self, now: MonotonicTime) {
-        if self.progress.lock().resume_at.take_if(|time| *time <= now).is_some() {
-            self.throttled.drain().for_each(|id| self.link.changed.push(id));
+        let mut progress = self.progress.lock();
+        let is_due = progress.resume_at.is_some_and(|time| time <= now);
+        if !is_due {
+            return;
+        }
+        progress.resume_at = None;
+        drop(progress);
+        for id in self.throttled.drain() {
+            self.link.changed.push(id);
         }
     }
 

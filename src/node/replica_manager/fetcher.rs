@@ -45,7 +45,9 @@ impl Fetcher {
             self.changed.ready().await;
             let mut session = Session { node_epoch: self.registry.node_epoch(), ..Session::default() };
             let result = self.run_session(&mut session).await;
-            session.partitions.into_keys().for_each(|id| self.changed.push(id));
+            for id in session.partitions.into_keys() {
+                self.changed.push(id);
+            }
             if result.is_err() {
                 self.executor.sleep(self.config.retry_backoff).await;
             }
@@ -60,13 +62,16 @@ impl Fetcher {
                 return Ok(());
             }
             let response = self.send(request).await?;
-            (session.id, session.epoch) = (response.session_id, next_session_epoch(session.epoch));
+            session.id = response.session_id;
+            session.epoch = next_session_epoch(session.epoch);
             let mut slice = TimeSlice::start(&self.executor);
             for topic in response.responses {
                 for data in topic.partitions {
                     slice.pause_if_expired().await;
                     let id = (topic.topic_id, data.partition_index);
-                    if let Some((fetch, replica)) = session.partitions.get(&id).zip(self.registry.get(id)) {
+                    if let Some(replica) = self.registry.get(id)
+                        && let Some(fetch) = session.partitions.get(&id)
+                    {
                         replica.on_fetch_response(fetch, decode_response(data));
                     }
                 }
@@ -75,15 +80,20 @@ impl Fetcher {
     }
 
     async fn next_request(&self, session: &mut Session) -> FetchRequest {
-        let (mut updated, mut forgotten) = (Vec::new(), Vec::new());
+        let mut updated = Vec::new();
+        let mut forgotten = Vec::new();
         let mut slice = TimeSlice::start(&self.executor);
         for id in self.changed.drain() {
             slice.pause_if_expired().await;
             if let Some(fetch) = self.registry.get(id).and_then(|replica| replica.next_fetch(&self.changed)) {
                 session.partitions.insert(id, fetch);
-                updated.push((id.0, encode_fetch(id.1, &fetch)));
-            } else if session.partitions.remove(&id).is_some() {
-                forgotten.push(id);
+                let (topic_id, index) = id;
+                updated.push((topic_id, encode_fetch(index, &fetch)));
+            } else {
+                let was_in_session = session.partitions.remove(&id).is_some();
+                if was_in_session {
+                    forgotten.push(id);
+                }
             }
         }
         FetchRequest {
@@ -111,11 +121,14 @@ impl Fetcher {
         let interrupt_on_change = async {
             self.changed.ready().await;
             // If this fails, the fetch still returns after its maximum wait.
-            drop(self.router.call(self.leader, &interrupt, deadline).await);
+            let _ = self.router.call(self.leader, &interrupt, deadline).await;
             std::future::pending().await
         };
         let request = ReplicaFetchRequest { fetch };
         let mut response = race(self.router.call(self.leader, &request, deadline), interrupt_on_change).await?.fetch;
-        response.error.take().map_or(Ok(response), Err)
+        match response.error.take() {
+            Some(error) => Err(error),
+            None => Ok(response),
+        }
     }
 }

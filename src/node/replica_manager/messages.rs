@@ -73,13 +73,15 @@ pub(super) fn encode_response(partition_index: u32, response: Result<PartitionRe
 }
 
 pub(super) fn decode_response(data: FetchPartitionData) -> Result<PartitionResponse> {
-    let decision = match (data.error, data.diverging_epoch) {
-        (Some(error), _) => return Err(error),
-        (None, Some(EpochEndOffset { epoch, end_offset })) => {
+    if let Some(error) = data.error {
+        return Err(error);
+    }
+    let decision = match data.diverging_epoch {
+        Some(EpochEndOffset { epoch, end_offset }) => {
             FetchDecision::Diverging { epoch: require(epoch, "diverging epoch")?, end_offset }
         }
-        (None, None) if data.is_out_of_range => FetchDecision::OutOfRange,
-        (None, None) => FetchDecision::Serve,
+        None if data.is_out_of_range => FetchDecision::OutOfRange,
+        None => FetchDecision::Serve,
     };
     let summary = FetchResponse {
         decision,

@@ -25,7 +25,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use super::environment::Environment;
-use super::replica::{Assignment, ClusterReplica, ControllerQueues, Replica, WorkQueue};
+use super::replica::{Assignment, ClusterReplica, ControllerQueues, PartitionId, Replica, WorkQueue};
 use super::router::Router;
 use super::scheduler::Scheduler;
 use crate::config::ClusterConfig;
@@ -84,8 +84,17 @@ impl ReplicaManager {
     ) -> Arc<Self> {
         let registry = Arc::new(Registry::default());
         let sessions = Arc::new(FetchSessions::new(Arc::clone(scheduler.executor()), Arc::clone(&registry)));
-        let (controller_queues, fetchers) = Default::default();
-        Arc::new(Self { env, config, scheduler, router, factory, registry, controller_queues, sessions, fetchers })
+        Arc::new(Self {
+            env,
+            config,
+            scheduler,
+            router,
+            factory,
+            registry,
+            controller_queues: Arc::default(),
+            sessions,
+            fetchers: Mutex::default(),
+        })
     }
 
     pub(super) const fn sessions(&self) -> &Arc<FetchSessions> {
@@ -120,13 +129,15 @@ impl ReplicaManager {
 
     /// Adds a replica, which has no role until the next [`Self::apply_image`].
     pub(super) fn create_replica(&self, topic_id: TopicId, partition: Partition) -> Arc<Replica> {
-        let (name, executor) = (partition.name().clone(), self.scheduler.executor());
+        let name = partition.name().clone();
+        let executor = self.scheduler.executor();
         let id = (topic_id, name.partition);
-        let replication =
-            (self.factory.0)(&ReplicationContext::new(self.env.node_id(), name, self.config.max_replica_lag));
+        let context = ReplicationContext::new(self.env.node_id(), name, self.config.max_replica_lag);
+        let replication = (self.factory.0)(&context);
         let queues = Arc::clone(&self.controller_queues);
         let replica = Arc::new(ClusterReplica::new(id, partition, replication, Arc::clone(executor), queues));
-        self.registry.insert(Arc::clone(&replica), executor.spawn(Arc::clone(&replica).run()));
+        let task = executor.spawn(Arc::clone(&replica).run());
+        self.registry.insert(Arc::clone(&replica), task);
         Replica::in_cluster(replica)
     }
 
@@ -149,48 +160,71 @@ impl ReplicaManager {
         let active_nodes = Arc::new(active_nodes.collect());
         let mut leaders = Vec::new();
         for replica in self.registry.replicas() {
-            let (topic_id, index) = replica.id();
-            let partition = image
-                .partition(topic_id, index)
-                .filter(|partition| partition.state.replicas.contains(&self.env.node_id()));
-            let (Some(topic), Some(partition), Some(_)) = (image.topic_by_id(topic_id), partition, node_epoch) else {
+            if node_epoch.is_none() {
+                replica.resign();
+                continue;
+            }
+            let Some(assignment) = self.assignment(image, replica.id(), &active_nodes) else {
                 replica.resign();
                 continue;
             };
-            let assignment = Assignment {
-                node_id: self.env.node_id(),
-                state: partition.state.clone(),
-                min_isr: topic.min_insync_replicas().min(topic.replication_factor()),
-                accepted_loss_epoch: topic.accepted_loss_epoch(index),
-                reassignment: partition.reassignment.clone(),
-                is_offline: partition.offline_replicas.contains(&self.env.node_id()),
-                active_nodes: Arc::clone(&active_nodes),
-            };
+            if replica.has_assignment(&assignment) {
+                continue;
+            }
             match assignment.state.leader {
-                _ if replica.has_assignment(&assignment) => {}
                 Some(leader) if leader == self.env.node_id() => leaders.push((replica, assignment)),
-                leader => replica.follow(&assignment, leader.map(|leader| self.fetcher(leader))),
+                Some(leader) => replica.follow(&assignment, Some(self.fetcher(leader))),
+                None => replica.follow(&assignment, None),
             }
         }
         self.scheduler.parallel_map(&leaders, |(replica, assignment)| replica.lead(assignment));
     }
 
+    /// Returns the assignment of the local replica, or `None` if `image` has no replica of the partition on this node.
+    fn assignment(
+        &self,
+        image: &MetadataImage,
+        (topic_id, index): PartitionId,
+        active_nodes: &Arc<BTreeMap<NodeId, u64>>,
+    ) -> Option<Assignment> {
+        let node_id = self.env.node_id();
+        let topic = image.topic_by_id(topic_id)?;
+        let partition = image.partition(topic_id, index)?;
+        if !partition.state.replicas.contains(&node_id) {
+            return None;
+        }
+        Some(Assignment {
+            node_id,
+            state: partition.state.clone(),
+            min_isr: topic.min_insync_replicas().min(topic.replication_factor()),
+            accepted_loss_epoch: topic.accepted_loss_epoch(index),
+            reassignment: partition.reassignment.clone(),
+            is_offline: partition.offline_replicas.contains(&node_id),
+            active_nodes: Arc::clone(active_nodes),
+        })
+    }
+
     /// Returns the work queue of the fetcher for `leader`, starting the fetcher if needed.
     fn fetcher(&self, leader: NodeId) -> Arc<WorkQueue> {
-        let start = || {
-            let (executor, changed) = (self.scheduler.executor(), Arc::default());
-            let fetcher = Fetcher {
-                node_id: self.env.node_id(),
-                leader,
-                config: self.config.clone(),
-                executor: Arc::clone(executor),
-                router: Arc::clone(&self.router),
-                registry: Arc::clone(&self.registry),
-                changed: Arc::clone(&changed),
-            };
-            executor.spawn(fetcher.run()).detach();
-            changed
+        let mut fetchers = self.fetchers.lock();
+        let queue = fetchers.entry(leader).or_insert_with(|| self.start_fetcher(leader));
+        Arc::clone(queue)
+    }
+
+    /// Spawns a fetcher for `leader`, and returns its work queue.
+    fn start_fetcher(&self, leader: NodeId) -> Arc<WorkQueue> {
+        let executor = self.scheduler.executor();
+        let changed = Arc::new(WorkQueue::default());
+        let fetcher = Fetcher {
+            node_id: self.env.node_id(),
+            leader,
+            config: self.config.clone(),
+            executor: Arc::clone(executor),
+            router: Arc::clone(&self.router),
+            registry: Arc::clone(&self.registry),
+            changed: Arc::clone(&changed),
         };
-        Arc::clone(self.fetchers.lock().entry(leader).or_insert_with(start))
+        executor.spawn(fetcher.run()).detach();
+        changed
     }
 }

@@ -71,16 +71,20 @@ impl Repairer {
     }
 
     async fn repair_replica(&mut self, replica: &Arc<ClusterReplica>, mut previous: Stalled) -> Stalled {
-        let (partition, mut stalled) = (replica.partition(), Stalled::new());
+        let partition = replica.partition();
+        let mut stalled = Stalled::new();
         if replica.repair_sources().is_none() {
             return previous;
         }
         let segments = partition.corrupt_segments();
         let mut should_replay = segments.is_empty();
         for base in segments {
-            match self.repair_segment(replica, base, previous.remove(&base)).await {
+            let stalled_at = previous.remove(&base);
+            match self.repair_segment(replica, base, stalled_at).await {
                 Ok(None) => should_replay = true,
-                Ok(Some(wanted)) => drop(stalled.insert(base, wanted)),
+                Ok(Some(wanted)) => {
+                    stalled.insert(base, wanted);
+                }
                 Err(error) => {
                     trace::warn(partition.path(), || {
                         format!("failed to repair the segment at offset {base}, retrying: {error}")
@@ -103,29 +107,39 @@ impl Repairer {
         base: Offset,
         stalled_at: Option<WantedRange>,
     ) -> Result<Option<WantedRange>> {
-        let (partition, topic) = (replica.partition().clone(), &replica.partition().name().topic);
+        let partition = replica.partition().clone();
+        let topic = &replica.partition().name().topic;
         // If the previous round stalled, first check that the missing range is available now. Otherwise, the segment
         // would be copied again only to stop at the same place.
-        if let Some(wanted) = stalled_at.filter(|wanted| wanted.is_still_wanted(&partition))
+        if let Some(wanted) = stalled_at
+            && wanted.is_still_wanted(&partition)
             && matches!(self.search(replica, base, &wanted).await, Search::NotFound)
         {
             return Ok(Some(wanted));
         }
         let started = self.executor.run_blocking(move || SegmentRepair::start(&partition, base)).await?;
         let Some(mut repair) = started else { return Ok(None) };
-        let (mut patch, mut restored_bytes) = (None, 0);
+        let mut next_patch: Option<Patch> = None;
+        let mut restored_bytes = 0;
         loop {
-            let fetched: Option<Patch> = patch.take();
-            let advance = move || {
-                fetched.map_or(Ok(()), |patch| repair.fill(&patch))?;
-                repair.advance().map(|step| (repair, step))
+            let patch = next_patch.take();
+            // The repair moves to the blocking pool for each step, and comes back with the result.
+            let advance = move || -> Result<(SegmentRepair, RepairStep)> {
+                if let Some(patch) = patch {
+                    repair.fill(&patch)?;
+                }
+                let step = repair.advance()?;
+                Ok((repair, step))
             };
-            let step;
-            (repair, step) = self.executor.run_blocking(advance).await?;
+            let (advanced, step) = self.executor.run_blocking(advance).await?;
+            repair = advanced;
             match step {
                 RepairStep::Copied => {}
                 RepairStep::Unreadable(wanted) => match self.search(replica, base, &wanted).await {
-                    Search::Found(found) => restored_bytes += patch.insert(found).size_bytes(),
+                    Search::Found(found) => {
+                        restored_bytes += found.size_bytes();
+                        next_patch = Some(found);
+                    }
                     Search::Discard(end) => repair.skip_to(end),
                     Search::NotFound => return Ok(Some(wanted)),
                 },
@@ -148,21 +162,30 @@ impl Repairer {
     /// after every replica that has all committed records has responded.
     async fn search(&mut self, replica: &ClusterReplica, base: Offset, wanted: &WantedRange) -> Search {
         let Some(sources) = replica.repair_sources() else { return Search::NotFound };
-        let ((topic_id, partition), leader_epoch) = (replica.id(), wanted.leader_epoch);
-        let (start_offset, end_offset) = (wanted.offsets.start, wanted.offsets.end);
-
-        let request = RepairFetchRequest { topic_id, partition, leader_epoch, start_offset, end_offset };
-        let (mut lost_end, mut is_lost, local) = (end_offset, true, self.node_id);
+        let (topic_id, partition) = replica.id();
+        let start_offset = wanted.offsets.start;
+        let end_offset = wanted.offsets.end;
+        let request =
+            RepairFetchRequest { topic_id, partition, leader_epoch: wanted.leader_epoch, start_offset, end_offset };
         let log = replica.partition().clone();
         let is_compacted = self.executor.run_blocking(move || log.config().cleanup_policy.compacts()).await;
-        let (mut last_resort, mut awaits_electable) = (None, false);
-        for (node, is_active) in sources.into_iter().filter(|(node, _)| *node != local) {
+
+        let mut is_lost = true;
+        let mut lost_end = end_offset;
+        let mut last_resort = None;
+        // Whether a replica that has all committed records has failed to respond.
+        let mut awaits_electable = false;
+        for (node, is_active) in sources {
+            if node == self.node_id {
+                continue;
+            }
             if !is_active || self.unreachable.contains(&node) {
                 is_lost = false;
                 awaits_electable |= replica.is_electable(node);
                 continue;
             }
-            match self.router.call(node, &request, self.executor.now().after(self.request_timeout)).await {
+            let deadline = self.executor.now().after(self.request_timeout);
+            match self.router.call(node, &request, deadline).await {
                 Ok(RepairFetchResponse { records, next_offset, is_intact }) => {
                     match Patch::new(wanted, records, next_offset) {
                         Some(patch) if !is_compacted => return Search::Found(patch),
@@ -170,7 +193,9 @@ impl Repairer {
                             replica.copy_log_again();
                             return Search::NotFound;
                         }
-                        Some(patch) => last_resort = last_resort.or(Some(patch)),
+                        Some(patch) => {
+                            last_resort.get_or_insert(patch);
+                        }
                         None => is_lost = false,
                     }
                 }
@@ -191,8 +216,12 @@ impl Repairer {
         if let Some(patch) = last_resort {
             return if awaits_electable { Search::NotFound } else { Search::Found(patch) };
         }
+        if !is_lost {
+            return Search::NotFound;
+        }
         let partition = replica.partition();
-        if is_lost && partition.mark_unrepairable(base) {
+        let is_newly_marked = partition.mark_unrepairable(base);
+        if is_newly_marked {
             trace::warn(partition.path(), || {
                 format!(
                     "no replica has the offsets {start_offset}..{lost_end}; restore the segment from a backup, or call \
@@ -200,22 +229,24 @@ impl Repairer {
                 )
             });
         }
-        if is_lost && partition.is_loss_acknowledged(base) { Search::Discard(lost_end) } else { Search::NotFound }
+        if partition.is_loss_acknowledged(base) { Search::Discard(lost_end) } else { Search::NotFound }
     }
 }
 
 /// Registers the handler that serves ranges to other nodes that are repairing their replicas.
 pub(super) fn register_handler(router: &Router, executor: &Arc<Executor>, registry: &Arc<Registry>) {
-    let (executor, registry) = (Arc::clone(executor), Arc::clone(registry));
+    let executor = Arc::clone(executor);
+    let registry = Arc::clone(registry);
     router.register(move |_, request: RepairFetchRequest| {
-        let (executor, replica) = (Arc::clone(&executor), registry.get((request.topic_id, request.partition)));
+        let executor = Arc::clone(&executor);
+        let replica = registry.get((request.topic_id, request.partition));
         async move {
             let replica = replica.ok_or(Error::UnknownTopicId { id: request.topic_id })?;
             let wanted =
                 WantedRange { offsets: request.start_offset..request.end_offset, leader_epoch: request.leader_epoch };
             let is_intact = !replica.partition().needs_repair();
-            let (records, next_offset) =
-                executor.run_scan(move || replica.partition().read_for_repair(&wanted)).await?;
+            let read = move || replica.partition().read_for_repair(&wanted);
+            let (records, next_offset) = executor.run_scan(read).await?;
             Ok(RepairFetchResponse { records, next_offset, is_intact })
         }
     });

@@ -103,20 +103,38 @@ impl Reporter {
     async fn send_isr_changes(self: Arc<Self>) {
         loop {
             self.queues.isr_changes.ready().await;
-            let ids = self.queues.isr_changes.drain().take(MAX_CHANGES_PER_REQUEST);
-            let changes: Vec<_> = ids.filter_map(|id| Some((id, self.registry.get(id)?.take_isr_change()?))).collect();
-            let Some(node_epoch) = self.registry.node_epoch().filter(|_| !changes.is_empty()) else { continue };
+            let changes = self.take_isr_changes();
+            let Some(node_epoch) = self.registry.node_epoch() else { continue };
+            if changes.is_empty() {
+                continue;
+            }
             let request = changes.iter().map(|(id, change)| to_command(*id, change)).collect();
             let results = self.controller.alter_partition(node_epoch, request).await.unwrap_or_default();
             for (index, (id, change)) in changes.iter().enumerate() {
                 if let Some(replica) = self.registry.get(*id) {
-                    replica.on_isr_outcome(change, results.get(index).map_or(IsrOutcome::Unknown, to_outcome));
+                    let outcome = match results.get(index) {
+                        Some(result) => to_outcome(result),
+                        None => IsrOutcome::Unknown,
+                    };
+                    replica.on_isr_outcome(change, outcome);
                 }
             }
             if !results.iter().any(Result::is_ok) {
                 self.executor.sleep(self.retry_backoff).await;
             }
         }
+    }
+
+    /// Takes the changes for one request from the queued replicas.
+    fn take_isr_changes(&self) -> Vec<(PartitionId, IsrChange)> {
+        let mut changes = Vec::new();
+        for id in self.queues.isr_changes.drain().take(MAX_CHANGES_PER_REQUEST) {
+            let Some(replica) = self.registry.get(id) else { continue };
+            if let Some(change) = replica.take_isr_change() {
+                changes.push((id, change));
+            }
+        }
+        changes
     }
 
     /// Reports failed replicas and reopens them. Recovery can drop records, so a replica is reopened only after the

@@ -26,7 +26,8 @@ impl Throttle {
 
     /// Records bytes that were sent. They may exceed the allowance, because batches are never split.
     pub(super) fn record(&mut self, bytes: usize, rate: NonZeroU64, now: MonotonicTime) {
-        (self.bytes, self.updated_at) = (self.level(rate, now).saturating_add(bytes as u64), now);
+        self.bytes = self.level(rate, now).saturating_add(bytes as u64);
+        self.updated_at = now;
     }
 
     /// Returns the time at which the bucket is empty.

@@ -132,7 +132,10 @@ pub(super) fn payload_len(payload: &Encoded) -> usize {
 }
 
 pub(super) fn response_len(response: &RawResponse) -> usize {
-    response.as_ref().map_or_else(Bytes::len, payload_len)
+    match response {
+        Ok(payload) => payload_len(payload),
+        Err(error) => error.len(),
+    }
 }
 
 /// A well-formed frame.
@@ -159,7 +162,8 @@ impl Envelope {
             Body::Query(Query::Request { window, timeout, request }) => {
                 header.put_i16(request.api_key);
                 header.put_i16(request.api_version);
-                header.put_u32(u32::try_from(timeout.as_nanos().div_ceil(1_000_000)).unwrap_or(u32::MAX));
+                let timeout_millis = timeout.as_nanos().div_ceil(1_000_000);
+                header.put_u32(u32::try_from(timeout_millis).unwrap_or(u32::MAX));
                 header.put_u64(window.next_id);
                 put_len(&mut header, window.outstanding.len());
                 for id in window.outstanding {
@@ -244,13 +248,19 @@ fn checksum(first: &[u8], rest: &[Bytes]) -> u32 {
 /// Decodes a frame that a node of the cluster `own_cluster_id` received. Returns `None` if it is malformed.
 pub(super) fn decode(frame: Frame, own_cluster_id: &str) -> Option<Decoded> {
     let mut reader = FrameReader { remaining: frame.len(), chunks: frame.into_chunks().into() };
-    if reader.remaining > MAX_FRAME_BYTES || reader.u32()? != checksum(&[], reader.chunks.make_contiguous()) {
+    if reader.remaining > MAX_FRAME_BYTES {
+        return None;
+    }
+    let stored_checksum = reader.u32()?;
+    if stored_checksum != checksum(&[], reader.chunks.make_contiguous()) {
         return None;
     }
     let version = u16::from_be_bytes(reader.array()?);
     let [kind] = reader.array()?;
     let is_bulk = kind & BULK_FLAG != 0;
-    let mut call = CallId { incarnation: reader.u64()?, correlation_id: reader.u64()?, session: NO_SESSION, is_bulk };
+    let incarnation = reader.u64()?;
+    let correlation_id = reader.u64()?;
+    let mut call = CallId { incarnation, correlation_id, session: NO_SESSION, is_bulk };
     let cluster_id = reader.bytes(MAX_CLUSTER_ID_BYTES)?;
     if kind == REJECTION {
         return Some(Decoded::Rejection { call, version, cluster_id: String::from_utf8(cluster_id).ok()? });
@@ -268,10 +278,16 @@ pub(super) fn decode(frame: Frame, own_cluster_id: &str) -> Option<Decoded> {
         MISSING => Body::Reply(Reply::Missing { attempt: reader.u32()? }),
         COMPLETED => Body::Reply(Reply::Completed { attempt: reader.u32()? }),
         EXPIRED => Body::Reply(Reply::Expired),
-        NEW_SESSION => Body::Reply(Reply::NewSession(reader.u64().filter(|session| *session != NO_SESSION)?)),
+        NEW_SESSION => match reader.u64()? {
+            NO_SESSION => return None,
+            session => Body::Reply(Reply::NewSession(session)),
+        },
         _ => return None,
     };
-    (reader.remaining == 0).then_some(Decoded::Envelope(Envelope { call, body }))
+    if reader.remaining > 0 {
+        return None;
+    }
+    Some(Decoded::Envelope(Envelope { call, body }))
 }
 
 /// Reads fields that may span the chunks of a frame.
@@ -297,7 +313,8 @@ impl FrameReader {
 
     fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
         let mut array = [0; N];
-        self.fill(&mut array).map(|()| array)
+        self.fill(&mut array)?;
+        Some(array)
     }
 
     fn u32(&mut self) -> Option<u32> {
@@ -309,19 +326,31 @@ impl FrameReader {
     }
 
     fn len_prefix(&mut self, max: usize) -> Option<usize> {
-        usize::try_from(self.u32()?).ok().filter(|len| *len <= max.min(self.remaining))
+        let len = usize::try_from(self.u32()?).ok()?;
+        if len > max || len > self.remaining {
+            return None;
+        }
+        Some(len)
     }
 
     fn bytes(&mut self, max_len: usize) -> Option<Vec<u8>> {
-        let mut bytes = vec![0; self.len_prefix(max_len)?];
-        self.fill(&mut bytes).map(|()| bytes)
+        let len = self.len_prefix(max_len)?;
+        let mut bytes = vec![0; len];
+        self.fill(&mut bytes)?;
+        Some(bytes)
     }
 
     fn request(&mut self) -> Option<Query> {
-        let (api_key, api_version) = (i16::from_be_bytes(self.array()?), i16::from_be_bytes(self.array()?));
+        let api_key = i16::from_be_bytes(self.array()?);
+        let api_version = i16::from_be_bytes(self.array()?);
         let timeout = Duration::from_millis(self.u32()?.into());
         let next_id = self.u64()?;
-        let outstanding = (0..self.len_prefix(MAX_WINDOW_LEN)?).map(|_| self.u64()).collect::<Option<Vec<_>>>()?;
+        let count = self.len_prefix(MAX_WINDOW_LEN)?;
+        let mut outstanding = Vec::new();
+        for _ in 0..count {
+            outstanding.push(self.u64()?);
+        }
+        // The ids must be strictly ascending, and below `next_id`.
         if !outstanding.iter().chain([&next_id]).is_sorted_by(|a, b| a < b) {
             return None;
         }

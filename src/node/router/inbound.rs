@@ -68,7 +68,8 @@ impl Inbound {
     pub(super) fn on_query(&mut self, from: NodeId, call: CallId, query: Query, now: MonotonicTime) -> Option<Action> {
         let key = (from, call.incarnation);
         let Some(session) = self.sessions.get_mut(&key) else {
-            return Some(Action::Reply(Reply::NewSession(self.open_session(key, now))));
+            let session_id = self.open_session(key, now);
+            return Some(Action::Reply(Reply::NewSession(session_id)));
         };
         session.last_used = now;
         if session.id != call.session {
@@ -78,7 +79,10 @@ impl Inbound {
         match query {
             Query::Request { window, timeout, request } => {
                 session.apply(&window);
-                let state = session.calls.get_mut(&id).filter(|state| matches!(state, CallState::Expected))?;
+                let state = session.calls.get_mut(&id)?;
+                if !matches!(state, CallState::Expected) {
+                    return None;
+                }
                 let running = self.running.entry(request.api_key).or_default();
                 let permit = Permit { api_key: request.api_key, bytes: payload_len(&request.payload) };
                 if running.handlers >= MAX_HANDLERS_PER_API || running.bytes + permit.bytes > MAX_REQUEST_BYTES_PER_API
@@ -107,12 +111,13 @@ impl Inbound {
         response: RawResponse,
         now: MonotonicTime,
     ) {
-        self.running.entry(permit.api_key).and_modify(|running| {
+        if let Some(running) = self.running.get_mut(&permit.api_key) {
             running.handlers -= 1;
             running.bytes -= permit.bytes;
-        });
-        let session = self.sessions.get_mut(&(from, call.incarnation)).filter(|session| session.id == call.session);
-        if let Some(session) = session {
+        }
+        if let Some(session) = self.sessions.get_mut(&(from, call.incarnation))
+            && session.id == call.session
+        {
             session.cache(call.correlation_id, response, now);
         }
     }
@@ -196,6 +201,12 @@ impl Session {
     }
 
     fn cached_bytes(&self) -> usize {
-        self.calls.values().map(|state| if let CallState::Completed { len, .. } = state { *len } else { 0 }).sum()
+        let mut bytes = 0;
+        for state in self.calls.values() {
+            if let CallState::Completed { len, .. } = state {
+                bytes += len;
+            }
+        }
+        bytes
     }
 }

@@ -32,6 +32,10 @@ impl Leader {
             _ => Err(Error::LeaderNotAvailable { partition: (&*topic.name, partition).into() }),
         }
     }
+
+    fn is_standalone(&self) -> bool {
+        self.replica.as_ref().is_some_and(|replica| replica.is_standalone())
+    }
 }
 
 /// Returns `true` if `error` means that a request went to the wrong node, or to one that is unreachable or not ready.
@@ -60,7 +64,7 @@ pub(crate) const fn is_routing_error(error: &Error) -> bool {
     )
 }
 
-type Attempt<'a, T> = Box<dyn FnMut(Leader) -> BoxFuture<'a, Result<T>> + Send + 'a>;
+pub(super) type Attempt<'a, T> = Box<dyn FnMut(Leader) -> BoxFuture<'a, Result<T>> + Send + 'a>;
 
 /// The arguments of `Router::call_leader`.
 pub(super) struct LeaderCall<'a> {
@@ -74,14 +78,16 @@ pub(super) struct LeaderCall<'a> {
 impl<'a> LeaderCall<'a> {
     pub(super) async fn run<T>(self, mut backoff: Backoff, mut attempt: Attempt<'a, T>) -> Result<T> {
         loop {
-            let (tried, error) = match self.leader() {
+            let (tried_epoch, error) = match self.leader() {
                 Ok(leader) => {
-                    match race(attempt(leader.clone()), async { Err(self.give_up_on(&leader).await) }).await {
-                        // Never retry in a standalone log, which has no other leader or newer metadata to wait for.
-                        result if leader.replica.as_ref().is_some_and(|replica| replica.is_standalone()) => {
-                            return result;
-                        }
-                        Err(error) if is_routing_error(&error) => (Some(leader), error),
+                    let give_up = async { Err(self.give_up_on(&leader).await) };
+                    let result = race(attempt(leader.clone()), give_up).await;
+                    // Never retry in a standalone log, which has no other leader or newer metadata to wait for.
+                    if leader.is_standalone() {
+                        return result;
+                    }
+                    match result {
+                        Err(error) if is_routing_error(&error) => (Some(leader.epoch), error),
                         result => return result,
                     }
                 }
@@ -89,9 +95,9 @@ impl<'a> LeaderCall<'a> {
                 Err(error) => return Err(error),
             };
             let retry_at = self.executor.now().after(backoff.next_delay()).min(self.deadline);
-            let tried = tried.map(|leader| leader.epoch);
-            let new_epoch = self.wait_for(|leader| leader.map(|leader| leader.epoch) != tried);
-            if self.executor.timeout_at(retry_at, new_epoch).await.is_some() {
+            let new_epoch = self.wait_for(|leader| leader.map(|leader| leader.epoch) != tried_epoch);
+            let has_new_epoch = self.executor.timeout_at(retry_at, new_epoch).await.is_some();
+            if has_new_epoch {
                 backoff.reset();
             }
             if self.executor.now() >= self.deadline {
@@ -107,10 +113,14 @@ impl<'a> LeaderCall<'a> {
     /// Returns a timeout error once the deadline passes or a remote leader is replaced. A change of a local leader is
     /// ignored, because the attempt itself fails if the replica loses its leadership.
     async fn give_up_on(&self, leader: &Leader) -> Error {
+        let is_replaced = |current: Option<Leader>| match current {
+            Some(current) => current.node != leader.node,
+            None => true,
+        };
         let replaced = async {
             match leader.replica {
                 Some(_) => pending().await,
-                None => self.wait_for(|current| current.is_none_or(|current| current.node != leader.node)).await,
+                None => self.wait_for(is_replaced).await,
             }
         };
         self.executor.timeout_at(self.deadline, replaced).await;

@@ -37,7 +37,6 @@ use std::fmt;
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
-use std::task::Waker;
 use std::time::Duration;
 
 use self::envelope::{
@@ -127,7 +126,9 @@ impl Router {
 
     /// Returns the receiver of frames for the scheduler, or `None` in a standalone log.
     pub(super) fn poller(&self) -> Option<Weak<dyn NetworkPoller>> {
-        self.transport.as_ref().map(|_| Weak::clone(&self.this) as _)
+        self.transport.as_ref()?;
+        let poller: Weak<Self> = Weak::clone(&self.this);
+        Some(poller)
     }
 
     /// Sets the handler for requests of type `R`. Call this before the scheduler starts. The handler is dropped at
@@ -137,8 +138,12 @@ impl Router {
         F: Future<Output = Result<R::Response>> + Send + 'static,
     {
         let handler: Handler = Arc::new(move |context, payload| {
-            let response = handler(context, R::decode(context.from, &payload.body, &payload.error_details)?);
-            Ok(Box::pin(async move { Ok(response.await?.encode()) }))
+            let request = R::decode(context.from, &payload.body, &payload.error_details)?;
+            let handling = handler(context, request);
+            Ok(Box::pin(async move {
+                let response = handling.await?;
+                Ok(response.encode())
+            }))
         });
         let previous = self.handlers.lock().insert((R::API_KEY, R::VERSION), handler);
         debug_assert!(previous.is_none(), "API key {} has two handlers", R::API_KEY);
@@ -183,12 +188,16 @@ impl Router {
         mut attempt: impl FnMut(Leader) -> F + Send + 'a,
     ) -> BoxFuture<'a, Result<T>> {
         let call = leader::LeaderCall { executor: &self.executor, topics, topic, partition, deadline };
-        Box::pin(call.run(self.backoff(), Box::new(move |leader| Box::pin(attempt(leader)))))
+        let attempt: leader::Attempt<'a, T> = Box::new(move |leader| Box::pin(attempt(leader)));
+        Box::pin(call.run(self.backoff(), attempt))
     }
 
     /// Returns a backoff that starts at the cluster's `retry_backoff`.
     pub(crate) fn backoff(&self) -> Backoff {
-        self.env.cluster().map_or_else(Backoff::new, |cluster| Backoff::starting_at(cluster.retry_backoff))
+        match self.env.cluster() {
+            Some(cluster) => Backoff::starting_at(cluster.retry_backoff),
+            None => Backoff::new(),
+        }
     }
 
     /// Returns the number of received frames that could not be decoded.
@@ -203,13 +212,16 @@ impl Router {
 
     /// Drops the handlers and cached responses, fails the outstanding calls and closes the transport.
     pub(super) fn shut_down(&self) {
-        if self.is_closed.swap(true, Ordering::AcqRel) {
+        let was_closed = self.is_closed.swap(true, Ordering::AcqRel);
+        if was_closed {
             return;
         }
         let _dropped_after_unlock = std::mem::take(&mut *self.handlers.lock());
         self.inbound.lock().expire(MonotonicTime(u64::MAX));
         let wakers: Vec<_> = self.outbound.lock().values_mut().flat_map(Outbound::fail_all).collect();
-        wakers.into_iter().for_each(Waker::wake);
+        for waker in wakers {
+            waker.wake();
+        }
         if let Some(transport) = &self.transport {
             transport.close();
         }
@@ -225,10 +237,14 @@ impl Router {
             }
             match self.exchange(to, &request, deadline).await {
                 Outcome::Response(Ok(response)) => Ok(response),
-                Outcome::Response(Err(bytes)) => {
-                    Err(decode_error(to, &bytes).unwrap_or_else(|error| self.malformed(error.into())))
+                Outcome::Response(Err(bytes)) => match decode_error(to, &bytes) {
+                    Ok(remote_error) => Err(remote_error),
+                    Err(error) => Err(self.malformed(error.into())),
+                },
+                Outcome::Unknown => {
+                    self.env.check_open()?;
+                    Err(Error::RequestTimedOut { node: to })
                 }
-                Outcome::Unknown => self.env.check_open().and(Err(Error::RequestTimedOut { node: to })),
                 Outcome::Rejected { version: VERSION, cluster_id } => Err(Error::InconsistentClusterId {
                     path: self.env.directory().to_owned(),
                     found: format!("cluster {}", self.cluster_id()),
@@ -268,7 +284,9 @@ impl Router {
     }
 
     fn with_peer<T>(&self, node: NodeId, operation: impl FnOnce(&mut Outbound) -> T) -> T {
-        operation(self.outbound.lock().entry(node).or_insert_with(|| Outbound::new(self.incarnation)))
+        let mut outbound = self.outbound.lock();
+        let peer = outbound.entry(node).or_insert_with(|| Outbound::new(self.incarnation));
+        operation(peer)
     }
 
     fn on_frame(&self, from: NodeId, frame: Option<Decoded>) {
@@ -280,12 +298,7 @@ impl Router {
                 self.send_frame(from, envelope::encode_rejection(call, self.cluster_id()));
             }
             Some(Decoded::Rejection { call, version, cluster_id }) => {
-                if call.incarnation == self.incarnation
-                    && let Some(peer) = self.outbound.lock().get_mut(&from)
-                    && let Some(waker) = peer.finish(call.correlation_id, Outcome::Rejected { version, cluster_id })
-                {
-                    waker.wake();
-                }
+                self.on_rejection(from, call, Outcome::Rejected { version, cluster_id });
             }
             None => {
                 self.malformed_frames.fetch_add(1, Ordering::Relaxed);
@@ -293,12 +306,27 @@ impl Router {
         }
     }
 
+    fn on_rejection(&self, from: NodeId, call: CallId, outcome: Outcome) {
+        if call.incarnation != self.incarnation {
+            return;
+        }
+        let mut outbound = self.outbound.lock();
+        let Some(peer) = outbound.get_mut(&from) else { return };
+        if let Some(waker) = peer.finish(call.correlation_id, outcome) {
+            waker.wake();
+        }
+    }
+
     fn on_reply(&self, from: NodeId, call: CallId, reply: Reply) {
         let now = self.executor.now();
-        let Some(effects) = self.outbound.lock().get_mut(&from).map(|peer| peer.on_reply(call, reply, now)) else {
-            return;
+        let effects = {
+            let mut outbound = self.outbound.lock();
+            let Some(peer) = outbound.get_mut(&from) else { return };
+            peer.on_reply(call, reply, now)
         };
-        effects.wake.into_iter().for_each(Waker::wake);
+        for waker in effects.wake {
+            waker.wake();
+        }
         for envelope in effects.send {
             self.send(from, envelope);
         }
@@ -342,21 +370,27 @@ impl Router {
     }
 
     fn handler(&self, request: &RawRequest) -> Result<Handler> {
-        let (key, version) = (request.api_key, request.api_version);
-        self.handlers.lock().get(&(key, version)).cloned().ok_or_else(|| {
-            self.rejected_frames.fetch_add(1, Ordering::Relaxed);
-            Error::UnsupportedProtocol {
-                node: self.env.node_id(),
-                feature: format!("version {version} of API key {key}"),
-            }
+        let key = request.api_key;
+        let version = request.api_version;
+        let handlers = self.handlers.lock();
+        if let Some(handler) = handlers.get(&(key, version)) {
+            return Ok(Arc::clone(handler));
+        }
+        self.rejected_frames.fetch_add(1, Ordering::Relaxed);
+        Err(Error::UnsupportedProtocol {
+            node: self.env.node_id(),
+            feature: format!("version {version} of API key {key}"),
         })
     }
 
     async fn run_handler(&self, handler: &Handler, context: RequestContext, payload: Encoded) -> Result<Encoded> {
-        let response = handler(context, payload).map_err(|error| self.malformed(error))?;
-        let response = self.executor.timeout_at(context.deadline, response).await;
-        let response = response.ok_or(Error::RequestTimedOut { node: self.env.node_id() })??;
-        check_size(&response).map(|()| response)
+        let handling = handler(context, payload).map_err(|error| self.malformed(error))?;
+        let Some(result) = self.executor.timeout_at(context.deadline, handling).await else {
+            return Err(Error::RequestTimedOut { node: self.env.node_id() });
+        };
+        let response = result?;
+        check_size(&response)?;
+        Ok(response)
     }
 
     async fn expire_responses(self: Arc<Self>) {
@@ -377,7 +411,10 @@ impl Router {
     }
 
     fn cluster_id(&self) -> &str {
-        self.env.cluster().map_or("", |cluster| &cluster.id)
+        match self.env.cluster() {
+            Some(cluster) => &cluster.id,
+            None => "",
+        }
     }
 
     /// Counts a message that could not be decoded, and returns `error`.
@@ -389,9 +426,8 @@ impl Router {
 
 impl NetworkPoller for Router {
     fn poll(&self, timeout: Duration) -> bool {
-        let Some((from, frame)) = self.transport.as_ref().and_then(|transport| transport.recv(timeout)) else {
-            return false;
-        };
+        let Some(transport) = &self.transport else { return false };
+        let Some((from, frame)) = transport.recv(timeout) else { return false };
         let decoded = envelope::decode(frame, self.cluster_id());
         self.dispatch_sequence.fetch_add(1, Ordering::Relaxed);
         self.executor.call_then_poll_tasks(|| self.on_frame(from, decoded));
@@ -400,13 +436,16 @@ impl NetworkPoller for Router {
     }
 
     fn receive(&self, timeout: Duration) {
-        if let Some((from, frame)) = self.transport.as_ref().and_then(|transport| transport.recv(timeout)) {
+        let Some(transport) = &self.transport else { return };
+        if let Some((from, frame)) = transport.recv(timeout) {
             self.on_frame(from, envelope::decode(frame, self.cluster_id()));
         }
     }
 
     fn current_dispatch(&self) -> Option<u64> {
-        Some(self.dispatch_sequence.load(Ordering::Relaxed)).filter(|sequence| sequence % 2 == 1)
+        let sequence = self.dispatch_sequence.load(Ordering::Relaxed);
+        let is_dispatching = sequence % 2 == 1;
+        if is_dispatching { Some(sequence) } else { None }
     }
 
     fn close(&self) {
@@ -438,12 +477,14 @@ impl Drop for CallGuard<'_> {
 /// may open the log with the same seed every time.
 fn new_incarnation(env: &Environment) -> u64 {
     let now = env.now();
-    mix_seed(mix_seed(env.next_seed(), now.wall.0.cast_unsigned()).rotate_left(32), now.monotonic.0)
+    let seed = mix_seed(env.next_seed(), now.wall.0.cast_unsigned());
+    mix_seed(seed.rotate_left(32), now.monotonic.0)
 }
 
 fn check_size(payload: &Encoded) -> Result<()> {
-    match payload_len(payload) {
-        size if size > MAX_PAYLOAD_BYTES => Err(Error::RequestTooLarge { size, limit: MAX_PAYLOAD_BYTES }),
-        _ => Ok(()),
+    let size = payload_len(payload);
+    if size > MAX_PAYLOAD_BYTES {
+        return Err(Error::RequestTooLarge { size, limit: MAX_PAYLOAD_BYTES });
     }
+    Ok(())
 }

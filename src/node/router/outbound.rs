@@ -79,18 +79,20 @@ impl Outbound {
 
     /// Returns a probe for a call, or `None` if it has finished.
     pub(super) fn probe(&self, id: u64) -> Option<Envelope> {
-        Some(self.envelope(id, Query::Probe { attempt: self.unfinished(id)?.attempt }))
+        let call = self.unfinished(id)?;
+        Some(self.envelope(id, Query::Probe { attempt: call.attempt }))
     }
 
     /// Takes the outcome of a call, or stores `waker` until there is one.
     pub(super) fn poll(&mut self, id: u64, waker: &Waker) -> Poll<Outcome> {
-        match self.calls.get_mut(&id) {
-            Some(call) if call.outcome.is_none() => {
-                call.waker = Some(waker.clone());
-                Poll::Pending
-            }
-            _ => Poll::Ready(self.calls.remove(&id).and_then(|call| call.outcome).unwrap_or(Outcome::Unknown)),
+        if let Some(call) = self.calls.get_mut(&id)
+            && call.outcome.is_none()
+        {
+            call.waker = Some(waker.clone());
+            return Poll::Pending;
         }
+        let Some(call) = self.calls.remove(&id) else { return Poll::Ready(Outcome::Unknown) };
+        Poll::Ready(call.outcome.unwrap_or(Outcome::Unknown))
     }
 
     /// Forgets a call. The next request tells the peer not to start it.
@@ -99,25 +101,38 @@ impl Outbound {
     }
 
     pub(super) fn on_reply(&mut self, call: CallId, reply: Reply, now: MonotonicTime) -> Effects {
-        let (id, mut effects) = (call.correlation_id, Effects::default());
+        let id = call.correlation_id;
+        let mut effects = Effects::default();
         if call.incarnation != self.incarnation || call.session != self.session {
             return effects;
         }
         match reply {
-            Reply::Response(response) => effects.wake.extend(self.finish(id, Outcome::Response(response))),
-            Reply::Expired => effects.wake.extend(self.finish(id, Outcome::Unknown)),
+            Reply::Response(response) => {
+                if let Some(waker) = self.finish(id, Outcome::Response(response)) {
+                    effects.wake.push(waker);
+                }
+            }
+            Reply::Expired => {
+                if let Some(waker) = self.finish(id, Outcome::Unknown) {
+                    effects.wake.push(waker);
+                }
+            }
             Reply::Missing { attempt } => {
-                if self.begin_attempt_after(id, attempt) {
-                    effects.send.extend(self.request(id, now));
+                let is_new_attempt = self.begin_attempt_after(id, attempt);
+                if is_new_attempt && let Some(request) = self.request(id, now) {
+                    effects.send.push(request);
                 }
             }
             Reply::Completed { attempt } => {
-                if self.begin_attempt_after(id, attempt) {
+                let is_new_attempt = self.begin_attempt_after(id, attempt);
+                if is_new_attempt {
                     effects.send.push(self.envelope(id, Query::ResendResponse));
                 }
             }
             Reply::NewSession(session) => {
-                if std::mem::replace(&mut self.session, session) == NO_SESSION {
+                let is_first_session = self.session == NO_SESSION;
+                self.session = session;
+                if is_first_session {
                     effects.send.extend(self.calls.keys().filter_map(|id| self.request(*id, now)));
                 } else {
                     // The peer has forgotten the old session. Do not resend the outstanding calls, because it may have
@@ -136,7 +151,13 @@ impl Outbound {
 
     /// Finishes all calls with an unknown outcome, and returns their wakers.
     pub(super) fn fail_all(&mut self) -> Vec<Waker> {
-        self.calls.values_mut().filter_map(|call| call.finish(Outcome::Unknown)).collect()
+        let mut wakers = Vec::new();
+        for call in self.calls.values_mut() {
+            if let Some(waker) = call.finish(Outcome::Unknown) {
+                wakers.push(waker);
+            }
+        }
+        wakers
     }
 
     /// Starts a call's next attempt. Does nothing and returns `false` if the call has finished or `attempt` is
@@ -159,7 +180,8 @@ impl Outbound {
         let call = self.unfinished(id)?;
         let outstanding = self.calls.iter().filter(|(_, call)| call.outcome.is_none()).map(|(id, _)| *id).collect();
         let window = Window { next_id: self.next_id, outstanding };
-        let (timeout, request) = (call.deadline.since(now), call.request.clone());
+        let timeout = call.deadline.since(now);
+        let request = call.request.clone();
         Some(self.envelope(id, Query::Request { window, timeout, request }))
     }
 
@@ -172,7 +194,9 @@ impl Outbound {
 
 impl Call {
     fn finish(&mut self, outcome: Outcome) -> Option<Waker> {
-        self.outcome.get_or_insert(outcome);
+        if self.outcome.is_none() {
+            self.outcome = Some(outcome);
+        }
         self.waker.take()
     }
 }

@@ -66,44 +66,55 @@ impl TransactionClient {
         producer_ids: Arc<ProducerIdManager>,
         groups: Arc<GroupCoordinator>,
     ) -> Self {
-        let coordinator = {
-            let (env, scheduler, topics) = (Arc::clone(&env), Arc::clone(&scheduler), Arc::clone(&topics));
-            if env.cluster().is_some() {
-                let (executor, router) = (Arc::clone(scheduler.executor()), Arc::clone(&router));
-                let markers = MarkerChannel::new(
-                    Arc::clone(&env),
-                    Arc::clone(&executor),
-                    Arc::clone(&topics),
-                    Arc::clone(&router),
-                    groups,
-                );
-                let runtime = CoordinatorRuntime::new(Arc::clone(&env), scheduler, Arc::clone(&topics), controller);
-                let coordinator = ClusterCoordinator::new(
-                    Arc::clone(&env),
-                    Arc::clone(&executor),
-                    Arc::clone(&topics),
-                    producer_ids,
-                    markers,
-                    runtime,
-                );
-                let hanging = HangingTransactions {
-                    env,
-                    executor: Arc::clone(&executor),
-                    router,
-                    metadata,
-                    topics,
-                    coordinator: Arc::clone(&coordinator),
-                };
-                executor.spawn(hanging.run()).detach();
-                Coordinator::Cluster(coordinator)
-            } else {
-                let coordinator =
-                    StandaloneCoordinator::new(env, scheduler, metadata, topics, controller, producer_ids, groups);
-                Coordinator::Standalone(coordinator)
-            }
+        let coordinator = if env.cluster().is_some() {
+            let executor = scheduler.executor();
+            let markers = MarkerChannel::new(
+                Arc::clone(&env),
+                Arc::clone(executor),
+                Arc::clone(&topics),
+                Arc::clone(&router),
+                groups,
+            );
+            let runtime =
+                CoordinatorRuntime::new(Arc::clone(&env), Arc::clone(&scheduler), Arc::clone(&topics), controller);
+            let coordinator = ClusterCoordinator::new(
+                Arc::clone(&env),
+                Arc::clone(executor),
+                Arc::clone(&topics),
+                producer_ids,
+                markers,
+                runtime,
+            );
+            let hanging = HangingTransactions {
+                env: Arc::clone(&env),
+                executor: Arc::clone(executor),
+                router: Arc::clone(&router),
+                metadata,
+                topics: Arc::clone(&topics),
+                coordinator: Arc::clone(&coordinator),
+            };
+            executor.spawn(hanging.run()).detach();
+            Coordinator::Cluster(coordinator)
+        } else {
+            Coordinator::Standalone(StandaloneCoordinator::new(
+                Arc::clone(&env),
+                Arc::clone(&scheduler),
+                metadata,
+                Arc::clone(&topics),
+                controller,
+                producer_ids,
+                groups,
+            ))
         };
-        let (pending_aborts, abort_finished) = (AtomicUsize::new(0), Notify::default());
-        Self { env, scheduler, topics, router, coordinator, pending_aborts, abort_finished }
+        Self {
+            env,
+            scheduler,
+            topics,
+            router,
+            coordinator,
+            pending_aborts: AtomicUsize::new(0),
+            abort_finished: Notify::default(),
+        }
     }
 
     pub(in crate::node) fn start(&self) {
@@ -130,7 +141,8 @@ impl TransactionClient {
     pub(crate) fn init_producer_id(&self, id: &str, timeout: Duration) -> Result<ProducerIdentity> {
         if self.cluster().is_some() {
             // Validate before sending, because some invalid values cannot be encoded in a request.
-            validate_id(id).and(validate_timeout(timeout))?;
+            validate_id(id)?;
+            validate_timeout(timeout)?;
         }
         expect_identity(self.call_blocking(id, TxnRequest::InitProducerId { timeout, expected: None })?)
     }
@@ -164,9 +176,9 @@ impl TransactionClient {
         partitions: &[(TopicId, TopicPartition)],
         deadline: MonotonicTime,
     ) -> Result<()> {
-        self.call(id, TxnRequest::AddPartitions { producer, partitions }, deadline, /* attempts */ &mut 0)
-            .await
-            .map(drop)
+        let request = TxnRequest::AddPartitions { producer, partitions };
+        self.call(id, request, deadline, /* attempts */ &mut 0).await?;
+        Ok(())
     }
 
     /// Checks that the producer's transaction is ongoing and includes the partitions. Producers that predate KIP-890
@@ -178,9 +190,9 @@ impl TransactionClient {
         partitions: &[(TopicId, TopicPartition)],
         deadline: MonotonicTime,
     ) -> Result<()> {
-        self.call(id, TxnRequest::VerifyPartitions { producer, partitions }, deadline, /* attempts */ &mut 0)
-            .await
-            .map(drop)
+        let request = TxnRequest::VerifyPartitions { producer, partitions };
+        self.call(id, request, deadline, /* attempts */ &mut 0).await?;
+        Ok(())
     }
 
     /// Runs a request on this node's coordinator, without retries. Fails if another node coordinates `id`.
@@ -232,17 +244,15 @@ impl TransactionClient {
         if self.cluster().is_none() || outcome == TransactionResult::Aborted {
             return result;
         }
-        result.map_err(|error| {
-            // An earlier attempt may have committed before another producer acquired the transactional id. The
-            // coordinator then no longer knows that result, so its rejection does not prove that the commit failed.
-            let may_hide_commit =
-                attempts > 1 && matches!(error, Error::ProducerFenced { .. } | Error::InvalidProducerIdMapping { .. });
-            if is_rejection(&error) && !may_hide_commit {
-                error
-            } else {
-                Error::CommitOutcomeUnknown { cause: Arc::new(error) }
-            }
-        })
+        let Err(error) = result else { return result };
+        // An earlier attempt may have committed before another producer acquired the transactional id. The coordinator
+        // then no longer knows that result, so its rejection does not prove that the commit failed.
+        let may_hide_commit =
+            attempts > 1 && matches!(error, Error::ProducerFenced { .. } | Error::InvalidProducerIdMapping { .. });
+        if is_rejection(&error) && !may_hide_commit {
+            return Err(error);
+        }
+        Err(Error::CommitOutcomeUnknown { cause: Arc::new(error) })
     }
 
     /// Starts to abort the producer's transaction. Later transactions have other epochs and are not affected.
@@ -252,7 +262,9 @@ impl TransactionClient {
         let abort = async move {
             let request = TxnRequest::EndTxn { producer, outcome: TransactionResult::Aborted };
             let result = this.call(&id, request, this.env.api_deadline(), /* attempts */ &mut 0).await;
-            if let Some(error) = result.err().filter(|error| !is_rejection(error)) {
+            if let Err(error) = result
+                && !is_rejection(&error)
+            {
                 trace::warn(this.env.directory(), || format!("failed to abort a dropped transaction of {id}: {error}"));
             }
             this.pending_aborts.fetch_sub(1, Ordering::AcqRel);
@@ -277,8 +289,9 @@ impl TransactionClient {
             Coordinator::Standalone(coordinator) => return coordinator.handle(id, request),
             Coordinator::Cluster(coordinator) => coordinator,
         };
-        let (runtime, executor, mut backoff) =
-            (coordinator.runtime(), self.scheduler.executor(), self.router.backoff());
+        let runtime = coordinator.runtime();
+        let executor = self.scheduler.executor();
+        let mut backoff = self.router.backoff();
         let topic = runtime.state_topic(deadline).await?;
         let index = shard_index(id, topic.routes.len());
         let mut attempt = |leader: Leader| {
@@ -288,10 +301,11 @@ impl TransactionClient {
                 if let Err(error) = request.check_partitions(&self.topics.snapshot()) {
                     return Ok(Err(error));
                 }
-                match leader.replica {
-                    Some(_) => coordinator.handle(id, request, None, deadline).await.map(Ok),
-                    None => self.call_remote(&leader, id, request, deadline).await.map(Ok),
-                }
+                let reply = match leader.replica {
+                    Some(_) => coordinator.handle(id, request, None, deadline).await?,
+                    None => self.call_remote(&leader, id, request, deadline).await?,
+                };
+                Ok(Ok(reply))
             }
         };
         loop {
@@ -340,7 +354,11 @@ impl TransactionClient {
                     topics: topics.collect(),
                 };
                 let request = AddPartitionsToTxnRequest { transactions: vec![transaction], ..Default::default() };
-                self.router.call(leader.node, &request, deadline).await?.error.map_or(Ok(Reply::Done), Err)
+                let response = self.router.call(leader.node, &request, deadline).await?;
+                match response.error {
+                    Some(error) => Err(error),
+                    None => Ok(Reply::Done),
+                }
             }
             TxnRequest::EndTxnInEpoch { .. } => {
                 Err(Error::Internal("Kafka clients send this request to the coordinator"))
@@ -414,11 +432,13 @@ const fn is_rejection(error: &Error) -> bool {
 }
 
 fn to_identity(error: Option<Error>, id: Option<ProducerId>, epoch: Option<ProducerEpoch>) -> Result<Reply> {
-    match (error, id.zip(epoch)) {
-        (Some(error), _) => Err(error),
-        (None, Some((id, epoch))) => Ok(Reply::Identity(ProducerIdentity { id, epoch })),
-        (None, None) => Err(Error::InvalidRequest { reason: "the response has no producer id or epoch".to_owned() }),
+    if let Some(error) = error {
+        return Err(error);
     }
+    let (Some(id), Some(epoch)) = (id, epoch) else {
+        return Err(Error::InvalidRequest { reason: "the response has no producer id or epoch".to_owned() });
+    };
+    Ok(Reply::Identity(ProducerIdentity { id, epoch }))
 }
 
 pub(in crate::node) const fn expect_identity(reply: Reply) -> Result<ProducerIdentity> {

@@ -6,6 +6,7 @@
 //! shard is unloaded, and the next coordinator starts them again.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,7 +28,7 @@ use crate::trace;
 use crate::txn::{Action, Command, Reply, STATE_PARTITIONS, STATE_TOPIC, TransactionCoordinatorShard};
 use crate::types::{LeaderEpoch, TopicPartition};
 
-/// How long a request may wait for metadata or for the previous transaction before the client has to retry it.
+/// The longest that a request waits for metadata or for the previous transaction. The client must then retry it.
 const MAX_WAIT: Duration = Duration::from_secs(1);
 
 /// Handles requests, and performs the actions that the loaded shards request: writing markers, timing out transactions
@@ -96,11 +97,15 @@ impl ClusterCoordinator {
                 inner.submit_detached(self.env.now(), request.to_command(id, new_producer_id))
             };
             match self.runtime.complete(context, &responder).await {
-                Ok(Reply::NeedsProducerId) => new_producer_id = Some(self.producer_ids.allocate_async(deadline).await?),
+                Ok(Reply::NeedsProducerId) => {
+                    let producer_id = self.producer_ids.allocate_async(deadline).await?;
+                    new_producer_id = Some(producer_id);
+                }
                 Ok(Reply::Aborting) | Err(Error::ConcurrentTransactions) => {
                     let completed = context.lock().completed.clone();
-                    let completed = completed.until(|| (!context.lock().is_prepared(id)).then_some(()));
-                    self.executor.timeout_at(wait_until, completed).await.ok_or(Error::ConcurrentTransactions)?;
+                    let is_prepared = || context.lock().is_prepared(id);
+                    let completion = completed.until(|| if is_prepared() { None } else { Some(()) });
+                    self.executor.timeout_at(wait_until, completion).await.ok_or(Error::ConcurrentTransactions)?;
                 }
                 Err(error) if may_be_outdated(&error) => {
                     self.runtime.confirm_leadership(context, received_at).await?;
@@ -134,12 +139,19 @@ impl ClusterCoordinator {
         let mut transactions = shard.transactions().map(|(_, transaction)| &transaction.metadata);
         let owner = transactions
             .find(|owner| owner.producer_id == producer.id || owner.previous_producer_id == Some(producer.id));
-        Ok(owner.map_or(Some(TransactionResult::Aborted), |owner| owner.resolve_hanging_txn(producer, partition)))
+        match owner {
+            Some(owner) => Ok(owner.resolve_hanging_txn(producer, partition)),
+            None => Ok(Some(TransactionResult::Aborted)),
+        }
     }
 
     /// Times out transactions and expires transactional ids.
     pub(super) fn run_timers(self: &Arc<Self>, now: ClockReading) {
-        if self.env.check_open().is_ok() && self.runtime.clear_expired_deadline(now.monotonic) {
+        if self.env.check_open().is_err() {
+            return;
+        }
+        let deadline_expired = self.runtime.clear_expired_deadline(now.monotonic);
+        if deadline_expired {
             for context in self.runtime.contexts_if_initialized() {
                 self.run_actions(context);
                 self.runtime.schedule_context(context);
@@ -148,7 +160,8 @@ impl ClusterCoordinator {
     }
 
     fn run_actions(self: &Arc<Self>, context: &Mutex<ClusterContext>) {
-        let (mut context, now) = (context.lock(), self.env.now());
+        let mut context = context.lock();
+        let now = self.env.now();
         context.cancel_outdated_tasks();
         let coordinator_epoch = context.inner.driver.coordinator_epoch();
         for action in context.inner.driver.actions(now) {
@@ -156,8 +169,10 @@ impl ClusterCoordinator {
                 Action::WriteMarkers { id, producer, outcome: result, partitions, is_epoch_bumped } => {
                     let version = if is_epoch_bumped { TransactionVersion::V2 } else { TransactionVersion::V1 };
                     let marker = TxnMarkerEntry { producer, result, version, coordinator_epoch };
-                    let spawn = || self.executor.spawn(Arc::clone(self).complete(id, marker, partitions));
-                    context.marker_tasks.entry(producer).or_insert_with(spawn);
+                    if let Entry::Vacant(entry) = context.marker_tasks.entry(producer) {
+                        let task = self.executor.spawn(Arc::clone(self).complete(id, marker, partitions));
+                        entry.insert(task);
+                    }
                 }
                 Action::AbortTimedOut { id, producer } => {
                     context.inner.submit_detached(now, Command::AbortTimedOut { id, producer });
@@ -173,9 +188,8 @@ impl ClusterCoordinator {
     async fn complete(self: Arc<Self>, id: String, marker: TxnMarkerEntry, partitions: Vec<TopicPartition>) {
         if let Err(error) = self.markers.send(marker, partitions).await {
             // The task stays in `marker_tasks`, so it is not started again.
-            return trace::warn(self.env.directory(), || {
-                format!("leaving transaction {id} to a newer coordinator: {error}")
-            });
+            trace::warn(self.env.directory(), || format!("leaving transaction {id} to a newer coordinator: {error}"));
+            return;
         }
         let Some(context) = self.runtime.context_for(&id) else { return };
         let mut context = context.lock();
@@ -228,7 +242,9 @@ impl CoordinatorKind for ClusterContext {
     fn deadline(&self, now: ClockReading) -> Option<MonotonicTime> {
         // Return no deadline while writes are uncommitted, because timers cannot fire then. The context is scheduled
         // again when the writes commit.
-        self.inner.driver.committed_shard().and(self.inner.deadline(now))
+        let is_committed = self.inner.driver.committed_shard().is_some();
+        let deadline = self.inner.deadline(now);
+        if is_committed { deadline } else { None }
     }
 
     fn inner_mut(&mut self) -> &mut CoordinatorContext<TransactionCoordinatorShard, Reply> {

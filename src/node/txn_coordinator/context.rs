@@ -59,12 +59,13 @@ impl TransactionContext {
         responder: &Responder<Reply>,
     ) {
         let epoch = self.inner.driver.coordinator_epoch();
-        if let Some(markers) = self.pending_markers.get_mut(id)
-            && markers.advance(targets, epoch, now)
-        {
-            let complete = Command::Complete { id: id.to_owned(), producer: markers.producer };
-            self.pending_markers.remove(id);
-            self.inner.driver.submit(now, complete, Arc::new(Completion::new()));
+        if let Some(markers) = self.pending_markers.get_mut(id) {
+            let is_durable = markers.advance(targets, epoch, now);
+            if is_durable {
+                let complete = Command::Complete { id: id.to_owned(), producer: markers.producer };
+                self.pending_markers.remove(id);
+                self.inner.driver.submit(now, complete, Arc::new(Completion::new()));
+            }
         }
         self.inner.step(now, Input::Command(command, Arc::clone(responder)));
     }
@@ -81,11 +82,11 @@ impl TransactionContext {
     fn run_actions(&mut self, now: ClockReading) {
         for action in self.inner.driver.actions(now) {
             match action {
-                Action::WriteMarkers { id, producer, outcome: result, partitions, is_epoch_bumped: epoch_bumped } => {
+                Action::WriteMarkers { id, producer, outcome, partitions, is_epoch_bumped } => {
                     let in_progress = self.pending_markers.get(&id).is_some_and(|markers| markers.producer == producer);
                     if !in_progress {
-                        self.pending_markers
-                            .insert(id, PendingTxnMarkers::new(producer, result, epoch_bumped, partitions));
+                        let markers = PendingTxnMarkers::new(producer, outcome, is_epoch_bumped, partitions);
+                        self.pending_markers.insert(id, markers);
                     }
                 }
                 Action::AbortTimedOut { id, producer } => {
@@ -100,10 +101,14 @@ impl TransactionContext {
 
     fn write_markers(&mut self, targets: MarkerTargets<'_>, now: ClockReading) {
         let epoch = self.inner.driver.coordinator_epoch();
-        self.hanging_markers.retain_mut(|markers| !markers.advance(targets, epoch, now));
+        self.hanging_markers.retain_mut(|markers| {
+            let is_durable = markers.advance(targets, epoch, now);
+            !is_durable
+        });
         let mut completed = Vec::new();
         for (id, markers) in &mut self.pending_markers {
-            if markers.advance(targets, epoch, now) {
+            let is_durable = markers.advance(targets, epoch, now);
+            if is_durable {
                 completed.push((id.clone(), markers.producer));
             }
         }

@@ -50,12 +50,15 @@ struct Suspects {
 
 impl HangingTransactions {
     pub(super) async fn run(self) {
-        let (mut suspects, mut state_topic_unclean_epochs) = (BTreeMap::new(), Vec::new());
+        let mut suspects = BTreeMap::new();
+        let mut state_topic_unclean_epochs = Vec::new();
         loop {
-            let (version, image) = (self.topics.version(), self.metadata.image());
-            let latest_unclean_epochs: Vec<_> = image.topic(STATE_TOPIC).map_or_else(Vec::new, |topic| {
-                topic.partitions.iter().filter_map(|partition| partition.unclean_leader_epoch).collect()
-            });
+            let version = self.topics.version();
+            let image = self.metadata.image();
+            let latest_unclean_epochs: Vec<_> = match image.topic(STATE_TOPIC) {
+                Some(topic) => topic.partitions.iter().filter_map(|partition| partition.unclean_leader_epoch).collect(),
+                None => Vec::new(),
+            };
             if latest_unclean_epochs != state_topic_unclean_epochs {
                 state_topic_unclean_epochs = latest_unclean_epochs;
                 suspects.clear();
@@ -69,7 +72,7 @@ impl HangingTransactions {
             for (id, suspects) in &suspects {
                 for transaction in &suspects.transactions {
                     // A failed attempt is repeated in the next round.
-                    drop(self.end_if_hanging(*id, *transaction).await);
+                    let _ = self.end_if_hanging(*id, *transaction).await;
                 }
             }
         }
@@ -88,18 +91,22 @@ impl HangingTransactions {
         // that the controller did not allocate. The application is responsible for ending those transactions.
         for topic in image.topics().filter(|topic| !topic.imported) {
             for (index, metadata) in (0..).zip(&topic.partitions) {
-                let (id, leader_epoch) = ((topic.id, index), metadata.state.leader_epoch);
-                if (state_topic_had_unclean_election || metadata.unclean_leader_epoch.is_some())
-                    && let Ok(partition) = self.local_leader(id)
-                {
-                    let listed = previous.remove(&id).filter(|listed| listed.leader_epoch == leader_epoch);
-                    let mut transactions = partition.open_transactions();
-                    transactions.retain(|open| {
-                        open.producer_id < image.next_producer_id()
-                            && listed.as_ref().is_none_or(|listed| listed.transactions.contains(open))
-                    });
-                    suspects.insert(id, Suspects { leader_epoch, transactions });
+                let is_affected = state_topic_had_unclean_election || metadata.unclean_leader_epoch.is_some();
+                if !is_affected {
+                    continue;
                 }
+                let id = (topic.id, index);
+                let Ok(partition) = self.local_leader(id) else { continue };
+                let leader_epoch = metadata.state.leader_epoch;
+                let mut transactions = partition.open_transactions();
+                transactions.retain(|open| open.producer_id < image.next_producer_id());
+                let listed = previous.remove(&id);
+                if let Some(listed) = listed
+                    && listed.leader_epoch == leader_epoch
+                {
+                    transactions.retain(|open| listed.transactions.contains(open));
+                }
+                suspects.insert(id, Suspects { leader_epoch, transactions });
             }
         }
         suspects
@@ -107,38 +114,45 @@ impl HangingTransactions {
 
     fn local_leader(&self, (topic_id, index): PartitionId) -> Result<Partition> {
         let replica = Arc::clone(self.topics.get_by_id(topic_id)?.replica(index)?);
-        replica.check_leader(None).map(|()| replica.partition().clone())
+        replica.check_leader(None)?;
+        Ok(replica.partition().clone())
     }
 
     async fn end_if_hanging(&self, id: PartitionId, transaction: OpenTransaction) -> Result<()> {
-        let (partition, OpenTransaction { producer_id, epoch }) = (self.local_leader(id)?, transaction);
+        let partition = self.local_leader(id)?;
+        let (topic_id, _) = id;
+        let OpenTransaction { producer_id, epoch } = transaction;
         // Before KIP-890, a producer's next transaction has the same epoch, so compare the first offset too.
         let first_offset = partition.open_transaction_offset(producer_id);
         let is_open = || {
             partition.open_transaction_epoch(producer_id) == Some(epoch)
                 && partition.open_transaction_offset(producer_id) == first_offset
         };
-        if is_open()
-            && let Some(result) = self.ask_coordinators(&partition, transaction).await?
-            && is_open()
-        {
-            let producer = ProducerIdentity { id: producer_id, epoch: ProducerEpoch(epoch.0.saturating_add(1)) };
-            let marker =
-                TxnMarkerEntry { producer, result, version: TransactionVersion::V2, coordinator_epoch: LeaderEpoch(0) };
-            match self.write(marker, id.0, &partition).await {
-                // This node is not the coordinator, so it first tried the lowest coordinator epoch. Retry with exactly
-                // the coordinator epoch of the producer's previous marker, because a higher epoch could fence the real
-                // coordinator.
-                Err(Error::CoordinatorFenced { current, .. }) => {
-                    self.write(TxnMarkerEntry { coordinator_epoch: LeaderEpoch(current), ..marker }, id.0, &partition)
-                        .await?;
-                }
-                other => other?,
-            }
-            trace::warn(partition.path(), || {
-                format!("ended the hanging transaction of producer {} with result {result:?}", producer_id.0)
-            });
+        if !is_open() {
+            return Ok(());
         }
+        let Some(result) = self.ask_coordinators(&partition, transaction).await? else { return Ok(()) };
+        // The transaction may have ended while the coordinators were asked.
+        if !is_open() {
+            return Ok(());
+        }
+        let producer = ProducerIdentity { id: producer_id, epoch: ProducerEpoch(epoch.0.saturating_add(1)) };
+        let mut marker =
+            TxnMarkerEntry { producer, result, version: TransactionVersion::V2, coordinator_epoch: LeaderEpoch(0) };
+        match self.write(marker, topic_id, &partition).await {
+            Ok(()) => {}
+            // This node is not the coordinator, so it first tried the lowest coordinator epoch. Retry with exactly the
+            // coordinator epoch of the producer's previous marker, because a higher epoch could fence the real
+            // coordinator.
+            Err(Error::CoordinatorFenced { current, .. }) => {
+                marker.coordinator_epoch = LeaderEpoch(current);
+                self.write(marker, topic_id, &partition).await?;
+            }
+            Err(error) => return Err(error),
+        }
+        trace::warn(partition.path(), || {
+            format!("ended the hanging transaction of producer {} with result {result:?}", producer_id.0)
+        });
         Ok(())
     }
 
@@ -149,7 +163,8 @@ impl HangingTransactions {
         partition: &Partition,
         transaction: OpenTransaction,
     ) -> Result<Option<TransactionResult>> {
-        let (state_topic, deadline) = (self.topics.get(STATE_TOPIC)?, self.env.request_deadline());
+        let state_topic = self.topics.get(STATE_TOPIC)?;
+        let deadline = self.env.request_deadline();
         let ask = |state_partition| {
             self.router.call_leader(&self.topics, state_topic.id, state_partition, deadline, move |leader| async move {
                 let request = ResolveTransactionRequest {
@@ -167,12 +182,18 @@ impl HangingTransactions {
             return Ok(Some(TransactionResult::Committed));
         }
         let responses = responses.into_iter().collect::<Result<Vec<_>>>()?;
-        Ok(responses.iter().all(|response| !response.is_pending).then_some(TransactionResult::Aborted))
+        if responses.iter().any(|response| response.is_pending) {
+            return Ok(None);
+        }
+        Ok(Some(TransactionResult::Aborted))
     }
 
     async fn write(&self, marker: TxnMarkerEntry, topic_id: TopicId, partition: &Partition) -> Result<()> {
         let write = self.coordinator.markers().write(marker, vec![(topic_id, partition.name().clone())]);
         let results = self.executor.timeout_at(self.env.request_deadline(), write).await.ok_or(Error::TimedOut)?;
-        results.into_iter().try_for_each(|(_, result)| result)
+        for (_, result) in results {
+            result?;
+        }
+        Ok(())
     }
 }

@@ -53,11 +53,14 @@ impl MarkerChannel {
     /// [`Error::CoordinatorFenced`].
     pub(super) async fn send(self: &Arc<Self>, marker: TxnMarkerEntry, partitions: Vec<TopicPartition>) -> Result<()> {
         let mut remaining: BTreeSet<_> = partitions.into_iter().collect();
-        let (mut backoff, mut has_warned) = (self.router.backoff(), false);
+        let mut backoff = self.router.backoff();
+        let mut has_warned = false;
         loop {
             for (name, result) in self.send_once(marker, &remaining).await {
                 match result {
-                    Ok(()) => drop(remaining.remove(&name)),
+                    Ok(()) => {
+                        remaining.remove(&name);
+                    }
                     Err(error @ Error::CoordinatorFenced { .. }) => return Err(error),
                     Err(error) if has_warned || is_routing_error(&error) => {}
                     Err(error) => {
@@ -77,7 +80,8 @@ impl MarkerChannel {
 
     /// Finds the leaders of `partitions`, omitting deleted partitions.
     fn destinations(&self, partitions: &BTreeSet<TopicPartition>) -> Destinations {
-        let (topics, mut destinations) = (self.topics.snapshot(), Destinations::new());
+        let topics = self.topics.snapshot();
+        let mut destinations = Destinations::new();
         for name in partitions {
             if let Some(topic) = topics.get(name.topic.as_str())
                 && let Ok(route) = topic.route(name.partition)
@@ -96,19 +100,27 @@ impl MarkerChannel {
     ) -> MarkerResults {
         let destinations = self.destinations(partitions);
         let deadline = self.env.request_deadline();
-        let spawn = |(leader, partitions): (&Option<NodeId>, &Vec<_>)| {
-            Some(self.executor.spawn(Arc::clone(self).send_to((*leader)?, marker, partitions.clone(), deadline)))
-        };
-        let mut requests: Vec<_> = destinations.iter().filter_map(spawn).collect();
+        let mut requests = Vec::new();
+        for (leader, leader_partitions) in &destinations {
+            let Some(leader) = *leader else { continue };
+            let request = Arc::clone(self).send_to(leader, marker, leader_partitions.clone(), deadline);
+            requests.push(self.executor.spawn(request));
+        }
         let mut results = Vec::new();
-        let answered = async {
+        let all_responded = async {
             for request in &mut requests {
                 results.extend(request.await);
             }
         };
-        let moved = self.topics.changed().until(|| (self.destinations(partitions) != destinations).then_some(()));
-        self.executor.timeout_at(deadline, race(answered, moved)).await;
-        results.extend(requests.iter().flat_map(|request| request.try_take().unwrap_or_default()));
+        let has_new_leader = || self.destinations(partitions) != destinations;
+        let leader_changed = self.topics.changed().until(|| has_new_leader().then_some(()));
+        self.executor.timeout_at(deadline, race(all_responded, leader_changed)).await;
+        // The requests were awaited in order, so later ones may have finished while an earlier one was pending.
+        for request in &requests {
+            if let Some(finished) = request.try_take() {
+                results.extend(finished);
+            }
+        }
         results
     }
 
@@ -134,10 +146,16 @@ impl MarkerChannel {
         let mut results = Vec::new();
         for topic in response.markers.into_iter().flat_map(|marker| marker.topics) {
             // Skip unknown topics, because a peer could send a huge name that would be copied for each partition.
-            if self.topics.get(&topic.name).is_ok() {
-                results.extend(topic.partitions.into_iter().map(|partition| {
-                    ((topic.name.as_str(), partition.partition_index).into(), partition.error.map_or(Ok(()), Err))
-                }));
+            if self.topics.get(&topic.name).is_err() {
+                continue;
+            }
+            for partition in topic.partitions {
+                let name = TopicPartition::from((topic.name.as_str(), partition.partition_index));
+                let result = match partition.error {
+                    Some(error) => Err(error),
+                    None => Ok(()),
+                };
+                results.push((name, result));
             }
         }
         results
@@ -153,17 +171,23 @@ impl MarkerChannel {
         let writes: Vec<_> = partitions.iter().map(|(id, name)| self.append(marker, *id, name)).collect();
         let mut results = Vec::new();
         for ((_, name), write) in partitions.into_iter().zip(writes) {
-            results.push((name, async { write?.committed().await }.await));
+            let result = match write {
+                Ok(write) => write.committed().await,
+                Err(error) => Err(error),
+            };
+            results.push((name, result));
         }
         results
     }
 
     fn append(&self, marker: TxnMarkerEntry, topic_id: TopicId, name: &TopicPartition) -> Result<MarkerWrite> {
-        let (topic, index, now) = (self.topics.get(&name.topic)?, name.partition, self.env.now());
+        let topic = self.topics.get(&name.topic)?;
+        let now = self.env.now();
         if topic.id != topic_id {
             return Err(Error::UnknownTopicId { id: topic_id });
         }
-        let (replica, epoch) = (Arc::clone(topic.replica(index)?), topic.route(index)?.state.leader_epoch);
+        let replica = Arc::clone(topic.replica(name.partition)?);
+        let epoch = topic.route(name.partition)?.state.leader_epoch;
         check_can_commit(&replica, epoch)?;
         let delegated = if name.topic == OFFSETS_TOPIC {
             let responder = self.groups.submit_marker(name, marker, now);

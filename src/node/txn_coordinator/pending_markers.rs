@@ -59,8 +59,15 @@ impl PendingTxnMarkers {
         partitions: Vec<TopicPartition>,
     ) -> Self {
         let version = if epoch_bumped { TransactionVersion::V2 } else { TransactionVersion::V1 };
-        let (delegated, written) = (Vec::new(), Vec::new());
-        Self { producer, result, version, unsent: partitions, delegated, written, deadline: MonotonicTime(0) }
+        Self {
+            producer,
+            result,
+            version,
+            unsent: partitions,
+            delegated: Vec::new(),
+            written: Vec::new(),
+            deadline: MonotonicTime(0),
+        }
     }
 
     /// Writes and polls the markers without waiting for syncs. Returns `true` once all are durable.
@@ -122,10 +129,14 @@ impl PendingTxnMarkers {
     ) {
         let topic = topics.get(name.topic.as_str());
         let partition = topic.and_then(|topic| topic.partition(name.partition).ok());
-        match (result, partition) {
-            (Ok(Some(ticket)), Some(partition)) => self.written.push((partition.clone(), ticket)),
-            (Ok(_), _) => {}
-            (Err(error), partition) => {
+        match result {
+            Ok(Some(ticket)) => {
+                if let Some(partition) = partition {
+                    self.written.push((partition.clone(), ticket));
+                }
+            }
+            Ok(None) => {}
+            Err(error) => {
                 if partition.is_some() {
                     errors.report("write a transaction marker", &error);
                 }
@@ -146,7 +157,9 @@ impl PendingTxnMarkers {
                 None => self.written.push((partition, ticket)),
                 // The marker may have been lost, so write it again.
                 Some(Err(_)) => {
-                    self.unsent.extend(find_topic_partition(topics, &partition));
+                    if let Some(name) = find_topic_partition(topics, &partition) {
+                        self.unsent.push(name);
+                    }
                     self.deadline = now.monotonic.after(RETRY_BACKOFF);
                 }
             }

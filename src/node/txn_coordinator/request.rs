@@ -59,8 +59,11 @@ impl TxnRequest<'_> {
     pub(in crate::node) fn check_partitions(self, topics: &Topics) -> Result<()> {
         let Self::AddPartitions { partitions, .. } = self else { return Ok(()) };
         for (topic_id, name) in partitions {
-            let topic = topics.get(name.topic.as_str()).filter(|topic| topic.id == *topic_id);
-            topic.ok_or_else(|| Error::UnknownTopic { name: name.topic.clone() })?.route(name.partition)?;
+            let topic = match topics.get(name.topic.as_str()) {
+                Some(topic) if topic.id == *topic_id => topic,
+                _ => return Err(Error::UnknownTopic { name: name.topic.clone() }),
+            };
+            topic.route(name.partition)?;
         }
         Ok(())
     }

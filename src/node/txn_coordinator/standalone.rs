@@ -134,7 +134,7 @@ impl StandaloneCoordinator {
         let written = context.lock().pending_markers.get(id).map(PendingTxnMarkers::written).unwrap_or_default();
         for (partition, ticket) in &written {
             // If the sync fails, the next call to `advance` sees the error and writes the marker again.
-            drop(partition.wait_synced(*ticket));
+            let _ = partition.wait_synced(*ticket);
         }
         self.runtime.schedule_context(context);
         Ok(())
@@ -144,7 +144,8 @@ impl StandaloneCoordinator {
     /// allocated again, because the state topic may have been imported from a broker.
     pub(super) fn start(&self) {
         self.create_state_topic_for_pending_offsets();
-        let (contexts, now) = (self.runtime.contexts_if_topic_exists(), self.env.now());
+        let contexts = self.runtime.contexts_if_topic_exists();
+        let now = self.env.now();
         for context in contexts {
             let mut guard = context.lock();
             if !guard.inner.driver.needs_load() {
@@ -153,7 +154,11 @@ impl StandaloneCoordinator {
             guard.inner.reload(now);
             if let Some(shard) = guard.inner.driver.committed_shard() {
                 let max_id = shard.transactions().map(|(_, transaction)| transaction.metadata.producer_id.0).max();
-                self.producer_ids.skip_below(ProducerId(max_id.map_or(0, |id| id.saturating_add(1))));
+                let next_id = match max_id {
+                    Some(max_id) => max_id.saturating_add(1),
+                    None => 0,
+                };
+                self.producer_ids.skip_below(ProducerId(next_id));
             }
         }
         if !contexts.is_empty() {
@@ -171,10 +176,11 @@ impl StandaloneCoordinator {
     /// affected groups could never fetch their offsets.
     fn create_state_topic_for_pending_offsets(&self) {
         let Ok(offsets) = self.topics.get(OFFSETS_TOPIC) else { return };
-        if self.runtime.contexts_if_topic_exists().is_empty()
-            && offsets.local_partitions().any(|partition| !partition.open_transactions().is_empty())
-            && let Err(error) = self.runtime.ensure_context_for("")
-        {
+        let has_state_topic = !self.runtime.contexts_if_topic_exists().is_empty();
+        if has_state_topic || offsets.local_partitions().all(|partition| partition.open_transactions().is_empty()) {
+            return;
+        }
+        if let Err(error) = self.runtime.ensure_context_for("") {
             trace::warn(self.env.directory(), || {
                 format!("failed to abort the transactions in {OFFSETS_TOPIC}: {error}")
             });
@@ -187,17 +193,18 @@ impl StandaloneCoordinator {
     /// may still be copied back to a Kafka broker. Except in `__consumer_offsets`, also skips producer ids that this
     /// log did not allocate, because the application ends those transactions itself.
     fn open_transactions(&self) -> Vec<(TopicPartition, OpenTransaction)> {
-        let (topics, image) = (self.topics.snapshot(), self.metadata.image());
+        let topics = self.topics.snapshot();
+        let image = self.metadata.image();
         let is_managed = |topic: &&Arc<Topic>| image.topic(&topic.name).is_some_and(|metadata| !metadata.imported);
         let mut open_transactions = Vec::new();
         for topic in topics.values().filter(is_managed) {
             for (index, partition) in (0..).zip(topic.local_partitions()) {
-                let name = || TopicPartition { topic: topic.name.to_string(), partition: index };
-                let transactions = partition.open_transactions().into_iter();
-                let transactions = transactions.filter(|transaction| {
-                    transaction.producer_id < image.next_producer_id() || &*topic.name == OFFSETS_TOPIC
-                });
-                open_transactions.extend(transactions.map(|transaction| (name(), transaction)));
+                for transaction in partition.open_transactions() {
+                    if transaction.producer_id < image.next_producer_id() || &*topic.name == OFFSETS_TOPIC {
+                        let name = TopicPartition { topic: topic.name.to_string(), partition: index };
+                        open_transactions.push((name, transaction));
+                    }
+                }
             }
         }
         open_transactions
@@ -209,19 +216,24 @@ impl StandaloneCoordinator {
     /// transaction. The coordinator's decision is used if it is still known; otherwise the transaction is aborted.
     /// A transaction that may belong to a shard that is not loaded is left for a later call.
     fn resolve_hanging_transactions(&self) {
-        let (mut unchecked, contexts) = (self.unchecked.lock(), self.runtime.contexts_if_initialized());
+        let mut unchecked = self.unchecked.lock();
+        let contexts = self.runtime.contexts_if_initialized();
         if unchecked.is_empty() {
             return;
         }
         let is_empty = |partition: &Partition| partition.log_end_offset() == partition.log_start_offset();
-        let (mut by_producer, mut has_all_shards) = (BTreeMap::new(), true);
+        let mut by_producer = BTreeMap::new();
+        let mut has_all_shards = true;
         for context in contexts {
             let context = context.lock();
             match context.inner.driver.committed_shard() {
                 Some(shard) => {
                     for (_, transaction) in shard.transactions() {
-                        let ids = [Some(transaction.metadata.producer_id), transaction.metadata.previous_producer_id];
-                        by_producer.extend(ids.into_iter().flatten().map(|id| (id, transaction.metadata.clone())));
+                        let metadata = &transaction.metadata;
+                        by_producer.insert(metadata.producer_id, metadata.clone());
+                        if let Some(previous_id) = metadata.previous_producer_id {
+                            by_producer.insert(previous_id, metadata.clone());
+                        }
                     }
                 }
                 None if context.inner.driver.partition().is_some_and(is_empty) => {}
@@ -236,9 +248,10 @@ impl StandaloneCoordinator {
                 continue;
             }
             let identity = ProducerIdentity { id: producer_id, epoch };
-            let result = by_producer
-                .get(&producer_id)
-                .map_or(Some(TransactionResult::Aborted), |metadata| metadata.resolve_hanging_txn(identity, &name));
+            let result = match by_producer.get(&producer_id) {
+                Some(metadata) => metadata.resolve_hanging_txn(identity, &name),
+                None => Some(TransactionResult::Aborted),
+            };
             let Some(result) = result else { continue };
             trace::warn(self.env.directory(), || {
                 format!("ending hanging transaction of producer {} in {name} with result {result:?}", producer_id.0)
@@ -266,7 +279,11 @@ impl ScheduledTask for StandaloneCoordinator {
     }
 
     fn run(&self, now: ClockReading) {
-        if self.env.check_open().is_ok() && self.runtime.clear_expired_deadline(now.monotonic) {
+        if self.env.check_open().is_err() {
+            return;
+        }
+        let deadline_expired = self.runtime.clear_expired_deadline(now.monotonic);
+        if deadline_expired {
             for context in self.runtime.contexts_if_initialized() {
                 self.advance(context);
                 self.runtime.schedule_context(context);

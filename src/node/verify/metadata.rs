@@ -52,6 +52,12 @@ struct KnownConfig {
     may_be_outdated: bool,
 }
 
+impl KnownConfig {
+    const fn new(config: TopicConfig, imported: bool) -> Self {
+        Self { config, imported, may_be_outdated: false }
+    }
+}
+
 impl RecoveredMetadata {
     /// Reads the metadata partition, and adds the problems of its content to `verified`.
     pub(super) fn read(storage: &dyn Storage, verified: &mut VerifiedPartition) -> Result<Self> {
@@ -60,23 +66,24 @@ impl RecoveredMetadata {
             records.read_segment(storage, path).map_err(|error| Error::io("read", path, error))?;
         }
         let offsets = verified.summary.offsets.clone();
-        let mut loader = RaftLogLoader::default();
-        let mut log =
-            records.values.iter().try_for_each(|value| loader.replay_record(value)).and_then(|()| loader.finish());
+        let mut log = records.load_log();
         let mut recovered = Self { record_count: offsets.end.0, ..Self::default() };
         // The id of the snapshot that the Raft log refers to.
-        let marker = log.as_ref().ok().and_then(RaftLog::snapshot);
+        let expected_snapshot = log.as_ref().ok().and_then(RaftLog::snapshot);
         recovered.read_snapshot(storage, verified, SNAPSHOT_FILE)?;
-        if recovered.snapshot.as_ref().map(|(id, _)| *id) < marker {
+        if recovered.snapshot.as_ref().map(|(id, _)| *id) < expected_snapshot {
             recovered.read_snapshot(storage, verified, RECEIVED_SNAPSHOT_FILE)?;
         }
         if records.has_gap || (records.values.len() as u64) < offsets.end.0 - offsets.start.0 {
             log = Err("records are missing".to_owned());
         }
-        let entries = records.entries();
+        let replayed = match records.entries() {
+            Ok(entries) => recovered.replay(entries.values()),
+            Err(reason) => Err(reason),
+        };
         // An undecodable entry with a valid checksum is from a newer release. Report the problem as `Unsupported`, so
         // that a repair does not discard the entry.
-        if let Err(reason) = entries.and_then(|entries| recovered.replay(entries.values())) {
+        if let Err(reason) = replayed {
             verified.problems.push(Problem::new(ProblemKind::Unsupported, &verified.path, reason));
         }
         if records.last_entry_end < offsets.end {
@@ -87,8 +94,12 @@ impl RecoveredMetadata {
         }
         match log.and_then(|log| recovered.join_snapshot(log)) {
             Ok(log) => recovered.complete_log = Some(log),
-            Err(_) if verified.problems.iter().any(|problem| problem.kind == ProblemKind::Metadata) => {}
-            Err(reason) => verified.problems.push(Problem::new(ProblemKind::Metadata, &verified.path, reason)),
+            Err(reason) => {
+                let is_reported = verified.problems.iter().any(|problem| problem.kind == ProblemKind::Metadata);
+                if !is_reported {
+                    verified.problems.push(Problem::new(ProblemKind::Metadata, &verified.path, reason));
+                }
+            }
         }
         Ok(recovered)
     }
@@ -101,28 +112,43 @@ impl RecoveredMetadata {
             content = read_correcting(storage, &path, SNAPSHOT_VERSION, MAX_SNAPSHOT_BYTES);
         }
         let Some(bytes) = Problem::record_if_invalid(&mut Vec::new(), content)? else { return Ok(()) };
-        match parse_snapshot(&bytes).and_then(|snapshot| Ok((MetadataImage::restore(&snapshot.1)?, snapshot))) {
-            Ok((image, snapshot)) => (self.image, self.snapshot) = (image, Some(snapshot)),
-            Err(reason) => verified.problems.push(Problem::new(ProblemKind::Unsupported, &path, reason)),
+        if let Err(reason) = self.restore_snapshot(&bytes) {
+            verified.problems.push(Problem::new(ProblemKind::Unsupported, &path, reason));
         }
+        Ok(())
+    }
+
+    fn restore_snapshot(&mut self, bytes: &Bytes) -> std::result::Result<(), String> {
+        let (id, state) = parse_snapshot(bytes)?;
+        self.image = MetadataImage::restore(&state)?;
+        self.snapshot = Some((id, state));
         Ok(())
     }
 
     /// Returns `log` with the snapshot recorded in it. Fails unless the two together contain every entry.
     fn join_snapshot(&self, mut log: RaftLog) -> std::result::Result<RaftLog, String> {
-        match self.snapshot.as_ref().map(|(id, _)| *id) {
-            id if id < log.snapshot() => Err(format!("{SNAPSHOT_FILE} is missing or outdated")),
-            Some(id) if id.index >= log.end_index() => Err(format!("the log ends before entry {id} of the snapshot")),
-            Some(id) => log.apply(log.snapshot_marker(id)).map(|()| log),
-            None => Ok(log),
+        let id = self.snapshot.as_ref().map(|(id, _)| *id);
+        if id < log.snapshot() {
+            return Err(format!("{SNAPSHOT_FILE} is missing or outdated"));
         }
+        let Some(id) = id else { return Ok(log) };
+        if id.index >= log.end_index() {
+            return Err(format!("the log ends before entry {id} of the snapshot"));
+        }
+        log.apply(log.snapshot_marker(id))?;
+        Ok(log)
     }
 
     fn replay<'a>(&mut self, entries: impl Iterator<Item = &'a Entry>) -> std::result::Result<(), String> {
-        let known = |config, imported| KnownConfig { config, imported, may_be_outdated: false };
-        self.configs =
-            self.image.topics().map(|topic| (topic.id, known(topic.config.clone(), topic.imported))).collect();
-        let start = self.snapshot.as_ref().map_or(Offset::ZERO, |(id, _)| id.index.plus(1));
+        self.configs = self
+            .image
+            .topics()
+            .map(|topic| (topic.id, KnownConfig::new(topic.config.clone(), topic.imported)))
+            .collect();
+        let start = match &self.snapshot {
+            Some((id, _)) => id.index.plus(1),
+            None => Offset::ZERO,
+        };
         let mut next_index = start;
         for entry in entries.filter(|entry| entry.index >= start) {
             if entry.index != next_index {
@@ -131,18 +157,24 @@ impl RecoveredMetadata {
             next_index = entry.index.plus(1);
             for event in decode_entry(entry)? {
                 self.image.apply(EventContext { offset: entry.index, timestamp: None, producer: None }, &event);
-                self.configs.extend(match event {
-                    Event::TopicCreated { id, config, imported, .. } => Some((id, known(config, imported))),
-                    Event::ConfigChanged { id, config } => Some((id, known(config, /* imported */ false))),
-                    _ => None,
-                });
+                match event {
+                    Event::TopicCreated { id, config, imported, .. } => {
+                        self.configs.insert(id, KnownConfig::new(config, imported));
+                    }
+                    Event::ConfigChanged { id, config } => {
+                        self.configs.insert(id, KnownConfig::new(config, /* imported */ false));
+                    }
+                    _ => {}
+                }
             }
         }
         Ok(())
     }
 
     fn mark_outdated(&mut self) {
-        self.configs.values_mut().for_each(|known| known.may_be_outdated = true);
+        for known in self.configs.values_mut() {
+            known.may_be_outdated = true;
+        }
     }
 
     /// Builds a new Raft log for a standalone log from its `partitions`, which must be in name order.
@@ -160,50 +192,65 @@ impl RecoveredMetadata {
         let mut events = vec![Event::ProducerIdsAllocated {
             next: ProducerId(self.image.next_producer_id().0.saturating_add(skipped)),
         }];
-        events.extend(self.image.cluster_id().map(|id| Event::Formatted { cluster_id: id.to_owned() }));
+        if let Some(id) = self.image.cluster_id() {
+            events.push(Event::Formatted { cluster_id: id.to_owned() });
+        }
         for (&id, deletion) in self.image.pending_deletions() {
-            let (name, config) = (deletion.name.clone(), TopicConfig::new().partitions(deletion.partitions));
+            let name = deletion.name.clone();
+            let config = TopicConfig::new().partitions(deletion.partitions);
             if partitions.iter().all(|partition| partition.summary.partition.topic != name) {
-                events.extend([Event::TopicCreated { name, id, config, imported: false }, Event::TopicDeleted { id }]);
+                events.push(Event::TopicCreated { name, id, config, imported: false });
+                events.push(Event::TopicDeleted { id });
             }
         }
         for topic in partitions.chunk_by_mut(|a, b| a.summary.partition.topic == b.summary.partition.topic) {
             let Some(highest) = topic.last().map(|partition| partition.summary.partition.clone()) else { continue };
-            let ids = topic.iter().filter_map(|partition| partition.topic_id);
-            let id = ids.max_by_key(|id| self.configs.contains_key(id));
-            let id = id
-                .or(self.image.topic(&highest.topic).map(|topic| topic.id))
-                .unwrap_or_else(|| derive_topic_id(&highest.topic));
+            let id = self.choose_topic_id(&highest.topic, topic);
             for partition in topic {
                 partition.topic_id = Some(id);
             }
-            let count =
-                self.image.topic_by_id(id).map_or(0, |topic| topic.config.partitions).max(highest.partition + 1);
+            let known_count = self.image.topic_by_id(id).map_or(0, |topic| topic.config.partitions);
+            let count = known_count.max(highest.partition + 1);
             let (config, imported) = match self.configs.get(&id) {
                 Some(known) if !known.may_be_outdated || is_internal(&highest.topic) => {
                     (known.config.clone(), known.imported)
                 }
                 known => {
-                    let last_known = known.map(|known| known.config.clone().partitions(count));
-                    lost.extend(
-                        (!is_internal(&highest.topic))
-                            .then(|| LostSettings { topic: highest.topic.clone(), last_known }),
-                    );
+                    if !is_internal(&highest.topic) {
+                        let last_known = known.map(|known| known.config.clone().partitions(count));
+                        lost.push(LostSettings { topic: highest.topic.clone(), last_known });
+                    }
                     (TopicConfig::with_unlimited_retention(), /* imported */ true)
                 }
             };
             events.push(Event::TopicCreated { name: highest.topic, id, config: config.partitions(count), imported });
         }
-        let (epoch, mut log) = (LeaderEpoch(1), RaftLog::default());
-        let entries = (0..).zip(events).map(|(index, event)| {
-            RaftRecord::Entry(Entry { index: Offset(index), epoch, payload: encode_entry(&[event]), voter_set: None })
-        });
-        for record in std::iter::once(RaftRecord::HardState(HardState { epoch, ..HardState::default() })).chain(entries)
-        {
-            log.apply(record).map_err(|_| Error::Internal("the reconstructed metadata log is invalid"))?;
-        }
-        Ok(log)
+        log_from_events(events).map_err(|_| Error::Internal("the reconstructed metadata log is invalid"))
     }
+
+    /// Chooses the id of a topic. An id that its partitions store comes first, preferably one with known settings.
+    fn choose_topic_id(&self, name: &str, partitions: &[VerifiedPartition]) -> TopicId {
+        let stored_ids = partitions.iter().filter_map(|partition| partition.topic_id);
+        if let Some(id) = stored_ids.max_by_key(|id| self.configs.contains_key(id)) {
+            return id;
+        }
+        match self.image.topic(name) {
+            Some(topic) => topic.id,
+            None => derive_topic_id(name),
+        }
+    }
+}
+
+/// Builds a Raft log with one entry for each event.
+fn log_from_events(events: Vec<Event>) -> std::result::Result<RaftLog, String> {
+    let epoch = LeaderEpoch(1);
+    let mut log = RaftLog::default();
+    log.apply(RaftRecord::HardState(HardState { epoch, ..HardState::default() }))?;
+    for (index, event) in (0..).zip(events) {
+        let entry = Entry { index: Offset(index), epoch, payload: encode_entry(&[event]), voter_set: None };
+        log.apply(RaftRecord::Entry(entry))?;
+    }
+    Ok(log)
 }
 
 /// Returns an id for a topic that has none. A repeated repair chooses the same id.
@@ -235,7 +282,9 @@ impl Records {
             match region {
                 Region::Batch(_, batch) => self.read_batches(batch),
                 Region::Corrupt { .. } | Region::Legacy => {
-                    self.read_batches(&file.read(bytes.start..bytes.end.min(bytes.start + MAX_CORRUPT_BYTES))?);
+                    let end = bytes.end.min(bytes.start + MAX_CORRUPT_BYTES);
+                    let contents = file.read(bytes.start..end)?;
+                    self.read_batches(&contents);
                 }
                 Region::Zeros => {}
             }
@@ -250,7 +299,9 @@ impl Records {
                 self.is_skipping = true;
                 return;
             };
-            self.has_gap |= self.is_skipping;
+            if self.is_skipping {
+                self.has_gap = true;
+            }
             self.is_skipping = false;
             for record in batches.iter().flat_map(|batch| batch.records()) {
                 let value = record.value().unwrap_or_default();
@@ -261,6 +312,15 @@ impl Records {
             }
             bytes = bytes.get(batches.size_bytes()..).unwrap_or_default();
         }
+    }
+
+    /// Replays the records into a Raft log.
+    fn load_log(&self) -> std::result::Result<RaftLog, String> {
+        let mut loader = RaftLogLoader::default();
+        for value in &self.values {
+            loader.replay_record(value)?;
+        }
+        loader.finish()
     }
 
     fn entries(&self) -> std::result::Result<BTreeMap<Offset, Entry>, String> {
@@ -286,16 +346,21 @@ fn parse_batch(bytes: &[u8]) -> Option<Batches> {
 fn correct_batch(bytes: &[u8]) -> Option<Batches> {
     let mut candidate = bytes[..bytes.len().min(MAX_CORRECTABLE_BYTES)].to_vec();
     let size = BatchHeader::parse(bytes).ok().and_then(|header| usize::try_from(header.size()).ok());
-    let is_confirmed = |batches: &Batches| {
-        batches
-            .iter()
-            .flat_map(|batch| batch.records())
-            .all(|record| RaftRecord::decode(record.value().unwrap_or_default()).is_ok())
-    };
-    (0..size.unwrap_or(HEADER_BYTES).min(candidate.len()) * 8).find_map(|bit| {
-        candidate[bit / 8] ^= 1 << (bit % 8);
-        let batches = parse_batch(&candidate).filter(is_confirmed);
-        candidate[bit / 8] ^= 1 << (bit % 8);
-        batches
-    })
+    let len = size.unwrap_or(HEADER_BYTES).min(candidate.len());
+    for bit in 0..len * 8 {
+        let mask = 1 << (bit % 8);
+        candidate[bit / 8] ^= mask;
+        if let Some(batches) = parse_batch(&candidate)
+            && has_only_raft_records(&batches)
+        {
+            return Some(batches);
+        }
+        candidate[bit / 8] ^= mask;
+    }
+    None
+}
+
+fn has_only_raft_records(batches: &Batches) -> bool {
+    let mut records = batches.iter().flat_map(|batch| batch.records());
+    records.all(|record| RaftRecord::decode(record.value().unwrap_or_default()).is_ok())
 }

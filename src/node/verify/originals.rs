@@ -30,15 +30,19 @@ impl<'a> Originals<'a> {
         let mut names = (1..=entries.len() + 1).map(|number| format!(".repair.{number}"));
         let name = names.find(|name| entries.iter().all(|entry| entry.name != *name)).unwrap_or_default();
         list_or_create(storage, &root.join(&name))?;
-        sync_directory(storage, root).map(|()| Self { storage, root, name })
+        sync_directory(storage, root)?;
+        Ok(Self { storage, root, name })
     }
 
     /// Returns the directory with the original files of a repair that was interrupted while it replaced the metadata
     /// log.
     pub(super) fn find_unfinished(storage: &dyn Storage, root: &Path) -> Result<Option<PathBuf>> {
         let name = read_framed(storage, &root.join(REPAIR_MARKER_FILE), MARKER_VERSION, MAX_MARKER_BYTES)?;
-        let path = name.map(|name| root.join(&*String::from_utf8_lossy(&name)));
-        path.map(|path| list(storage, &path).map(|_| path)).transpose()
+        let Some(name) = name else { return Ok(None) };
+        let path = root.join(&*String::from_utf8_lossy(&name));
+        // Fail if the directory is missing or unreadable.
+        list(storage, &path)?;
+        Ok(Some(path))
     }
 
     pub(super) fn path(&self) -> PathBuf {
@@ -52,18 +56,23 @@ impl<'a> Originals<'a> {
     /// Durably saves the selected files of `directory`, which is the root or one of its subdirectories.
     pub(super) fn save(&self, directory: &Path, is_selected: &dyn Fn(&str) -> bool) -> Result<()> {
         let mut target = self.path();
-        target.extend(directory.file_name().filter(|_| directory != self.root));
+        if directory != self.root
+            && let Some(name) = directory.file_name()
+        {
+            target.push(name);
+        }
         list_or_create(self.storage, &target)?;
         restrict_access(self.storage, &target, directory)?;
         for entry in list_or_create(self.storage, directory)? {
             if !entry.is_directory && entry.name != LOCK_FILE_NAME && is_selected(&entry.name) {
                 let source = directory.join(&entry.name);
                 let copy = target.join(&entry.name);
-                self.copy(&source, &copy).map_err(|error| {
+                if let Err(error) = self.copy(&source, &copy) {
                     // Remove the incomplete copy, because it could be mistaken for the original.
-                    drop(self.storage.remove(&copy));
-                    Error::io("save a copy of", source, error)
-                })?;
+                    // If that fails too, the first error is still the one to report.
+                    let _ = self.storage.remove(&copy);
+                    return Err(Error::io("save a copy of", source, error));
+                }
             }
         }
         sync_directory(self.storage, &target)?;
@@ -72,22 +81,30 @@ impl<'a> Originals<'a> {
 
     /// Removes the saved files, as far as possible. Call this only if the repair has not changed anything yet.
     pub(super) fn discard(&self) {
-        drop(self.remove_tree(&self.path()));
+        // The caller is already returning an error, and leftover copies only take up space.
+        let _ = self.remove_tree(&self.path());
     }
 
     fn remove_tree(&self, directory: &Path) -> io::Result<()> {
         for entry in self.storage.list(directory)? {
             let path = directory.join(&entry.name);
-            if entry.is_directory { self.remove_tree(&path) } else { self.storage.remove(&path) }?;
+            if entry.is_directory {
+                self.remove_tree(&path)?;
+            } else {
+                self.storage.remove(&path)?;
+            }
         }
         self.storage.remove_directory(directory)
     }
 
     fn copy(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let (source, copy) = (self.storage.open(from, 0)?, self.storage.create(to, 0)?);
+        let source = self.storage.open(from, 0)?;
+        let copy = self.storage.create(to, 0)?;
         let len = source.len()?;
         for position in (0..len.div_ceil(COPY_BYTES)).map(|chunk| chunk * COPY_BYTES) {
-            copy.write(position, &[IoSlice::new(&source.read(position..len.min(position + COPY_BYTES))?)])?;
+            let end = len.min(position + COPY_BYTES);
+            let bytes = source.read(position..end)?;
+            copy.write(position, &[IoSlice::new(&bytes)])?;
         }
         copy.sync()
     }

@@ -33,8 +33,9 @@ pub(crate) fn repair(
     on_progress: &mut dyn FnMut(Progress),
 ) -> Result<RepairReport> {
     let mut scanner = Scanner::new(&**storage, path, /* decode records */ false)?;
-    let (path, is_partition) = (&scanner.path.clone(), scanner.layout == Layout::SinglePartition);
-    let root = parent_of(path).filter(|_| is_partition).unwrap_or(path);
+    let path = &scanner.path.clone();
+    let is_partition = scanner.layout == Layout::SinglePartition;
+    let root = if is_partition { parent_of(path).unwrap_or(path) } else { path };
     if mode == RepairMode::Write && backup_dir::is_backup(&list(&**storage, path)?) {
         return Err(Error::PolicyViolation(
             "cannot repair a backup; back up to a new directory, or open a copy as a log and then repair the copy",
@@ -49,13 +50,16 @@ pub(crate) fn repair(
     if is_partition && list(&**storage, root)?.iter().any(|entry| log_files.contains(&entry.name.as_str())) {
         return Err(Error::PolicyViolation("cannot repair a single partition of a log; repair the log's directory"));
     }
-    let (log_dir, partition_lock) = match mode {
-        RepairMode::DryRun => (None, None),
-        RepairMode::Write if is_partition => {
-            (None, Some(lock_standalone_partition(&**storage, path, &list(&**storage, path)?)?))
+    let mut log_dir = None;
+    let mut partition_lock = None;
+    if mode == RepairMode::Write {
+        if is_partition {
+            let entries = list(&**storage, path)?;
+            partition_lock = Some(lock_standalone_partition(&**storage, path, &entries)?);
+        } else {
+            log_dir = Some(LogDir::open(Arc::clone(storage), path, None)?);
         }
-        RepairMode::Write => (Some(LogDir::open(Arc::clone(storage), path, None)?), None),
-    };
+    }
     if let Some(log_dir) = &log_dir {
         match replay_journal(log_dir, None, None) {
             // The other partitions were replayed. The journal is kept for this one, which the scan reports.
@@ -70,20 +74,29 @@ pub(crate) fn repair(
     }
     let originals = Originals::create(&**storage, path)?;
     for partition in &plan.partitions {
-        originals
-            .save(&partition.path, &|name| is_affected_by_repair(partition, name))
-            .inspect_err(|_| originals.discard())?;
+        let saved = originals.save(&partition.path, &|name| is_affected_by_repair(partition, name));
+        if let Err(error) = saved {
+            originals.discard();
+            return Err(error);
+        }
     }
     plan.report.originals = Some(originals.path());
     // The partition takes this lock itself when it is opened.
     drop(partition_lock);
-    match &log_dir {
-        Some(log_dir) => plan.repair_log(log_dir, &originals),
-        None => plan.partitions.iter().try_for_each(|partition| repair_partition(storage, partition, None)),
-    }?;
+    if let Some(log_dir) = &log_dir {
+        plan.repair_log(log_dir, &originals)?;
+    } else {
+        for partition in &plan.partitions {
+            repair_partition(storage, partition, None)?;
+        }
+    }
     plan.verify_result(&**storage, root)?;
-    plan.report.repaired.iter().for_each(|problem| trace::warn(path, || format!("repaired {problem}")));
-    plan.report.lost_settings.iter().for_each(|lost| trace::warn(path, || lost.to_string()));
+    for problem in &plan.report.repaired {
+        trace::warn(path, || format!("repaired {problem}"));
+    }
+    for lost in &plan.report.lost_settings {
+        trace::warn(path, || lost.to_string());
+    }
     Ok(plan.report)
 }
 
@@ -101,27 +114,35 @@ struct Plan {
 
 impl Plan {
     fn new(mut verified: VerifiedDirectory, layout: Layout) -> Result<Self> {
-        let is_repairable = |problem: &Problem| {
-            !matches!(problem.kind, ProblemKind::Directory | ProblemKind::Unsupported | ProblemKind::UserMetadata)
-        };
         let mut plan = Self::default();
-        (plan.invalid_files, plan.report.remaining) = verified
-            .problems
-            .into_iter()
-            .partition(|problem| layout == Layout::StandaloneLog && is_repairable(problem));
+        for problem in verified.problems {
+            if layout == Layout::StandaloneLog && is_repairable(&problem) {
+                plan.invalid_files.push(problem);
+            } else {
+                plan.report.remaining.push(problem);
+            }
+        }
         plan.report.repaired.clone_from(&plan.invalid_files);
-        if let Some((partition, metadata)) = verified.metadata.filter(|(partition, _)| !partition.problems.is_empty()) {
-            plan.new_metadata = match metadata.complete_log {
-                _ if !partition.problems.iter().all(is_repairable) => None,
-                Some(log) => Some((log, metadata.snapshot)),
-                // Entries were lost, and there are two cases in which they must not be reconstructed. In a cluster, the
+        if let Some((partition, metadata)) = verified.metadata
+            && !partition.problems.is_empty()
+        {
+            if partition.problems.iter().all(is_repairable) {
+                // If entries were lost, there are two cases in which they must not be reconstructed. In a cluster, the
                 // other nodes depend on the original entries. If a partition is unreadable, the new metadata would omit
                 // that partition.
-                None if layout == Layout::ClusterNode || !plan.report.remaining.is_empty() => None,
-                None => Some((metadata.reconstruct(&mut verified.partitions, &mut plan.report.lost_settings)?, None)),
-            };
-            let list = if plan.new_metadata.is_some() { &mut plan.report.repaired } else { &mut plan.report.remaining };
-            list.extend(partition.problems);
+                let may_reconstruct = layout != Layout::ClusterNode && plan.report.remaining.is_empty();
+                if let Some(log) = metadata.complete_log {
+                    plan.new_metadata = Some((log, metadata.snapshot));
+                } else if may_reconstruct {
+                    let log = metadata.reconstruct(&mut verified.partitions, &mut plan.report.lost_settings)?;
+                    plan.new_metadata = Some((log, None));
+                }
+            }
+            if plan.new_metadata.is_some() {
+                plan.report.repaired.extend(partition.problems);
+            } else {
+                plan.report.remaining.extend(partition.problems);
+            }
         }
         for partition in verified.partitions.into_iter().filter(|partition| !partition.problems.is_empty()) {
             // Leave the partitions of a cluster unchanged: a repair would discard offsets that other replicas can
@@ -144,7 +165,9 @@ impl Plan {
             originals.mark_unfinished()?;
         }
         let was_clean = log_dir.remove_clean_shutdown_file()?;
-        self.invalid_files.iter().try_for_each(|problem| remove(&**storage, &problem.path))?;
+        for problem in &self.invalid_files {
+            remove(&**storage, &problem.path)?;
+        }
         let checkpoints = Arc::new(OffsetCheckpoints::open(Arc::clone(storage), &log_dir.directory, was_clean)?);
         for partition in &self.partitions {
             let context = LogContext {
@@ -161,7 +184,10 @@ impl Plan {
         }
         checkpoints.save()?;
         log_dir.sync()?;
-        if was_clean { log_dir.write_clean_shutdown_file() } else { Ok(()) }
+        if was_clean {
+            log_dir.write_clean_shutdown_file()?;
+        }
+        Ok(())
     }
 
     /// Checks the repaired partitions again, so that the report does not claim more than was achieved.
@@ -175,11 +201,16 @@ impl Plan {
                 topic_id: *topic_id,
                 decode_records: false,
             };
-            self.report.remaining.extend(verifier.run(&checkpoints, &mut |_| {})?.problems);
+            let rechecked = verifier.run(&checkpoints, &mut |_| {})?;
+            self.report.remaining.extend(rechecked.problems);
         }
         self.report.repaired.retain(|problem| !self.report.remaining.contains(problem));
         Ok(())
     }
+}
+
+const fn is_repairable(problem: &Problem) -> bool {
+    !matches!(problem.kind, ProblemKind::Directory | ProblemKind::Unsupported | ProblemKind::UserMetadata)
 }
 
 fn replace_metadata(
@@ -188,19 +219,20 @@ fn replace_metadata(
     raft_log: &RaftLog,
     snapshot: Option<&Snapshot>,
 ) -> Result<()> {
-    let (storage, directory) = (&*log_dir.storage, log_dir.path(METADATA_DIR));
-    for entry in
-        list_or_create(storage, &directory)?.iter().filter(|entry| !entry.is_directory && entry.name != VOTER_FILE)
-    {
-        remove(storage, &directory.join(&entry.name))?;
+    let storage = &*log_dir.storage;
+    let directory = log_dir.path(METADATA_DIR);
+    for entry in list_or_create(storage, &directory)? {
+        if !entry.is_directory && entry.name != VOTER_FILE {
+            remove(storage, &directory.join(&entry.name))?;
+        }
     }
     sync_directory(storage, &directory)?;
     checkpoints.remove(&TopicPartition::from_directory_name(METADATA_DIR)?);
     let mut log = MetadataLog::open(log_dir, checkpoints, &(Arc::new(SystemClock) as Arc<dyn Clock>))?;
     match snapshot {
-        Some((last_included, bytes)) => log.write_snapshot(raft_log, *last_included, bytes),
-        None => log.append_all(raft_log),
-    }?;
+        Some((last_included, bytes)) => log.write_snapshot(raft_log, *last_included, bytes)?,
+        None => log.append_all(raft_log)?,
+    }
     log.partition().close_with_reason(CloseReason::LogClosed)?;
     checkpoints.save()?;
     remove(storage, &log_dir.path(REPAIR_MARKER_FILE))

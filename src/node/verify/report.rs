@@ -73,13 +73,10 @@ impl fmt::Display for LostSettings {
         write!(f, "topic {} lost its settings, and keeps all records until it is configured", self.topic)?;
         let Some(config) = &self.last_known else { return Ok(()) };
         let differences = config.differences(&TopicConfig::with_unlimited_retention().partitions(config.partitions));
-        differences.iter().try_for_each(|difference| {
-            write!(
-                f,
-                "; {} was last known to be {}",
-                difference.setting,
-                difference.existing.as_deref().unwrap_or("the default")
-            )
-        })
+        for difference in &differences {
+            let value = difference.existing.as_deref().unwrap_or("the default");
+            write!(f, "; {} was last known to be {value}", difference.setting)?;
+        }
+        Ok(())
     }
 }

@@ -59,7 +59,8 @@ pub(crate) struct Scanner<'a> {
 
 impl<'a> Scanner<'a> {
     pub(crate) fn new(storage: &'a dyn Storage, path: &Path, decode_records: bool) -> Result<Self> {
-        let (entries, checkpoints) = (list(storage, path)?, StoredCheckpoints::read(storage, path)?);
+        let entries = list(storage, path)?;
+        let checkpoints = StoredCheckpoints::read(storage, path)?;
         let exists = |name: &str| entries.iter().any(|entry| entry.name == name);
         if exists(IMPORT_MARKER_FILE) {
             return Err(Error::InvalidLogDir { path: path.to_owned(), reason: LogDirProblem::UnfinishedImport });
@@ -83,14 +84,17 @@ impl<'a> Scanner<'a> {
         };
         // A path such as `.` does not contain the partition's name, so make it absolute.
         let is_unnamed = layout == Layout::SinglePartition && path.file_name().is_none();
-        let path = is_unnamed.then(|| std::path::absolute(path).ok()).flatten().unwrap_or_else(|| path.to_owned());
+        let path =
+            if is_unnamed { std::path::absolute(path).unwrap_or_else(|_| path.to_owned()) } else { path.to_owned() };
         Ok(Self { storage, path, layout, decode_records, checkpoints })
     }
 
     pub(crate) fn verify(mut self, on_progress: &mut dyn FnMut(Progress)) -> Result<VerifyReport> {
         let VerifiedDirectory { problems, metadata, partitions } = self.scan(on_progress)?;
         let mut report = VerifyReport { problems, partitions: Vec::new() };
-        report.problems.extend(metadata.into_iter().flat_map(|(partition, _)| partition.problems));
+        if let Some((partition, _)) = metadata {
+            report.problems.extend(partition.problems);
+        }
         for partition in partitions {
             report.problems.extend(partition.problems);
             report.partitions.push(partition.summary);
@@ -100,19 +104,27 @@ impl<'a> Scanner<'a> {
 
     pub(super) fn scan(&mut self, on_progress: &mut dyn FnMut(Progress)) -> Result<VerifiedDirectory> {
         let mut result = VerifiedDirectory { metadata: self.check_metadata()?, ..VerifiedDirectory::default() };
-        let metadata =
-            result.metadata.as_ref().map(|(_, metadata)| metadata).filter(|_| self.layout == Layout::StandaloneLog);
+        let metadata = match &result.metadata {
+            Some((_, metadata)) if self.layout == Layout::StandaloneLog => Some(metadata),
+            _ => None,
+        };
         let root = if self.layout == Layout::SinglePartition { enclosing_log(&self.path) } else { Some(&*self.path) };
-        self.checkpoints =
-            root.map(|root| StoredCheckpoints::read(self.storage, root)).transpose()?.unwrap_or_default();
+        self.checkpoints = match root {
+            Some(root) => StoredCheckpoints::read(self.storage, root)?,
+            None => StoredCheckpoints::default(),
+        };
         result.problems.clone_from(&self.checkpoints.problems);
-        result.problems.extend(self.check_meta_properties(metadata)?);
+        if let Some(problem) = self.check_meta_properties(metadata)? {
+            result.problems.push(problem);
+        }
         let sizes = self.list_partitions(metadata)?;
-        let (pending_replays, root) = (PendingReplays::default(), root.map(Path::to_owned));
+        let pending_replays = PendingReplays::default();
+        let root = root.map(Path::to_owned);
         let mut progress = Progress { bytes_done: 0, bytes_total: sizes.values().sum() };
         on_progress(progress);
         for (name, size) in sizes {
-            let (mut scanned, end) = (progress.bytes_done, progress.bytes_done + size);
+            let mut scanned = progress.bytes_done;
+            let end = progress.bytes_done + size;
             let mut on_bytes = |bytes| {
                 scanned = end.min(scanned + bytes);
                 if scanned >= progress.bytes_done + PROGRESS_INTERVAL_BYTES {
@@ -125,20 +137,22 @@ impl<'a> Scanner<'a> {
             } else {
                 self.path.join(name.to_string())
             };
+            let topic_id = expected_topic_id(metadata, &name);
+            let journal_check = match &root {
+                Some(root) => pending_replays.check(self.storage, root, &path),
+                None => Ok(()),
+            };
+            let mut checked = match journal_check {
+                Ok(()) => self.check_partition(&path, &name, topic_id, &mut on_bytes),
+                Err(error) => Err(error),
+            };
             // A running log may have recreated the topic since the metadata was read. After a `Directory` problem, such
             // as a wrong topic id, read the metadata again and repeat the check.
-            let mut topic_id = expected_topic_id(metadata, &name);
-            let mut checked = root
-                .as_deref()
-                .map_or(Ok(()), |root| pending_replays.check(self.storage, root, &path))
-                .and_then(|()| self.check_partition(&path, &name, topic_id, &mut on_bytes));
-            if checked
-                .iter()
-                .flat_map(|partition| &partition.problems)
-                .any(|problem| problem.kind == ProblemKind::Directory)
-                && topic_id.is_some()
-            {
-                topic_id = expected_topic_id(self.check_metadata()?.as_ref().map(|(_, metadata)| metadata), &name);
+            if topic_id.is_some() && checked.as_ref().is_ok_and(has_directory_problem) {
+                let topic_id = match self.check_metadata()? {
+                    Some((_, latest)) => expected_topic_id(Some(&latest), &name),
+                    None => None,
+                };
                 self.checkpoints = StoredCheckpoints::read(self.storage, &self.path)?;
                 checked = self.check_partition(&path, &name, topic_id, &mut on_bytes);
             }
@@ -162,16 +176,28 @@ impl<'a> Scanner<'a> {
                 TopicPartition::of_standalone_directory(&self.path.file_name().unwrap_or_default().to_string_lossy());
             return Ok([(name, size(&entries))].into());
         }
-        let expected = self.checkpoints.partitions().filter(|_| self.layout != Layout::WithoutMetadata);
-        let mut sizes: BTreeMap<_, _> = expected.map(|name| (name.clone(), 0)).collect();
+        let mut sizes = BTreeMap::new();
+        if self.layout != Layout::WithoutMetadata {
+            for name in self.checkpoints.partitions() {
+                sizes.insert(name.clone(), 0);
+            }
+        }
         for name in entries.iter().filter_map(|entry| parse_partition_dir(entry).ok().flatten()) {
             match self.storage.list(&self.path.join(name.to_string())) {
-                Ok(entries) if !is_partition_listing(&entries) => {}
-                entries => _ = sizes.insert(name, size(&entries.unwrap_or_default())),
+                Ok(entries) => {
+                    if is_partition_listing(&entries) {
+                        sizes.insert(name, size(&entries));
+                    }
+                }
+                // Include an unreadable directory, so that its check reports the error.
+                Err(_) => {
+                    sizes.insert(name, 0);
+                }
             }
         }
         sizes.retain(|name, _| name.to_string() != METADATA_DIR);
-        for (id, deletion) in metadata.iter().flat_map(|metadata| metadata.image.pending_deletions()) {
+        let Some(metadata) = metadata else { return Ok(sizes) };
+        for (id, deletion) in metadata.image.pending_deletions() {
             let is_recreated = |name: &TopicPartition| {
                 let path = self.path.join(name.to_string()).join(partition_metadata::NAME);
                 matches!(partition_metadata::read(self.storage, &path), Ok(Some(found)) if found != id.0)
@@ -184,14 +210,17 @@ impl<'a> Scanner<'a> {
     fn check_meta_properties(&self, metadata: Option<&RecoveredMetadata>) -> Result<Option<Problem>> {
         let path = self.path.join(META_PROPERTIES_FILE);
         let expected = metadata.and_then(|metadata| metadata.image.cluster_id());
-        let description = match properties::read_if_intact(self.storage, &path)? {
-            None if self.storage.modified(&path).is_ok() => "the file is corrupt",
-            Some(meta)
-                if meta.cluster_id.as_deref().zip(expected).is_some_and(|(found, expected)| found != expected) =>
-            {
-                "the cluster id differs from that in the metadata log"
+        let description = if let Some(meta) = properties::read_if_intact(self.storage, &path)? {
+            match (meta.cluster_id.as_deref(), expected) {
+                (Some(found), Some(expected)) if found != expected => {
+                    "the cluster id differs from that in the metadata log"
+                }
+                _ => return Ok(None),
             }
-            _ => return Ok(None),
+        } else if self.storage.modified(&path).is_ok() {
+            "the file is corrupt"
+        } else {
+            return Ok(None);
         };
         Ok(Some(Problem::new(ProblemKind::DerivedFile, &path, description)))
     }
@@ -206,7 +235,8 @@ impl<'a> Scanner<'a> {
         let unfinished = Originals::find_unfinished(storage, &self.path)?;
         let root = unfinished.as_ref().unwrap_or(&self.path);
         self.checkpoints = StoredCheckpoints::read(storage, root)?;
-        let (path, name) = (&root.join(METADATA_DIR), &TopicPartition::from_directory_name(METADATA_DIR)?);
+        let path = &root.join(METADATA_DIR);
+        let name = &TopicPartition::from_directory_name(METADATA_DIR)?;
         let verifier =
             PartitionVerifier { storage, path, name, topic_id: Some(METADATA_TOPIC_ID), decode_records: false };
         let mut metadata = RecoveredMetadata::default();
@@ -256,15 +286,23 @@ impl<'a> Scanner<'a> {
             {
                 break;
             }
-            let earlier = std::mem::replace(&mut result, check(&self.checkpoints)?).problems;
+            let earlier = result.problems;
+            result = check(&self.checkpoints)?;
             result
                 .problems
-                .retain(|new| earlier.iter().any(|old| (&old.path, old.position) == (&new.path, new.position)));
+                .retain(|new| earlier.iter().any(|old| old.path == new.path && old.position == new.position));
         }
         Ok(result)
     }
 }
 
+fn has_directory_problem(partition: &VerifiedPartition) -> bool {
+    partition.problems.iter().any(|problem| problem.kind == ProblemKind::Directory)
+}
+
 fn expected_topic_id(metadata: Option<&RecoveredMetadata>, name: &TopicPartition) -> Option<TopicId> {
-    Some(metadata.filter(|metadata| metadata.complete_log.is_some())?.image.topic(&name.topic)?.id)
+    match metadata {
+        Some(metadata) if metadata.complete_log.is_some() => metadata.image.topic(&name.topic).map(|topic| topic.id),
+        _ => None,
+    }
 }
