@@ -62,7 +62,7 @@ impl<'a> IntegrityCheck<'a> {
         }
         let synced_end = manifest.synced_offset.max(checkpoints.recovery_point.unwrap_or_default());
         let unsynced_writes_survived =
-            !is_reopen && manifest.is_from_current_boot(&*dir.storage) && !dir.has_failed_sync();
+            !is_reopen && manifest.is_from_current_boot(&*dir.storage) && !dir.has_failed_sync()?;
         let is_replica = dir.corruption.handling() == CorruptionHandling::Repair;
 
         let mut durable_end = synced_end;

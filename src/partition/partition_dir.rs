@@ -78,8 +78,9 @@ use crate::storage::checkpoint::{
     self, OffsetCheckpoint, clean_shutdown_file, framed, line_checksum, partition_metadata,
 };
 use crate::storage::directory::{
-    LOCK_FILE_NAME, META_PROPERTIES_FILE, PROBE_FILE_NAME, acquire_lock, list, list_or_create, list_or_create_unsynced,
-    lock_if_log, lock_partition_in_log, lock_standalone_partition, parent_of, sync_ancestors, sync_directory,
+    LOCK_FILE_NAME, META_PROPERTIES_FILE, PROBE_FILE_NAME, acquire_lock, file_exists, list, list_or_create,
+    list_or_create_unsynced, lock_if_log, lock_partition_in_log, lock_standalone_partition, parent_of, sync_ancestors,
+    sync_directory,
 };
 use crate::storage::{DirEntry, LockMode, Storage, StorageLock};
 use crate::sync::Mutex;
@@ -568,8 +569,8 @@ impl PartitionDir {
     }
 
     /// Returns whether a sync has failed since recovery last rewrote the unsynced data.
-    pub(super) fn has_failed_sync(&self) -> bool {
-        self.storage.modified(&self.join(SYNC_FAILED_FILE)).is_ok()
+    pub(super) fn has_failed_sync(&self) -> Result<bool> {
+        file_exists(&*self.storage, &self.join(SYNC_FAILED_FILE))
     }
 
     /// Removes `sync-failed.taffrail`. Everything above the recovery point must have been rewritten.

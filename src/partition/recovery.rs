@@ -660,7 +660,7 @@ impl LogLoader<'_> {
             return Ok(end);
         }
         let requires_sync = self.config.durability != Durability::Os;
-        let had_failed_sync = self.dir.has_failed_sync();
+        let had_failed_sync = self.dir.has_failed_sync()?;
         // After a failed fsync, later fsyncs only cover data that is written again. Always assume such a failure,
         // because the previous process may have been unable to record it.
         for (index, segment) in state.segments.iter_mut().enumerate().skip(from.segment) {

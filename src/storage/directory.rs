@@ -195,3 +195,12 @@ pub(crate) fn sync_ancestors(storage: &dyn Storage, directory: &Path) -> Result<
     ancestors.for_each(|path| drop(storage.sync_directory(path)));
     Ok(())
 }
+
+/// Returns whether a file exists. Unlike a test for any error, this does not take a failing disk for a missing file.
+pub(crate) fn file_exists(storage: &dyn Storage, path: &Path) -> Result<bool> {
+    match storage.modified(path) {
+        Ok(_) => Ok(true),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(Error::io("look for", path, error)),
+    }
+}

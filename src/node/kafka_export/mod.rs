@@ -38,7 +38,7 @@ use crate::record::{EndTxnMarker, Record, TransactionResult};
 use crate::state_machine::{CoordinatorRecord, ProducerIdentity};
 use crate::storage::LockMode;
 use crate::storage::checkpoint::{OffsetCheckpoint, clean_shutdown_file, properties};
-use crate::storage::directory::{LOCK_FILE_NAME, acquire_lock, restrict_access};
+use crate::storage::directory::{LOCK_FILE_NAME, acquire_lock, file_exists, restrict_access};
 use crate::types::{LeaderEpoch, NodeId, Offset, ProducerId, Timestamp, TopicPartition};
 use crate::{sync, trace};
 
@@ -97,7 +97,7 @@ impl<'a> Source<'a> {
         let storage = &*log.source.storage;
         let directory = &log.source.directory;
         let invalid = |reason| Error::InvalidLogDir { path: directory.clone(), reason };
-        if storage.modified(&directory.join(REPAIR_MARKER_FILE)).is_ok() {
+        if file_exists(storage, &directory.join(REPAIR_MARKER_FILE))? {
             return Err(invalid(LogDirProblem::UnfinishedRepair));
         }
         // Other readers ignore a corrupt checkpoint. Here, that would let Kafka serve deleted records.

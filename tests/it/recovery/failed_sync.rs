@@ -139,6 +139,20 @@ fn retried_open_of_new_or_cleanly_closed_partition_removes_sync_failed_file() {
     }
 }
 
+/// A file that stayed behind would make a replica report a possible loss after its next restart.
+#[test]
+fn recovery_fails_if_it_cannot_look_for_the_sync_failed_file() {
+    let storage = storage_after_failed_sync(1, fail_sync_then_crash);
+    storage.fail_when(|operation| {
+        let is_lookup = operation.kind == OperationKind::Modified && operation.path.ends_with(SYNC_FAILED_FILE);
+        is_lookup.then_some(Fault::Io)
+    });
+    assert!(wal::try_open(&storage, DIRECTORY, os_config()).is_err());
+    storage.clear_faults();
+    let _partition = open(&storage, os_config());
+    assert!(storage.contents(SYNC_FAILED_FILE).is_none());
+}
+
 #[test]
 fn power_loss_does_not_restore_sync_failed_file() {
     // With a manual high watermark, as in a cluster, recovery starts no new leader epoch. Saving a new epoch would sync
