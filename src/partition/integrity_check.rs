@@ -42,9 +42,10 @@ impl<'a> IntegrityCheck<'a> {
         files: &mut Vec<(Offset, u64)>,
         checkpoints: &mut CheckpointedOffsets,
         is_reopen: bool,
+        requires_findings: bool,
     ) -> Result<Self> {
         if !is_reopen || dir.fails_on_corruption() {
-            dir.load_findings()?;
+            dir.load_findings(requires_findings)?;
         }
 
         let manifest =

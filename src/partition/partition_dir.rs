@@ -136,8 +136,8 @@ impl PartitionFlags {
 impl PartitionFlags {
     /// Reads the file in a partition directory, or returns `None` if it is missing.
     pub(super) fn read(storage: &dyn Storage, directory: &Path) -> Result<Option<Self>> {
-        let bytes = framed::read_correcting(storage, &directory.join(FLAGS_FILE), FLAGS_VERSION, MAX_FLAGS_BYTES)?;
-        Ok(bytes.map(|bytes| Self::parse(&bytes)))
+        let file = FlagsFile::read(storage, directory)?;
+        Ok(file.map(|file| file.flags))
     }
 
     pub(super) fn to_file(self) -> Vec<u8> {
@@ -189,6 +189,26 @@ impl PartitionFlags {
     }
 }
 
+/// The content of `history.taffrail`.
+#[derive(Clone, Copy)]
+pub(super) struct FlagsFile {
+    pub(super) flags: PartitionFlags,
+    /// Whether `corruption.taffrail` must exist.
+    pub(super) requires_findings: bool,
+}
+
+impl FlagsFile {
+    /// Reads the file in a partition directory, or returns `None` if it is missing.
+    pub(super) fn read(storage: &dyn Storage, directory: &Path) -> Result<Option<Self>> {
+        let path = directory.join(FLAGS_FILE);
+        let Some(bytes) = framed::read_correcting(storage, &path, FLAGS_VERSION, MAX_FLAGS_BYTES)? else {
+            return Ok(None);
+        };
+        let requires_findings = bytes.first().is_some_and(|bits| bits & REQUIRES_FINDINGS_BIT != 0);
+        Ok(Some(Self { flags: PartitionFlags::parse(&bytes), requires_findings }))
+    }
+}
+
 /// Reads the findings in a partition directory. A missing file counts as empty, unless the flags require it.
 pub(super) fn read_findings(storage: &dyn Storage, directory: &Path) -> Result<Findings> {
     let was_required = requires_findings_file(storage, directory)?;
@@ -197,16 +217,20 @@ pub(super) fn read_findings(storage: &dyn Storage, directory: &Path) -> Result<F
     }
     // Read the flag again, because a running writer may have cleared it and removed the file in the meantime.
     if was_required && requires_findings_file(storage, directory)? {
-        let reason = Corruption::Malformed("the file is missing".to_owned());
-        return Err(Error::CorruptFile { path: directory.join(FINDINGS_FILE), reason });
+        return Err(missing_findings_error(directory));
     }
     Ok(Findings::default())
 }
 
+fn missing_findings_error(directory: &Path) -> Error {
+    let reason = Corruption::Malformed("the file is missing".to_owned());
+    Error::CorruptFile { path: directory.join(FINDINGS_FILE), reason }
+}
+
 /// Returns whether the flags in a partition directory show that `corruption.taffrail` must exist.
 fn requires_findings_file(storage: &dyn Storage, directory: &Path) -> Result<bool> {
-    match framed::read_correcting(storage, &directory.join(FLAGS_FILE), FLAGS_VERSION, MAX_FLAGS_BYTES) {
-        Ok(Some(bytes)) => Ok(bytes.first().is_some_and(|bits| bits & REQUIRES_FINDINGS_BIT != 0)),
+    match FlagsFile::read(storage, directory) {
+        Ok(Some(file)) => Ok(file.requires_findings),
         Ok(None) | Err(Error::CorruptFile { .. }) => Ok(false),
         Err(error) => Err(error),
     }
@@ -389,11 +413,14 @@ impl PartitionDir {
 
     /// Loads the *findings* (the unresolved corruption and data loss) from `corruption.taffrail`. If that file is
     /// itself corrupt or missing, reports that and makes recovery verify the whole log.
-    pub(super) fn load_findings(&self) -> Result<()> {
+    pub(super) fn load_findings(&self, is_required: bool) -> Result<()> {
         let result = if self.fails_on_corruption() {
             Ok(Findings::default())
         } else {
-            read_findings(&*self.storage, &self.path)
+            match Findings::read_file(&*self.storage, &self.path) {
+                Ok(None) if is_required => Err(missing_findings_error(&self.path)),
+                result => result.map(Option::unwrap_or_default),
+            }
         };
         let (stored, mut findings) = match result {
             Ok(findings) => (findings.encode(), findings),

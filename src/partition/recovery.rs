@@ -28,7 +28,7 @@ use super::manifest::Manifest;
 use super::merged_segments::{find_merges, replace_sources};
 use super::metadata_store::LogMetadata;
 use super::offset_checkpoints::CheckpointKind;
-use super::partition_dir::{CheckpointedOffsets, PartitionDir, PartitionFlags};
+use super::partition_dir::{CheckpointedOffsets, FlagsFile, PartitionDir, PartitionFlags};
 use super::producer_state::ProducerState;
 use super::producer_state_manager::ProducerFiles;
 use super::published::{LogOffsets, LogSegments};
@@ -113,7 +113,11 @@ impl LogLoader<'_> {
             self.expect_lost_directory(&mut checkpoints);
         }
         let is_reopen = !self.open_segments.is_empty();
-        let integrity = IntegrityCheck::start(self.dir, &mut segment_files, &mut checkpoints, is_reopen)?;
+        let flags_file = self.read_flags_file()?;
+        let stored_flags = flags_file.map(|file| file.flags);
+        let requires_findings = flags_file.is_some_and(|file| file.requires_findings);
+        let integrity =
+            IntegrityCheck::start(self.dir, &mut segment_files, &mut checkpoints, is_reopen, requires_findings)?;
         let (previous_start, obsolete) = Self::split_at_log_start(&mut segment_files, &checkpoints);
         let previous_end = integrity.durable_end();
         let has_lost_all_segments = segment_files.is_empty() && previous_end > previous_start;
@@ -122,7 +126,7 @@ impl LogLoader<'_> {
         let starts_after_loss =
             has_lost_all_segments && !self.dir.fails_on_corruption() && !self.reserves_lost_offsets();
         let log_start = if starts_after_loss { previous_end } else { previous_start };
-        let mut state = self.load_state(&segment_files, snapshots, &checkpoints, log_start, is_new)?;
+        let mut state = self.load_state(&segment_files, snapshots, &checkpoints, stored_flags, log_start, is_new)?;
         if starts_after_loss {
             state.record_lost(previous_start..previous_end);
         }
@@ -347,10 +351,10 @@ impl LogLoader<'_> {
         segment_files: &[(Offset, u64)],
         snapshots: SnapshotFiles,
         checkpoints: &CheckpointedOffsets,
+        stored_flags: Option<PartitionFlags>,
         log_start: Offset,
         is_new: bool,
     ) -> Result<RecoveryState> {
-        let stored_flags = self.read_flags()?;
         // A crash during creation can leave an empty first segment without a flags file.
         let has_only_empty_segments = segment_files.iter().all(|(_, len)| *len == 0);
         let is_unwritten = is_new || (log_start == FIRST_OFFSET && has_only_empty_segments);
@@ -442,12 +446,12 @@ impl LogLoader<'_> {
     }
 
     /// Reads the flags, replacing a corrupt file with [`PartitionFlags::UNKNOWN`].
-    fn read_flags(&self) -> Result<Option<PartitionFlags>> {
-        match self.dir.read_flags() {
+    fn read_flags_file(&self) -> Result<Option<FlagsFile>> {
+        match FlagsFile::read(&*self.dir.storage, &self.dir.path) {
             Err(Error::CorruptFile { path, reason }) => {
                 trace::warn(&path, || format!("resetting corrupt partition flags: {reason}"));
                 self.dir.write_flags(PartitionFlags::UNKNOWN)?;
-                Ok(Some(PartitionFlags::UNKNOWN))
+                Ok(Some(FlagsFile { flags: PartitionFlags::UNKNOWN, requires_findings: false }))
             }
             other => other,
         }

@@ -35,7 +35,7 @@ fn log_with_loss(topic: &str) -> (MemoryStorage, u32) {
     wal::append(&log.partition("t", 0).unwrap(), 1, "v");
     log.reset_group_offsets("g", "t", OffsetResetTarget::Latest).unwrap();
     log.backup("backup").unwrap();
-    let index = (0..).find(|index| log.partition(topic, *index).unwrap().log_end_offset() > Offset(0)).unwrap();
+    let index = (0..u32::MAX).find(|index| log.partition(topic, *index).unwrap().log_end_offset() > Offset(0)).unwrap();
     log.close().unwrap();
 
     let mut segments = files_in(&storage, &format!("data/{topic}-{index}"));
