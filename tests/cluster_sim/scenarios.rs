@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use taffrail::config::Durability;
 use taffrail::error::LogDirProblem;
-use taffrail::storage::MemoryStorage;
+use taffrail::storage::{Fault, MemoryStorage, OperationKind};
 use taffrail::{Error, Record, TopicConfig};
 
 use crate::model::SharedModel;
@@ -35,6 +35,22 @@ pub(crate) fn run(plan: Plan, model: &SharedModel) {
     let durability = rng.pick(&[Durability::Os, Durability::Auto, Durability::Sync]);
     cluster.create_topic(EVENTS, TopicConfig::new().durability(durability).segment_bytes(plan.segment_bytes));
     scenario(&cluster, &mut rng);
+}
+
+/// A follower nearly always syncs before the leader receives its next fetch, so the main simulation seldom sees a
+/// record that is written but not durable. Here, the follower's syncs fail.
+#[test]
+fn invariants_hold_if_a_follower_cannot_sync() {
+    for seed in 0..8 {
+        let cluster = TestCluster::builder(2).seed(seed).start();
+        cluster.create_topic(EVENTS, TopicConfig::new().min_insync_replicas(2).durability(Durability::Sync));
+        send(&cluster, 0..seed);
+        let follower = cluster.followers(EVENTS, 0)[0];
+        cluster.storage(follower).fail_when(|operation| (operation.kind == OperationKind::Sync).then_some(Fault::Io));
+        let producer = cluster.log(0).producer().delivery_timeout(SETTLE_TIME).open().unwrap();
+        let result = producer.send(EVENTS, Record::new("unsynced")).unwrap().wait();
+        assert!(result.is_err(), "\nseed {seed} fails: a record is acknowledged that node {follower} has not synced");
+    }
 }
 
 /// Stops all nodes, rolls one of them back, and starts them one at a time in a random order.
