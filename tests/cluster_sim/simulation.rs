@@ -65,6 +65,7 @@ pub(crate) fn run(plan: Plan, model: &SharedModel) {
             for node in plan.nodes() {
                 let quorum = world.cluster.log(node).describe_cluster().map(|cluster| cluster.quorum);
                 world.log(format_args!("node {node} sees {quorum:?}"));
+                world.log(format_args!("node {node} has the files {:?}", world.cluster.storage(node).paths()));
             }
             panic!("liveness: {reason}");
         }
