@@ -27,7 +27,7 @@ use std::sync::Arc;
 use super::backup_dir;
 use crate::config::MAX_PARTITIONS;
 use crate::error::{Error, LogDirProblem, Result};
-use crate::partition::{CheckpointKind, is_own_file};
+use crate::partition::{CheckpointKind, FLAGS_FILE, is_own_file};
 use crate::storage::checkpoint::properties::{self, MetaProperties};
 use crate::storage::checkpoint::{clean_shutdown_file, partition_metadata, read_all, write_atomically};
 use crate::storage::directory::{
@@ -291,12 +291,21 @@ impl LogDir {
         Ok(())
     }
 
-    /// Returns `true` if a partition directory has only empty files, temporary files and indexes, as after an
-    /// interrupted creation.
+    /// Returns `true` if a partition directory has only empty files, temporary files and indexes.
     pub(super) fn is_unused_partition(&self, name: &TopicPartition) -> bool {
-        const DERIVED_SUFFIXES: [&str; 3] = [".tmp", ".index", ".timeindex"];
+        self.has_only_files(name, &[".tmp", ".index", ".timeindex"])
+    }
+
+    /// Returns `true` if a partition directory has only what an interrupted creation can leave. After a power loss, that
+    /// is any subset of the first files, in any state.
+    pub(super) fn is_unfinished_partition(&self, name: &TopicPartition) -> bool {
+        self.has_only_files(name, &[".tmp", ".index", ".timeindex", FLAGS_FILE, partition_metadata::NAME])
+    }
+
+    /// Returns `true` if each of a partition's own files is empty or has one of the `suffixes`.
+    fn has_only_files(&self, name: &TopicPartition, suffixes: &[&str]) -> bool {
         let is_unused = |entry: &DirEntry| {
-            !is_own_file(entry) || entry.len == 0 || DERIVED_SUFFIXES.iter().any(|suffix| entry.name.ends_with(suffix))
+            !is_own_file(entry) || entry.len == 0 || suffixes.iter().any(|suffix| entry.name.ends_with(suffix))
         };
         let Ok(entries) = self.storage.list(&self.path(&name.to_string())) else { return false };
         entries.iter().all(is_unused)

@@ -310,7 +310,7 @@ impl LogManager {
                 Ok(None)
                     if let Some(topic) = image.topic(&name.topic)
                         && is_stray(topic.id, &name)
-                        && self.log_dir.is_unused_partition(&name) =>
+                        && self.log_dir.is_unfinished_partition(&name) =>
                 {
                     strays.push((name, topic.id));
                 }

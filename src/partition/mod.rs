@@ -135,7 +135,7 @@ pub(crate) use offset_checkpoints::{CheckpointKind, OffsetCheckpoints};
 pub(crate) use offset_location::{AppendTotals, OffsetLocation};
 pub(crate) use open::LogContext;
 pub use open::PartitionBuilder;
-pub(crate) use partition_dir::{SYNC_FAILED_FILE, enclosing_log, is_own_file};
+pub(crate) use partition_dir::{FLAGS_FILE, SYNC_FAILED_FILE, enclosing_log, is_own_file};
 pub use pins::RetentionPin;
 pub(crate) use problem::{PartitionSummary, Problem, ProblemKind};
 pub(crate) use producer_state::{AppendOrigin, OpenTransaction};

@@ -89,7 +89,7 @@ use crate::trace;
 use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
 
 pub(super) const EPOCH_CHECKPOINT_FILE: &str = "leader-epoch-checkpoint";
-pub(super) const FLAGS_FILE: &str = "history.taffrail";
+pub(crate) const FLAGS_FILE: &str = "history.taffrail";
 pub(super) const USER_METADATA_FILE: &str = "user-metadata.taffrail";
 pub(crate) const SYNC_FAILED_FILE: &str = "sync-failed.taffrail";
 /// Exists in an export directory until all other files are durable.

@@ -124,6 +124,23 @@ fn replica_moved_away_and_back_while_its_node_is_unreachable_starts_empty() {
 }
 
 /// A node pauses between its reports of failed replicas. A report can therefore be due after its replica is gone.
+/// A power loss interrupted the creation of a replica, whose move was cancelled while the node was down.
+#[test]
+fn remains_of_an_unfinished_replica_are_removed() {
+    let cluster = cluster_with_records(2, 1);
+    cluster.kill(2);
+    let directory = Path::new(DIRECTORY).join("t-0");
+    let path = directory.join("history.taffrail");
+    let storage = cluster.storage(2);
+    storage.create_directory(&directory).unwrap();
+    storage.create(&path, 0).unwrap();
+    storage.set_contents(&path, &cluster.storage(1).contents(&path).unwrap()).unwrap();
+
+    cluster.restart(2);
+    cluster.run_for(2 * SECOND);
+    assert!(cluster.storage(2).list(&directory).is_err());
+}
+
 #[test]
 fn failed_replica_that_is_moved_away_and_back_before_it_is_reported_rejoins_the_isr() {
     let cluster = cluster_with_records(4, 3);
