@@ -19,7 +19,7 @@ use crate::error::{Error, Result};
 use crate::record::header::HEADER_BYTES;
 use crate::storage::{Storage, StorageFile};
 use crate::sync::Mutex;
-use crate::sync::atomic::{AtomicU64, Ordering};
+use crate::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::trace;
 use crate::types::Offset;
 
@@ -60,6 +60,8 @@ pub(super) struct SegmentFiles {
     txn_index_version: AtomicU64,
     /// The latest `txn_index_version` that a completed sync covers.
     synced_txn_index_version: AtomicU64,
+    /// Whether the transaction index was created, and its directory has not been synced since.
+    is_txn_index_new: AtomicBool,
     state: Mutex<FileState>,
 }
 
@@ -174,6 +176,7 @@ impl SegmentFiles {
             max_index_bytes,
             txn_index_version: AtomicU64::new(0),
             synced_txn_index_version: AtomicU64::new(0),
+            is_txn_index_new: AtomicBool::new(false),
             state: Mutex::new(state),
         }
     }
@@ -233,6 +236,9 @@ impl SegmentFiles {
             return Ok(file);
         }
         let state = self.state.lock();
+        if matches!(kind, FileKind::TxnIndex) {
+            self.is_txn_index_new.store(true, Ordering::Release);
+        }
         let created = self.storage.create(&self.path_in_state(kind, *state), self.max_index_bytes)?;
         match self.index_slot(kind) {
             Some(slot) => Ok(slot.get_or_init(|| created)),
@@ -262,6 +268,12 @@ impl SegmentFiles {
         }
         if let Some(file) = self.open_index(FileKind::TxnIndex)? {
             file.sync()?;
+            // Recovery does not look for aborts below both the recovery point and a producer snapshot, so it would not
+            // notice that the whole file is gone.
+            if self.is_txn_index_new.load(Ordering::Acquire) {
+                self.sync_directory()?;
+                self.is_txn_index_new.store(false, Ordering::Release);
+            }
         }
         self.synced_txn_index_version.fetch_max(version, Ordering::AcqRel);
         Ok(())

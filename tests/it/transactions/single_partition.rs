@@ -364,6 +364,19 @@ fn corrupt_abort_marker_exposes_no_aborted_records() {
     }
 }
 
+/// Recovery would not replay the abort if a producer snapshot followed it, for example after a failed roll.
+#[test]
+fn new_transaction_index_survives_power_loss_once_it_is_synced() {
+    for seed in 0..60 {
+        let storage = MemoryStorage::new(seed);
+        let partition = open(&storage);
+        append_data(&partition, 0, 0, 0, /* transactional */ true).unwrap();
+        append_marker(&partition, TransactionResult::Aborted, 1, 3, TransactionVersion::V2).unwrap();
+        partition.sync().unwrap();
+        assert_eq!(txn_index_entries(&storage.crash(seed)).len(), 1, "seed {seed}");
+    }
+}
+
 /// Recovery must sync a rebuilt index, because later recoveries do not rescan batches below the recovery point.
 #[test]
 fn rebuilt_transaction_index_survives_power_loss() {
