@@ -7,7 +7,7 @@ use std::time::Duration;
 use taffrail::TopicPartition;
 use taffrail::consumer::PartitionSelector;
 
-use super::members::{CommitMode, ExpectedPosition};
+use super::members::{CommitMode, ExpectedPosition, InstanceFenced};
 use super::world::World;
 
 /// Extra time allowed after all member timeouts have elapsed.
@@ -31,11 +31,14 @@ impl World {
             self.prune_and_resume_members(group_index);
             self.consume_to_end(group_index);
             for member_index in 0..self.groups[group_index].members.len() {
-                let is_active = !self.groups[group_index].members[member_index].is_stalled;
-                assert!(
-                    !is_active || self.commit_sync(group_index, member_index),
-                    "offset commit failed without an injected fault"
-                );
+                let member = &self.groups[group_index].members[member_index];
+                if member.is_stalled {
+                    continue;
+                }
+                // A member that was replaced can join again before it learns of that, and fences its successor.
+                let may_be_fenced = member.fenced != InstanceFenced::No;
+                let has_committed = self.commit_sync(group_index, member_index);
+                assert!(has_committed || may_be_fenced, "offset commit failed without an injected fault");
             }
             self.observe_group(group_index);
             self.check_at_least_once(group_index);
