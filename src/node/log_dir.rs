@@ -31,7 +31,7 @@ use crate::partition::{CheckpointKind, FLAGS_FILE, is_own_file};
 use crate::storage::checkpoint::properties::{self, MetaProperties};
 use crate::storage::checkpoint::{clean_shutdown_file, partition_metadata, read_all, write_atomically};
 use crate::storage::directory::{
-    LOCK_FILE_NAME, acquire_lock, list, list_or_create, lock_if_log, lock_partition_in_log, parent_of,
+    LOCK_FILE_NAME, acquire_lock, file_exists, list, list_or_create, lock_if_log, lock_partition_in_log, parent_of,
     remove_if_unused, restrict_access, sync_ancestors, sync_directory,
 };
 use crate::storage::{DirEntry, LockMode, Storage, StorageLock};
@@ -163,7 +163,7 @@ impl LogDir {
     }
 
     pub(super) fn has_clean_shutdown_file(&self) -> Result<bool> {
-        clean_shutdown_file::is_present(&*self.storage, &self.path(clean_shutdown_file::NAME))
+        file_exists(&*self.storage, &self.path(clean_shutdown_file::NAME))
     }
 
     /// Durably deletes the clean-shutdown file. Returns `true` if the last shutdown was clean.

@@ -24,6 +24,7 @@ use crate::error::{CloseReason, Error, LogDirProblem, Result};
 use crate::journal::Journal;
 use crate::partition::{LogContext, OffsetCheckpoints, Partition, QuotaShare, QuotaUsage, SYNC_FAILED_FILE};
 use crate::storage::checkpoint::skip_if_disk_full;
+use crate::storage::directory::file_exists;
 use crate::trace;
 use crate::types::{Offset, TopicId, TopicPartition};
 
@@ -420,7 +421,8 @@ impl LogManager {
             return true;
         }
         let sync_failed_file = self.log_dir.path(&name.to_string()).join(SYNC_FAILED_FILE);
-        self.log_dir.storage.modified(&sync_failed_file).is_ok()
+        // If the disk cannot tell, assume the worst.
+        file_exists(&*self.log_dir.storage, &sync_failed_file).unwrap_or(true)
     }
 
     /// Opens or creates replicas, and returns the results in order. New replicas are checkpointed, so that

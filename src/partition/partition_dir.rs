@@ -634,7 +634,7 @@ impl PartitionDir {
             CheckpointStore::Log { checkpoints } => Ok(checkpoints.had_clean_shutdown(&self.name)),
             CheckpointStore::Standalone => {
                 let parent_result = match self.parent_path(clean_shutdown_file::NAME) {
-                    Some(path) => clean_shutdown_file::is_present(&*self.storage, &path),
+                    Some(path) => file_exists(&*self.storage, &path),
                     None => Ok(false),
                 };
                 let had_local_file = clean_shutdown_file::remove(&*self.storage, &local_path)?;

@@ -23,7 +23,7 @@ use crate::journal::{self, Marker};
 use crate::storage::checkpoint::{
     OffsetCheckpoint, clean_shutdown_file, partition_metadata, read_all, read_epochs, read_framed,
 };
-use crate::storage::directory::{LOCK_FILE_NAME, list_partition, parent_of};
+use crate::storage::directory::{LOCK_FILE_NAME, file_exists, list_partition, parent_of};
 use crate::storage::{DirEntry, Storage};
 use crate::types::{Offset, TopicId, TopicPartition};
 
@@ -39,7 +39,7 @@ pub(crate) struct StoredCheckpoints {
 
 impl StoredCheckpoints {
     pub(crate) fn read(storage: &dyn Storage, directory: &Path) -> Result<Self> {
-        let is_clean = clean_shutdown_file::is_present(storage, &directory.join(clean_shutdown_file::NAME))?;
+        let is_clean = file_exists(storage, &directory.join(clean_shutdown_file::NAME))?;
         let mut stored = Self { is_clean, ..Self::default() };
         for kind in CheckpointKind::ALL {
             let entries = OffsetCheckpoint::read(storage, &directory.join(kind.file_name()));

@@ -19,6 +19,7 @@ use crate::record::header::BatchHeader;
 use crate::segment::{FileScan, ReadBounds, Region};
 use crate::storage::Storage;
 use crate::storage::checkpoint::partition_metadata;
+use crate::storage::directory::file_exists;
 use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
 
 /// Once a segment has this many problems, further ones are merged into the last.
@@ -162,7 +163,7 @@ impl<'a> Scan<'a> {
         let is_final = state.is_clean || next_base.is_some_and(|next| next <= state.recovery_point);
         // Without a clean shutdown, check the indexes only if the offset index exists. A backup has no indexes until it
         // is opened, and its missing transaction indexes must not be reported.
-        let has_indexes = state.is_clean || (is_final && storage.modified(&path.with_extension("index")).is_ok());
+        let has_indexes = state.is_clean || (is_final && file_exists(storage, &path.with_extension("index"))?);
         let merge = state.merges.iter().find(|merge| merge.base_offset == base);
         let mut indexes = None;
         // Recovery rebuilds the indexes of a merged segment.

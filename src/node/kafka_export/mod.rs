@@ -106,7 +106,7 @@ impl<'a> Source<'a> {
             return Ok(Self { log, image, node_id: None });
         }
         // A node that crashed may have lost records, and does not know whether it has left the ISR since.
-        let was_clean = clean_shutdown_file::is_present(storage, &directory.join(clean_shutdown_file::NAME))?;
+        let was_clean = file_exists(storage, &directory.join(clean_shutdown_file::NAME))?;
         match properties::read(storage, &directory.join(META_PROPERTIES_FILE))? {
             Some(meta) if was_clean && image.is_cluster() => Ok(Self { log, image, node_id: Some(meta.node_id) }),
             _ => Err(invalid(LogDirProblem::NodeNotExportable)),

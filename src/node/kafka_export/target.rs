@@ -11,7 +11,7 @@ use crate::node::log_dir::{KAFKA_METADATA_DIR, META_PROPERTIES_FILE};
 use crate::partition::CheckpointKind;
 use crate::record::{BatchBuilder, ControlRecord, Record, set_base_offset};
 use crate::storage::checkpoint::{OffsetCheckpoint, partition_metadata, properties, write_atomically};
-use crate::storage::directory::{LOCK_FILE_NAME, acquire_lock, list, restrict_access, sync_directory};
+use crate::storage::directory::{LOCK_FILE_NAME, acquire_lock, file_exists, list, restrict_access, sync_directory};
 use crate::storage::{LockMode, Storage, StorageLock};
 use crate::types::{LeaderEpoch, NodeId, Offset, Timestamp, TopicId, TopicPartition};
 
@@ -42,8 +42,10 @@ impl<'a> Target<'a> {
         let mut snapshot = None;
         // An older Kafka version can have both files. The first then has only the voters.
         for path in [directory.join(KAFKA_METADATA_DIR).join(SNAPSHOT_FILE), directory.join(LEGACY_SNAPSHOT_FILE)] {
-            let exists = storage.modified(&path).is_ok();
-            if exists && let Some(found) = Snapshot::read(storage, &path)? {
+            if !file_exists(storage, &path)? {
+                continue;
+            }
+            if let Some(found) = Snapshot::read(storage, &path)? {
                 snapshot = Some(found);
             }
         }

@@ -13,7 +13,7 @@ use crate::node::internal_topics::internal_topic_config;
 use crate::node::log_dir::{KAFKA_METADATA_DIR, META_PROPERTIES_FILE};
 use crate::storage::checkpoint::properties::{self, MetaProperties};
 use crate::storage::checkpoint::{clean_shutdown_file, partition_metadata};
-use crate::storage::directory::list;
+use crate::storage::directory::{file_exists, list};
 use crate::storage::{DirEntry, Storage};
 use crate::types::{ProducerId, TopicId, TopicPartition};
 
@@ -45,7 +45,7 @@ impl<'a> Source<'a> {
                 });
             }
         };
-        let was_clean = clean_shutdown_file::is_present(storage, &directory.join(clean_shutdown_file::NAME))?;
+        let was_clean = file_exists(storage, &directory.join(clean_shutdown_file::NAME))?;
         let metadata_dir = directory.join(KAFKA_METADATA_DIR);
         let metadata_files = list(storage, &metadata_dir)?;
         let metadata = BrokerMetadata::read(storage, &metadata_dir, &metadata_files, was_clean)?;

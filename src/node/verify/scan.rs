@@ -19,7 +19,7 @@ use crate::node::log_dir::{
 use crate::node::metadata_log::METADATA_TOPIC_ID;
 use crate::partition::{PartitionVerifier, Problem, ProblemKind, StoredCheckpoints, VerifiedPartition, enclosing_log};
 use crate::storage::checkpoint::{partition_metadata, properties};
-use crate::storage::directory::{list, parent_of};
+use crate::storage::directory::{file_exists, list, parent_of};
 use crate::storage::{DirEntry, Storage};
 use crate::types::{TopicId, TopicPartition};
 
@@ -217,7 +217,7 @@ impl<'a> Scanner<'a> {
                 }
                 _ => return Ok(None),
             }
-        } else if self.storage.modified(&path).is_ok() {
+        } else if file_exists(self.storage, &path)? {
             "the file is corrupt"
         } else {
             return Ok(None);

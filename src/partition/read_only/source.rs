@@ -20,7 +20,7 @@ use crate::partition::partition_dir::{
 };
 use crate::partition::recovery_report::CorruptRange;
 use crate::storage::checkpoint::{clean_shutdown_file, partition_metadata, read_all, read_epochs};
-use crate::storage::directory::list_partition;
+use crate::storage::directory::{file_exists, list_partition};
 use crate::storage::{DirEntry, Storage};
 use crate::sync::Mutex;
 use crate::types::{Offset, TopicId, TopicPartition};
@@ -178,8 +178,7 @@ impl PartitionSource {
         let checkpointed_start =
             self.log.checkpoint(CheckpointKind::LogStart, &self.name)?.unwrap_or(manifest.log_start);
         if recovery_point.is_some() && segments.is_empty() && !has_flags && !is_replica {
-            let was_clean =
-                clean_shutdown_file::is_present(storage, &self.log.directory.join(clean_shutdown_file::NAME))?;
+            let was_clean = file_exists(storage, &self.log.directory.join(clean_shutdown_file::NAME))?;
             durable_end = end_of_lost_directory(durable_end, checkpointed_start, was_clean);
         }
         let sizes: Vec<_> = segments.iter().map(|segment| (segment.base_offset, segment.sealed_size)).collect();

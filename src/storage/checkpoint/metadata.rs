@@ -106,14 +106,6 @@ pub(crate) mod clean_shutdown_file {
         format!(r#","checkpointCrc":{checkpoint_crc}}}"#)
     }
 
-    pub(crate) fn is_present(storage: &dyn Storage, path: &Path) -> Result<bool> {
-        match storage.open_read_only(path) {
-            Ok(_) => Ok(true),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-            Err(error) => Err(Error::io("open", path, error)),
-        }
-    }
-
     /// Durably removes the file and returns whether it existed.
     pub(crate) fn remove(storage: &dyn Storage, path: &Path) -> Result<bool> {
         match storage.remove(path) {

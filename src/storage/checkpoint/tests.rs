@@ -118,14 +118,14 @@ fn topic_ids_round_trip_and_invalid_ones_are_rejected() {
 #[test]
 fn clean_shutdown_depends_only_on_file_presence() {
     let file = temp_file(".kafka_cleanshutdown");
-    assert!(!clean_shutdown_file::is_present(&file.storage, &file.path).unwrap());
+    assert!(!file_exists(&file.storage, &file.path).unwrap());
     assert!(!clean_shutdown_file::remove(&file.storage, &file.path).unwrap());
     clean_shutdown_file::write(&file.storage, &file.path).unwrap();
     assert_eq!(std::fs::read(&file.path).unwrap(), br#"{"version":0,"brokerEpoch":-1}"#);
-    assert!(clean_shutdown_file::is_present(&file.storage, &file.path).unwrap());
+    assert!(file_exists(&file.storage, &file.path).unwrap());
     assert!(clean_shutdown_file::remove(&file.storage, &file.path).unwrap());
     std::fs::write(&file.path, b"").unwrap();
-    assert!(clean_shutdown_file::is_present(&file.storage, &file.path).unwrap(), "older brokers leave it empty");
+    assert!(file_exists(&file.storage, &file.path).unwrap(), "older brokers leave it empty");
 }
 
 #[test]
