@@ -544,6 +544,8 @@ impl Writer {
             self.retract_from(self.log.active().base_offset())?;
             self.log.delete_empty_active()?;
         } else {
+            // Appends notice a removed file only after a delay, and nothing would notice it once it is sealed.
+            self.log.active_mut().check_exists()?;
             self.log.active_mut().seal()?;
             if is_synced {
                 self.mark_all_synced();

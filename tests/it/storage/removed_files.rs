@@ -78,6 +78,15 @@ fn standalone_partition_fails_once_its_directory_is_removed() {
 }
 
 #[test]
+fn removed_segment_is_not_sealed() {
+    let root = tempfile::tempdir().unwrap();
+    let partition = Partition::open(root.path(), PartitionConfig::new().durability(Durability::Os)).unwrap();
+    append(&partition).unwrap();
+    fs::remove_file(root.path().join(FIRST_SEGMENT)).unwrap();
+    assert_names_segment(partition.roll());
+}
+
+#[test]
 fn renamed_log_leaves_the_new_log_at_its_path_alone() {
     let root = tempfile::tempdir().unwrap();
     let path = root.path().join("data");

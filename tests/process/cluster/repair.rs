@@ -39,9 +39,11 @@ fn replicas_whose_files_are_removed_while_in_use_are_copied_again() {
     Log::format(directory(VOTER), VOTER, &cluster_config()).unwrap();
     let [first, second, third] = [VOTER, NodeId(2), NodeId(3)].map(open);
     first.wait_for_nodes(3, WATCHDOG).unwrap();
-    first.create_topic("input", topic_config()).unwrap();
+    // The first segment must still be the active one when it is removed.
+    first.create_topic("input", topic_config().segment_bytes(1 << 30)).unwrap();
     let writers = Writers::start(&[&first, &second], "input");
-    writers.wait_for_progress();
+    let has_records = |index| third.partition("input", index).is_ok_and(|replica| replica.high_watermark().0 > 0);
+    wait_until("every partition has records", || (0..3).all(has_records));
 
     // The node leads one of the partitions, and follows the others.
     let partition = |index: u32| directory(NodeId(3)).join(format!("input-{index}"));
