@@ -191,6 +191,7 @@ impl World {
             topic: topic.id,
             position: ExpectedPosition::Unknown,
             committed: None,
+            possibly_committed: None,
             may_be_truncated: false,
             consumed_since_seek,
             consumed_since_commit,
@@ -261,9 +262,8 @@ impl World {
         let is_corrupt = self.model.groups[group_index].is_corrupt;
         // Determine where the offset came from. The three branches are: ambiguous, from a commit, and from the
         // configured start offset.
-        let (position, may_be_truncated, committed) = if (is_corrupt || may_be_committed && may_have_no_commit)
-            && is_default_start
-        {
+        let is_ambiguous = (is_corrupt || may_be_committed && may_have_no_commit) && is_default_start;
+        let (position, may_be_truncated, committed) = if is_ambiguous {
             let position =
                 if is_latest { ExpectedPosition::Offset(offset) } else { ExpectedPosition::LogStart(offset) };
             (position, true, None)
@@ -283,7 +283,8 @@ impl World {
             group.allow_skip_below(partition_id, offset);
         }
         let member = &mut self.groups[group_index].members[member_index];
-        let assigned = AssignedPartition { position, committed, may_be_truncated, ..assigned };
+        let possibly_committed = if is_ambiguous { Some(offset) } else { None };
+        let assigned = AssignedPartition { position, committed, possibly_committed, may_be_truncated, ..assigned };
         member.assignment.insert((topic_partition.topic.clone(), topic_partition.partition), assigned);
         let line = format!("{member} starts {topic_partition} at {position:?}");
         self.trace.log(line);

@@ -90,6 +90,7 @@ impl World {
                 assigned.zip(*value).filter(|(assigned, value)| assigned.topic == value.topic)
             {
                 assigned.committed = is_committed.then_some(value.offset);
+                assigned.possibly_committed = None;
             }
         }
     }
@@ -105,12 +106,23 @@ impl World {
         }
     }
 
+    /// Returns whether the member's next commit is certain to include an offset, and so to reach the coordinator.
+    fn has_changed_position(&self, group_index: usize, member_index: usize) -> bool {
+        let member = &self.groups[group_index].members[member_index];
+        // Auto-commit may have committed the positions already.
+        if matches!(member.commit_mode, CommitMode::Auto(..)) {
+            return false;
+        }
+        let [changed, _] = self.offsets_to_commit(group_index, member_index, /* include unchanged */ false);
+        changed.iter().any(|(topic_partition, value)| {
+            let assigned = &member.assignment[&(topic_partition.topic.clone(), topic_partition.partition)];
+            value.is_some_and(|value| assigned.possibly_committed != Some(value.offset))
+        })
+    }
+
     /// Commits the member's positions and returns whether that succeeded.
     pub(super) fn commit_sync(&mut self, group_index: usize, member_index: usize) -> bool {
-        // Auto-commit may have committed these offsets already, in which case this commit is empty.
-        let is_automatic = matches!(self.groups[group_index].members[member_index].commit_mode, CommitMode::Auto(..));
-        let has_offsets = !is_automatic
-            && !self.offsets_to_commit(group_index, member_index, /* include unchanged */ false)[0].is_empty();
+        let has_offsets = self.has_changed_position(group_index, member_index);
         let commit = self.begin_commit(group_index, member_index, /* include unchanged */ true);
         let member = &mut self.groups[group_index].members[member_index];
         let outcome = member.consumer().commit();

@@ -83,6 +83,9 @@ pub(super) struct AssignedPartition {
     pub(super) position: ExpectedPosition,
     /// The offset that the consumer believes to be committed.
     pub(super) committed: Option<u64>,
+    /// The start position, if the model cannot tell whether the consumer took it from a commit. The consumer may then
+    /// leave it out of its next commit.
+    pub(super) possibly_committed: Option<u64>,
     /// Whether records before the position may have been lost.
     pub(super) may_be_truncated: bool,
     /// Whether a poll has returned records since the last seek or assignment.
