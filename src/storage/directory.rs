@@ -18,8 +18,14 @@ pub(crate) const PROBE_FILE_NAME: &str = "write-probe.tmp";
 
 /// Returns the parent directory, which is `.` for a bare name. Returns `None` for the root and for `.` itself.
 pub(crate) fn parent_of(directory: &Path) -> Option<&Path> {
-    let parent = directory.parent().map(|parent| if parent.as_os_str().is_empty() { Path::new(".") } else { parent });
-    parent.filter(|parent| *parent != directory)
+    let mut parent = directory.parent()?;
+    if parent.as_os_str().is_empty() {
+        parent = Path::new(".");
+    }
+    if parent == directory {
+        return None;
+    }
+    Some(parent)
 }
 
 pub(crate) fn list(storage: &dyn Storage, directory: &Path) -> Result<Vec<DirEntry>> {
@@ -29,13 +35,15 @@ pub(crate) fn list(storage: &dyn Storage, directory: &Path) -> Result<Vec<DirEnt
 /// Lists a partition's directory. A missing one counts as empty, unless it is a link, whose target may come back.
 pub(crate) fn list_partition(storage: &dyn Storage, directory: &Path) -> Result<Vec<DirEntry>> {
     match storage.list(directory) {
+        Ok(entries) => return Ok(entries),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        result => return result.map_err(|error| Error::io("list", directory, error)),
+        Err(error) => return Err(Error::io("list", directory, error)),
     }
     let Some(parent) = parent_of(directory) else { return Ok(Vec::new()) };
     let siblings = match storage.list(parent) {
+        Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        result => result.map_err(|error| Error::io("list", parent, error))?,
+        Err(error) => return Err(Error::io("list", parent, error)),
     };
     // A link without a target is listed as a file.
     if siblings.iter().any(|entry| !entry.is_directory && directory.ends_with(&entry.name)) {
@@ -65,7 +73,9 @@ pub(crate) fn probe_directory(
     let written = write(&*file);
     drop(file);
     let removed = storage.remove(&path);
-    written.and(removed)
+    // The file is removed even if the write failed, but the write's error takes precedence.
+    written?;
+    removed
 }
 
 pub(crate) fn acquire_lock(storage: &dyn Storage, path: &Path, mode: LockMode) -> Result<Box<dyn StorageLock>> {
@@ -78,10 +88,13 @@ pub(crate) fn acquire_lock(storage: &dyn Storage, path: &Path, mode: LockMode) -
 /// Takes a shared lock on `directory` if it is a log's, which fails while that log is open.
 pub(crate) fn lock_if_log(storage: &dyn Storage, directory: &Path) -> Result<Option<Box<dyn StorageLock>>> {
     let lock_file = directory.join(LOCK_FILE_NAME);
-    if storage.modified(&lock_file).is_err() && storage.modified(&directory.join(META_PROPERTIES_FILE)).is_err() {
+    let is_log =
+        storage.modified(&lock_file).is_ok() || storage.modified(&directory.join(META_PROPERTIES_FILE)).is_ok();
+    if !is_log {
         return Ok(None);
     }
-    acquire_lock(storage, &lock_file, LockMode::Shared).map(Some)
+    let lock = acquire_lock(storage, &lock_file, LockMode::Shared)?;
+    Ok(Some(lock))
 }
 
 /// Locks the directory of a partition that is opened on its own. Fails if a log has it open, even if `directory` is a
@@ -127,8 +140,9 @@ pub(crate) fn remove_if_unused(storage: &dyn Storage, directory: &Path) -> Resul
 
 /// Reads the holder's process id from a lock file.
 fn read_lock_owner(storage: &dyn Storage, path: &Path) -> Option<u32> {
-    let bytes = read_all(storage, path, MAX_LOCK_FILE_BYTES).ok()??;
-    std::str::from_utf8(&bytes).ok()?.trim().parse().ok()
+    let Ok(Some(bytes)) = read_all(storage, path, MAX_LOCK_FILE_BYTES) else { return None };
+    let text = std::str::from_utf8(&bytes).ok()?;
+    text.trim().parse().ok()
 }
 
 /// Lists a directory, durably creating it and its ancestors if missing. Never lists an ancestor, which may hold
@@ -157,15 +171,17 @@ pub(crate) fn list_or_create_unsynced(storage: &dyn Storage, directory: &Path) -
 /// Creates a directory and any missing ancestors, making each durable before creating the next.
 fn create_with_parents(storage: &dyn Storage, directory: &Path) -> Result<()> {
     let parent = parent_of(directory);
-    let created = match (storage.create_directory(directory), parent) {
-        (Err(error), Some(parent)) if error.kind() == io::ErrorKind::NotFound => {
-            create_with_parents(storage, parent)?;
-            storage.create_directory(directory)
-        }
-        (result, _) => result,
-    };
+    let mut created = storage.create_directory(directory);
+    let is_parent_missing = created.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
+    if is_parent_missing && let Some(parent) = parent {
+        create_with_parents(storage, parent)?;
+        created = storage.create_directory(directory);
+    }
     created.map_err(|error| Error::io("create", directory, error))?;
-    parent.map_or(Ok(()), |parent| sync_if_permitted(storage, parent))
+    if let Some(parent) = parent {
+        sync_if_permitted(storage, parent)?;
+    }
+    Ok(())
 }
 
 /// Syncs an ancestor directory, or logs a warning if permission is denied.
@@ -190,9 +206,12 @@ fn sync_if_permitted(storage: &dyn Storage, directory: &Path) -> Result<()> {
 pub(crate) fn sync_ancestors(storage: &dyn Storage, directory: &Path) -> Result<()> {
     let Some(parent) = parent_of(directory) else { return Ok(()) };
     sync_if_permitted(storage, parent)?;
-    let ancestors = std::iter::successors(parent_of(parent), |path| parent_of(path));
-    // Best effort: higher ancestors may be inaccessible, in which case their creator is responsible for them.
-    ancestors.for_each(|path| drop(storage.sync_directory(path)));
+    let mut current = parent;
+    while let Some(ancestor) = parent_of(current) {
+        // Best effort: higher ancestors may be inaccessible, in which case their creator is responsible for them.
+        let _ = storage.sync_directory(ancestor);
+        current = ancestor;
+    }
     Ok(())
 }
 

@@ -147,11 +147,15 @@ impl<M> Mapping<M> {
     pub(super) fn lease(mapping: Arc<Self>, range: Range<u64>) -> LeaseResult<M> {
         let end = range.end.min(mapping.extent.length());
         let start = range.start.min(end);
-        if end > mapping.len && start < end {
-            return LeaseResult::NeedsRemap;
-        }
-        if start < end && !mapping.extent.try_lease(end) {
-            return LeaseResult::Unstable;
+        // An empty range covers no bytes, so it can always be granted.
+        if start < end {
+            if end > mapping.len {
+                return LeaseResult::NeedsRemap;
+            }
+            let is_leased = mapping.extent.try_lease(end);
+            if !is_leased {
+                return LeaseResult::Unstable;
+            }
         }
         LeaseResult::Granted(MmapLease { mapping, range: start..end })
     }
@@ -191,13 +195,13 @@ impl<M> MmapSlot<M> {
 
     /// Installs a `len`-byte map of the current file, replacing any previous map.
     pub(super) fn install(&self, map: M, len: u64) -> Arc<Mapping<M>> {
-        let (mapping, _previous) = {
-            let mut state = self.state.write();
-            state.extent.map_count.fetch_add(1, Ordering::Relaxed);
-            let mapping = Arc::new(Mapping { map, len, extent: Arc::clone(&state.extent) });
-            let previous = state.map.replace(Arc::clone(&mapping));
-            (mapping, previous)
-        };
+        let mut state = self.state.write();
+        state.extent.map_count.fetch_add(1, Ordering::Relaxed);
+        let mapping = Arc::new(Mapping { map, len, extent: Arc::clone(&state.extent) });
+        let previous = state.map.replace(Arc::clone(&mapping));
+        // Unlock first, because dropping the previous map may unmap it.
+        drop(state);
+        drop(previous);
         mapping
     }
 
@@ -212,29 +216,38 @@ impl<M> MmapSlot<M> {
         if position < extent.stable_end.load(Ordering::Relaxed) {
             extent.stable_end.store(position, Ordering::Release);
         }
-        !extent.is_leased_beyond(position) || self.try_reset_leased_end(extent, position)
+        if !extent.is_leased_beyond(position) {
+            return true;
+        }
+        self.try_reset_leased_end(extent, position)
     }
 
     /// Lowers `leased_end` to `position` and returns `true` if no reader holds any map of the file. Only the writer may
     /// call this.
     fn try_reset_leased_end(&self, extent: &Extent, position: u64) -> bool {
         let mut state = self.state.write();
-        let is_held = state.map.as_mut().is_some_and(|map| Arc::get_mut(map).is_none());
-        let in_slot = u64::from(state.map.is_some());
-        let is_unleased = !is_held && extent.map_count.load(Ordering::Acquire) == in_slot;
-        if is_unleased {
-            extent.leased_end.store(position, Ordering::Release);
+        let is_held_by_reader = state.map.as_mut().is_some_and(|map| Arc::get_mut(map).is_none());
+        if is_held_by_reader {
+            return false;
         }
-        is_unleased
+        let maps_in_slot = u64::from(state.map.is_some());
+        let has_earlier_maps = extent.map_count.load(Ordering::Acquire) != maps_in_slot;
+        if has_earlier_maps {
+            return false;
+        }
+        extent.leased_end.store(position, Ordering::Release);
+        true
     }
 
     /// Switches to the extent of a replacement file and clears the map. Only the writer may call this.
     pub(super) fn replace(&self, extent: Arc<Extent>) {
-        let _old = {
-            let mut state = self.state.write();
-            let map = state.map.take();
-            (std::mem::replace(&mut state.extent, extent), map)
-        };
+        let mut state = self.state.write();
+        let old_map = state.map.take();
+        let old_extent = std::mem::replace(&mut state.extent, extent);
+        // Unlock first, because dropping the old map may unmap it.
+        drop(state);
+        drop(old_extent);
+        drop(old_map);
     }
 }
 
@@ -274,7 +287,7 @@ mod tests {
         assert_eq!(lease(&held, 0..50), Ok(0..50));
         assert!(slot.try_reclaim_from(&extent, 50), "the lease ends at the truncation point");
         assert!(!slot.try_reclaim_from(&extent, 49));
-        drop(slot.take());
+        slot.take();
         assert!(!slot.try_reclaim_from(&extent, 49), "a map removed from the slot may still be leased");
         drop(held);
         assert!(slot.try_reclaim_from(&extent, 49));
@@ -314,7 +327,8 @@ mod loom_tests {
     fn read(slot: &MmapSlot<Arc<Inode>>) {
         let Some(map) = slot.map() else { return };
         let LeaseResult::Granted(lease) = Mapping::lease(map, 0..100) else { return };
-        let (inode, range) = (lease.map(), lease.range());
+        let inode = lease.map();
+        let range = lease.range();
         assert!(range.end <= inode.length.load(Ordering::Relaxed), "lease extends past the end of the file");
         if range.end > 50 {
             let first = inode.byte.load(Ordering::Relaxed);
@@ -352,7 +366,7 @@ mod loom_tests {
                 loom::thread::spawn(move || read(&slot))
             };
             if remap {
-                drop(slot.take());
+                slot.take();
                 slot.install(Arc::clone(&inode), 100);
             }
             let (extent, inode) = truncate(&slot, extent, inode);

@@ -54,21 +54,24 @@ impl FileMap {
         let len = usize::try_from(len).map_err(|_| io::Error::from(io::ErrorKind::OutOfMemory))?;
         let reservation = MapReservation::new(len).ok_or(io::ErrorKind::OutOfMemory)?;
         let guard = MapCountGuard::new(&file.metadata()?);
-        Ok(Self {
-            raw: MmapOptions::new().len(len).map_raw_read_only(file)?,
-            _accounting: ProcessLocal::new((guard, reservation)),
-        })
+        let raw = MmapOptions::new().len(len).map_raw_read_only(file)?;
+        Ok(Self { raw, _accounting: ProcessLocal::new((guard, reservation)) })
     }
 
     /// Removes the pages of `range` from the process's resident set. They stay in the page cache.
     pub(super) fn release_pages(&self, range: Range<u64>) {
-        let clamp = |position| usize::try_from(position).unwrap_or(usize::MAX).min(self.raw.len());
-        let (start, end) = (clamp(range.start), clamp(range.end));
+        let start = self.clamp_to_map(range.start);
+        let end = self.clamp_to_map(range.end);
         if start < end {
+            // A failure is harmless: the pages only stay resident.
             // SAFETY: the range is within the map. The map is shared and backed by a file, so the next access maps the
             // same bytes again, and leases see no change.
-            drop(unsafe { self.raw.unchecked_advise_range(UncheckedAdvice::DontNeed, start, end - start) });
+            let _ = unsafe { self.raw.unchecked_advise_range(UncheckedAdvice::DontNeed, start, end - start) };
         }
+    }
+
+    fn clamp_to_map(&self, position: u64) -> usize {
+        usize::try_from(position).unwrap_or(usize::MAX).min(self.raw.len())
     }
 }
 
@@ -92,8 +95,11 @@ struct MapReservation {
 impl MapReservation {
     /// Returns `None` if the maps would exceed [`MAX_MAPS`] or a quarter of the process's address space.
     fn new(bytes: usize) -> Option<Self> {
-        let address_space = getrlimit(Resource::As).current.and_then(|limit| usize::try_from(limit).ok());
-        let max_bytes = address_space.unwrap_or(usize::MAX) / 4;
+        let address_space = match getrlimit(Resource::As).current {
+            Some(limit) => usize::try_from(limit).unwrap_or(usize::MAX),
+            None => usize::MAX,
+        };
+        let max_bytes = address_space / 4;
         let mut usage = MAP_USAGE.lock();
         if usage.maps >= MAX_MAPS || usage.bytes.saturating_add(bytes) > max_bytes {
             return None;
@@ -112,21 +118,34 @@ impl Drop for MapReservation {
     }
 }
 
-/// The number of live maps per `(device, inode)`, across all handles in the process.
-static MAP_COUNTS: StaticMutex<BTreeMap<(u64, u64), u64>> = StaticMutex::new(BTreeMap::new());
+/// The number of live maps per file, across all handles in the process.
+static MAP_COUNTS: StaticMutex<BTreeMap<FileKey, u64>> = StaticMutex::new(BTreeMap::new());
+
+/// Identifies a file in [`MAP_COUNTS`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct FileKey {
+    device: u64,
+    inode: u64,
+}
+
+impl FileKey {
+    fn of(metadata: &Metadata) -> Self {
+        Self { device: metadata.dev(), inode: metadata.ino() }
+    }
+}
 
 /// Returns the number of live maps of a file, across all handles in the process.
 pub(super) fn process_map_count(metadata: &Metadata) -> u64 {
-    MAP_COUNTS.lock().get(&(metadata.dev(), metadata.ino())).copied().unwrap_or(0)
+    MAP_COUNTS.lock().get(&FileKey::of(metadata)).copied().unwrap_or(0)
 }
 
 /// Counts one map in [`MAP_COUNTS`] until dropped.
 #[derive(Debug)]
-struct MapCountGuard((u64, u64));
+struct MapCountGuard(FileKey);
 
 impl MapCountGuard {
     fn new(metadata: &Metadata) -> Self {
-        let key = (metadata.dev(), metadata.ino());
+        let key = FileKey::of(metadata);
         *MAP_COUNTS.lock().entry(key).or_insert(0) += 1;
         Self(key)
     }
@@ -148,8 +167,10 @@ impl AsRef<[u8]> for MmapLease<FileMap> {
         let Range { start, end } = self.range();
         let map = &self.map().raw;
         assert!(start <= end && end <= map.len() as u64, "leased range exceeds its map");
-        #[expect(clippy::cast_possible_truncation, reason = "both values are at most the map's length, a usize")]
-        let (start, len) = (start as usize, (end - start) as usize);
+        #[expect(clippy::cast_possible_truncation, reason = "the value is at most the map's length, a usize")]
+        let len = (end - start) as usize;
+        #[expect(clippy::cast_possible_truncation, reason = "the value is at most the map's length, a usize")]
+        let start = start as usize;
         // SAFETY: the range is within the map (asserted above). Because it is leased, it is also within the file, and
         // is neither truncated nor modified while `self` holds the map (rules 2, 3 and 4).
         unsafe { std::slice::from_raw_parts(map.as_ptr().add(start), len) }
@@ -182,7 +203,8 @@ impl ForkDetector {
                 let sentinel: *const u8 = page.as_ptr();
                 // SAFETY: the pointer addresses the first byte of a page that `self` keeps mapped. The read is volatile
                 // because the kernel zeroes the page on fork, when the child has only one thread.
-                (unsafe { sentinel.read_volatile() }) == 0
+                let value = unsafe { sentinel.read_volatile() };
+                value == 0
             }
             None => std::process::id() != self.pid,
         }
@@ -197,7 +219,7 @@ fn map_wipe_on_fork_page() -> Option<memmap2::MmapMut> {
     // process and only zeroes the page in a child.
     let status = unsafe { libc::madvise(page.as_mut_ptr().cast(), MAP_LEN, libc::MADV_WIPEONFORK) };
     page[0] = 1;
-    (status == 0).then_some(page)
+    if status == 0 { Some(page) } else { None }
 }
 
 #[cfg(not(target_os = "linux"))]

@@ -31,11 +31,28 @@ const HANDSHAKE_BACKOFF: Duration = Duration::from_millis(1);
 /// Tries to acquire the publisher's lock without blocking, and returns `true` if it succeeded.
 type Handshake = Box<dyn Fn() -> bool + Send + Sync>;
 
+/// A handshake that has not succeeded yet, and the token of its listener.
+struct PendingHandshake {
+    try_handshake: Handshake,
+    token: Option<usize>,
+}
+
+/// The result of [`Signal::retry_handshakes`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum HandshakeProgress {
+    /// There was no handshake to retry.
+    NonePending,
+    /// The last pending handshakes have just succeeded.
+    JustCompleted,
+    /// At least one handshake has failed again.
+    StillPending,
+}
+
 /// An auto-resetting flag that one thread waits on and any thread can raise.
 pub(crate) struct Signal {
     raised: Mutex<bool>,
-    /// The handshakes from [`Event::listen`] that have not succeeded yet, each with its listener's token.
-    pending_handshakes: Mutex<Vec<(Handshake, Option<usize>)>>,
+    /// The handshakes from [`Event::listen`] that have not succeeded yet.
+    pending_handshakes: Mutex<Vec<PendingHandshake>>,
     /// The tokens of the listeners whose events may have fired since the last [`Self::take_tokens`].
     tokens: Mutex<BTreeSet<usize>>,
     changed: Condvar,
@@ -66,16 +83,17 @@ impl Signal {
     /// Blocks until the signal is raised or `timeout` passes, and resets it. Returns `true` if the signal was raised.
     /// It may also return `true` spuriously.
     pub(crate) fn wait(&self, timeout: Duration) -> bool {
-        let (had_pending, all_done) = self.retry_handshakes();
+        let handshakes = self.retry_handshakes();
         let mut raised = self.raised.lock();
-        if had_pending {
-            if !*raised && !all_done && !timeout.is_zero() {
+        let may_block = !*raised && !timeout.is_zero();
+        if handshakes != HandshakeProgress::NonePending {
+            if may_block && handshakes == HandshakeProgress::StillPending {
                 back_off(&self.changed, &mut raised, timeout.min(HANDSHAKE_BACKOFF));
             }
             *raised = false;
             return true; // The caller must check the state again after a handshake attempt.
         }
-        if !*raised && !timeout.is_zero() {
+        if may_block {
             wait_for(&self.changed, &mut raised, timeout);
         }
         std::mem::take(&mut *raised)
@@ -93,16 +111,19 @@ impl Signal {
         }
     }
 
-    /// Retries the pending handshakes. Returns whether there were any, and whether all have now succeeded.
-    fn retry_handshakes(&self) -> (bool, bool) {
+    /// Retries the pending handshakes, and removes those that succeed.
+    fn retry_handshakes(&self) -> HandshakeProgress {
         let mut handshakes = self.pending_handshakes.lock();
-        let had_pending = !handshakes.is_empty();
-        handshakes.retain(|(try_handshake, token)| {
+        if handshakes.is_empty() {
+            return HandshakeProgress::NonePending;
+        }
+        handshakes.retain(|handshake| {
             // Until its handshake has succeeded, a listener can miss a change, so report its event as possibly fired.
-            self.add_token(*token);
-            !try_handshake()
+            self.add_token(handshake.token);
+            let succeeded = (handshake.try_handshake)();
+            !succeeded
         });
-        (had_pending, handshakes.is_empty())
+        if handshakes.is_empty() { HandshakeProgress::JustCompleted } else { HandshakeProgress::StillPending }
     }
 }
 
@@ -111,9 +132,16 @@ impl Signal {
 pub(crate) struct Event {
     waiters: AtomicUsize,
     sequence: AtomicUsize,
-    /// The registered signals and their tokens. This is also the mutex for `changed`.
-    listeners: Mutex<Vec<(Arc<Signal>, Option<usize>)>>,
+    /// This is also the mutex for `changed`.
+    listeners: Mutex<Vec<Listener>>,
     changed: Condvar,
+}
+
+/// The registration of a [`Signal`] with an [`Event`].
+#[derive(Debug)]
+struct Listener {
+    signal: Arc<Signal>,
+    token: Option<usize>,
 }
 
 impl Event {
@@ -131,9 +159,9 @@ impl Event {
     pub(crate) fn notify(&self) {
         self.sequence.fetch_add(1, Ordering::AcqRel);
         if self.waiters.load(Ordering::Relaxed) > 0 {
-            for (signal, token) in &*self.listeners.lock() {
-                signal.add_token(*token);
-                signal.raise();
+            for listener in &*self.listeners.lock() {
+                listener.signal.add_token(listener.token);
+                listener.signal.raise();
             }
             self.changed.notify_all();
         }
@@ -163,16 +191,17 @@ impl Event {
     ) {
         self.waiters.fetch_add(1, Ordering::Relaxed);
         self.sequence.fetch_add(1, Ordering::AcqRel);
-        self.listeners.lock().push((Arc::clone(signal), token));
-        if !try_handshake() {
-            signal.pending_handshakes.lock().push((Box::new(try_handshake), token));
+        self.listeners.lock().push(Listener { signal: Arc::clone(signal), token });
+        let handshake_done = try_handshake();
+        if !handshake_done {
+            signal.pending_handshakes.lock().push(PendingHandshake { try_handshake: Box::new(try_handshake), token });
         }
     }
 
     /// Removes the oldest registration of `signal`.
     pub(crate) fn unlisten(&self, signal: &Arc<Signal>) {
         let mut listeners = self.listeners.lock();
-        if let Some(index) = listeners.iter().position(|(other, _)| Arc::ptr_eq(other, signal)) {
+        if let Some(index) = listeners.iter().position(|listener| Arc::ptr_eq(&listener.signal, signal)) {
             listeners.remove(index);
             self.waiters.fetch_sub(1, Ordering::Relaxed);
         }
@@ -199,14 +228,18 @@ impl Event {
         let mut handshake_done = false;
         let mut guard = self.listeners.lock();
         loop {
-            handshake_done = handshake_done || try_handshake().is_some();
+            if !handshake_done {
+                // Acquiring the publisher's lock once is enough, so it is released immediately.
+                handshake_done = try_handshake().is_some();
+            }
             if ready() {
                 return true;
             }
-            match remaining() {
-                Some(timeout) if handshake_done => wait_for(&self.changed, &mut guard, timeout),
-                Some(timeout) => back_off(&self.changed, &mut guard, timeout.min(HANDSHAKE_BACKOFF)),
-                None => return false,
+            let Some(timeout) = remaining() else { return false };
+            if handshake_done {
+                wait_for(&self.changed, &mut guard, timeout);
+            } else {
+                back_off(&self.changed, &mut guard, timeout.min(HANDSHAKE_BACKOFF));
             }
         }
     }
@@ -344,7 +377,8 @@ mod loom_tests {
             let wait = |shared: &(Event, AtomicU64)| {
                 shared.0.wait_until(|| Some(()), || shared.1.load(Ordering::Acquire) == 1, || Some(Duration::MAX))
             };
-            let (other, publisher) = (Arc::clone(&shared), Arc::clone(&shared));
+            let other = Arc::clone(&shared);
+            let publisher = Arc::clone(&shared);
             let waiter = loom::thread::spawn(move || wait(&other));
             let thread = loom::thread::spawn(move || {
                 publisher.1.store(1, Ordering::Release);

@@ -94,9 +94,7 @@ impl GroupCommit {
         mut publish: impl FnMut(u64),
         mut lock_resets: impl FnMut() -> G,
     ) -> Result<()> {
-        // Load the synced offset before the generation. If the generation is then still unchanged, no reset happened
-        // before the offset was loaded.
-        if self.synced_offset() >= target && self.generation() == generation {
+        if self.is_synced_in_current_generation(target, generation) {
             return Ok(());
         }
         let mut state = self.state.lock();
@@ -120,21 +118,19 @@ impl GroupCommit {
                 drop(state);
                 let reset_guard = lock_resets();
                 state = self.state.lock();
-                if let (Ok(end), None) = (result, &state.error) {
-                    let end = end.min(state.min_retained_end(self.generation().saturating_sub(sync_generation)));
-                    if end > self.synced_offset() {
-                        self.synced_offset.store(end, Ordering::Release);
-                        self.changed.notify_all();
-                        publish(end);
-                    }
+                if let Ok(end) = result
+                    && state.error.is_none()
+                {
+                    self.publish_retained(&state, end, sync_generation, &mut publish);
                 }
                 drop(reset_guard);
                 continue;
             }
             let end = match self.finish_sync(&mut state, result) {
+                Ok(end) => end,
                 // Another thread synced the target in the meantime, so the failure affects only later offsets.
                 Err(_) if self.synced_offset() >= target => return Ok(()),
-                result => result?,
+                Err(error) => return Err(error),
             };
             publish(end);
             if end < target {
@@ -143,11 +139,26 @@ impl GroupCommit {
         }
     }
 
+    /// Publishes the part of a sync up to `end` that the resets since `sync_generation` left unchanged. The caller must
+    /// hold the lock that serializes resets.
+    fn publish_retained(&self, state: &State, end: u64, sync_generation: u64, publish: impl FnOnce(u64)) {
+        let resets = self.generation().saturating_sub(sync_generation);
+        let retained_end = end.min(state.min_retained_end(resets));
+        if retained_end > self.synced_offset() {
+            self.synced_offset.store(retained_end, Ordering::Release);
+            self.changed.notify_all();
+            publish(retained_end);
+        }
+    }
+
     /// Returns the offset below which the log is unchanged since `generation`, or `None` if that generation is too old.
     /// The caller must hold the lock that serializes resets.
     pub(crate) fn retained_since(&self, generation: u64) -> Option<u64> {
         let resets = self.generation().saturating_sub(generation);
-        (resets <= MAX_RESET_HISTORY as u64).then(|| self.state.lock().min_retained_end(resets))
+        if resets > MAX_RESET_HISTORY as u64 {
+            return None;
+        }
+        Some(self.state.lock().min_retained_end(resets))
     }
 
     /// Returns the current generation if the log is known to be unchanged below `end` since `generation`.
@@ -155,16 +166,28 @@ impl GroupCommit {
         if self.generation() == generation {
             return Some(generation);
         }
-        let (state, current) = (self.state.lock(), self.generation());
-        (state.min_retained_end(current.saturating_sub(generation)) >= end).then_some(current)
+        let state = self.state.lock();
+        let current = self.generation();
+        let resets = current.saturating_sub(generation);
+        if state.min_retained_end(resets) < end {
+            return None;
+        }
+        Some(current)
     }
 
     /// Returns the result of [`Self::sync_to`] if it is known without syncing or waiting.
     pub(crate) fn try_result(&self, target: u64, generation: u64) -> Option<Result<()>> {
-        if self.synced_offset() >= target && self.generation() == generation {
+        if self.is_synced_in_current_generation(target, generation) {
             return Some(Ok(()));
         }
         self.result_for(&self.state.lock(), target, generation)
+    }
+
+    /// Returns whether `target` is synced and no reset has happened since `generation`. Takes no lock.
+    fn is_synced_in_current_generation(&self, target: u64, generation: u64) -> bool {
+        // Load the synced offset before the generation. If the generation is then still unchanged, no reset happened
+        // before the offset was loaded.
+        self.synced_offset() >= target && self.generation() == generation
     }
 
     /// Returns the result for `target`, or `None` if it still needs a sync.
@@ -176,16 +199,23 @@ impl GroupCommit {
         if self.synced_offset() >= target {
             return Some(Ok(()));
         }
-        state.error.as_ref().map(|error| Err(error.clone()))
+        if let Some(error) = &state.error {
+            return Some(Err(error.clone()));
+        }
+        None
     }
 
     /// Records the result of a sync and wakes the waiters.
     fn finish_sync(&self, state: &mut State, result: Result<u64>) -> Result<u64> {
         state.syncing = false;
         self.changed.notify_all();
-        let end = result.inspect_err(|error| {
-            state.error.get_or_insert_with(|| error.clone());
-        })?;
+        let end = match result {
+            Ok(end) => end,
+            Err(error) => {
+                state.record_failure(&error);
+                return Err(error);
+            }
+        };
         if let Some(error) = &state.error {
             return Err(error.clone());
         }
@@ -219,7 +249,7 @@ impl GroupCommit {
     /// Fails all current and future waiters for unsynced offsets, until [`Self::reset`].
     pub(crate) fn fail(&self, error: &Error) {
         let mut state = self.state.lock();
-        state.error.get_or_insert_with(|| error.clone());
+        state.record_failure(error);
         self.changed.notify_all();
     }
 
@@ -247,6 +277,13 @@ impl GroupCommit {
 }
 
 impl State {
+    /// Keeps only the first error since the last reset.
+    fn record_failure(&mut self, error: &Error) {
+        if self.error.is_none() {
+            self.error = Some(error.clone());
+        }
+    }
+
     fn record_reset(&mut self, retained_end: u64) {
         if self.retained_ends.len() == MAX_RESET_HISTORY {
             self.retained_ends.pop_front();
@@ -277,7 +314,7 @@ impl Drop for PanicGuard<'_> {
         if self.group_commit.generation() == self.generation {
             let panicked = Error::io("sync", PathBuf::new(), io::Error::other("the sync panicked"));
             // The waiters receive the error. The leader is unwinding and does not need it.
-            drop(self.group_commit.finish_sync(&mut state, Err(panicked)));
+            let _ = self.group_commit.finish_sync(&mut state, Err(panicked));
         }
     }
 }
@@ -417,7 +454,8 @@ mod loom_tests {
     fn loom_mark_synced_wakes_waiters() {
         loom::model(|| {
             let group_commit = Arc::new(GroupCommit::new(0));
-            let (for_leader, for_roll) = (Arc::clone(&group_commit), Arc::clone(&group_commit));
+            let for_leader = Arc::clone(&group_commit);
+            let for_roll = Arc::clone(&group_commit);
             let thread = loom::thread::spawn(move || for_leader.sync_to(1, 0, || Ok(1), |_| (), || ()).is_ok());
             let roll = loom::thread::spawn(move || for_roll.mark_synced(2));
             group_commit.sync_to(2, 0, || Ok(2), |_| (), || ()).unwrap();

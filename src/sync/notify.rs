@@ -22,7 +22,10 @@ struct Waiters {
 impl Notify {
     /// Wakes all waiters. Call this after publishing a change.
     pub(crate) fn notify(&self) {
-        self.waiters.lock().wakers.values().for_each(Waker::wake_by_ref);
+        let waiters = self.waiters.lock();
+        for waker in waiters.wakers.values() {
+            waker.wake_by_ref();
+        }
     }
 
     /// Wakes `waker` on every notification until the guard is dropped. Check the state after this call, because
@@ -40,16 +43,26 @@ impl Notify {
         if let Some(value) = check() {
             return value;
         }
-        let mut subscription: Option<(Waker, NotifyGuard)> = None;
+        let mut subscription: Option<Subscription> = None;
         poll_fn(|context| {
             let waker = context.waker();
-            if subscription.as_ref().is_none_or(|(subscribed, _)| !subscribed.will_wake(waker)) {
-                subscription = Some((waker.clone(), self.subscribe(waker.clone())));
+            let is_subscribed = subscription.as_ref().is_some_and(|current| current.waker.will_wake(waker));
+            if !is_subscribed {
+                subscription = Some(Subscription { waker: waker.clone(), _guard: self.subscribe(waker.clone()) });
             }
-            check().map_or(Poll::Pending, Poll::Ready)
+            match check() {
+                Some(value) => Poll::Ready(value),
+                None => Poll::Pending,
+            }
         })
         .await
     }
+}
+
+/// The waker that a pending [`Notify::until`] has subscribed.
+struct Subscription {
+    waker: Waker,
+    _guard: NotifyGuard,
 }
 
 /// Ends a subscription to a [`Notify`] when dropped.

@@ -12,7 +12,7 @@
 
 use std::path::Path;
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 
 use super::super::Storage;
 use super::{ParseError, ParseResult, malformed, read_all, write_atomically};
@@ -40,8 +40,10 @@ pub(crate) fn read_framed(
     supported_version: u16,
     max_bytes: u64,
 ) -> Result<Option<Bytes>> {
-    let Some(bytes) = read_all(storage, path, max_bytes.saturating_add(HEADER_BYTES as u64))? else { return Ok(None) };
-    unframe(&bytes, supported_version).map(Some).map_err(|error| error.with_path(path))
+    let max_file_bytes = max_bytes.saturating_add(HEADER_BYTES as u64);
+    let Some(bytes) = read_all(storage, path, max_file_bytes)? else { return Ok(None) };
+    let content = unframe(&bytes, supported_version).map_err(|error| error.with_path(path))?;
+    Ok(Some(content))
 }
 
 /// Reads like [`read_framed`], but corrects a single flipped bit in a small file. It flips each bit in turn until the
@@ -52,19 +54,30 @@ pub(crate) fn read_correcting(
     supported_version: u16,
     max_bytes: u64,
 ) -> Result<Option<Bytes>> {
-    let Some(bytes) = read_all(storage, path, max_bytes.saturating_add(HEADER_BYTES as u64))? else { return Ok(None) };
+    let max_file_bytes = max_bytes.saturating_add(HEADER_BYTES as u64);
+    let Some(bytes) = read_all(storage, path, max_file_bytes)? else { return Ok(None) };
     let error = match unframe(&bytes, supported_version) {
-        Err(error @ ParseError::Malformed(_)) if bytes.len() <= MAX_CORRECTABLE_BYTES => error,
-        result => return result.map(Some).map_err(|error| error.with_path(path)),
+        Ok(content) => return Ok(Some(content)),
+        Err(error) => error,
     };
-    let corrected = (0..bytes.len() * 8).find_map(|bit| {
+    let may_be_correctable = matches!(error, ParseError::Malformed(_)) && bytes.len() <= MAX_CORRECTABLE_BYTES;
+    if may_be_correctable && let Some(content) = correct_flipped_bit(&bytes, supported_version) {
+        trace::warn(path, || "corrected a flipped bit");
+        return Ok(Some(content));
+    }
+    Err(error.with_path(path))
+}
+
+/// Returns the content of the first valid frame that differs from `bytes` in one bit.
+fn correct_flipped_bit(bytes: &[u8], supported_version: u16) -> Option<Bytes> {
+    for bit in 0..bytes.len() * 8 {
         let mut candidate = bytes.to_vec();
         candidate[bit / 8] ^= 1 << (bit % 8);
-        unframe(&candidate.into(), supported_version).ok()
-    });
-    let content = corrected.ok_or_else(|| error.with_path(path))?;
-    trace::warn(path, || "corrected a flipped bit");
-    Ok(Some(content))
+        if let Ok(content) = unframe(&Bytes::from(candidate), supported_version) {
+            return Some(content);
+        }
+    }
+    None
 }
 
 pub(crate) fn frame(version: u16, content: &[u8]) -> Vec<u8> {
@@ -80,18 +93,19 @@ pub(crate) fn frame(version: u16, content: &[u8]) -> Vec<u8> {
 
 /// Validates the frame and its version, and returns the content.
 pub(crate) fn unframe(bytes: &Bytes, supported_version: u16) -> ParseResult<Bytes> {
-    let Some(([m0, m1, m2, m3, c0, c1, c2, c3, v0, v1], _)) = bytes.split_first_chunk::<HEADER_BYTES>() else {
+    let Some(mut header) = bytes.get(..HEADER_BYTES) else {
         return Err(malformed(format!("file has {} bytes, fewer than the {HEADER_BYTES}-byte header", bytes.len())));
     };
-    if [*m0, *m1, *m2, *m3] != MAGIC {
+    if !header.starts_with(&MAGIC) {
         return Err(malformed("file does not start with the magic bytes TAFF"));
     }
-    let stored = u32::from_be_bytes([*c0, *c1, *c2, *c3]);
+    header.advance(MAGIC.len());
+    let stored = header.get_u32();
     let computed = crc32fast::hash(&bytes[CHECKSUMMED_START..]);
     if stored != computed {
         return Err(malformed(format!("CRC-32 mismatch: computed {computed:08x}, stored {stored:08x}")));
     }
-    let found = u16::from_be_bytes([*v0, *v1]);
+    let found = header.get_u16();
     if found != supported_version {
         return Err(ParseError::UnsupportedVersion { found: found.into(), known: supported_version.into() });
     }

@@ -19,9 +19,8 @@ pub(crate) fn add(text: &str) -> Vec<u8> {
 
 /// Returns `false` if the file has a checksum that does not match.
 pub(super) fn is_valid(bytes: &[u8]) -> bool {
-    let Some((content, stored)) = bytes.strip_suffix(b"\n").and_then(<[u8]>::split_last_chunk::<CHECKSUM_CHARS>) else {
-        return true;
-    };
+    let Some(without_newline) = bytes.strip_suffix(b"\n") else { return true };
+    let Some((content, stored)) = without_newline.split_last_chunk::<CHECKSUM_CHARS>() else { return true };
     // Decide whether there is a checksum without looking at its first character. A flipped bit can turn a space there
     // into the digit 0, which multiplies the preceding offset by ten. If that character counted, such a file would
     // appear to have no checksum and would be accepted.
@@ -31,5 +30,9 @@ pub(super) fn is_valid(bytes: &[u8]) -> bool {
 
 fn encode(content: &[u8]) -> [u8; CHECKSUM_CHARS] {
     let checksum = crc32fast::hash(content);
-    std::array::from_fn(|index| if (checksum >> (CHECKSUM_CHARS - 1 - index)) & 1 == 0 { b' ' } else { b'\t' })
+    std::array::from_fn(|index| {
+        let shift = CHECKSUM_CHARS - 1 - index;
+        let bit = (checksum >> shift) & 1;
+        if bit == 0 { b' ' } else { b'\t' }
+    })
 }

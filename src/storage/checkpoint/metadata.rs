@@ -32,28 +32,35 @@ pub(crate) mod partition_metadata {
     /// Reads the topic id, or returns `None` if the file does not exist.
     pub(crate) fn read(storage: &dyn Storage, path: &Path) -> Result<Option<[u8; 16]>> {
         let Some(bytes) = read_all(storage, path, MAX_FILE_BYTES)? else { return Ok(None) };
-        parse(&bytes).map(Some).map_err(|error| error.with_path(path))
+        let topic_id = parse(&bytes).map_err(|error| error.with_path(path))?;
+        Ok(Some(topic_id))
     }
 
     /// Parses the topic id. Accepts any non-negative version, as Kafka does, because later versions only add lines.
     pub(crate) fn parse(bytes: &[u8]) -> ParseResult<[u8; 16]> {
         let text = std::str::from_utf8(bytes).map_err(|error| malformed(error.to_string()))?;
         let mut lines = text.lines();
-        let version =
-            parse_field(lines.next(), "version").and_then(|text| parse_number::<i32>(text).map_err(malformed))?;
+        let version = parse_field(lines.next(), "version")?;
+        let version = parse_number::<i32>(version).map_err(malformed)?;
         if version < 0 {
             return Err(ParseError::UnsupportedVersion { found: version.into(), known: 0 });
         }
         let id = parse_field(lines.next(), "topic_id")?;
         let TopicId(id) =
             id.parse().map_err(|_| malformed(format!("invalid topic id {id:?}: expected 16 bytes in base64url")))?;
-        if id == [0; 16] { Err(malformed("the topic id is zero")) } else { Ok(id) }
+        if id == [0; 16] {
+            return Err(malformed("the topic id is zero"));
+        }
+        Ok(id)
     }
 
     /// Returns whether the ids differ in exactly one character. Ids are random, so such a near match is a corrupted
     /// copy of `expected` rather than the id of another topic.
     pub(crate) fn is_corrupted_id(found: TopicId, expected: TopicId) -> bool {
-        found.to_string().bytes().zip(expected.to_string().bytes()).filter(|(a, b)| a != b).count() == 1
+        let found = found.to_string();
+        let expected = expected.to_string();
+        let differences = found.bytes().zip(expected.bytes()).filter(|(a, b)| a != b).count();
+        differences == 1
     }
 
     pub(crate) fn render(topic_id: &[u8; 16]) -> String {
@@ -62,9 +69,14 @@ pub(crate) mod partition_metadata {
 
     /// Returns the value of a `name: value` line.
     fn parse_field<'a>(line: Option<&'a str>, name: &str) -> ParseResult<&'a str> {
-        let value = line.and_then(|line| line.strip_prefix(name)).and_then(|rest| rest.strip_prefix(':'));
-        let value = value.filter(|value| value.starts_with(|c: char| c.is_ascii_whitespace()));
-        value.map(str::trim).ok_or_else(|| malformed(format!("expected a `{name}: ...` line")))
+        if let Some(line) = line
+            && let Some(after_name) = line.strip_prefix(name)
+            && let Some(value) = after_name.strip_prefix(':')
+            && value.starts_with(|c: char| c.is_ascii_whitespace())
+        {
+            return Ok(value.trim());
+        }
+        Err(malformed(format!("expected a `{name}: ...` line")))
     }
 }
 
@@ -109,8 +121,9 @@ pub(crate) mod clean_shutdown_file {
     /// Durably removes the file and returns whether it existed.
     pub(crate) fn remove(storage: &dyn Storage, path: &Path) -> Result<bool> {
         match storage.remove(path) {
+            Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-            result => result.map_err(|error| Error::io("remove", path, error))?,
+            Err(error) => return Err(Error::io("remove", path, error)),
         }
         let directory = parent_directory(path);
         storage.sync_directory(directory).map_err(|error| Error::io("sync", directory, error))?;

@@ -61,7 +61,8 @@ pub(crate) fn write_and_rename(storage: &dyn Storage, path: &Path, bytes: &[u8])
     let temporary = PathBuf::from(name);
     let written = write_temporary(storage, &temporary, path, bytes);
     if written.as_ref().is_err_and(is_out_of_space) {
-        drop(storage.remove(&temporary));
+        // Try to free the space again. If that fails too, the write's error is the one to report.
+        let _ = storage.remove(&temporary);
     }
     let file = written.map_err(|error| Error::io("write", &temporary, error))?;
     file.rename(path).map_err(|error| Error::io("rename", &temporary, error))
@@ -77,8 +78,9 @@ pub(crate) fn lacked_space(error: &Error) -> bool {
 /// (see [`lacked_space`]). Other errors are returned unchanged.
 pub(crate) fn skip_if_disk_full(result: Result<()>) -> Result<bool> {
     match result {
+        Ok(()) => Ok(true),
         Err(error) if lacked_space(&error) => Ok(false),
-        result => result.map(|()| true),
+        Err(error) => Err(error),
     }
 }
 
@@ -88,17 +90,19 @@ fn write_temporary(
     replaced: &Path,
     bytes: &[u8],
 ) -> io::Result<std::sync::Arc<dyn super::StorageFile>> {
-    let created = match storage.create(path, 0) {
+    let file = match storage.create(path, 0) {
+        Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
             storage.remove(path)?;
-            storage.create(path, 0)
+            storage.create(path, 0)?
         }
-        result => result,
+        Err(error) => return Err(error),
     };
-    let file = created?;
     match storage.restrict_access(path, replaced) {
+        Ok(()) => {}
+        // There is no file to replace yet, and so no permissions to keep.
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        result => result?,
+        Err(error) => return Err(error),
     }
     file.write(0, &[IoSlice::new(bytes)])?;
     file.sync()?;
@@ -106,22 +110,27 @@ fn write_temporary(
 }
 
 fn parent_directory(path: &Path) -> &Path {
-    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+    match path.parent() {
+        Some(parent) if !parent.as_os_str().is_empty() => parent,
+        _ => Path::new("."),
+    }
 }
 
 /// Reads a small file, or returns `None` if it does not exist. A file larger than `max_bytes` is reported as corrupt.
 pub(crate) fn read_all(storage: &dyn Storage, path: &Path, max_bytes: u64) -> Result<Option<Bytes>> {
     let read_error = |error| Error::io("read", path, error);
     let file = match storage.open_read_only(path) {
+        Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        result => result.map_err(|error| Error::io("open", path, error))?,
+        Err(error) => return Err(Error::io("open", path, error)),
     };
     let len = file.len().map_err(read_error)?;
     if len > max_bytes {
         let reason = malformed(format!("file has {len} bytes, above the limit of {max_bytes}"));
         return Err(reason.with_path(path));
     }
-    file.read(0..len).map(Some).map_err(read_error)
+    let bytes = file.read(0..len).map_err(read_error)?;
+    Ok(Some(bytes))
 }
 
 /// The reason that a metadata file could not be parsed.
@@ -156,8 +165,9 @@ pub(crate) struct OffsetCheckpoint;
 impl OffsetCheckpoint {
     /// Reads the checkpoint, or returns `None` if it does not exist.
     pub(crate) fn read(storage: &dyn Storage, path: &Path) -> Result<Option<BTreeMap<TopicPartition, Offset>>> {
-        let bytes = read_all(storage, path, MAX_CHECKPOINT_BYTES)?;
-        bytes.map(|bytes| Self::parse(&bytes)).transpose().map_err(|error| error.with_path(path))
+        let Some(bytes) = read_all(storage, path, MAX_CHECKPOINT_BYTES)? else { return Ok(None) };
+        let offsets = Self::parse(&bytes).map_err(|error| error.with_path(path))?;
+        Ok(Some(offsets))
     }
 
     /// Atomically and durably replaces the checkpoint.
@@ -167,13 +177,16 @@ impl OffsetCheckpoint {
 
     /// Parses a checkpoint. As in Kafka, the last entry for a partition wins.
     pub(crate) fn parse(bytes: &[u8]) -> ParseResult<BTreeMap<TopicPartition, Offset>> {
-        let parse_entry = |[topic, partition, offset]: [&str; 3]| {
-            check_topic_name(topic).map_err(|reason| format!("invalid topic name {topic:?}: {reason}"))?;
-            let partition = parse_number::<i32>(partition)?;
-            let partition = u32::try_from(partition).map_err(|_| format!("negative partition {partition}"))?;
-            Ok((TopicPartition { topic: topic.to_owned(), partition }, parse_offset(offset)?))
-        };
-        Ok(parse_entries(bytes, parse_entry)?.into_iter().collect())
+        let entries = parse_entries(bytes, Self::parse_entry)?;
+        Ok(entries.into_iter().collect())
+    }
+
+    fn parse_entry([topic, partition, offset]: [&str; 3]) -> ParseResult<(TopicPartition, Offset), String> {
+        check_topic_name(topic).map_err(|reason| format!("invalid topic name {topic:?}: {reason}"))?;
+        let partition = parse_number::<i32>(partition)?;
+        let partition = u32::try_from(partition).map_err(|_| format!("negative partition {partition}"))?;
+        let offset = parse_offset(offset)?;
+        Ok((TopicPartition { topic: topic.to_owned(), partition }, offset))
     }
 
     pub(crate) fn render(offsets: &BTreeMap<TopicPartition, Offset>) -> String {
@@ -188,16 +201,20 @@ impl OffsetCheckpoint {
 /// Reads a `leader-epoch-checkpoint` in file order, or returns `None` if it does not exist. Does not check that epochs
 /// and offsets increase.
 pub(crate) fn read_epochs(storage: &dyn Storage, path: &Path) -> Result<Option<Vec<(LeaderEpoch, Offset)>>> {
-    let bytes = read_all(storage, path, MAX_CHECKPOINT_BYTES)?;
-    bytes.map(|bytes| parse_epochs(&bytes)).transpose().map_err(|error| error.with_path(path))
+    let Some(bytes) = read_all(storage, path, MAX_CHECKPOINT_BYTES)? else { return Ok(None) };
+    let epochs = parse_epochs(&bytes).map_err(|error| error.with_path(path))?;
+    Ok(Some(epochs))
 }
 
 pub(crate) fn parse_epochs(bytes: &[u8]) -> ParseResult<Vec<(LeaderEpoch, Offset)>> {
-    parse_entries(bytes, |[epoch, start]: [&str; 2]| {
-        let number = parse_number::<i32>(epoch)?;
-        let epoch = LeaderEpoch::from_i32(number).ok_or_else(|| format!("negative leader epoch {number}"))?;
-        Ok((epoch, parse_offset(start)?))
-    })
+    parse_entries(bytes, parse_epoch_entry)
+}
+
+fn parse_epoch_entry([epoch, start_offset]: [&str; 2]) -> ParseResult<(LeaderEpoch, Offset), String> {
+    let number = parse_number::<i32>(epoch)?;
+    let epoch = LeaderEpoch::from_i32(number).ok_or_else(|| format!("negative leader epoch {number}"))?;
+    let start_offset = parse_offset(start_offset)?;
+    Ok((epoch, start_offset))
 }
 
 pub(crate) fn render_epochs(epochs: &[(LeaderEpoch, Offset)]) -> String {
@@ -219,24 +236,34 @@ fn parse_entries<T, const N: usize>(
     let text = std::str::from_utf8(bytes).map_err(|error| malformed(error.to_string()))?;
     let mut lines = text.lines();
     let Some(version) = lines.next() else { return Ok(Vec::new()) };
-    match parse_number::<i64>(version.trim()).map_err(|message| malformed(format!("line 1: {message}")))? {
-        0 => {}
-        found => return Err(ParseError::UnsupportedVersion { found, known: 0 }),
+    let version = parse_number::<i64>(version.trim()).map_err(|message| malformed_line(1, &message))?;
+    if version != 0 {
+        return Err(ParseError::UnsupportedVersion { found: version, known: 0 });
     }
+
     let Some(count) = lines.next() else { return Ok(Vec::new()) };
-    let count = parse_number::<usize>(count.trim()).map_err(|message| malformed(format!("line 2: {message}")))?;
-    let parse_entry = |(index, line): (usize, &str)| {
-        let fields = split_fields(line).ok_or_else(|| format!("expected {N} fields"));
-        fields.and_then(&parse).map_err(|message| malformed(format!("line {}: {message}", index + 3)))
-    };
+    let count = parse_number::<usize>(count.trim()).map_err(|message| malformed_line(2, &message))?;
     if !text.ends_with('\n') && count > 0 {
         return Err(malformed("the last line is truncated"));
     }
-    let entries = lines.enumerate().map(parse_entry).collect::<ParseResult<Vec<T>>>()?;
+
+    let mut entries = Vec::new();
+    for (index, line) in lines.enumerate() {
+        let line_number = index + 3; // lines 1 and 2 are the version and the count
+        let Some(fields) = split_fields(line) else {
+            return Err(malformed_line(line_number, &format!("expected {N} fields")));
+        };
+        let entry = parse(fields).map_err(|message| malformed_line(line_number, &message))?;
+        entries.push(entry);
+    }
     if entries.len() != count {
         return Err(malformed(format!("line 2 declares {count} entries, found {}", entries.len())));
     }
     Ok(entries)
+}
+
+fn malformed_line(line_number: usize, message: &str) -> ParseError {
+    malformed(format!("line {line_number}: {message}"))
 }
 
 /// Splits `line` on whitespace, returning `None` unless there are exactly `N` fields.
@@ -246,7 +273,11 @@ fn split_fields<const N: usize>(line: &str) -> Option<[&str; N]> {
     for field in &mut fields {
         *field = tokens.next()?;
     }
-    tokens.next().is_none().then_some(fields)
+    let has_extra_field = tokens.next().is_some();
+    if has_extra_field {
+        return None;
+    }
+    Some(fields)
 }
 
 fn parse_number<T: FromStr>(text: &str) -> ParseResult<T, String> {

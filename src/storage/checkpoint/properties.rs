@@ -35,7 +35,8 @@ pub(crate) struct MetaProperties {
 /// Reads the file, or returns `None` if it does not exist.
 pub(crate) fn read(storage: &dyn Storage, path: &Path) -> Result<Option<MetaProperties>> {
     let Some(bytes) = read_all(storage, path, MAX_FILE_BYTES)? else { return Ok(None) };
-    parse(&bytes).map(Some).map_err(|error| error.with_path(path))
+    let properties = parse(&bytes).map_err(|error| error.with_path(path))?;
+    Ok(Some(properties))
 }
 
 /// Atomically writes a version 1 file. `directory_id` is a UUID in Kafka's base64url format.
@@ -55,9 +56,7 @@ pub(crate) fn write(
 /// caller that can recreate the file.
 pub(crate) fn read_if_intact(storage: &dyn Storage, path: &Path) -> Result<Option<MetaProperties>> {
     let Some(bytes) = read_all(storage, path, MAX_FILE_BYTES)? else { return Ok(None) };
-    let matches_checksum = |(found, entries)| found == header(entries).as_bytes();
-    let is_intact = !bytes.starts_with(HEADER_PREFIX.as_bytes())
-        || bytes.split_at_checked(header(&[]).len()).is_some_and(matches_checksum);
+    let is_intact = is_checksum_valid(&bytes);
     match parse(&bytes) {
         Ok(properties) if is_intact => Ok(Some(properties)),
         Err(error @ super::ParseError::UnsupportedVersion { .. }) if is_intact => Err(error.with_path(path)),
@@ -68,6 +67,17 @@ pub(crate) fn read_if_intact(storage: &dyn Storage, path: &Path) -> Result<Optio
     }
 }
 
+/// Returns `false` if the file has a checksum that is incomplete or does not match.
+fn is_checksum_valid(bytes: &[u8]) -> bool {
+    let has_checksum = bytes.starts_with(HEADER_PREFIX.as_bytes());
+    if !has_checksum {
+        return true;
+    }
+    let header_len = header(&[]).len();
+    let Some((stored_header, entries)) = bytes.split_at_checked(header_len) else { return false };
+    stored_header == header(entries).as_bytes()
+}
+
 /// Returns the two comment lines, which hold the CRC-32 (IEEE) of the rest of the file.
 fn header(entries: &[u8]) -> String {
     format!("{HEADER_PREFIX}{:08x}\n", crc32fast::hash(entries))
@@ -75,15 +85,24 @@ fn header(entries: &[u8]) -> String {
 
 pub(crate) fn parse(bytes: &[u8]) -> ParseResult<MetaProperties> {
     let text = std::str::from_utf8(bytes).map_err(|error| malformed(error.to_string()))?;
-    let value = |key: &str| text.lines().filter_map(parse_line).find(|(name, _)| *name == key).map(|(_, value)| value);
-    let version = value("version").map_or(Ok(0), |text| parse_number::<i32>(text).map_err(malformed))?;
+    let version = match find_value(text, "version") {
+        Some(value) => parse_number::<i32>(value).map_err(malformed)?,
+        None => 0,
+    };
     if !(0..=1).contains(&version) {
         return Err(super::ParseError::UnsupportedVersion { found: version.into(), known: 1 });
     }
     let key = if version == 0 { "broker.id" } else { "node.id" };
-    let node_id = value(key).ok_or_else(|| malformed(format!("missing a `{key}=...` line")))?;
+    let node_id = find_value(text, key).ok_or_else(|| malformed(format!("missing a `{key}=...` line")))?;
     let node_id = NodeId(parse_number::<u32>(node_id).map_err(malformed)?);
-    Ok(MetaProperties { cluster_id: value("cluster.id").map(str::to_owned), node_id })
+    let cluster_id = find_value(text, "cluster.id").map(str::to_owned);
+    Ok(MetaProperties { cluster_id, node_id })
+}
+
+/// Returns the value of the first line that has `key`.
+fn find_value<'a>(text: &'a str, key: &str) -> Option<&'a str> {
+    let (_, value) = text.lines().filter_map(parse_line).find(|(name, _)| *name == key)?;
+    Some(value)
 }
 
 /// Splits a line into key and value. Returns `None` for comments and lines without a separator.

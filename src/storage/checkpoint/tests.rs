@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use bytes::Bytes;
 
 use super::super::FileStorage;
+use super::super::directory::file_exists;
 use super::framed::{frame, unframe};
 use super::*;
 

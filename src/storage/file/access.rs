@@ -11,7 +11,7 @@ const OTHERS: u32 = 0o007;
 const READ: u32 = 0o4;
 const SEARCH: u32 = 0o1;
 
-/// How the permissions of new files and directories are chosen.
+/// The rule that chooses the permissions of new files and directories.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum CreationMode {
     /// The umask applies. In a locked directory, a class of users that cannot search the parent gets no permissions.
@@ -22,18 +22,29 @@ pub(super) enum CreationMode {
 
 impl CreationMode {
     pub(super) fn create_file(self, location: &Location) -> io::Result<fs::File> {
-        let Self::Exact(mode) = self else { return location.create(inherited_mode(location) & 0o666) };
-        let file = location.create(mode)?;
-        location.set_mode(mode)?;
-        Ok(file)
+        match self {
+            Self::Inherited => location.create(inherited_mode(location) & 0o666),
+            Self::Exact(mode) => {
+                let file = location.create(mode)?;
+                location.set_mode(mode)?;
+                Ok(file)
+            }
+        }
     }
 
     pub(super) fn create_directory(self, location: &Location) -> io::Result<()> {
-        let Self::Exact(file_mode) = self else { return location.create_directory(inherited_mode(location)) };
-        let mode = file_mode | ((file_mode & 0o444) >> 2);
-        location.create_directory(mode)?;
-        // Keep the set-group-id bit, which comes from the parent.
-        location.set_mode((location.status()?.mode & !0o777) | mode)
+        match self {
+            Self::Inherited => location.create_directory(inherited_mode(location)),
+            Self::Exact(file_mode) => {
+                // Each class's search bit is two bits below its read bit.
+                let search_bits = (file_mode & 0o444) >> 2;
+                let mode = file_mode | search_bits;
+                location.create_directory(mode)?;
+                // Keep the set-group-id bit, which comes from the parent.
+                let special_bits = location.status()?.mode & !0o777;
+                location.set_mode(special_bits | mode)
+            }
+        }
     }
 }
 
@@ -59,22 +70,7 @@ fn inherited_mode(location: &Location) -> u32 {
 pub(super) fn restrict(copy: &Location, source: &Location) -> io::Result<()> {
     let source_status = source.status()?;
     let copy_status = copy.status()?;
-    let denied_by = |status: &Status, needed: u32| denied_classes(status, needed, copy_status.group);
-
-    let mut denied = 0;
-    if source_status.is_directory {
-        denied |= denied_by(&source_status, READ | SEARCH);
-        for name in source.names()? {
-            // An entry that cannot be inspected cannot be copied either.
-            if let Ok(file) = source.join(name).status()
-                && !file.is_directory
-            {
-                denied |= denied_by(&file, READ);
-            }
-        }
-    } else {
-        denied |= denied_by(&source_status, READ);
-    }
+    let mut denied = denied_by_source(source, &source_status, copy_status.group)?;
 
     // A directory that contains both protects the copy as it protects the source.
     let are_siblings =
@@ -83,7 +79,7 @@ pub(super) fn restrict(copy: &Location, source: &Location) -> io::Result<()> {
         let shared: Vec<FileId> = ancestors(copy, &copy_status).iter().map(|ancestor| ancestor.id).collect();
         for ancestor in ancestors(source, &source_status) {
             if !shared.contains(&ancestor.id) {
-                denied |= denied_by(&ancestor, SEARCH);
+                denied |= denied_classes(&ancestor, SEARCH, copy_status.group);
             }
         }
     }
@@ -97,6 +93,24 @@ pub(super) fn restrict(copy: &Location, source: &Location) -> io::Result<()> {
         std::os::unix::fs::fchown(copy.open_read_only()?, Some(source_status.owner), None)?;
     }
     Ok(())
+}
+
+/// Returns all permission bits of the classes of users that cannot read `source` or, if it is a directory, one of its
+/// files.
+fn denied_by_source(source: &Location, source_status: &Status, copy_group: u32) -> io::Result<u32> {
+    if !source_status.is_directory {
+        return Ok(denied_classes(source_status, READ, copy_group));
+    }
+    let mut denied = denied_classes(source_status, READ | SEARCH, copy_group);
+    for name in source.names()? {
+        // An entry that cannot be inspected cannot be copied either.
+        if let Ok(file) = source.join(name).status()
+            && !file.is_directory
+        {
+            denied |= denied_classes(&file, READ, copy_group);
+        }
+    }
+    Ok(denied)
 }
 
 /// Returns all permission bits of the classes of users that lack the `needed` permissions for a source.

@@ -100,11 +100,19 @@ impl Writer {
 }
 
 /// Device, inode and creation time. The creation time is needed because inode numbers are reused.
-type FileIdentity = (u64, u64, Option<Duration>);
+#[derive(PartialEq, Eq)]
+struct FileIdentity {
+    id: FileId,
+    /// The time since the Unix epoch, or `None` if it is unknown.
+    created: Option<Duration>,
+}
 
 fn identity(metadata: &fs::Metadata) -> FileIdentity {
-    let created = metadata.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-    (metadata.dev(), metadata.ino(), created)
+    let created = match metadata.created() {
+        Ok(time) => time.duration_since(UNIX_EPOCH).ok(),
+        Err(_) => None,
+    };
+    FileIdentity { id: FileId { device: metadata.dev(), inode: metadata.ino() }, created }
 }
 
 fn file_replaced_error() -> io::Error {
@@ -167,7 +175,8 @@ impl FileHandle {
 
     /// Records an unsynced modification. Call after the modification, with the writer lock held.
     fn mark_dirty(&self) {
-        self.changes.store(self.changes.load(Ordering::Relaxed) + 1, Ordering::Release);
+        let changes = self.changes.load(Ordering::Relaxed);
+        self.changes.store(changes + 1, Ordering::Release);
     }
 
     fn is_dirty(&self) -> bool {
@@ -228,12 +237,15 @@ impl FileHandle {
     #[cold]
     fn check_path(&self, writer: &Writer, now: MonotonicTime) -> io::Result<()> {
         let location = self.location.lock();
-        let (device, inode, _) = location.identity;
-        let len = match self.resolver.resolve(&location.path).and_then(|resolved| resolved.id_and_len()) {
-            Ok((id, len)) if id == (FileId { device, inode }) => len,
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => return Err(removed_error()),
+        let found = self.resolver.resolve(&location.path).and_then(|resolved| resolved.id_and_len());
+        let (id, len) = match found {
+            Ok(id_and_len) => id_and_len,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(removed_error()),
+            Err(error) => return Err(error),
         };
+        if id != location.identity.id {
+            return Err(removed_error());
+        }
         if len < writer.extent.length() {
             return Err(file_truncated_error());
         }
@@ -246,12 +258,16 @@ impl FileHandle {
     /// doubled in size.
     fn map_len(&self, has_grown: bool) -> u64 {
         let length = self.mmap_slot.length();
+        if !cfg!(target_os = "linux") {
+            return length;
+        }
         let doubled = length.saturating_mul(2).max(MIN_MAPPED_BYTES);
-        match () {
-            () if !cfg!(target_os = "linux") => length,
-            () if length <= self.capacity => doubled.min(self.capacity),
-            () if has_grown => doubled,
-            () => length,
+        if length <= self.capacity {
+            doubled.min(self.capacity)
+        } else if has_grown {
+            doubled
+        } else {
+            length
         }
     }
 
@@ -276,28 +292,33 @@ impl FileHandle {
     /// Reads `range` without copying. Returns `None` if a buffered read is required.
     fn read_mapped(&self, range: &Range<u64>) -> io::Result<Option<Bytes>> {
         let mut map = self.mmap_slot.map();
-        for remap in [false, true] {
-            let mapped = match map.take() {
-                Some(map) => map,
-                None => match self.get_or_map(remap)? {
-                    Some(map) => map,
-                    None => return Ok(None),
-                },
-            };
-            match Mapping::lease(mapped, range.clone()) {
-                LeaseResult::Granted(lease) => return Ok(Some(lease_into_bytes(lease))),
-                LeaseResult::Unstable => return Ok(None),
-                LeaseResult::NeedsRemap => {}
-            }
+        if map.is_none() {
+            map = self.get_or_map(/* remap */ false)?;
         }
-        Ok(None)
+        let Some(map) = map else { return Ok(None) };
+        match Mapping::lease(map, range.clone()) {
+            LeaseResult::Granted(lease) => Ok(Some(lease_into_bytes(lease))),
+            LeaseResult::Unstable => Ok(None),
+            LeaseResult::NeedsRemap => self.remap_and_read(range),
+        }
+    }
+
+    /// Like [`Self::read_mapped`], for a file that has outgrown its map.
+    fn remap_and_read(&self, range: &Range<u64>) -> io::Result<Option<Bytes>> {
+        let Some(map) = self.get_or_map(/* remap */ true)? else { return Ok(None) };
+        match Mapping::lease(map, range.clone()) {
+            LeaseResult::Granted(lease) => Ok(Some(lease_into_bytes(lease))),
+            LeaseResult::Unstable | LeaseResult::NeedsRemap => Ok(None),
+        }
     }
 
     fn read_buffered(&self, range: &Range<u64>) -> io::Result<Bytes> {
         let file = self.descriptor()?;
         let end = range.end.min(self.mmap_slot.length());
-        let Some(len) = end.checked_sub(range.start).filter(|len| *len > 0) else { return Ok(Bytes::new()) };
-        let len = usize::try_from(len).map_err(|_| io::Error::from(io::ErrorKind::OutOfMemory))?;
+        if end <= range.start {
+            return Ok(Bytes::new());
+        }
+        let len = usize::try_from(end - range.start).map_err(|_| io::Error::from(io::ErrorKind::OutOfMemory))?;
         let mut bytes = vec![0; len];
         let mut filled = 0;
         while filled < len {
@@ -343,17 +364,23 @@ impl FileHandle {
     /// Returns `false` if this handle has leased those bytes, or if an earlier handle's map still exists, since that
     /// map may cover any range.
     fn try_reclaim_from(&self, writer: &Writer, metadata: &fs::Metadata, position: u64) -> bool {
-        self.mmap_slot.try_reclaim_from(&writer.extent, position)
-            && process_map_count(metadata) <= writer.extent.map_count()
+        let is_reclaimed = self.mmap_slot.try_reclaim_from(&writer.extent, position);
+        if !is_reclaimed {
+            return false;
+        }
+        let has_earlier_maps = process_map_count(metadata) > writer.extent.map_count();
+        !has_earlier_maps
     }
 
     /// Prevents new leases on the bytes that are about to be overwritten. If a reader may already hold those bytes and
     /// the write would change them, switches to a copy of the file. Returns the stable end to restore after the write.
     #[cold]
     fn prepare_overwrite(&self, writer: &mut Writer, position: u64, slices: &[IoSlice<'_>]) -> io::Result<u64> {
-        let (length, stable_end) = (writer.extent.length(), writer.extent.stable_end());
+        let length = writer.extent.length();
+        let stable_end = writer.extent.stable_end();
         let metadata = writer.file().metadata()?;
-        if self.try_reclaim_from(writer, &metadata, position) {
+        let is_reclaimed = self.try_reclaim_from(writer, &metadata, position);
+        if is_reclaimed {
             return Ok(stable_end);
         }
         if !contents_match(writer.file(), position, stable_end, slices)? {
@@ -390,8 +417,8 @@ fn contents_match(file: &fs::File, position: u64, end: u64, slices: &[IoSlice<'_
     let mut block = vec![0; ZEROS.len()];
     let mut cursor = position;
     for chunk in slices.iter().flat_map(|slice| slice.chunks(ZEROS.len())) {
-        let len =
-            usize::try_from(end.saturating_sub(cursor)).map_or(chunk.len(), |remaining| remaining.min(chunk.len()));
+        let remaining = usize::try_from(end.saturating_sub(cursor)).unwrap_or(usize::MAX);
+        let len = remaining.min(chunk.len());
         file.read_exact_at(&mut block[..len], cursor)?;
         if block[..len] != chunk[..len] {
             return Ok(false);
@@ -419,7 +446,12 @@ impl StorageFile for FileHandle {
             Err(_) => Self::refresh_length(&writer),
         }
         self.mark_dirty();
-        result.map(|_| ()).or_else(|error| self.check_writable().and(Err(error)))
+        if let Err(error) = result {
+            // If the file is read-only, report that instead of the operating system's error.
+            self.check_writable()?;
+            return Err(error);
+        }
+        Ok(())
     }
 
     /// Unlike `write`, this leaves the file clean, so the pool can close it without a sync. It also avoids calling
@@ -431,7 +463,8 @@ impl StorageFile for FileHandle {
         }
         let mut writer = self.writer.lock();
         self.ensure_writer_open(&mut writer)?;
-        write_slices(writer.file(), position, &slices).map(drop)
+        write_slices(writer.file(), position, &slices)?;
+        Ok(())
     }
 
     fn extend(&self, len: u64) -> io::Result<()> {
@@ -444,9 +477,10 @@ impl StorageFile for FileHandle {
             self.check_path_if_due(&writer)?;
         }
         while cursor < len {
-            let block = usize::try_from(len - cursor).map_or(ZEROS.len(), |remaining| remaining.min(ZEROS.len()));
-            let result = writer.file().write_all_at(&ZEROS[..block], cursor);
-            cursor += block as u64;
+            let remaining = usize::try_from(len - cursor).unwrap_or(usize::MAX);
+            let block_len = remaining.min(ZEROS.len());
+            let result = writer.file().write_all_at(&ZEROS[..block_len], cursor);
+            cursor += block_len as u64;
             match result {
                 Ok(()) => writer.extent.set_length(cursor),
                 Err(_) => Self::refresh_length(&writer),
@@ -459,8 +493,12 @@ impl StorageFile for FileHandle {
 
     fn read(&self, range: Range<u64>) -> io::Result<Bytes> {
         self.touch();
-        let mapped = if self.use_mmap { self.read_mapped(&range)? } else { None };
-        mapped.map_or_else(|| self.read_buffered(&range), Ok)
+        if self.use_mmap
+            && let Some(bytes) = self.read_mapped(&range)?
+        {
+            return Ok(bytes);
+        }
+        self.read_buffered(&range)
     }
 
     fn truncate(&self, len: u64) -> io::Result<()> {
@@ -474,8 +512,9 @@ impl StorageFile for FileHandle {
         let mut location = self.location.lock();
         let extent = sync::Arc::clone(&writer.extent);
         let stable_end = extent.stable_end();
+        let is_reclaimed = self.try_reclaim_from(&writer, &metadata, len);
         // Truncating in place would also truncate any hard link.
-        let in_place = self.try_reclaim_from(&writer, &metadata, len) && metadata.nlink() <= 1;
+        let in_place = is_reclaimed && metadata.nlink() <= 1;
         extent.set_length(len);
         let result = if in_place {
             writer.file().set_len(len)
@@ -483,7 +522,8 @@ impl StorageFile for FileHandle {
             self.switch_to_copy(&mut writer, &mut location, len, stable_end.min(len))
         };
         self.mark_dirty();
-        if result.is_err() && sync::Arc::ptr_eq(&extent, &writer.extent) {
+        let switched_to_copy = !sync::Arc::ptr_eq(&extent, &writer.extent);
+        if result.is_err() && !switched_to_copy {
             extent.set_length(metadata.len()); // nothing was truncated
             extent.advance_stable_end(stable_end);
         }
@@ -497,7 +537,8 @@ impl StorageFile for FileHandle {
     }
 
     fn release(&self) {
-        if self.try_close() == CloseResult::Closed {
+        let result = self.try_close();
+        if result == CloseResult::Closed {
             self.pool.record_close();
         }
     }
@@ -509,7 +550,8 @@ impl StorageFile for FileHandle {
             return Ok(());
         }
         let mut location = self.location.lock();
-        let (length, stable_end) = (writer.extent.length(), writer.extent.stable_end());
+        let length = writer.extent.length();
+        let stable_end = writer.extent.stable_end();
         let result = self.switch_to_copy(&mut writer, &mut location, length, stable_end);
         self.mark_dirty();
         result
@@ -525,7 +567,9 @@ impl StorageFile for FileHandle {
             ));
         }
         self.check_identity(&location)?;
-        self.resolver.resolve(&location.path)?.rename(&self.resolver.resolve(&to)?)?;
+        let source = self.resolver.resolve(&location.path)?;
+        let destination = self.resolver.resolve(&to)?;
+        source.rename(&destination)?;
         location.path = to;
         Ok(())
     }
@@ -537,7 +581,8 @@ impl StorageFile for FileHandle {
         let changes = self.changes.load(Ordering::Acquire);
         let result = self.descriptor()?.sync_data();
         self.next_path_check.store(0, Ordering::Relaxed);
-        if let Some(code) = self.deferred_sync_error.lock().take() {
+        let deferred_error = self.deferred_sync_error.lock().take();
+        if let Some(code) = deferred_error {
             return Err(io::Error::from_raw_os_error(code));
         }
         result?;
@@ -577,7 +622,7 @@ impl PooledFile for FileHandle {
             }
             Err(error) => {
                 const EIO: i32 = 5;
-                *deferred_error = error.raw_os_error().or(Some(EIO));
+                *deferred_error = Some(error.raw_os_error().unwrap_or(EIO));
                 false
             }
         }
@@ -654,7 +699,7 @@ mod tests {
 
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("file");
-        drop(FileStorage::new().create(&path, 0).unwrap());
+        FileStorage::new().create(&path, 0).unwrap();
         let file = open(&path);
         file.write(0, &[IoSlice::new(b"lost")]).unwrap();
         *file.deferred_sync_error.lock() = Some(EINVAL);
@@ -668,7 +713,7 @@ mod tests {
     fn length_changes_are_dirty_until_synced() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("file");
-        drop(FileStorage::new().create(&path, 0).unwrap());
+        FileStorage::new().create(&path, 0).unwrap();
         let file = open(&path);
         assert!(!file.is_dirty());
         file.extend(10).unwrap();

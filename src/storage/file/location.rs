@@ -46,12 +46,13 @@ impl Status {
         reason = "the types of the fields depend on the target"
     )]
     fn from_stat(stat: &Stat) -> Self {
+        let seconds = stat.st_mtime as i64;
         let milliseconds = stat.st_mtime_nsec as i64 / 1_000_000;
         Self {
             id: FileId { device: stat.st_dev as u64, inode: stat.st_ino as u64 },
             is_directory: FileType::from_raw_mode(stat.st_mode) == FileType::Directory,
             len: stat.st_size as u64,
-            modified: Timestamp((stat.st_mtime as i64).saturating_mul(1000).saturating_add(milliseconds)),
+            modified: Timestamp(seconds.saturating_mul(1000).saturating_add(milliseconds)),
             mode: stat.st_mode as u32 & 0o7777,
             owner: stat.st_uid,
             group: stat.st_gid,
@@ -111,7 +112,8 @@ impl Location {
 
     fn open(&self, flags: OFlags, mode: u32) -> io::Result<fs::File> {
         let open = || rustix::fs::openat(self.start(), &self.path, flags | OFlags::CLOEXEC, to_mode(mode));
-        Ok(rustix::io::retry_on_intr(open)?.into())
+        let descriptor = rustix::io::retry_on_intr(open)?;
+        Ok(fs::File::from(descriptor))
     }
 
     pub(super) fn open_read_only(&self) -> io::Result<fs::File> {
@@ -164,7 +166,8 @@ impl Location {
 
     /// Returns the attributes, following a symlink.
     pub(super) fn status(&self) -> io::Result<Status> {
-        Ok(Status::from_stat(&rustix::fs::statat(self.start(), &self.path, AtFlags::empty())?))
+        let stat = rustix::fs::statat(self.start(), &self.path, AtFlags::empty())?;
+        Ok(Status::from_stat(&stat))
     }
 
     /// Returns whether the directory entry exists, even as a dangling symlink.
@@ -217,7 +220,8 @@ impl Location {
         if self.status()?.has_links {
             return Ok(false);
         }
-        Ok(Dir::new(self.open_directory()?)?.next().is_none())
+        let mut entries = Dir::new(self.open_directory()?)?;
+        Ok(entries.next().is_none())
     }
 }
 

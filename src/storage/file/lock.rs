@@ -41,7 +41,8 @@ impl DirectoryLock {
         let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
             return Err(io::ErrorKind::InvalidInput.into());
         };
-        let descriptor = Arc::new(resolver.resolve(&path)?.parent().open_directory()?);
+        let descriptor = resolver.resolve(&path)?.parent().open_directory()?;
+        let descriptor = Arc::new(descriptor);
         let directory = Flock::on_directory(Arc::clone(&descriptor), LockMode::Exclusive)?;
         let file = lock_file(&Location::inside(&descriptor, Path::new(name)), mode)?;
         let registration = Registration::new(resolver, parent, LockedDirectory::Root(descriptor));
@@ -99,22 +100,33 @@ fn share_directory(location: &Location) -> io::Result<Option<Flock>> {
 /// Locks the lock file exclusively, and writes the process id to it.
 fn lock_file(location: &Location, mode: CreationMode) -> io::Result<Flock> {
     loop {
-        let file = match mode.create_file(location) {
-            // The file may be a symlink to one that does not exist yet.
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => location.open_or_create(0o666),
-            created => created,
-        };
-        let file = Arc::new(file?);
+        let file = Arc::new(open_lock_file(location, mode)?);
         let lock = Flock::acquire(Arc::clone(&file), LockMode::Exclusive)?;
         if !is_same_file(location, &file)? {
             continue; // the previous holder removed the file after we opened it
         }
-        file.set_len(0)?;
-        return match file.write_all_at(std::process::id().to_string().as_bytes(), 0) {
-            Err(error) if !is_out_of_space(&error) => Err(error),
-            // Ignore a full disk, because the process id is only used in error messages.
-            _ => Ok(lock),
-        };
+        write_process_id(&file)?;
+        return Ok(lock);
+    }
+}
+
+/// Opens the lock file, and creates it if necessary.
+fn open_lock_file(location: &Location, mode: CreationMode) -> io::Result<fs::File> {
+    match mode.create_file(location) {
+        // The file may be a symlink to one that does not exist yet.
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => location.open_or_create(0o666),
+        result => result,
+    }
+}
+
+/// Replaces the contents of the lock file with the process id.
+fn write_process_id(file: &fs::File) -> io::Result<()> {
+    file.set_len(0)?;
+    let process_id = std::process::id().to_string();
+    match file.write_all_at(process_id.as_bytes(), 0) {
+        // Ignore a full disk, because the process id is only used in error messages.
+        Err(error) if is_out_of_space(&error) => Ok(()),
+        result => result,
     }
 }
 

@@ -21,7 +21,7 @@ use std::io::{self, IoSlice};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::mmap::ForkDetector;
 use super::{BootId, DirEntry, LockMode, Storage, StorageFile, StorageLock};
@@ -169,7 +169,8 @@ impl FileStorage {
             ReadMode::Buffered => false,
             ReadMode::Auto => {
                 let mut local_devices = self.local_devices.lock();
-                *local_devices.entry(opened.metadata.dev()).or_insert_with(|| system::is_local(&opened.file))
+                let device = opened.metadata.dev();
+                *local_devices.entry(device).or_insert_with(|| system::is_local(&opened.file))
             }
         }
     }
@@ -183,7 +184,8 @@ impl FileStorage {
 impl Storage for FileStorage {
     fn open(&self, path: &Path, capacity: u64) -> io::Result<Arc<dyn StorageFile>> {
         self.pool.evict_if_full();
-        let opened = open_with_eviction(&self.pool, &self.resolver.resolve(path)?)?;
+        let location = self.resolver.resolve(path)?;
+        let opened = open_with_eviction(&self.pool, &location)?;
         Ok(self.new_handle(path, capacity, opened))
     }
 
@@ -205,11 +207,11 @@ impl Storage for FileStorage {
 
     fn create_directory(&self, path: &Path) -> io::Result<()> {
         let location = self.resolver.resolve(path)?;
-        let is_directory = || location.status().is_ok_and(|status| status.is_directory);
-        match self.creation_mode.create_directory(&location) {
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists && is_directory() => Ok(()),
-            result => result,
+        let Err(error) = self.creation_mode.create_directory(&location) else { return Ok(()) };
+        if error.kind() == io::ErrorKind::AlreadyExists && location.status().is_ok_and(|status| status.is_directory) {
+            return Ok(());
         }
+        Err(error)
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
@@ -221,28 +223,25 @@ impl Storage for FileStorage {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.resolver.resolve(from)?.rename(&self.resolver.resolve(to)?)
+        let from = self.resolver.resolve(from)?;
+        let to = self.resolver.resolve(to)?;
+        from.rename(&to)
     }
 
     fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.resolver.resolve(from)?.link(&self.resolver.resolve(to)?)
+        let from = self.resolver.resolve(from)?;
+        let to = self.resolver.resolve(to)?;
+        from.link(&to)
     }
 
     fn list(&self, directory: &Path) -> io::Result<Vec<DirEntry>> {
         let directory = self.resolver.resolve(directory)?;
+        let names = retry_with_eviction(&self.pool, || directory.names())?;
         let mut entries = Vec::new();
-        for name in retry_with_eviction(&self.pool, || directory.names())? {
-            let entry = directory.join(&name);
-            let (is_directory, len) = match entry.status() {
-                Ok(status) if status.is_directory => (true, 0),
-                Ok(status) => (false, status.len),
-                // List dangling and inaccessible symlinks too, so that opening them reports the error. Omitting them
-                // would make a segment on an unmounted disk appear not to exist.
-                Err(_) if entry.has_entry() => (false, 0),
-                Err(error) if error.kind() == io::ErrorKind::NotFound => continue, // removed concurrently
-                Err(_) => (false, 0),
-            };
-            entries.push(DirEntry { name: name.to_string_lossy().into_owned(), len, is_directory });
+        for name in names {
+            if let Some(entry) = inspect_entry(&directory, &name) {
+                entries.push(entry);
+            }
         }
         entries.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(entries)
@@ -255,15 +254,14 @@ impl Storage for FileStorage {
     fn set_modified(&self, path: &Path, time: Timestamp) -> io::Result<()> {
         let location = self.resolver.resolve(path)?;
         let file = retry_with_eviction(&self.pool, || location.open_writable())?;
-        let from_epoch = Duration::from_millis(time.0.unsigned_abs());
-        let epoch = UNIX_EPOCH;
-        let time = if time.0 < 0 { epoch.checked_sub(from_epoch) } else { epoch.checked_add(from_epoch) };
-        file.set_modified(time.ok_or(io::ErrorKind::InvalidInput)?)
+        let time = to_system_time(time).ok_or(io::ErrorKind::InvalidInput)?;
+        file.set_modified(time)
     }
 
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
         let location = self.resolver.resolve(path)?;
-        retry_with_eviction(&self.pool, || location.open_read_only())?.sync_all()
+        let directory = retry_with_eviction(&self.pool, || location.open_read_only())?;
+        directory.sync_all()
     }
 
     fn lock(&self, path: &Path, mode: LockMode) -> io::Result<Box<dyn StorageLock>> {
@@ -299,6 +297,31 @@ impl Storage for FileStorage {
     }
 }
 
+/// Describes an entry of `directory`. Returns `None` if it was removed concurrently.
+fn inspect_entry(directory: &Location, name: &Path) -> Option<DirEntry> {
+    let location = directory.join(name);
+    let name = name.to_string_lossy().into_owned();
+    match location.status() {
+        Ok(status) if status.is_directory => Some(DirEntry { name, len: 0, is_directory: true }),
+        Ok(status) => Some(DirEntry { name, len: status.len, is_directory: false }),
+        Err(error) => {
+            let was_removed = !location.has_entry() && error.kind() == io::ErrorKind::NotFound;
+            if was_removed {
+                return None;
+            }
+            // List dangling and inaccessible symlinks too, so that opening them reports the error. Omitting them would
+            // make a segment on an unmounted disk appear not to exist.
+            Some(DirEntry { name, len: 0, is_directory: false })
+        }
+    }
+}
+
+/// Returns `None` if the operating system cannot represent `time`.
+fn to_system_time(time: Timestamp) -> Option<SystemTime> {
+    let from_epoch = Duration::from_millis(time.0.unsigned_abs());
+    if time.0 < 0 { UNIX_EPOCH.checked_sub(from_epoch) } else { UNIX_EPOCH.checked_add(from_epoch) }
+}
+
 struct OpenedFile {
     file: fs::File,
     metadata: fs::Metadata,
@@ -308,10 +331,11 @@ struct OpenedFile {
 /// Opens a file for reading and writing, falling back to read-only if writing is not permitted.
 fn open_file(location: &Location) -> io::Result<OpenedFile> {
     let (file, is_writable) = match location.open_writable() {
+        Ok(file) => (file, true),
         Err(error) if matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem) => {
             (location.open_read_only()?, false)
         }
-        result => (result?, true),
+        Err(error) => return Err(error),
     };
     let metadata = file.metadata()?;
     Ok(OpenedFile { file, metadata, is_writable })
@@ -326,9 +350,17 @@ fn retry_with_eviction<T>(pool: &DescriptorPool, mut open: impl FnMut() -> io::R
     const ENFILE: i32 = 23;
     const EMFILE: i32 = 24;
     loop {
-        match open() {
-            Err(error) if matches!(error.raw_os_error(), Some(ENFILE | EMFILE)) && pool.evict_one() => {}
-            result => return result,
+        let error = match open() {
+            Ok(opened) => return Ok(opened),
+            Err(error) => error,
+        };
+        let is_out_of_descriptors = matches!(error.raw_os_error(), Some(ENFILE | EMFILE));
+        if !is_out_of_descriptors {
+            return Err(error);
+        }
+        let evicted = pool.evict_one();
+        if !evicted {
+            return Err(error);
         }
     }
 }
@@ -337,7 +369,10 @@ fn retry_with_eviction<T>(pool: &DescriptorPool, mut open: impl FnMut() -> io::R
 fn write_slices(file: &fs::File, position: u64, slices: &[IoSlice<'_>]) -> io::Result<u64> {
     match slices {
         [] => Ok(position),
-        [slice] => file.write_all_at(slice, position).map(|()| position + slice.len() as u64),
+        [slice] => {
+            file.write_all_at(slice, position)?;
+            Ok(position + slice.len() as u64)
+        }
         _ => write_coalesced(file, position, slices),
     }
 }
@@ -346,15 +381,11 @@ fn write_slices(file: &fs::File, position: u64, slices: &[IoSlice<'_>]) -> io::R
 fn write_coalesced(file: &fs::File, mut position: u64, slices: &[IoSlice<'_>]) -> io::Result<u64> {
     const MAX_COALESCED_BYTES: usize = 64 << 10;
     let mut buffer = Vec::new();
-    let flush = |buffer: &mut Vec<u8>, position: &mut u64| {
-        let result = file.write_all_at(buffer, *position);
-        *position += buffer.len() as u64;
-        buffer.clear();
-        result
-    };
     for slice in slices {
         if buffer.len() + slice.len() > MAX_COALESCED_BYTES && !buffer.is_empty() {
-            flush(&mut buffer, &mut position)?;
+            file.write_all_at(&buffer, position)?;
+            position += buffer.len() as u64;
+            buffer.clear();
         }
         if slice.len() > MAX_COALESCED_BYTES {
             file.write_all_at(slice, position)?;
@@ -363,21 +394,29 @@ fn write_coalesced(file: &fs::File, mut position: u64, slices: &[IoSlice<'_>]) -
             buffer.extend_from_slice(slice);
         }
     }
-    flush(&mut buffer, &mut position)?;
-    Ok(position)
+    file.write_all_at(&buffer, position)?;
+    Ok(position + buffer.len() as u64)
 }
 
 /// Replaces `file`, which is at `location`, with a synced copy of its first `len` bytes.
 fn replace_with_prefix_copy(file: &fs::File, location: &Location, len: u64) -> io::Result<(fs::File, fs::Metadata)> {
     let temporary = location.with_suffix(".copy.deleted");
-    let result = copy_prefix(file, &temporary, len).and_then(|copy| {
-        temporary.rename(location)?;
-        Ok(copy)
-    });
+    let result = copy_prefix_and_rename(file, &temporary, location, len);
     if result.is_err() {
         let _ = temporary.remove(); // report the original error
     }
     result
+}
+
+fn copy_prefix_and_rename(
+    file: &fs::File,
+    temporary: &Location,
+    target: &Location,
+    len: u64,
+) -> io::Result<(fs::File, fs::Metadata)> {
+    let copy = copy_prefix(file, temporary, len)?;
+    temporary.rename(target)?;
+    Ok(copy)
 }
 
 fn copy_prefix(file: &fs::File, target: &Location, len: u64) -> io::Result<(fs::File, fs::Metadata)> {
@@ -388,7 +427,8 @@ fn copy_prefix(file: &fs::File, target: &Location, len: u64) -> io::Result<(fs::
     let mut block = Vec::new();
     let mut position = 0;
     while position < len {
-        block.resize(usize::try_from((len - position).min(BLOCK_BYTES)).expect("the block size fits in usize"), 0);
+        let block_len = (len - position).min(BLOCK_BYTES);
+        block.resize(usize::try_from(block_len).expect("the block size fits in usize"), 0);
         file.read_exact_at(&mut block, position)?;
         copy.write_all_at(&block, position)?;
         position += block.len() as u64;

@@ -55,6 +55,13 @@ pub(super) struct DescriptorPool {
     queue: Mutex<VecDeque<QueueEntry>>,
 }
 
+/// The pool that all storages in a process share by default.
+struct SharedPool {
+    /// The process that created the pool.
+    process_id: u32,
+    pool: Weak<DescriptorPool>,
+}
+
 /// The right to keep one descriptor open for a lock. The pool cannot close such a descriptor.
 #[derive(Debug)]
 pub(super) struct LockSlot(Arc<DescriptorPool>);
@@ -89,13 +96,15 @@ impl DescriptorPool {
     ///
     /// A forked child gets a new pool, because threads that do not exist in the child may hold locks of the old one.
     pub(super) fn shared(max_open: usize) -> Arc<Self> {
-        static SHARED: StaticMutex<(u32, Weak<DescriptorPool>)> = StaticMutex::new((0, Weak::new()));
+        static SHARED: StaticMutex<SharedPool> = StaticMutex::new(SharedPool { process_id: 0, pool: Weak::new() });
         let process_id = std::process::id();
-        let (owner_id, shared) = &mut *SHARED.lock();
-        let existing = shared.upgrade().filter(|_| *owner_id == process_id);
-        let pool = existing.unwrap_or_else(|| Arc::new(Self::new(max_open)));
+        let mut shared = SHARED.lock();
+        let pool = match shared.pool.upgrade() {
+            Some(existing) if shared.process_id == process_id => existing,
+            _ => Arc::new(Self::new(max_open)),
+        };
         pool.max_open.store(max_open, Ordering::Relaxed);
-        (*owner_id, *shared) = (process_id, Arc::downgrade(&pool));
+        *shared = SharedPool { process_id, pool: Arc::downgrade(&pool) };
         pool
     }
 
@@ -105,9 +114,13 @@ impl DescriptorPool {
 
     /// Returns `None` if locks already take a quarter of the limit.
     pub(super) fn reserve_for_lock(self: &Arc<Self>) -> Option<LockSlot> {
-        let earlier = self.lock_count.fetch_add(1, Ordering::Relaxed);
+        let other_locks = self.lock_count.fetch_add(1, Ordering::Relaxed);
         let slot = LockSlot(Arc::clone(self));
-        if earlier < self.max_open.load(Ordering::Relaxed) / 4 { Some(slot) } else { None }
+        let max_locks = self.max_open.load(Ordering::Relaxed) / 4;
+        if other_locks >= max_locks {
+            return None; // dropping the slot undoes the increment
+        }
+        Some(slot)
     }
 
     /// Returns the logical time that files record as their last use.
@@ -134,18 +147,28 @@ impl DescriptorPool {
 
     /// Closes files until one more may be opened, or until none can be closed.
     pub(super) fn evict_if_full(&self) {
-        while self.is_full() && self.evict_one() {}
+        while self.is_full() {
+            let evicted = self.evict_one();
+            if !evicted {
+                break;
+            }
+        }
     }
 
     fn is_full(&self) -> bool {
-        self.open_count() + self.lock_count.load(Ordering::Relaxed) >= self.max_open.load(Ordering::Relaxed)
+        let descriptors = self.open_count() + self.lock_count.load(Ordering::Relaxed);
+        descriptors >= self.max_open.load(Ordering::Relaxed)
     }
 
     /// Closes the least recently used file that can be closed. Returns `false` if there is none.
     pub(super) fn evict_one(&self) -> bool {
-        self.evict_clean() || self.sync_and_evict()
+        if self.evict_clean() {
+            return true;
+        }
+        self.sync_and_evict()
     }
 
+    /// Closes the first clean file that was not used since it was enqueued. Returns `false` if there is none.
     fn evict_clean(&self) -> bool {
         // Allow two passes over the queue. If every file was used recently, the first pass only moves them to the back.
         let max_attempts = 2 * self.queue.lock().len();
@@ -153,7 +176,8 @@ impl DescriptorPool {
             let Some(mut entry) = self.queue.lock().pop_front() else { return false };
             let Some(file) = entry.file.upgrade() else { continue };
             let last_used = file.last_used();
-            let result = if last_used > entry.enqueued_at { CloseResult::Busy } else { file.try_close() };
+            let was_used_since_enqueued = last_used > entry.enqueued_at;
+            let result = if was_used_since_enqueued { CloseResult::Busy } else { file.try_close() };
             match result {
                 CloseResult::Closed => {
                     self.record_close();
@@ -175,7 +199,9 @@ impl DescriptorPool {
         for _ in 0..max_attempts {
             let Some(mut entry) = self.take_oldest() else { return false };
             let Some(file) = entry.file.upgrade() else { continue };
-            match if file.sync_for_eviction() { file.try_close() } else { CloseResult::Dirty } {
+            let is_synced = file.sync_for_eviction();
+            let result = if is_synced { file.try_close() } else { CloseResult::Dirty };
+            match result {
                 CloseResult::Closed => {
                     self.record_close();
                     return true;
@@ -279,7 +305,8 @@ mod tests {
     fn dropped_handles_do_not_accumulate() {
         let pool = DescriptorPool::new(10);
         for _ in 0..1000 {
-            drop(open(&pool, /* dirty */ false, /* syncs_fail */ false));
+            let file = open(&pool, /* dirty */ false, /* syncs_fail */ false);
+            drop(file);
             pool.record_close();
         }
         assert!(pool.queue.lock().len() < 100);

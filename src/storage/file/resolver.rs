@@ -56,11 +56,10 @@ impl Resolver {
             match locked {
                 Some(LockedDirectory::Subdirectory(id)) => subdirectory = Some((ancestor, id)),
                 Some(LockedDirectory::Root(root)) => {
-                    let locate = |path: &Path| Location::inside(&root, path.strip_prefix(ancestor).unwrap_or(path));
                     if let Some((subdirectory, id)) = subdirectory {
-                        check_in_place(&locate(subdirectory), id)?;
+                        check_in_place(&locate_in_root(&root, ancestor, subdirectory), id)?;
                     }
-                    return Ok(locate(&path));
+                    return Ok(locate_in_root(&root, ancestor, &path));
                 }
                 None => {}
             }
@@ -80,6 +79,12 @@ impl Resolver {
     pub(super) fn remove(&self, directory: &Path) {
         self.locked.write().remove(directory);
     }
+}
+
+/// Returns the location of `path` relative to `root`, the descriptor of the locked directory at `root_path`.
+fn locate_in_root(root: &Arc<fs::File>, root_path: &Path, path: &Path) -> Location {
+    let relative = path.strip_prefix(root_path).unwrap_or(path);
+    Location::inside(root, relative)
 }
 
 fn check_in_place(subdirectory: &Location, id: FileId) -> io::Result<()> {

@@ -39,7 +39,10 @@ pub(super) fn default_max_open_files() -> usize {
 
 /// A `soft_limit` of `None` means unlimited.
 fn max_open_files_for(soft_limit: Option<u64>) -> usize {
-    let limit = soft_limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
+    let limit = match soft_limit {
+        Some(limit) => usize::try_from(limit).unwrap_or(usize::MAX),
+        None => usize::MAX,
+    };
     (limit / 2).clamp(8, MAX_DEFAULT_OPEN_FILES)
 }
 
@@ -54,8 +57,12 @@ fn is_local_type(f_type: i128) -> bool {
 }
 
 pub(super) fn boot_id() -> Option<String> {
-    let id = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
-    Some(id.trim().to_owned()).filter(|id| !id.is_empty())
+    let contents = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+    let id = contents.trim();
+    if id.is_empty() {
+        return None;
+    }
+    Some(id.to_owned())
 }
 
 #[cfg(test)]
@@ -64,8 +71,11 @@ mod tests {
 
     #[test]
     fn only_known_file_systems_are_local() {
-        let (ext4, xfs, nfs, fuse, unknown) = (0xef53, 0x5846_5342, 0x6969, 0x6573_5546, 1);
-        assert_eq!([ext4, xfs, nfs, fuse, unknown].map(is_local_type), [true, true, false, false, false]);
+        assert!(is_local_type(0xef53), "ext4");
+        assert!(is_local_type(0x5846_5342), "xfs");
+        assert!(!is_local_type(0x6969), "nfs");
+        assert!(!is_local_type(0x6573_5546), "fuse");
+        assert!(!is_local_type(1), "unknown");
         assert!(is_local_type(0x9123_683e_u32.cast_signed().into()), "btrfs is negative on 32-bit targets");
     }
 

@@ -31,7 +31,9 @@ impl Content {
 
     /// Copies the part of `range` that lies within the file.
     pub(super) fn read(&self, range: Range<u64>) -> Bytes {
-        let mut bytes = vec![0; to_usize(range.end.min(self.len).saturating_sub(range.start))];
+        let end = range.end.min(self.len);
+        let len = to_usize(end.saturating_sub(range.start));
+        let mut bytes = vec![0; len];
         for span in page_spans(range.start, bytes.len()) {
             if let Some(Some(page)) = self.pages.get(span.page) {
                 bytes[span.buffer_range].copy_from_slice(&page[span.page_range]);
@@ -45,7 +47,8 @@ impl Content {
         if bytes.is_empty() {
             return;
         }
-        self.len = self.len.max(position.saturating_add(to_u64(bytes.len())));
+        let end = position.saturating_add(to_u64(bytes.len()));
+        self.len = self.len.max(end);
         let pages = Arc::make_mut(&mut self.pages);
         for span in page_spans(position, bytes.len()) {
             if pages.len() <= span.page {
@@ -63,10 +66,11 @@ impl Content {
         if overlap > 0 {
             let pages = Arc::make_mut(&mut self.pages);
             for span in page_spans(range.start, overlap) {
-                match &mut pages[span.page] {
-                    full_page if span.page_range.len() == PAGE_BYTES => *full_page = None,
-                    Some(page) => Arc::make_mut(page)[span.page_range].fill(0),
-                    None => {}
+                let covers_whole_page = span.page_range.len() == PAGE_BYTES;
+                if covers_whole_page {
+                    pages[span.page] = None;
+                } else if let Some(page) = &mut pages[span.page] {
+                    Arc::make_mut(page)[span.page_range].fill(0);
                 }
             }
         }
@@ -114,12 +118,19 @@ fn page_spans(start: u64, len: usize) -> impl Iterator<Item = PageSpan> {
     let start = to_usize(start);
     let mut consumed = 0;
     std::iter::from_fn(move || {
-        let (page, position) = ((start + consumed) / PAGE_BYTES, (start + consumed) % PAGE_BYTES);
-        let span_len = (PAGE_BYTES - position).min(len - consumed);
-        let span =
-            PageSpan { page, page_range: position..position + span_len, buffer_range: consumed..consumed + span_len };
+        if consumed == len {
+            return None;
+        }
+        let position = start + consumed;
+        let position_in_page = position % PAGE_BYTES;
+        let span_len = (PAGE_BYTES - position_in_page).min(len - consumed);
+        let span = PageSpan {
+            page: position / PAGE_BYTES,
+            page_range: position_in_page..position_in_page + span_len,
+            buffer_range: consumed..consumed + span_len,
+        };
         consumed += span_len;
-        (span_len > 0).then_some(span)
+        Some(span)
     })
 }
 
@@ -144,7 +155,8 @@ mod tests {
         fn behaves_like_byte_vector(
             steps in prop::collection::vec((0_u8..4, 0_usize..20_000, 0_usize..9_000, any::<u8>()), 0..24),
         ) {
-            let (mut content, mut model) = (Content::default(), Vec::<u8>::new());
+            let mut content = Content::default();
+            let mut model = Vec::<u8>::new();
             let mut snapshots = Vec::new();
             for (kind, position, count, byte) in steps {
                 snapshots.push((content.clone(), model.clone()));

@@ -38,7 +38,11 @@ impl CrashOutcomes {
         let mode = match random.below(8) {
             0 => CrashMode::LoseAll,
             1 => CrashMode::KeepAll,
-            2 => CrashMode::KeepPrefix(sequences.start + random.below(sequences.end.saturating_sub(sequences.start))),
+            2 => {
+                let count = sequences.end.saturating_sub(sequences.start);
+                let torn = sequences.start + random.below(count);
+                CrashMode::KeepPrefix(torn)
+            }
             _ => CrashMode::Independent,
         };
         Self { random, mode }
@@ -51,9 +55,11 @@ impl CrashOutcomes {
             CrashMode::KeepPrefix(torn) if sequence < torn => ChangeOutcome::Kept,
             CrashMode::KeepPrefix(torn) if sequence > torn => ChangeOutcome::Lost,
             CrashMode::KeepPrefix(_) => ChangeOutcome::Torn,
-            CrashMode::Independent => {
-                [ChangeOutcome::Kept, ChangeOutcome::Torn, ChangeOutcome::Lost][usize::from(self.below_u8(3))]
-            }
+            CrashMode::Independent => match self.random.below(3) {
+                0 => ChangeOutcome::Kept,
+                1 => ChangeOutcome::Torn,
+                _ => ChangeOutcome::Lost,
+            },
         }
     }
 
@@ -80,30 +86,38 @@ impl CrashOutcomes {
     pub(super) fn surviving_ranges(&mut self, len: u64) -> Vec<Range<u64>> {
         random_ranges(&mut self.random, len)
     }
-
-    fn below_u8(&mut self, bound: u8) -> u8 {
-        u8::try_from(self.random.below(u64::from(bound))).unwrap_or(0)
-    }
 }
 
 /// Picks ascending ranges that cover none, some or all of `0..len`.
 pub(super) fn random_ranges(random: &mut Random, len: u64) -> Vec<Range<u64>> {
-    let (a, b) = (random.below(len + 1), random.below(len + 1));
-    let (low, high) = (a.min(b), a.max(b));
-    let ranges = match random.below(6) {
-        0 => [0..a, 0..0],
-        1 => [a..len, 0..0],
-        2 => [low..high, 0..0],
-        3 => [0..low, high..len],
-        4 => return Vec::new(),
-        _ => return random_sectors(random, len),
+    let cut = random.below(len + 1);
+    let other_cut = random.below(len + 1);
+    let low = cut.min(other_cut);
+    let high = cut.max(other_cut);
+    let mut ranges = match random.below(6) {
+        0 => vec![0..cut],
+        1 => vec![cut..len],
+        2 => vec![low..high],
+        3 => vec![0..low, high..len],
+        4 => Vec::new(),
+        _ => random_sectors(random, len),
     };
-    ranges.into_iter().filter(|range| !range.is_empty()).collect()
+    ranges.retain(|range| !range.is_empty());
+    ranges
 }
 
 /// Keeps or drops each 512-byte sector independently. Sectors are enlarged so that there are at most 64.
 fn random_sectors(random: &mut Random, len: u64) -> Vec<Range<u64>> {
     let sector_size = len.div_ceil(64).max(512);
     let count = len.div_ceil(sector_size);
-    (0..count).filter(|_| random.one_in(2)).map(|n| n * sector_size..((n + 1) * sector_size).min(len)).collect()
+    let mut kept = Vec::new();
+    for sector in 0..count {
+        let is_kept = random.one_in(2);
+        if is_kept {
+            let start = sector * sector_size;
+            let end = (start + sector_size).min(len);
+            kept.push(start..end);
+        }
+    }
+    kept
 }

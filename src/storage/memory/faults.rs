@@ -128,7 +128,10 @@ impl fmt::Display for Operation {
         if let Some(destination) = &self.destination {
             write!(f, " as {}", destination.display())?;
         }
-        if self.range.is_empty() { Ok(()) } else { write!(f, ", bytes {} to {}", self.range.start, self.range.end) }
+        if !self.range.is_empty() {
+            write!(f, ", bytes {} to {}", self.range.start, self.range.end)?;
+        }
+        Ok(())
     }
 }
 
@@ -268,14 +271,14 @@ impl FaultInjector {
 impl FaultRule {
     fn fault_for(&self, operation: &Operation) -> Option<Fault> {
         let fault = match self {
-            Self::During(numbers, fault) if numbers.contains(&operation.number) => {
-                Some(*fault).filter(|fault| fault.targets(operation.kind))
+            Self::During(numbers, fault) if numbers.contains(&operation.number) && fault.targets(operation.kind) => {
+                *fault
             }
-            Self::At(number, fault) if *number == operation.number => Some(*fault),
-            Self::Custom(rule) => rule(operation),
-            _ => None,
+            Self::At(number, fault) if *number == operation.number => *fault,
+            Self::Custom(rule) => rule(operation)?,
+            _ => return None,
         };
-        fault.filter(|fault| fault.can_affect(operation.kind))
+        if fault.can_affect(operation.kind) { Some(fault) } else { None }
     }
 }
 

@@ -79,15 +79,20 @@ impl Inode {
     /// Simulates a failed sync. `outcomes` decides which parts of the unsynced changes become durable now. The other
     /// parts never do.
     pub(super) fn fail_sync(&mut self, outcomes: &mut CrashOutcomes) {
-        self.has_failed_sync |= !self.unsynced.is_empty();
+        if !self.unsynced.is_empty() {
+            self.has_failed_sync = true;
+        }
         for unsynced in std::mem::take(&mut self.unsynced) {
-            unsynced.change.apply_with_outcome(&mut self.durable, outcomes.decide(unsynced.sequence), outcomes);
+            let outcome = outcomes.decide(unsynced.sequence);
+            unsynced.change.apply_with_outcome(&mut self.durable, outcome, outcomes);
         }
     }
 
     /// Returns the sequence numbers of the first and last unsynced changes.
     pub(super) fn unsynced_span(&self) -> Option<(u64, u64)> {
-        Some((self.unsynced.first()?.sequence, self.unsynced.last()?.sequence))
+        let first = self.unsynced.first()?;
+        let last = self.unsynced.last()?;
+        Some((first.sequence, last.sequence))
     }
 
     /// Returns whether a power loss would leave the file unchanged.
@@ -99,7 +104,8 @@ impl Inode {
     pub(super) fn after_crash(&self, outcomes: &mut CrashOutcomes) -> Self {
         let mut surviving = self.durable.clone();
         for unsynced in &self.unsynced {
-            unsynced.change.apply_with_outcome(&mut surviving, outcomes.decide(unsynced.sequence), outcomes);
+            let outcome = outcomes.decide(unsynced.sequence);
+            unsynced.change.apply_with_outcome(&mut surviving, outcome, outcomes);
         }
         Self::new_durable(surviving, self.modified)
     }
@@ -135,16 +141,19 @@ impl Change {
     /// Applies random parts of the change. The file's new length is chosen independently of those parts, and any bytes
     /// beyond that length are dropped.
     fn apply_torn(&self, content: &mut Content, outcomes: &mut CrashOutcomes) {
-        let (start, end) = match self {
+        let written = match self {
             Self::Truncate(len) => {
-                let len = outcomes.pick_between((*len).min(content.len()), content.len());
-                return content.truncate(len);
+                let shortest = content.len().min(*len);
+                let len = outcomes.pick_between(shortest, content.len());
+                content.truncate(len);
+                return;
             }
-            Self::Write { position, bytes } => (*position, position.saturating_add(to_u64(bytes.len()))),
-            Self::Zero(range) => (range.start, range.end),
+            Self::Write { position, bytes } => *position..position.saturating_add(to_u64(bytes.len())),
+            Self::Zero(range) => range.clone(),
         };
-        let len = outcomes.pick_between(content.len(), end.max(content.len()));
-        for part in outcomes.surviving_ranges(end - start) {
+        let longest = written.end.max(content.len());
+        let len = outcomes.pick_between(content.len(), longest);
+        for part in outcomes.surviving_ranges(written.end - written.start) {
             self.slice(part).apply(content);
         }
         content.set_len(len);
@@ -163,11 +172,13 @@ impl Change {
     }
 
     fn flip_bit(&mut self, position: u64, bit: u8) {
-        if let Self::Write { position: start, bytes } = self {
-            let Some(index) = position.checked_sub(*start).filter(|index| *index < to_u64(bytes.len())) else { return };
-            let mut changed = bytes.to_vec();
-            changed[to_usize(index)] ^= 1 << (bit % 8);
-            *bytes = Bytes::from(changed);
+        let Self::Write { position: start, bytes } = self else { return };
+        let Some(index) = position.checked_sub(*start) else { return };
+        if index >= to_u64(bytes.len()) {
+            return;
         }
+        let mut changed = bytes.to_vec();
+        changed[to_usize(index)] ^= 1 << (bit % 8);
+        *bytes = Bytes::from(changed);
     }
 }

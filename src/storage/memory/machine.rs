@@ -157,10 +157,14 @@ impl SimulatedMachine {
 
     /// Returns the range of sequence numbers that covers all unsynced changes.
     fn unsynced_range(&self) -> std::ops::Range<u64> {
-        let spans =
-            self.inodes.values().filter_map(|inode| inode.unsynced_span()).chain(self.namespace.unsynced_span());
-        let (first, last) = spans.fold((u64::MAX, 0), |(first, last), (a, b)| (first.min(a), last.max(b)));
-        first.min(last)..last.saturating_add(1)
+        let inode_spans = self.inodes.values().filter_map(|inode| inode.unsynced_span());
+        let mut spans: Vec<(u64, u64)> = inode_spans.collect();
+        if let Some(span) = self.namespace.unsynced_span() {
+            spans.push(span);
+        }
+        let first = spans.iter().map(|(first, _)| *first).min().unwrap_or(0);
+        let last = spans.iter().map(|(_, last)| *last).max().unwrap_or(0);
+        first..last.saturating_add(1)
     }
 
     /// Drops inodes that are not open, not linked, and cannot reappear after a crash.
@@ -206,18 +210,26 @@ impl SimulatedMachine {
     /// Returns the space occupied by directories, and by files that are linked or open.
     pub(super) fn used_bytes(&self) -> u64 {
         let tree = self.namespace.current();
-        let open = self.handles.iter().filter(|(number, _)| !self.released_handles.contains(number));
-        let open = open.map(|(_, handle)| handle.inode);
-        let numbers: BTreeSet<_> = tree.files().map(|(_, inode)| inode).chain(open).collect();
-        let inodes = numbers.into_iter().filter_map(|number| self.inode(number));
-        let blocks: u64 = inodes.map(|inode| inode.content().len().div_ceil(BLOCK_BYTES)).sum();
-        (blocks + tree.directory_count() as u64) * BLOCK_BYTES
+        let mut inodes_in_use: BTreeSet<u64> = tree.files().map(|(_, inode)| inode).collect();
+        for (number, handle) in &self.handles {
+            if !self.released_handles.contains(number) {
+                inodes_in_use.insert(handle.inode);
+            }
+        }
+        let mut blocks = tree.directory_count() as u64;
+        for number in inodes_in_use {
+            if let Some(inode) = self.inode(number) {
+                blocks += inode.content().len().div_ceil(BLOCK_BYTES);
+            }
+        }
+        blocks * BLOCK_BYTES
     }
 
     /// Returns the total size of the free blocks.
     pub(super) fn free_bytes(&self) -> u64 {
-        self.capacity
-            .map_or(u64::MAX, |capacity| capacity.saturating_sub(self.used_bytes()) / BLOCK_BYTES * BLOCK_BYTES)
+        let Some(capacity) = self.capacity else { return u64::MAX };
+        let free_blocks = capacity.saturating_sub(self.used_bytes()) / BLOCK_BYTES;
+        free_blocks * BLOCK_BYTES
     }
 
     pub(super) fn next_sequence(&mut self) -> u64 {
@@ -282,8 +294,8 @@ impl SimulatedMachine {
         }
         let content = Content::from_bytes(bytes);
         if self.namespace.current().get(path).is_some() {
-            let (inode, time) = (self.lookup_file(path)?, self.time);
-            *self.inode_mut(inode) = Inode::new_durable(content, time);
+            let inode = self.lookup_file(path)?;
+            *self.inode_mut(inode) = Inode::new_durable(content, self.time);
         } else {
             let inode = self.add_inode(content);
             self.namespace.insert_durable(path, Node::File(inode));

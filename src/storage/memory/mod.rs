@@ -251,16 +251,20 @@ impl MemoryStorage {
     #[must_use]
     pub fn contents(&self, path: impl AsRef<Path>) -> Option<Bytes> {
         let machine = self.machine.lock();
-        let inode = machine.lookup_file(&normalize_path(path.as_ref()).ok()?).ok()?;
-        Some(machine.inode(inode)?.content().read(0..u64::MAX))
+        let path = normalize_path(path.as_ref()).ok()?;
+        let number = machine.lookup_file(&path).ok()?;
+        let inode = machine.inode(number)?;
+        Some(inode.content().read(0..u64::MAX))
     }
 
     /// Returns a file's contents without its unsynced changes, or `None` if its path is not durable.
     #[must_use]
     pub fn durable_contents(&self, path: impl AsRef<Path>) -> Option<Bytes> {
         let machine = self.machine.lock();
-        let inode = machine.namespace.durable().resolve(&normalize_path(path.as_ref()).ok()?)?.inode()?;
-        Some(machine.inode(inode)?.durable().read(0..u64::MAX))
+        let path = normalize_path(path.as_ref()).ok()?;
+        let node = machine.namespace.durable().resolve(&path)?;
+        let inode = machine.inode(node.inode()?)?;
+        Some(inode.durable().read(0..u64::MAX))
     }
 
     /// Durably sets a file's contents, creating the file and its parent directories if necessary.
@@ -269,7 +273,9 @@ impl MemoryStorage {
     ///
     /// Fails if `path` is a directory, has a file as an ancestor, is not UTF-8, or contains `..`.
     pub fn set_contents(&self, path: impl AsRef<Path>, bytes: &[u8]) -> io::Result<()> {
-        self.machine.lock().set_durable_contents(&Arc::from(normalize_path(path.as_ref())?), bytes)
+        let mut machine = self.machine.lock();
+        let path = normalize_path(path.as_ref())?;
+        machine.set_durable_contents(&Arc::from(path), bytes)
     }
 
     /// Flips a bit of the byte at `position`, in both the visible and the durable contents.

@@ -5,6 +5,7 @@
 //! Renames are atomic, so a file that was renamed twice is found under exactly one of its three names after a crash.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use std::sync::Arc;
 
 use super::crash_outcomes::CrashOutcomes;
@@ -92,7 +93,9 @@ impl Namespace {
 
     /// Returns the sequence numbers of the first and last unsynced changes.
     pub(super) fn unsynced_span(&self) -> Option<(u64, u64)> {
-        Some((self.unsynced.first()?.sequence, self.unsynced.last()?.sequence))
+        let first = self.unsynced.first()?;
+        let last = self.unsynced.last()?;
+        Some((first.sequence, last.sequence))
     }
 
     /// Returns the tree as found after a power loss.
@@ -101,7 +104,8 @@ impl Namespace {
         let mut lost: Vec<&NamespaceChange> = Vec::new();
         for unsynced in &self.unsynced {
             let survives = outcomes.survives(unsynced.sequence);
-            if survives && !lost.iter().any(|earlier: &&NamespaceChange| earlier.touches(unsynced.change.paths())) {
+            let depends_on_lost_change = lost.iter().any(|earlier| earlier.touches(unsynced.change.paths()));
+            if survives && !depends_on_lost_change {
                 surviving.apply(&unsynced.change);
             } else {
                 lost.push(&unsynced.change);
@@ -113,8 +117,10 @@ impl Namespace {
 
     /// Returns the inodes that are linked now or could be linked after a power loss.
     pub(super) fn referenced_inodes(&self) -> BTreeSet<u64> {
+        let current = self.current.0.values().copied();
+        let durable = self.durable.0.values().copied();
         let pending = self.unsynced.iter().filter_map(|unsynced| unsynced.change.node());
-        let nodes = self.current.0.values().chain(self.durable.0.values()).copied().chain(pending);
+        let nodes = current.chain(durable).chain(pending);
         nodes.filter_map(Node::inode).collect()
     }
 }
@@ -130,19 +136,16 @@ impl Node {
 
 impl NamespaceChange {
     fn paths(&self) -> impl Iterator<Item = &Arc<str>> {
-        let (path, other) = match self {
-            Self::Add { path, .. } | Self::Remove { path } => (path, None),
-            Self::Rename { from, to, .. } => (from, Some(to)),
+        let paths = match self {
+            Self::Add { path, .. } | Self::Remove { path } => [Some(path), None],
+            Self::Rename { from, to, .. } => [Some(from), Some(to)],
         };
-        std::iter::once(path).chain(other)
+        paths.into_iter().flatten()
     }
 
     /// Returns whether the change affects one of `names` or a path below one. Paths below count too, so that a
     /// directory that was removed and recreated never has its old entries after a crash.
     fn touches<'a>(&self, names: impl IntoIterator<Item = &'a Arc<str>>) -> bool {
-        let is_within = |path: &str, name: &str| {
-            path.strip_prefix(name).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
-        };
         names.into_iter().any(|name| self.paths().any(|path| is_within(path, name)))
     }
 
@@ -162,23 +165,34 @@ impl Tree {
     /// Looks up `path`, returning `None` unless all of its ancestors exist too.
     pub(super) fn resolve(&self, path: &str) -> Option<Node> {
         let has_parent = is_root(path) || self.resolve(parent(path)) == Some(Node::Directory);
-        self.get(path).filter(|_| has_parent)
+        if !has_parent {
+            return None;
+        }
+        self.get(path)
     }
 
     /// Returns the entries of a directory, sorted by name.
     pub(super) fn list(&self, directory: &str) -> Vec<(&str, Node)> {
         let prefix = if is_root(directory) { directory.to_owned() } else { format!("{directory}/") };
-        let descendants =
-            self.0.range::<str, _>((std::ops::Bound::Included(prefix.as_str()), std::ops::Bound::Unbounded));
-        descendants
-            .map_while(|(path, node)| Some((path.strip_prefix(prefix.as_str())?, *node)))
-            .filter(|(name, _)| !name.contains('/'))
-            .collect()
+        let from_prefix = (Bound::Included(prefix.as_str()), Bound::Unbounded);
+        let mut entries = Vec::new();
+        for (path, node) in self.0.range::<str, _>(from_prefix) {
+            // Paths are sorted, so the first one without the prefix comes after all descendants.
+            let Some(name) = path.strip_prefix(prefix.as_str()) else { break };
+            let is_direct_child = !name.contains('/');
+            if is_direct_child {
+                entries.push((name, *node));
+            }
+        }
+        entries
     }
 
     /// Iterates over the path and inode number of every file, sorted by path.
     pub(super) fn files(&self) -> impl Iterator<Item = (&str, u64)> {
-        self.0.iter().filter_map(|(path, node)| Some((&**path, node.inode()?)))
+        self.0.iter().filter_map(|(path, node)| match node {
+            Node::File(inode) => Some((&**path, *inode)),
+            Node::Directory => None,
+        })
     }
 
     pub(super) fn directory_count(&self) -> usize {
@@ -211,6 +225,12 @@ impl Tree {
             }
         }
     }
+}
+
+/// Returns whether `path` is `ancestor` or lies below it.
+fn is_within(path: &str, ancestor: &str) -> bool {
+    let Some(rest) = path.strip_prefix(ancestor) else { return false };
+    rest.is_empty() || rest.starts_with('/')
 }
 
 fn is_root(path: &str) -> bool {

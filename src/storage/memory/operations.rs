@@ -83,12 +83,15 @@ impl SimulatedMachine {
     pub(super) fn list(&mut self, directory: &str) -> io::Result<Vec<DirEntry>> {
         self.begin_operation(&PendingOperation::new(OperationKind::List, directory))?;
         self.check_directory(directory)?;
-        let entry = |(name, node): (&str, Node)| DirEntry {
-            name: name.to_owned(),
-            len: node.inode().and_then(|inode| self.inode(inode)).map_or(0, |inode| inode.content().len()),
-            is_directory: node == Node::Directory,
-        };
-        Ok(self.namespace.current().list(directory).into_iter().map(entry).collect())
+        let mut entries = Vec::new();
+        for (name, node) in self.namespace.current().list(directory) {
+            let len = match node {
+                Node::File(inode) => self.inode_len(inode),
+                Node::Directory => 0,
+            };
+            entries.push(DirEntry { name: name.to_owned(), len, is_directory: node == Node::Directory });
+        }
+        Ok(entries)
     }
 
     pub(super) fn modified(&mut self, path: &str) -> io::Result<Timestamp> {
@@ -124,8 +127,9 @@ impl SimulatedMachine {
         };
         if matches!(state, LockState::Exclusive) {
             let inode = match self.lookup_file(path) {
+                Ok(inode) => inode,
                 Err(error) if error.kind() == io::ErrorKind::NotFound => self.create_lock_file(path)?,
-                result => result?,
+                Err(error) => return Err(error),
             };
             let owner = Content::from_bytes(std::process::id().to_string().as_bytes());
             *self.inode_mut(inode) = Inode::new_durable(owner, self.time);
@@ -137,7 +141,9 @@ impl SimulatedMachine {
     pub(super) fn unlock(&mut self, directory: &str) {
         match self.locks.get_mut(directory) {
             Some(LockState::Shared(holders)) if *holders > 1 => *holders -= 1,
-            _ => drop(self.locks.remove(directory)),
+            _ => {
+                self.locks.remove(directory);
+            }
         }
     }
 
@@ -152,12 +158,18 @@ impl SimulatedMachine {
     /// Starts an operation that creates a directory entry, which fails on a full disk.
     fn begin_creation(&mut self, operation: &PendingOperation<'_>) -> io::Result<()> {
         self.begin_operation(operation)?;
-        if self.faults.is_disk_full { Err(self.faults.no_space(operation).to_io_error()) } else { Ok(()) }
+        if self.faults.is_disk_full {
+            return Err(self.faults.no_space(operation).to_io_error());
+        }
+        Ok(())
     }
 
     /// Fails with a disk-full error if fewer than `bytes` bytes are free.
     fn check_free(&self, bytes: u64, operation: &PendingOperation<'_>) -> io::Result<()> {
-        if bytes > self.free_bytes() { Err(self.faults.no_space(operation).to_io_error()) } else { Ok(()) }
+        if bytes > self.free_bytes() {
+            return Err(self.faults.no_space(operation).to_io_error());
+        }
+        Ok(())
     }
 
     /// Checks that the parent directory exists and that `path` does not.
@@ -216,7 +228,8 @@ impl SimulatedMachine {
 
     pub(super) fn extend(&mut self, handle: u64, len: u64) -> io::Result<()> {
         let Handle { inode, path } = self.handle(handle)?;
-        let zeros = self.inode_len(inode)..len.max(self.inode_len(inode));
+        let current_len = self.inode_len(inode);
+        let zeros = current_len..len.max(current_len);
         let operation = PendingOperation::new(OperationKind::Extend, &path).with_range(zeros.clone());
         let decision = self.evaluate_faults(&operation)?;
         self.apply_write(decision, inode, Change::Zero(zeros), &operation)
@@ -230,43 +243,66 @@ impl SimulatedMachine {
         change: Change,
         operation: &PendingOperation<'_>,
     ) -> io::Result<()> {
-        let range = operation.range.clone();
-        let failure = match decision {
-            _ if range.is_empty() && matches!(decision, FaultDecision::Proceed) => return Ok(()),
-            FaultDecision::Proceed if self.faults.is_disk_full && range.end > self.inode_len(inode) => {
-                self.faults.no_space(operation)
-            }
-            FaultDecision::Proceed => {
-                // If the write needs more blocks than are free, write the part that fits and then fail.
-                let allocated = self.inode_len(inode).next_multiple_of(BLOCK_BYTES);
-                if range.end > allocated
-                    && let Err(error) = self.check_free(range.end - allocated, operation)
-                {
-                    self.change_inode(inode, change.slice(0..allocated + self.free_bytes() - range.start));
-                    return Err(error);
-                }
-                self.change_inode(inode, change);
-                return Ok(());
+        match decision {
+            FaultDecision::Proceed => self.write_if_space_allows(inode, change, operation),
+            FaultDecision::Fail(failure) => {
+                self.write_partially(inode, &change, &operation.range, failure.fault);
+                Err(failure.to_io_error())
             }
             FaultDecision::PowerLoss => {
                 let sequence = self.next_sequence();
                 self.inode_mut(inode).record_interrupted(sequence, change);
-                return Err(power_loss_error());
+                Err(power_loss_error())
             }
-            FaultDecision::Fail(failure) => failure,
-        };
-        for part in self.partially_written_ranges(failure.fault, range.end - range.start) {
+        }
+    }
+
+    /// Applies a `write` or `extend` that no fault rule has failed. It can still run out of space.
+    fn write_if_space_allows(
+        &mut self,
+        inode: u64,
+        change: Change,
+        operation: &PendingOperation<'_>,
+    ) -> io::Result<()> {
+        let range = &operation.range;
+        if range.is_empty() {
+            return Ok(());
+        }
+        let current_len = self.inode_len(inode);
+        if self.faults.is_disk_full && range.end > current_len {
+            let failure = self.faults.no_space(operation);
+            self.write_partially(inode, &change, range, failure.fault);
+            return Err(failure.to_io_error());
+        }
+        // If the write needs more blocks than are free, write the part that fits and then fail.
+        let allocated = current_len.next_multiple_of(BLOCK_BYTES);
+        if range.end > allocated
+            && let Err(error) = self.check_free(range.end - allocated, operation)
+        {
+            let fitting_len = allocated + self.free_bytes() - range.start;
+            self.change_inode(inode, change.slice(0..fitting_len));
+            return Err(error);
+        }
+        self.change_inode(inode, change);
+        Ok(())
+    }
+
+    /// Applies the parts of `change`, which covers `range`, that are written before `fault` occurs.
+    fn write_partially(&mut self, inode: u64, change: &Change, range: &Range<u64>, fault: Fault) {
+        for part in self.partially_written_ranges(fault, range.end - range.start) {
             self.change_inode(inode, change.slice(part));
         }
-        Err(failure.to_io_error())
     }
 
     /// Picks the ranges that a failed `len`-byte write has written.
     fn partially_written_ranges(&mut self, fault: Fault, len: u64) -> Vec<Range<u64>> {
         match fault {
-            Fault::NoSpace => std::iter::once(0..self.random.below(len + 1)).collect(),
+            Fault::NoSpace => {
+                let written = self.random.below(len + 1);
+                vec![0..written]
+            }
             Fault::Io => random_ranges(&mut self.random, len),
-            Fault::ShortWrite(written) => std::iter::once(0..written.min(len)).collect(),
+            Fault::ShortWrite(written) => vec![0..written.min(len)],
             Fault::SyncFailure | Fault::PermissionDenied => Vec::new(),
         }
     }
@@ -276,18 +312,16 @@ impl SimulatedMachine {
     pub(super) fn read(&mut self, handle: u64, range: Range<u64>) -> io::Result<Content> {
         let Handle { inode, path } = self.handle(handle)?;
         self.begin_operation(&PendingOperation::new(OperationKind::Read, &path).with_range(range))?;
-        Ok(self.inode(inode).map(|inode| inode.content().clone()).unwrap_or_default())
+        Ok(self.inode_content(inode))
     }
 
     pub(super) fn truncate(&mut self, handle: u64, len: u64) -> io::Result<()> {
         let Handle { inode, path } = self.handle(handle)?;
         let current_len = self.inode_len(inode);
-        self.begin_operation(
-            &PendingOperation::new(OperationKind::Truncate, &path).with_range(len.min(current_len)..current_len),
-        )?;
+        let removed = len.min(current_len)..current_len;
+        self.begin_operation(&PendingOperation::new(OperationKind::Truncate, &path).with_range(removed))?;
         if len < current_len {
-            let has_hard_link = self.namespace.current().files().any(|(name, file)| file == inode && name != &*path);
-            if has_hard_link {
+            if self.has_other_link(inode, &path) {
                 self.replace_with_prefix_copy(inode, &path, len)?;
             } else {
                 self.change_inode(inode, Change::Truncate(len));
@@ -299,19 +333,23 @@ impl SimulatedMachine {
     pub(super) fn unshare(&mut self, handle: u64) -> io::Result<()> {
         let Handle { inode, path } = self.handle(handle)?;
         let current_len = self.inode_len(inode);
-        if self.namespace.current().files().any(|(name, file)| file == inode && name != &*path) {
-            self.begin_operation(
-                &PendingOperation::new(OperationKind::Truncate, &path).with_range(current_len..current_len),
-            )?;
+        if self.has_other_link(inode, &path) {
+            let operation = PendingOperation::new(OperationKind::Truncate, &path).with_range(current_len..current_len);
+            self.begin_operation(&operation)?;
             self.replace_with_prefix_copy(inode, &path, current_len)?;
         }
         Ok(())
     }
 
+    /// Returns whether `inode` has a hard link other than `path`.
+    fn has_other_link(&self, inode: u64, path: &str) -> bool {
+        self.namespace.current().files().any(|(name, file)| file == inode && name != path)
+    }
+
     /// Durably replaces `path` with a copy of the first `len` bytes. Other hard links keep the original inode.
     fn replace_with_prefix_copy(&mut self, inode: u64, path: &Arc<str>, len: u64) -> io::Result<()> {
         self.check_free(len, &PendingOperation::new(OperationKind::Truncate, path))?;
-        let mut content = self.inode(inode).map(|inode| inode.content().clone()).unwrap_or_default();
+        let mut content = self.inode_content(inode);
         content.truncate(len);
         let copy = self.add_inode(content);
         self.change_namespace(NamespaceChange::Add { path: Arc::clone(path), node: Node::File(copy) });
@@ -361,11 +399,22 @@ impl SimulatedMachine {
     }
 
     fn inode_len(&self, inode: u64) -> u64 {
-        self.inode(inode).map_or(0, |inode| inode.content().len())
+        match self.inode(inode) {
+            Some(inode) => inode.content().len(),
+            None => 0,
+        }
+    }
+
+    fn inode_content(&self, inode: u64) -> Content {
+        match self.inode(inode) {
+            Some(inode) => inode.content().clone(),
+            None => Content::default(),
+        }
     }
 
     fn change_inode(&mut self, inode: u64, change: Change) {
-        let (sequence, time) = (self.next_sequence(), self.time);
+        let sequence = self.next_sequence();
+        let time = self.time;
         let inode = self.inode_mut(inode);
         inode.apply(sequence, change);
         inode.modified = time;
