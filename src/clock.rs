@@ -21,7 +21,8 @@ impl MonotonicTime {
     /// Returns the time `duration` after this one, saturating on overflow.
     #[must_use]
     pub fn after(self, duration: Duration) -> Self {
-        Self(self.0.saturating_add(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)))
+        let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
+        Self(self.0.saturating_add(nanos))
     }
 
     /// Returns the time elapsed since `earlier`, or zero if `earlier` is later than `self`.
@@ -42,7 +43,7 @@ pub struct ClockReading {
 
 /// Changes of the wall clock up to this size count as drift, and take effect immediately.
 const MAX_DRIFT_MS: u64 = 10_000;
-/// How long a change of more than `MAX_DRIFT_MS` must last before it is confirmed and takes effect.
+/// A change of more than `MAX_DRIFT_MS` is confirmed, and takes effect, once it has lasted for this long.
 const JUMP_CONFIRMATION: Duration = Duration::from_secs(3600);
 
 /// The range in which the true time lies. The bounds differ only during an unconfirmed jump of the wall clock.
@@ -63,35 +64,53 @@ pub(crate) struct WallBounds {
 pub(crate) struct JumpDetector {
     /// The skew without the unconfirmed jump, or `None` before the first reading.
     trusted_skew: Option<i64>,
-    /// When the unconfirmed jump began, and its size in milliseconds (negative if backwards). If the wall clock moves
-    /// again during the wait, this keeps the size closest to zero, because only that much has lasted for the whole
-    /// wait.
-    jump: Option<(MonotonicTime, i64)>,
+    jump: Option<UnconfirmedJump>,
+}
+
+/// A jump of the wall clock that has not lasted for `JUMP_CONFIRMATION` yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct UnconfirmedJump {
+    started_at: MonotonicTime,
+    /// The size in milliseconds (negative if backwards). If the wall clock moves again during the wait, this keeps the
+    /// size closest to zero, because only that much has lasted for the whole wait.
+    size_ms: i64,
 }
 
 impl JumpDetector {
     /// Records a reading, and returns the bounds of the true time.
     pub(crate) fn observe(&mut self, now: ClockReading) -> WallBounds {
-        let skew = now.wall.0.saturating_sub((now.monotonic.0 / 1_000_000).cast_signed());
-        let trusted_skew = self.trusted_skew.get_or_insert(skew);
-        let size = skew.saturating_sub(*trusted_skew);
-        // Another jump in the same direction does not restart the wait. Otherwise, a machine that is suspended often
-        // would never confirm a jump.
-        let ongoing = self.jump.take().filter(|(_, smallest)| smallest.signum() == size.signum());
-        let (start, smallest) = ongoing.unwrap_or((now.monotonic, size));
-        let smallest = std::cmp::min_by_key(smallest, size, |size| size.unsigned_abs());
-        if size.unsigned_abs() <= MAX_DRIFT_MS || now.monotonic.since(start) >= JUMP_CONFIRMATION {
-            *trusted_skew = trusted_skew.saturating_add(smallest);
+        let monotonic_ms = (now.monotonic.0 / 1_000_000).cast_signed();
+        let skew = now.wall.0.saturating_sub(monotonic_ms);
+        let mut trusted_skew = self.trusted_skew.unwrap_or(skew);
+        let size_ms = skew.saturating_sub(trusted_skew);
+
+        let jump = match self.jump {
+            // Another jump in the same direction does not restart the wait. Otherwise, a machine that is suspended
+            // often would never confirm a jump.
+            Some(ongoing) if ongoing.size_ms.signum() == size_ms.signum() => UnconfirmedJump {
+                started_at: ongoing.started_at,
+                size_ms: std::cmp::min_by_key(ongoing.size_ms, size_ms, |size| size.unsigned_abs()),
+            },
+            _ => UnconfirmedJump { started_at: now.monotonic, size_ms },
+        };
+        let is_drift = size_ms.unsigned_abs() <= MAX_DRIFT_MS;
+        let is_confirmed = now.monotonic.since(jump.started_at) >= JUMP_CONFIRMATION;
+        if is_drift || is_confirmed {
+            trusted_skew = trusted_skew.saturating_add(jump.size_ms);
+            self.jump = None;
         } else {
-            self.jump = Some((start, smallest));
+            self.jump = Some(jump);
         }
-        let expected = Timestamp(now.wall.0.saturating_sub(skew.saturating_sub(*trusted_skew)));
+        self.trusted_skew = Some(trusted_skew);
+
+        let unconfirmed_ms = skew.saturating_sub(trusted_skew);
+        let expected = Timestamp(now.wall.0.saturating_sub(unconfirmed_ms));
         WallBounds { earliest: expected.min(now.wall), latest: expected.max(now.wall) }
     }
 
     /// Returns the size of the unconfirmed jump in milliseconds, if there is one.
     pub(crate) fn unconfirmed_jump_ms(&self) -> Option<i64> {
-        self.jump.map(|(_, size)| size)
+        self.jump.map(|jump| jump.size_ms)
     }
 }
 
@@ -120,7 +139,8 @@ impl Clock for SystemClock {
 
     fn monotonic(&self) -> MonotonicTime {
         static START: OnceLock<Instant> = OnceLock::new();
-        MonotonicTime::default().after(START.get_or_init(Instant::now).elapsed())
+        let start = START.get_or_init(Instant::now);
+        MonotonicTime::default().after(start.elapsed())
     }
 }
 

@@ -564,7 +564,7 @@ pub enum Error {
     /// The key passed to a method such as [`TopicConfig::set`](crate::TopicConfig::set) is unknown.
     #[error("unknown {kind} setting {}; the closest valid key is {closest}", Abbreviated(name))]
     UnknownSetting {
-        /// What was being configured: `topic`, `producer`, `consumer` or `reader`.
+        /// The kind of object being configured: `topic`, `producer`, `consumer` or `reader`.
         kind: &'static str,
         /// The key.
         name: String,
@@ -909,7 +909,7 @@ pub enum Error {
     #[error(
         "{} has {}, but its topic has id {expected}; move it out of the log directory",
         path.display(),
-        found.map_or("no topic id".to_owned(), |id| format!("topic id {id}"))
+        describe_topic_id(*found)
     )]
     #[doc(alias = "INCONSISTENT_TOPIC_ID")]
     InconsistentTopicId {
@@ -925,7 +925,7 @@ pub enum Error {
     InvalidLogDir {
         /// The offending file or directory.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The reason why it cannot be used.
         reason: LogDirProblem,
     },
     /// A record in the metadata log cannot be read. Nothing was changed.
@@ -961,7 +961,7 @@ pub enum Error {
     Closed {
         /// The directory of the log or partition that the call tried to use.
         path: PathBuf,
-        /// What was closed, and why.
+        /// Identifies the closed object and the cause.
         reason: CloseReason,
     },
     /// An earlier write or sync failed and left the partition's on-disk state unknown.
@@ -1222,7 +1222,7 @@ pub enum Error {
     #[error("{reason}")]
     #[doc(alias = "INVALID_REPLICA_ASSIGNMENT")]
     InvalidReassignment {
-        /// What was rejected, and why.
+        /// A description of the request and of the reason for rejecting it.
         reason: String,
     },
     /// A topic needs more replicas than the cluster has nodes.
@@ -1546,7 +1546,17 @@ impl fmt::Display for Abbreviated<'_> {
 }
 
 fn describe_epoch(epoch: Option<LeaderEpoch>) -> String {
-    epoch.map_or("no such epoch".to_owned(), |epoch| format!("epoch {epoch}"))
+    match epoch {
+        Some(epoch) => format!("epoch {epoch}"),
+        None => "no such epoch".to_owned(),
+    }
+}
+
+fn describe_topic_id(id: Option<TopicId>) -> String {
+    match id {
+        Some(id) => format!("topic id {id}"),
+        None => "no topic id".to_owned(),
+    }
 }
 
 fn describe_member(member: &str) -> String {

@@ -18,8 +18,9 @@ impl Random {
     /// Returns a random version 4 UUID, which is never all zeros.
     pub(crate) fn uuid(&mut self) -> [u8; 16] {
         let mut bytes = self.0.u128(..).to_be_bytes();
-        bytes[6] = bytes[6] & 0x0f | 0x40;
-        bytes[8] = bytes[8] & 0x3f | 0x80;
+        // Set the version (4) and the variant, as defined by RFC 9562.
+        bytes[6] = (bytes[6] & 0x0f) | 0x40;
+        bytes[8] = (bytes[8] & 0x3f) | 0x80;
         bytes
     }
 

@@ -36,9 +36,12 @@ macro_rules! named_variants {
             type Err = $crate::types::ParseError;
 
             fn from_str(text: &str) -> std::result::Result<Self, Self::Err> {
-                let found = <Self as $crate::types::Named>::NAMES.iter().find(|(name, _)| *name == text);
+                let names = <Self as $crate::types::Named>::NAMES;
+                if let Some((_, value)) = names.iter().find(|(name, _)| *name == text) {
+                    return Ok(*value);
+                }
                 let reason = concat!("expected one of", $(" \"", $name, "\""),+);
-                found.map(|(_, value)| *value).ok_or_else(|| $crate::types::ParseError { input: text.to_owned(), reason })
+                Err($crate::types::ParseError { input: text.to_owned(), reason })
             }
         }
 
@@ -60,7 +63,8 @@ macro_rules! serde_as_text {
         #[cfg(feature = "serde")]
         impl<'de> serde::Deserialize<'de> for $type {
             fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> std::result::Result<Self, D::Error> {
-                <String as serde::Deserialize>::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
+                let text = <String as serde::Deserialize>::deserialize(deserializer)?;
+                text.parse().map_err(serde::de::Error::custom)
             }
         }
     };
@@ -231,7 +235,10 @@ impl Timestamp {
     /// Converts to Kafka's `i64` representation, in which `None` is −1.
     #[must_use]
     pub fn to_i64(timestamp: Option<Self>) -> i64 {
-        timestamp.map_or(-1, |t| t.0)
+        match timestamp {
+            Some(timestamp) => timestamp.0,
+            None => -1,
+        }
     }
 }
 
@@ -241,7 +248,8 @@ impl Add<Duration> for Timestamp {
     type Output = Self;
 
     fn add(self, duration: Duration) -> Self {
-        Self(self.0.saturating_add_unsigned(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)))
+        let millis = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+        Self(self.0.saturating_add_unsigned(millis))
     }
 }
 
@@ -249,7 +257,8 @@ impl Sub<Duration> for Timestamp {
     type Output = Self;
 
     fn sub(self, duration: Duration) -> Self {
-        Self(self.0.saturating_sub_unsigned(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)))
+        let millis = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+        Self(self.0.saturating_sub_unsigned(millis))
     }
 }
 
@@ -351,13 +360,12 @@ impl TopicPartition {
     /// Returns an error unless `name` is a valid topic name followed by a dash and a partition index.
     pub fn from_directory_name(name: &str) -> Result<Self, ParseError> {
         let invalid = |reason| ParseError { input: name.to_owned(), reason };
-        let (topic, suffix) = name
-            .rsplit_once('-')
-            .ok_or_else(|| invalid("a partition directory must be named <topic>-<partition>, such as orders-0"))?;
-        let is_numeric = !suffix.is_empty() && suffix.bytes().all(|b| b.is_ascii_digit());
-        let partition = suffix.parse::<i32>().ok().filter(|_| is_numeric).and_then(|n| u32::try_from(n).ok());
-        let partition = partition
-            .ok_or_else(|| invalid("a partition directory name must end in a partition index, such as orders-0"))?;
+        let Some((topic, suffix)) = name.rsplit_once('-') else {
+            return Err(invalid("a partition directory must be named <topic>-<partition>, such as orders-0"));
+        };
+        let Some(partition) = parse_partition_index(suffix) else {
+            return Err(invalid("a partition directory name must end in a partition index, such as orders-0"));
+        };
         check_topic_name(topic).map_err(invalid)?;
         Ok(Self { topic: topic.to_owned(), partition })
     }
@@ -366,9 +374,22 @@ impl TopicPartition {
     /// name has the form `<topic>-<n>`, the index is 0 and the topic is the whole name, or `partition` if that is not a
     /// valid topic name.
     pub(crate) fn of_standalone_directory(name: &str) -> Self {
+        if let Ok(parsed) = Self::from_directory_name(name) {
+            return parsed;
+        }
         let topic = if check_topic_name(name).is_ok() { name } else { "partition" };
-        Self::from_directory_name(name).unwrap_or_else(|_| (topic, 0).into())
+        Self { topic: topic.to_owned(), partition: 0 }
     }
+}
+
+/// Parses a number that consists only of digits and, as in Kafka, fits in an `i32`.
+fn parse_partition_index(text: &str) -> Option<u32> {
+    // `parse` alone would also accept a sign.
+    if !text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    let index: i32 = text.parse().ok()?;
+    u32::try_from(index).ok()
 }
 
 impl<T: Into<String>> From<(T, u32)> for TopicPartition {
@@ -467,12 +488,14 @@ impl fmt::Display for TopicId {
     /// Formats the id as Kafka does: 22 characters of unpadded base64url.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let bits = u128::from_be_bytes(self.0);
-        for digit in 0..22 {
-            let shift = 122 - 6 * digit;
-            let value = if shift >= 0 { bits >> shift } else { bits << -shift };
-            f.write_char(char::from(BASE64_URL[(value & 0x3f) as usize]))?;
+        // Each of the first 21 characters holds six bits, starting with the most significant ones.
+        for index in 0..21 {
+            let value = ((bits >> (122 - 6 * index)) & 0x3f) as usize;
+            f.write_char(char::from(BASE64_URL[value]))?;
         }
-        Ok(())
+        // The last character holds the remaining two bits, followed by four zeros.
+        let last_value = (self.0[15] & 0b11) << 4;
+        f.write_char(char::from(BASE64_URL[usize::from(last_value)]))
     }
 }
 
@@ -488,18 +511,20 @@ impl FromStr for TopicId {
     fn from_str(text: &str) -> Result<Self, ParseError> {
         let invalid =
             || ParseError { input: text.to_owned(), reason: "topic id must be 16 bytes encoded as base64url" };
-        let digit = |byte| BASE64_URL.iter().position(|other| *other == byte);
-        let mut bits = 0_u128;
         if text.len() != 22 {
             return Err(invalid());
         }
+        let mut bits = 0_u128;
         for (index, byte) in text.bytes().enumerate() {
-            let value = digit(byte).ok_or_else(invalid)? as u128;
+            let Some(position) = BASE64_URL.iter().position(|digit| *digit == byte) else {
+                return Err(invalid());
+            };
+            let value = position as u128;
             // The last character holds two bits; the other four are zero.
             if index < 21 {
-                bits = bits << 6 | value;
+                bits = (bits << 6) | value;
             } else if value.trailing_zeros() >= 4 {
-                bits = bits << 2 | value >> 4;
+                bits = (bits << 2) | (value >> 4);
             } else {
                 return Err(invalid());
             }

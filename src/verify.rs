@@ -73,7 +73,8 @@ impl<'a> Verifier<'a> {
     /// Returns [`Error::InvalidLogDir`] if the directory has no partitions or an unfinished import or backup, or
     /// [`Error::Io`] if it cannot be read. Corruption and unreadable partitions are part of the report.
     pub fn verify(mut self) -> Result<VerifyReport> {
-        Scanner::new(&*self.storage, &self.directory, self.decode_records)?.verify(&mut *self.on_progress)
+        let scanner = Scanner::new(&*self.storage, &self.directory, self.decode_records)?;
+        scanner.verify(&mut *self.on_progress)
     }
 
     /// Makes a closed log or standalone partition usable again, with every intact batch at its original offset.

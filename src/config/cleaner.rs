@@ -5,7 +5,8 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use crate::error::{Error, Result};
+use super::invalid_setting;
+use crate::error::Result;
 use crate::types::ParseError;
 
 /// The size in bytes of one slot in the cleaner's offset map.
@@ -91,17 +92,16 @@ impl CleanerConfig {
     }
 
     pub(crate) fn validate(&self) -> Result<()> {
-        let invalid = |setting, reason: &str| Err(Error::InvalidConfig { setting, reason: reason.to_owned() });
-        match () {
-            () if self.dedupe_buffer_size < 4 * SLOT_BYTES => {
-                invalid("dedupe_buffer_size", "must be at least 96 bytes")
-            }
-            () if self.io_buffer_size == 0 => invalid("io_buffer_size", "must be greater than zero"),
-            () if self.max_io_bytes_per_second == Some(0) => {
-                invalid("max_io_bytes_per_second", "must be greater than zero")
-            }
-            () => Ok(()),
+        if self.dedupe_buffer_size < 4 * SLOT_BYTES {
+            return Err(invalid_setting("dedupe_buffer_size", "must be at least 96 bytes"));
         }
+        if self.io_buffer_size == 0 {
+            return Err(invalid_setting("io_buffer_size", "must be greater than zero"));
+        }
+        if self.max_io_bytes_per_second == Some(0) {
+            return Err(invalid_setting("max_io_bytes_per_second", "must be greater than zero"));
+        }
+        Ok(())
     }
 }
 
@@ -160,14 +160,17 @@ impl FromStr for Ratio {
     type Err = ParseError;
 
     fn from_str(text: &str) -> std::result::Result<Self, ParseError> {
-        let ratio = text.parse().map(Self::new).ok().filter(|ratio| ratio.is_valid());
-        ratio.ok_or_else(|| ParseError { input: text.to_owned(), reason: "expected a number between 0 and 1" })
+        match text.parse().map(Self::new) {
+            Ok(ratio) if ratio.is_valid() => Ok(ratio),
+            _ => Err(ParseError { input: text.to_owned(), reason: "expected a number between 0 and 1" }),
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::Error;
 
     #[test]
     fn ratio_comparison_and_parsing_are_exact() {

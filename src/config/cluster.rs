@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::Durability;
-use crate::error::{Error, Result};
+use super::{Durability, invalid_setting};
+use crate::error::Result;
 use crate::types::NodeId;
 
 /// Identifies a cluster and sets its timeouts. Use the same configuration on every node.
@@ -204,35 +204,42 @@ impl ClusterConfig {
     }
 
     pub(crate) fn validate(&self) -> Result<()> {
-        let invalid = |setting, reason| Err(Error::InvalidConfig { setting, reason });
-        let valid_ids: BTreeSet<_> = self.voters.iter().filter(|id| i32::try_from(id.0).is_ok()).collect();
-        if !(1..=usize::from(u8::MAX)).contains(&valid_ids.len()) || valid_ids.len() != self.voters.len() {
-            return invalid("voters", format!("expected 1 to 255 different node ids of at most {}", i32::MAX));
+        if !self.has_valid_voters() {
+            let reason = format!("expected 1 to 255 different node ids of at most {}", i32::MAX);
+            return Err(invalid_setting("voters", reason));
         }
         if self.election_timeout < Duration::from_millis(10) {
-            return invalid("election_timeout", "must be at least 10 ms".to_owned());
+            return Err(invalid_setting("election_timeout", "must be at least 10 ms"));
         }
         if self.metadata_snapshot_interval == 0 {
-            return invalid("metadata_snapshot_interval", "must not be zero".to_owned());
+            return Err(invalid_setting("metadata_snapshot_interval", "must not be zero"));
         }
-        for (setting, count) in [
-            ("offsets_topic_partitions", self.offsets_topic_partitions),
-            ("transaction_topic_partitions", self.transaction_topic_partitions),
-        ] {
-            if count == 0 {
-                return invalid(setting, "must be at least 1".to_owned());
-            }
+        if self.offsets_topic_partitions == 0 {
+            return Err(invalid_setting("offsets_topic_partitions", "must be at least 1"));
         }
-        for (setting, value, limit_setting, limit) in [
-            ("heartbeat_interval", self.heartbeat_interval, "session_timeout", self.session_timeout),
-            ("max_fetch_wait", self.max_fetch_wait, "max_replica_lag", self.max_replica_lag),
-            ("max_fetch_wait", self.max_fetch_wait, "request_timeout", self.request_timeout),
-            ("retry_backoff", self.retry_backoff, "api_timeout", self.api_timeout),
-        ] {
-            if value < Duration::from_millis(1) || value >= limit {
-                return invalid(setting, format!("must be at least 1 ms and less than `{limit_setting}` ({limit:?})"));
-            }
+        if self.transaction_topic_partitions == 0 {
+            return Err(invalid_setting("transaction_topic_partitions", "must be at least 1"));
         }
-        Ok(())
+        check_shorter_than("heartbeat_interval", self.heartbeat_interval, "session_timeout", self.session_timeout)?;
+        check_shorter_than("max_fetch_wait", self.max_fetch_wait, "max_replica_lag", self.max_replica_lag)?;
+        check_shorter_than("max_fetch_wait", self.max_fetch_wait, "request_timeout", self.request_timeout)?;
+        check_shorter_than("retry_backoff", self.retry_backoff, "api_timeout", self.api_timeout)
     }
+
+    fn has_valid_voters(&self) -> bool {
+        let distinct_ids: BTreeSet<_> = self.voters.iter().collect();
+        let has_valid_count = (1..=usize::from(u8::MAX)).contains(&self.voters.len());
+        let has_duplicates = distinct_ids.len() < self.voters.len();
+        let ids_fit_in_i32 = self.voters.iter().all(|id| i32::try_from(id.0).is_ok());
+        has_valid_count && !has_duplicates && ids_fit_in_i32
+    }
+}
+
+/// Checks that the `value` of `setting` is at least 1 ms, and less than the value `limit` of `limit_setting`.
+fn check_shorter_than(setting: &'static str, value: Duration, limit_setting: &str, limit: Duration) -> Result<()> {
+    if value < Duration::from_millis(1) || value >= limit {
+        let reason = format!("must be at least 1 ms and less than `{limit_setting}` ({limit:?})");
+        return Err(invalid_setting(setting, reason));
+    }
+    Ok(())
 }

@@ -29,11 +29,11 @@ use crate::types::named_variants;
 pub struct DiskQuota {
     /// The limit in bytes.
     pub max_bytes: u64,
-    /// What the log does at the limit.
+    /// The action that the log takes at the limit.
     pub policy: QuotaPolicy,
 }
 
-/// What a log does when it reaches its [`DiskQuota`].
+/// The action that a log takes when it reaches its [`DiskQuota`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum QuotaPolicy {

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use crate::error::{Error, Result};
+use super::invalid_setting;
+use crate::error::Result;
 
 /// Configuration shared by all consumer groups of a log.
 ///
@@ -108,23 +109,29 @@ impl GroupConfig {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::InvalidConfig`] if settings are out of range or conflict with each other.
+    /// Returns [`Error::InvalidConfig`](crate::Error::InvalidConfig) if settings are out of range or conflict with each
+    /// other.
     pub fn validate(&self) -> Result<()> {
-        let invalid = |setting, reason: &str| Err(Error::InvalidConfig { setting, reason: reason.to_owned() });
-        match () {
-            () if self.heartbeat_interval.is_zero() => invalid("heartbeat_interval", "must be greater than zero"),
-            () if self.session_timeout <= self.heartbeat_interval => {
-                let (interval, timeout) = (self.heartbeat_interval, self.session_timeout);
-                let reason = format!("must be greater than heartbeat_interval ({interval:?}), got {timeout:?}");
-                invalid("session_timeout", &reason)
-            }
-            () if self.session_timeout > MAX_SESSION_TIMEOUT => invalid("session_timeout", "must be at most 24 hours"),
-            () if self.initial_rebalance_delay > MAX_SESSION_TIMEOUT => {
-                invalid("initial_rebalance_delay", "must be at most 24 hours")
-            }
-            () if self.max_members == 0 => invalid("max_members", "must be at least 1"),
-            () => Ok(()),
+        if self.heartbeat_interval.is_zero() {
+            return Err(invalid_setting("heartbeat_interval", "must be greater than zero"));
         }
+        if self.session_timeout <= self.heartbeat_interval {
+            let reason = format!(
+                "must be greater than heartbeat_interval ({:?}), got {:?}",
+                self.heartbeat_interval, self.session_timeout
+            );
+            return Err(invalid_setting("session_timeout", reason));
+        }
+        if self.session_timeout > MAX_SESSION_TIMEOUT {
+            return Err(invalid_setting("session_timeout", "must be at most 24 hours"));
+        }
+        if self.initial_rebalance_delay > MAX_SESSION_TIMEOUT {
+            return Err(invalid_setting("initial_rebalance_delay", "must be at most 24 hours"));
+        }
+        if self.max_members == 0 {
+            return Err(invalid_setting("max_members", "must be at least 1"));
+        }
+        Ok(())
     }
 }
 

@@ -99,7 +99,7 @@ impl CleanupPolicy {
     }
 }
 
-/// What a partition does if recovery or [`Partition::verify`](crate::Partition::verify) finds that durable data is
+/// The policy that applies if recovery or [`Partition::verify`](crate::Partition::verify) finds that durable data is
 /// corrupt or missing. Kafka has no such setting: it truncates the log.
 ///
 /// Under either policy, valid batches are kept, and the problem is reported until the files are restored or
@@ -424,8 +424,14 @@ impl PartitionConfig {
     /// Returns the age at which a segment is rolled. `max_compaction_lag` caps it, because the active segment cannot be
     /// compacted.
     pub(crate) fn effective_max_segment_age(&self) -> Option<Duration> {
-        let lag = self.max_compaction_lag.filter(|lag| self.cleanup_policy.compacts() && !lag.is_zero());
-        self.max_segment_age.into_iter().chain(lag).min()
+        let Some(max_lag) = self.max_compaction_lag else { return self.max_segment_age };
+        if !self.cleanup_policy.compacts() || max_lag.is_zero() {
+            return self.max_segment_age;
+        }
+        match self.max_segment_age {
+            Some(max_age) => Some(max_age.min(max_lag)),
+            None => Some(max_lag),
+        }
     }
 
     /// Returns the size at which a segment is rolled.
@@ -444,52 +450,36 @@ impl PartitionConfig {
 
     /// Rejects settings that are out of range or conflict with each other.
     pub(crate) fn validate(&self) -> Result<()> {
-        let invalid = |setting, reason: String| Err(Error::InvalidConfig { setting, reason });
-        let uses_log_append_time = self.timestamp_type == TimestampType::LogAppendTime;
-        match () {
-            () if self.segment_bytes < MIN_SEGMENT_BYTES || self.segment_bytes > i32::MAX.cast_unsigned() => invalid(
-                "segment_bytes",
-                format!("must be between {MIN_SEGMENT_BYTES} and 2^31 - 1 bytes, got {}", self.segment_bytes),
-            ),
-            () if self.max_message_bytes < MIN_SEGMENT_BYTES || self.max_message_bytes > i32::MAX.cast_unsigned() => {
-                invalid(
-                    "max_message_bytes",
-                    format!("must be between {MIN_SEGMENT_BYTES} and 2^31 - 1 bytes, got {}", self.max_message_bytes),
-                )
-            }
-            () if self.segment_index_bytes < 24 => invalid(
-                "segment_index_bytes",
-                format!("must be at least 24 bytes (two time index entries), got {}", self.segment_index_bytes),
-            ),
-            () if uses_log_append_time
-                && (self.max_timestamp_before.is_some() || self.max_timestamp_after.is_some()) =>
-            {
-                invalid(
-                    "timestamp_type",
-                    "LogAppendTime cannot be combined with max_timestamp_before or max_timestamp_after".to_owned(),
-                )
-            }
-            () if !self.min_cleanable_dirty_ratio.is_valid() => {
-                invalid("min_cleanable_dirty_ratio", "must be between 0 and 1".to_owned())
-            }
-            () if self
-                .max_compaction_lag
-                .is_some_and(|max_lag| max_lag.is_zero() || max_lag < self.min_compaction_lag) =>
-            {
-                invalid("max_compaction_lag", "must be greater than zero and at least min_compaction_lag".to_owned())
-            }
-            () if self.retention.validate().is_err() => {
-                self.retention.validate().or_else(|reason| invalid("retention", reason))
-            }
-            () if !self.cleanup_policy.deletes() && self.retention != Retention::forever() => invalid(
-                "retention",
-                "has no effect with cleanup.policy=compact; use compact,delete or unlimited retention".to_owned(),
-            ),
-            () if self.producer_id_expiration < Duration::from_millis(1) => {
-                invalid("producer_id_expiration", "must be at least 1 ms".to_owned())
-            }
-            () => Ok(()),
+        check_size_limit("segment_bytes", self.segment_bytes)?;
+        check_size_limit("max_message_bytes", self.max_message_bytes)?;
+        if self.segment_index_bytes < 24 {
+            let reason =
+                format!("must be at least 24 bytes (two time index entries), got {}", self.segment_index_bytes);
+            return Err(invalid_setting("segment_index_bytes", reason));
         }
+        let limits_timestamps = self.max_timestamp_before.is_some() || self.max_timestamp_after.is_some();
+        if self.timestamp_type == TimestampType::LogAppendTime && limits_timestamps {
+            let reason = "LogAppendTime cannot be combined with max_timestamp_before or max_timestamp_after";
+            return Err(invalid_setting("timestamp_type", reason));
+        }
+        if !self.min_cleanable_dirty_ratio.is_valid() {
+            return Err(invalid_setting("min_cleanable_dirty_ratio", "must be between 0 and 1"));
+        }
+        if let Some(max_lag) = self.max_compaction_lag
+            && (max_lag.is_zero() || max_lag < self.min_compaction_lag)
+        {
+            let reason = "must be greater than zero and at least min_compaction_lag";
+            return Err(invalid_setting("max_compaction_lag", reason));
+        }
+        self.retention.validate().map_err(|reason| invalid_setting("retention", reason))?;
+        if !self.cleanup_policy.deletes() && self.retention != Retention::forever() {
+            let reason = "has no effect with cleanup.policy=compact; use compact,delete or unlimited retention";
+            return Err(invalid_setting("retention", reason));
+        }
+        if self.producer_id_expiration < Duration::from_millis(1) {
+            return Err(invalid_setting("producer_id_expiration", "must be at least 1 ms"));
+        }
+        Ok(())
     }
 
     /// Returns the effective batch size limit. A batch must also fit in one segment.
@@ -501,3 +491,16 @@ impl PartitionConfig {
 const DEFAULT_SEGMENT_BYTES: u32 = 1 << 30;
 /// The lowest valid `segment_bytes` and `max_message_bytes`, which is enough for a batch with one small record.
 const MIN_SEGMENT_BYTES: u32 = 70;
+
+/// Checks the range of `segment_bytes` or `max_message_bytes`.
+fn check_size_limit(setting: &'static str, bytes: u32) -> Result<()> {
+    if bytes < MIN_SEGMENT_BYTES || bytes > i32::MAX.cast_unsigned() {
+        let reason = format!("must be between {MIN_SEGMENT_BYTES} and 2^31 - 1 bytes, got {bytes}");
+        return Err(invalid_setting(setting, reason));
+    }
+    Ok(())
+}
+
+fn invalid_setting(setting: &'static str, reason: impl Into<String>) -> Error {
+    Error::InvalidConfig { setting, reason: reason.into() }
+}

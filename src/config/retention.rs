@@ -88,19 +88,21 @@ impl Retention {
 
     /// Validates the hold settings. The error is a human-readable reason.
     pub(super) fn validate(&self) -> std::result::Result<(), String> {
-        match () {
-            () if self.held_groups.contains("") => Err("held group names must not be empty".to_owned()),
-            () if format_group_list(&self.held_groups).len() > MAX_GROUP_LIST_BYTES => {
-                Err(format!("held group names must not exceed {MAX_GROUP_LIST_BYTES} bytes in total"))
-            }
-            () if self.held_groups.is_empty() != (self.max_held_bytes == 0) => {
-                Err("a hold requires at least one group and a non-zero byte limit".to_owned())
-            }
-            () if self.max_held_bytes > MAX_BYTES => {
-                Err(format!("max_held_bytes must be at most 2^63 - 1, got {}", self.max_held_bytes))
-            }
-            () => Ok(()),
+        if self.held_groups.contains("") {
+            return Err("held group names must not be empty".to_owned());
         }
+        if format_group_list(&self.held_groups).len() > MAX_GROUP_LIST_BYTES {
+            return Err(format!("held group names must not exceed {MAX_GROUP_LIST_BYTES} bytes in total"));
+        }
+        let has_groups = !self.held_groups.is_empty();
+        let has_byte_limit = self.max_held_bytes > 0;
+        if has_groups != has_byte_limit {
+            return Err("a hold requires at least one group and a non-zero byte limit".to_owned());
+        }
+        if self.max_held_bytes > MAX_BYTES {
+            return Err(format!("max_held_bytes must be at most 2^63 - 1, got {}", self.max_held_bytes));
+        }
+        Ok(())
     }
 }
 
@@ -116,29 +118,32 @@ pub(super) fn parse_group_list(text: &str) -> std::result::Result<BTreeSet<Strin
     if text.is_empty() {
         return Ok(groups);
     }
-    let (mut name, mut chars) = (String::new(), text.chars());
-    loop {
-        match chars.next() {
-            Some('\\') => match chars.next() {
-                Some(next @ ('\\' | ',')) => name.push(next),
-                _ => {
+    let empty_name_error = || format!("{text:?} contains an empty group name");
+    let mut name = String::new();
+    let mut chars = text.chars();
+    while let Some(character) = chars.next() {
+        match character {
+            '\\' => {
+                let Some(escaped @ ('\\' | ',')) = chars.next() else {
                     return Err(format!(
                         "invalid escape in {text:?}: a backslash must be followed by a comma or a backslash"
                     ));
-                }
-            },
-            Some(other) if other != ',' => name.push(other),
-            end => {
-                if name.is_empty() {
-                    return Err(format!("{text:?} contains an empty group name"));
-                }
-                groups.insert(std::mem::take(&mut name));
-                if end.is_none() {
-                    return Ok(groups);
-                }
+                };
+                name.push(escaped);
             }
+            ',' if name.is_empty() => return Err(empty_name_error()),
+            ',' => {
+                groups.insert(name);
+                name = String::new();
+            }
+            _ => name.push(character),
         }
     }
+    if name.is_empty() {
+        return Err(empty_name_error());
+    }
+    groups.insert(name);
+    Ok(groups)
 }
 
 #[cfg(test)]

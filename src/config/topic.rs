@@ -155,7 +155,9 @@ impl TopicConfig {
     /// [`set`](Self::set).
     pub fn partition_config(&self) -> PartitionConfig {
         let mut config = self.partition.clone().durability(self.effective_durability());
-        config.flush_interval = config.flush_interval.min(self.max_unsynced_age.unwrap_or(Duration::MAX));
+        if let Some(max_unsynced_age) = self.max_unsynced_age {
+            config.flush_interval = config.flush_interval.min(max_unsynced_age);
+        }
         if !config.cleanup_policy.deletes() {
             config.retention = Retention::forever();
         }
@@ -174,7 +176,13 @@ impl TopicConfig {
 
     /// Returns the key of a setting that limits the unsynced records, if there is one.
     fn flush_limit_key(&self) -> Option<&'static str> {
-        self.max_unsynced_age.map(|_| "flush.ms").or(self.max_unsynced_records.map(|_| "flush.messages"))
+        if self.max_unsynced_age.is_some() {
+            Some("flush.ms")
+        } else if self.max_unsynced_records.is_some() {
+            Some("flush.messages")
+        } else {
+            None
+        }
     }
 
     /// Checks the settings without a log. Creating or reconfiguring a topic runs the same checks.
@@ -185,8 +193,10 @@ impl TopicConfig {
     /// whole milliseconds, so that they can be persisted exactly.
     pub fn validate(&self) -> Result<()> {
         self.validate_counts().map_err(|(setting, reason)| Error::InvalidConfig { setting, reason })?;
-        self.validate_representable().map_err(|(setting, reason)| Error::InvalidConfig { setting, reason })?;
-        if let Some(setting) = self.flush_limit_key().filter(|_| self.partition.durability == Durability::Os) {
+        self.validate_representable()?;
+        if let Some(setting) = self.flush_limit_key()
+            && self.partition.durability == Durability::Os
+        {
             let reason = "conflicts with taffrail.durability=os, which does not limit the unsynced records; \
                           remove one of the two";
             return Err(Error::InvalidConfig { setting, reason: reason.to_owned() });
@@ -198,42 +208,46 @@ impl TopicConfig {
 
     /// Validates the partition and replica counts. An error holds the setting's name and the reason.
     pub(crate) fn validate_counts(&self) -> std::result::Result<(), (&'static str, String)> {
-        let (replicas, min_isr) = (self.replication_factor, self.min_insync_replicas);
-        match () {
-            () if self.partitions == 0 || self.partitions > MAX_PARTITIONS => {
-                Err(("partitions", format!("must be between 1 and {MAX_PARTITIONS}, got {}", self.partitions)))
-            }
-            () if replicas == Some(0) => Err(("replication_factor", "must be at least 1".to_owned())),
-            () if min_isr == Some(0) => Err(("min_insync_replicas", "must be at least 1".to_owned())),
-            () if replicas.zip(min_isr).is_some_and(|(replicas, min_isr)| min_isr > replicas) => {
-                let reason =
-                    format!("{} exceeds the replication factor {}", min_isr.unwrap_or(0), replicas.unwrap_or(0));
-                Err(("min_insync_replicas", reason))
-            }
-            () => Ok(()),
+        if self.partitions == 0 || self.partitions > MAX_PARTITIONS {
+            return Err(("partitions", format!("must be between 1 and {MAX_PARTITIONS}, got {}", self.partitions)));
         }
+        if self.replication_factor == Some(0) {
+            return Err(("replication_factor", "must be at least 1".to_owned()));
+        }
+        if self.min_insync_replicas == Some(0) {
+            return Err(("min_insync_replicas", "must be at least 1".to_owned()));
+        }
+        if let Some(replicas) = self.replication_factor
+            && let Some(min_isr) = self.min_insync_replicas
+            && min_isr > replicas
+        {
+            return Err(("min_insync_replicas", format!("{min_isr} exceeds the replication factor {replicas}")));
+        }
+        Ok(())
     }
 
-    /// Checks that every duration and size can be represented as a Kafka setting. An error holds the setting's name and
-    /// the reason.
-    fn validate_representable(&self) -> std::result::Result<(), (&'static str, String)> {
+    /// Checks that every duration and size can be represented as a Kafka setting.
+    fn validate_representable(&self) -> Result<()> {
         for (setting, duration) in self.durations() {
-            let millis = duration.as_millis();
+            let Some(duration) = duration else { continue };
             let max_millis = if SETTINGS_WITH_FULL_RANGE.contains(&setting) { MAX_MILLIS } else { MAX_MILLIS - 1 };
-            if Duration::from_millis(u64::try_from(millis).unwrap_or(u64::MAX)) != duration || millis > max_millis {
+            let is_whole_millis = duration.subsec_nanos().is_multiple_of(1_000_000);
+            if !is_whole_millis || duration.as_millis() > max_millis {
                 let reason = format!("must be a whole number of milliseconds up to {max_millis}, got {duration:?}");
-                return Err((setting, reason));
+                return Err(Error::InvalidConfig { setting, reason });
             }
         }
-        match self.partition.retention.bytes {
-            Some(bytes) if i64::try_from(bytes).is_err() => {
-                Err(("retention", format!("must be at most 2^63 - 1 bytes, got {bytes}")))
-            }
-            _ => Ok(()),
+        if let Some(bytes) = self.partition.retention.bytes
+            && i64::try_from(bytes).is_err()
+        {
+            let reason = format!("must be at most 2^63 - 1 bytes, got {bytes}");
+            return Err(Error::InvalidConfig { setting: "retention", reason });
         }
+        Ok(())
     }
 
-    fn durations(&self) -> impl Iterator<Item = (&'static str, Duration)> {
+    /// Returns the name and value of each setting that is a duration. `None` means unlimited.
+    fn durations(&self) -> impl Iterator<Item = (&'static str, Option<Duration>)> {
         let config = &self.partition;
         [
             ("retention", config.retention.age),
@@ -249,7 +263,6 @@ impl TopicConfig {
             ("delete_retention", Some(config.delete_retention)),
         ]
         .into_iter()
-        .filter_map(|(setting, duration)| Some((setting, duration?)))
     }
 }
 

@@ -156,7 +156,8 @@ pub(crate) struct HeartbeatResponse {
     pub(crate) epoch: Epoch,
     pub(crate) incarnation: Incarnation,
     pub(crate) heartbeat_interval: Duration,
-    /// How long the member may use its partitions without another response, measured from when the request was sent.
+    /// The time for which the member may use its partitions without another response, measured from when the request
+    /// was sent.
     pub(crate) session_timeout: Duration,
     /// The member's assignment, or `None` if it equals the reported partitions.
     pub(crate) assignment: Option<PartitionSet>,

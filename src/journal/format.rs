@@ -189,7 +189,8 @@ mod tests {
     #[test]
     fn flipped_bit_loses_only_its_own_entry() {
         let entries = [entry(1, b"first"), entry(2, b"TAFJ second"), entry(1, b"third")];
-        let (bytes, second) = (encode(&entries), encode(&entries[..1]).len()..encode(&entries[..2]).len());
+        let bytes = encode(&entries);
+        let second = encode(&entries[..1]).len()..encode(&entries[..2]).len();
         for bit in second.start * 8..second.end * 8 {
             let mut corrupt = bytes.clone();
             corrupt[bit / 8] ^= 1 << (bit % 8);

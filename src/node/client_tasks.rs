@@ -88,9 +88,12 @@ mod tests {
 
     #[test]
     fn passes_skip_idle_tasks_until_they_are_activated() {
-        let (tasks, registered) = (ClientTasks::default(), [(); 100].map(|()| Arc::new(Task::default())));
+        let tasks = ClientTasks::default();
+        let registered: Vec<_> = (0..100).map(|_| Arc::new(Task::default())).collect();
         let weak = |index: usize| Arc::downgrade(&registered[index]) as Weak<dyn ScheduledTask>;
-        (0..100).for_each(|index| tasks.register(weak(index)));
+        for index in 0..100 {
+            tasks.register(weak(index));
+        }
         let two_passes = || [tasks.active().len(), tasks.active().len()];
         assert_eq!(two_passes(), [100, 0]);
 

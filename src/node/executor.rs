@@ -586,7 +586,8 @@ mod tests {
     #[test]
     fn timeout_fires_at_its_deadline() {
         let (executor, clock) = executor();
-        let (timers, deadline) = (Arc::clone(&executor), executor.now().after(Duration::from_secs(1)));
+        let timers = Arc::clone(&executor);
+        let deadline = executor.now().after(Duration::from_secs(1));
         let task = executor.spawn(async move { timers.timeout_at(deadline, std::future::pending::<()>()).await });
         executor.run(executor.now());
         assert_eq!((task.try_take(), executor.deadline()), (None, Some(deadline)));

@@ -635,8 +635,10 @@ impl Node {
 
     /// Opens or creates a node on `storage`, without background threads.
     pub(crate) fn with_storage(storage: &crate::storage::MemoryStorage, clock: Arc<dyn Clock>) -> Arc<Self> {
-        let (cleaner, groups) = (crate::config::CleanerConfig::new(), crate::config::GroupConfig::new());
-        let (directory, storage) = ("/log".into(), storage.shared());
+        let cleaner = crate::config::CleanerConfig::new();
+        let groups = crate::config::GroupConfig::new();
+        let directory = "/log".into();
+        let storage = storage.shared();
         let options = NodeOptions {
             disk_quota: None,
             disk_reserve_bytes: 0,

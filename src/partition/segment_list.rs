@@ -348,7 +348,8 @@ mod tests {
 
     /// Creates a segment with a random size and timestamp. One in eight has an aborted transaction.
     fn segment(base: Offset, random: &mut fastrand::Rng) -> Arc<SegmentReader> {
-        let (storage, config) = (MemoryStorage::new(1).shared(), SegmentConfig::from(&PartitionConfig::new()));
+        let storage = MemoryStorage::new(1).shared();
+        let config = SegmentConfig::from(&PartitionConfig::new());
         storage.create_directory(Path::new("/log")).unwrap();
         let mut segment = Segment::create(&storage, Path::new("/log"), base, &config, Timestamp(0)).unwrap();
         let mut batch = BatchBuilder::new();
@@ -357,7 +358,8 @@ mod tests {
         let bytes = batch.encode().unwrap();
         segment.append(bytes, &[BatchHeader::parse(bytes).unwrap()]).unwrap();
         if random.u8(..8) == 0 {
-            let (producer_id, last_stable_offset) = (ProducerId(1), base.plus(1));
+            let producer_id = ProducerId(1);
+            let last_stable_offset = base.plus(1);
             let aborted = AbortedTransaction { producer_id, first_offset: base, last_offset: base, last_stable_offset };
             segment.append_aborted_transaction(aborted).unwrap();
         }
@@ -386,16 +388,24 @@ mod tests {
     #[test]
     fn list_behaves_like_a_vector() {
         let mut random = fastrand::Rng::with_seed(1);
-        let (mut list, mut model) = (SegmentList::default(), Vec::<Arc<SegmentReader>>::new());
+        let mut list = SegmentList::default();
+        let mut model = Vec::<Arc<SegmentReader>>::new();
         for step in 0..1000 {
             let count = random.usize(..=model.len());
             match random.u8(..20) {
-                0 => (list.truncate(count), model.truncate(count)).0,
-                1 => (list.remove_first(count), drop(model.drain(..count))).0,
+                0 => {
+                    list.truncate(count);
+                    model.truncate(count);
+                }
+                1 => {
+                    list.remove_first(count);
+                    model.drain(..count);
+                }
                 2 => list = SegmentList::from(model.clone()),
                 3..=6 if count + 1 < model.len() => {
                     let range = count..random.usize(count + 1..model.len().min(count + 4));
-                    let (start, end) = (model[range.start].base_offset(), model[range.end].base_offset());
+                    let start = model[range.start].base_offset();
+                    let end = model[range.end].base_offset();
                     let bases = (start.0..end.0).step_by(usize::try_from((end.0 - start.0).div_ceil(3)).unwrap());
                     let new: Vec<_> =
                         bases.take(random.usize(1..=3)).map(|base| segment(Offset(base), &mut random)).collect();

@@ -88,13 +88,15 @@ impl RaftLog {
     /// Returns the latest voter set in the entries before `end`, or else the one in the snapshot.
     #[must_use]
     pub fn voter_set_before(&self, end: Offset) -> Option<&VoterSet> {
-        let entries = &self.entries[..self.entries.partition_point(|entry| entry.index < end)];
-        entries.iter().rev().find_map(|entry| entry.voter_set.as_ref()).or(self.snapshot_voter_set.as_ref())
+        let count = self.entries.partition_point(|entry| entry.index < end);
+        let in_entries = self.entries[..count].iter().rev().find_map(|entry| entry.voter_set.as_ref());
+        in_entries.or(self.snapshot_voter_set.as_ref())
     }
 
     /// Returns the snapshot marker: the record which states that a snapshot covers the entries up to `last_included`.
     pub(crate) fn snapshot_marker(&self, last_included: EntryId) -> RaftRecord {
-        RaftRecord::Snapshot(last_included, self.voter_set_before(last_included.index.plus(1)).cloned())
+        let voter_set = self.voter_set_before(last_included.index.plus(1));
+        RaftRecord::Snapshot(last_included, voter_set.cloned())
     }
 
     /// Returns the records that reproduce this log, for rewriting it after a snapshot. The records need not be written
@@ -107,10 +109,15 @@ impl RaftLog {
 
     /// Applies a write requested by the quorum. After an error, the quorum must be stopped.
     pub(crate) fn apply_write(&mut self, persist: &Persist) -> Result<(), String> {
-        if let Some(first) = persist.entries.first().filter(|first| first.index > self.end_index()) {
+        if let Some(first) = persist.entries.first()
+            && first.index > self.end_index()
+        {
             return Err(format!("entry {} leaves a gap: expected index {}", first.id(), self.end_index()));
         }
-        RaftRecord::from_persist(persist).try_for_each(|record| self.apply(record))
+        for record in RaftRecord::from_persist(persist) {
+            self.apply(record)?;
+        }
+        Ok(())
     }
 
     /// Applies one record. A rejected record changes nothing.
@@ -119,7 +126,9 @@ impl RaftLog {
             RaftRecord::Entry(entry) => self.append(entry),
             RaftRecord::HardState(state) => self.set_hard_state(state),
             RaftRecord::Snapshot(last_included, voter_set) => {
-                voter_set.as_ref().map_or(Ok(()), VoterSet::validate)?;
+                if let Some(voter_set) = &voter_set {
+                    voter_set.validate()?;
+                }
                 self.apply_snapshot_marker(last_included)?;
                 self.snapshot_voter_set = voter_set;
                 Ok(())
@@ -147,12 +156,13 @@ impl RaftLog {
                 return Err(format!("entry {} has both a payload and a voter set", entry.id()));
             }
         }
-        match self.entry(entry.index) {
-            Some(existing) if *existing == entry => return Ok(()),
-            Some(existing) if entry.epoch == existing.epoch => {
+        if let Some(existing) = self.entry(entry.index) {
+            if *existing == entry {
+                return Ok(());
+            }
+            if existing.epoch == entry.epoch {
                 return Err(format!("entry {} conflicts with existing entry {}", entry.id(), existing.id()));
             }
-            _ => {}
         }
         self.truncate_to(entry.index);
         self.entries.push(entry);
@@ -165,29 +175,35 @@ impl RaftLog {
         if index >= Offset::MAX {
             return Err(format!("entry {id} exceeds the maximum index"));
         }
-        if let Some(snapshot) = self.snapshot.filter(|snapshot| index <= snapshot.index) {
+        if let Some(snapshot) = self.snapshot
+            && index <= snapshot.index
+        {
             return Err(format!("entry {id} is already covered by snapshot {snapshot}"));
         }
         if index > self.end_index() && !self.entries.is_empty() {
             return Err(format!("entry {id} leaves a gap: expected index {}", self.end_index()));
         }
-        match self.previous_entry_id(index).filter(|previous| epoch < previous.epoch) {
-            Some(previous) => Err(format!("entry {id} has a lower epoch than entry {previous}")),
-            None => Ok(()),
+        if let Some(previous) = self.previous_entry_id(index)
+            && epoch < previous.epoch
+        {
+            return Err(format!("entry {id} has a lower epoch than entry {previous}"));
         }
+        Ok(())
     }
 
     /// Returns the id of the entry before `index`, if it is known.
     fn previous_entry_id(&self, index: Offset) -> Option<EntryId> {
-        let previous = Offset(index.0.checked_sub(1)?);
-        let in_snapshot = self.snapshot.filter(|snapshot| snapshot.index == previous);
-        self.entry(previous).map(Entry::id).or(in_snapshot)
+        let previous = index.checked_sub(1)?;
+        if let Some(entry) = self.entry(previous) {
+            return Some(entry.id());
+        }
+        self.snapshot.filter(|snapshot| snapshot.index == previous)
     }
 
     /// Removes the entries from `index` onwards, so that the next entry has that index.
     fn truncate_to(&mut self, index: Offset) {
-        let retained = index.0.checked_sub(self.start_index.0).and_then(|retained| usize::try_from(retained).ok());
-        self.entries.truncate(retained.unwrap_or(0));
+        let retained = index.0.saturating_sub(self.start_index.0);
+        self.entries.truncate(usize::try_from(retained).unwrap_or(0));
         if self.entries.is_empty() {
             self.start_index = index;
         }
@@ -198,15 +214,15 @@ impl RaftLog {
         if last_included.index >= Offset::MAX {
             return Err(format!("snapshot {last_included} exceeds the maximum index"));
         }
-        if let Some(current) =
-            self.snapshot.filter(|current| last_included.index < current.index || last_included.epoch < current.epoch)
+        if let Some(current) = self.snapshot
+            && (last_included.index < current.index || last_included.epoch < current.epoch)
         {
             return Err(format!("snapshot moves backwards from {current} to {last_included}"));
         }
         let next = last_included.index.plus(1);
         if self.entry(last_included.index).is_some_and(|entry| entry.epoch == last_included.epoch) {
-            let covered = usize::try_from(next.0 - self.start_index.0).unwrap_or(usize::MAX).min(self.entries.len());
-            self.entries.drain(..covered);
+            let covered = usize::try_from(next.0 - self.start_index.0).unwrap_or(usize::MAX);
+            self.entries.drain(..covered.min(self.entries.len()));
             self.start_index = next;
         } else if last_included.index >= self.start_index {
             self.entries.clear();
@@ -218,18 +234,25 @@ impl RaftLog {
 
     /// Checks after a replay that no entries are missing and that the epochs are consistent.
     fn validate(&self) -> Result<(), String> {
-        let expected = self.snapshot.map_or(Offset::ZERO, |snapshot| snapshot.index.plus(1));
+        let expected = match self.snapshot {
+            Some(snapshot) => snapshot.index.plus(1),
+            None => Offset::ZERO,
+        };
         if self.start_index > expected {
             return Err(format!("entries start at index {}: expected {expected}", self.start_index));
         }
-        let first = self.entries.first().map(Entry::id);
-        if let Some((first, snapshot)) = first.zip(self.snapshot).filter(|(first, last)| first.epoch < last.epoch) {
-            return Err(format!("entry {first} has a lower epoch than snapshot {snapshot}"));
+        if let Some(first) = self.entries.first()
+            && let Some(snapshot) = self.snapshot
+            && first.epoch < snapshot.epoch
+        {
+            return Err(format!("entry {} has a lower epoch than snapshot {snapshot}", first.id()));
         }
-        match self.last_entry_id().filter(|last| last.epoch > self.hard_state.epoch) {
-            Some(last) => Err(format!("entry {last} is newer than hard state epoch {}", self.hard_state.epoch)),
-            None => Ok(()),
+        if let Some(last) = self.last_entry_id()
+            && last.epoch > self.hard_state.epoch
+        {
+            return Err(format!("entry {last} is newer than hard state epoch {}", self.hard_state.epoch));
         }
+        Ok(())
     }
 }
 
@@ -242,12 +265,14 @@ pub(crate) struct RaftLogLoader {
 impl RaftLogLoader {
     /// Decodes and applies the value of the next record.
     pub(crate) fn replay_record(&mut self, value: &[u8]) -> Result<(), String> {
-        RaftRecord::decode(value).and_then(|record| self.raft_log.apply(record))
+        let record = RaftRecord::decode(value)?;
+        self.raft_log.apply(record)
     }
 
     /// Returns the log, or describes why it is incomplete.
     pub(crate) fn finish(self) -> Result<RaftLog, String> {
-        self.raft_log.validate().map(|()| self.raft_log)
+        self.raft_log.validate()?;
+        Ok(self.raft_log)
     }
 }
 

@@ -57,7 +57,8 @@ impl RaftRecord {
     /// Returns the records of a [`Persist`] in append order.
     pub(crate) fn from_persist(persist: &Persist) -> impl Iterator<Item = Self> {
         let entries = persist.entries.iter().cloned().map(Self::Entry);
-        persist.hard_state.map(Self::HardState).into_iter().chain(entries)
+        let hard_state = persist.hard_state.map(Self::HardState);
+        hard_state.into_iter().chain(entries)
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
@@ -108,17 +109,30 @@ impl RaftRecord {
             VOTER_SET_ENTRY => {
                 let EntryId { index, epoch } = read_id(&mut reader)?;
                 let voter_set = Some(VoterSet::decode(&mut reader)?);
-                reader.finish().map(|()| Self::Entry(Entry { index, epoch, payload: Bytes::new(), voter_set }))
+                reader.finish()?;
+                Ok(Self::Entry(Entry { index, epoch, payload: Bytes::new(), voter_set }))
             }
-            kind @ (HARD_STATE | HARD_STATE_WITH_QUORUM_ID) => {
+            HARD_STATE => {
                 let state = read_hard_state(&mut reader)?;
-                let quorum_id = (kind != HARD_STATE).then(|| reader.array("the quorum id")).transpose()?;
-                reader.finish().map(|()| Self::HardState(HardState { quorum_id, ..state }))
+                reader.finish()?;
+                Ok(Self::HardState(state))
             }
-            kind @ (SNAPSHOT | SNAPSHOT_WITH_VOTER_SET) => {
+            HARD_STATE_WITH_QUORUM_ID => {
+                let mut state = read_hard_state(&mut reader)?;
+                state.quorum_id = Some(reader.array("the quorum id")?);
+                reader.finish()?;
+                Ok(Self::HardState(state))
+            }
+            SNAPSHOT => {
                 let id = read_id(&mut reader)?;
-                let voter_set = (kind != SNAPSHOT).then(|| VoterSet::decode(&mut reader)).transpose()?;
-                reader.finish().map(|()| Self::Snapshot(id, voter_set))
+                reader.finish()?;
+                Ok(Self::Snapshot(id, None))
+            }
+            SNAPSHOT_WITH_VOTER_SET => {
+                let id = read_id(&mut reader)?;
+                let voter_set = VoterSet::decode(&mut reader)?;
+                reader.finish()?;
+                Ok(Self::Snapshot(id, Some(voter_set)))
             }
             other => Err(format!("unknown record kind {other}")),
         }
@@ -134,7 +148,8 @@ pub(crate) fn write_checksum(bytes: &mut [u8]) {
 
 fn put_entry(entry: &Entry, into: &mut Vec<u8>) {
     into.reserve(ENTRY_HEADER_BYTES + entry.payload.len());
-    into.push(if entry.voter_set.is_some() { VOTER_SET_ENTRY } else { ENTRY });
+    let kind = if entry.voter_set.is_some() { VOTER_SET_ENTRY } else { ENTRY };
+    into.push(kind);
     put_id(entry.id(), into);
     match &entry.voter_set {
         Some(voter_set) => voter_set.encode(into),
@@ -143,11 +158,15 @@ fn put_entry(entry: &Entry, into: &mut Vec<u8>) {
 }
 
 fn put_hard_state(state: HardState, into: &mut Vec<u8>) {
-    into.push(if state.quorum_id.is_some() { HARD_STATE_WITH_QUORUM_ID } else { HARD_STATE });
+    let kind = if state.quorum_id.is_some() { HARD_STATE_WITH_QUORUM_ID } else { HARD_STATE };
+    into.push(kind);
     into.extend_from_slice(&state.epoch.0.to_be_bytes());
     into.push(u8::from(state.vote.is_some()));
-    into.extend_from_slice(&state.vote.map_or(0, |node| node.0).to_be_bytes());
-    into.extend(state.quorum_id.into_iter().flatten());
+    let voted_node = state.vote.unwrap_or(NodeId(0));
+    into.extend_from_slice(&voted_node.0.to_be_bytes());
+    if let Some(quorum_id) = &state.quorum_id {
+        into.extend_from_slice(quorum_id);
+    }
 }
 
 fn put_id(id: EntryId, into: &mut Vec<u8>) {
@@ -158,7 +177,8 @@ fn put_id(id: EntryId, into: &mut Vec<u8>) {
 fn read_id(reader: &mut FieldReader<'_>) -> Result<EntryId, String> {
     let index = reader.i64("the index")?;
     let index = Offset::from_i64(index).ok_or_else(|| format!("the index {index} is negative"))?;
-    Ok(EntryId { index, epoch: read_epoch(reader)? })
+    let epoch = read_epoch(reader)?;
+    Ok(EntryId { index, epoch })
 }
 
 fn read_epoch(reader: &mut FieldReader<'_>) -> Result<LeaderEpoch, String> {
@@ -168,12 +188,13 @@ fn read_epoch(reader: &mut FieldReader<'_>) -> Result<LeaderEpoch, String> {
 
 fn read_hard_state(reader: &mut FieldReader<'_>) -> Result<HardState, String> {
     let epoch = read_epoch(reader)?;
-    let voted = reader.flag("the vote flag")?;
-    match (voted, reader.u32("the vote")?) {
-        (true, node) => Ok(HardState { epoch, vote: Some(NodeId(node)), quorum_id: None }),
-        (false, 0) => Ok(HardState { epoch, vote: None, quorum_id: None }),
-        (false, node) => Err(format!("found a vote for node {node}, but the vote flag is not set")),
+    let has_voted = reader.flag("the vote flag")?;
+    let node = reader.u32("the vote")?;
+    if !has_voted && node != 0 {
+        return Err(format!("found a vote for node {node}, but the vote flag is not set"));
     }
+    let vote = if has_voted { Some(NodeId(node)) } else { None };
+    Ok(HardState { epoch, vote, quorum_id: None })
 }
 
 #[cfg(test)]

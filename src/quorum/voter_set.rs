@@ -26,7 +26,9 @@ impl ReplicaKey {
     }
 
     pub(crate) fn decode(reader: &mut FieldReader<'_>) -> Result<Self, String> {
-        Ok(Self { node_id: NodeId(reader.u32("the node id")?), directory_id: reader.array("the directory id")? })
+        let node_id = NodeId(reader.u32("the node id")?);
+        let directory_id = reader.array("the directory id")?;
+        Ok(Self { node_id, directory_id })
     }
 }
 
@@ -49,34 +51,49 @@ impl VoterSet {
     }
 
     pub(crate) fn validate(&self) -> Result<(), String> {
-        let is_sorted = |keys: &[ReplicaKey]| keys.is_sorted_by(|left, right| left.node_id < right.node_id);
         if self.voters.is_empty() {
-            Err("a quorum needs at least one voter".to_owned())
-        } else if self.voters.len().max(self.learners.len()) > MAX_VOTERS {
-            Err(format!("a quorum can have at most {MAX_VOTERS} voters and {MAX_VOTERS} learners"))
-        } else if !is_sorted(&self.voters) || !is_sorted(&self.learners) {
-            Err("the voter set is not sorted, or repeats a node".to_owned())
-        } else if self.learners.iter().any(|learner| self.voters.contains(learner)) {
-            Err("a member of the quorum is both a voter and a learner".to_owned())
-        } else {
-            Ok(())
+            return Err("a quorum needs at least one voter".to_owned());
         }
+        if self.voters.len() > MAX_VOTERS || self.learners.len() > MAX_VOTERS {
+            return Err(format!("a quorum can have at most {MAX_VOTERS} voters and {MAX_VOTERS} learners"));
+        }
+        if !has_increasing_node_ids(&self.voters) || !has_increasing_node_ids(&self.learners) {
+            return Err("the voter set is not sorted, or repeats a node".to_owned());
+        }
+        if self.learners.iter().any(|learner| self.voters.contains(learner)) {
+            return Err("a member of the quorum is both a voter and a learner".to_owned());
+        }
+        Ok(())
     }
 
     pub(crate) fn encode(&self, into: &mut Vec<u8>) {
-        for keys in [&self.voters, &self.learners] {
-            into.push(u8::try_from(keys.len()).unwrap_or(u8::MAX));
-            keys.iter().take(MAX_VOTERS).for_each(|key| key.encode(into));
-        }
+        put_keys(&self.voters, into);
+        put_keys(&self.learners, into);
     }
 
     pub(crate) fn decode(reader: &mut FieldReader<'_>) -> Result<Self, String> {
-        let mut read_keys = || -> Result<Vec<_>, String> {
-            (0..reader.u8("the number of members")?).map(|_| ReplicaKey::decode(reader)).collect()
-        };
-        let voter_set = Self { voters: read_keys()?, learners: read_keys()? };
-        voter_set.validate().map(|()| voter_set)
+        let voters = read_keys(reader)?;
+        let learners = read_keys(reader)?;
+        let voter_set = Self { voters, learners };
+        voter_set.validate()?;
+        Ok(voter_set)
     }
+}
+
+fn has_increasing_node_ids(keys: &[ReplicaKey]) -> bool {
+    keys.is_sorted_by(|left, right| left.node_id < right.node_id)
+}
+
+fn put_keys(keys: &[ReplicaKey], into: &mut Vec<u8>) {
+    into.push(u8::try_from(keys.len()).unwrap_or(u8::MAX));
+    for key in keys.iter().take(MAX_VOTERS) {
+        key.encode(into);
+    }
+}
+
+fn read_keys(reader: &mut FieldReader<'_>) -> Result<Vec<ReplicaKey>, String> {
+    let count = reader.u8("the number of members")?;
+    (0..count).map(|_| ReplicaKey::decode(reader)).collect()
 }
 
 /// A request to [`MetadataQuorum::change_voters`](super::MetadataQuorum::change_voters).

@@ -485,7 +485,8 @@ mod tests {
             let mut single = BatchBuilder::new();
             single.push(record).unwrap();
             assert_eq!(record.batch_size_bytes(), single.size_bytes() as u64);
-            let (before, expected) = (builder.size_bytes() as u64, builder.size_after_push(record, Timestamp(T0)));
+            let before = builder.size_bytes() as u64;
+            let expected = builder.size_after_push(record, Timestamp(T0));
             builder.default_timestamp(Timestamp(T0));
             builder.push(record).unwrap();
             assert_eq!(builder.size_bytes() as u64, expected);

@@ -531,7 +531,8 @@ mod tests {
             builder.push(&Record::new("b")).unwrap();
             builder.encode().unwrap().to_vec()
         };
-        let (bytes, size) = ([10, 12, 14, 16].map(encode).concat(), encode(0).len());
+        let bytes = [10, 12, 14, 16].map(encode).concat();
+        let size = encode(0).len();
         let skip = |bytes: &[u8], target| skip_consecutive_batches(bytes, Offset(10), Offset(target));
         // No batch follows the last one, so it is never skipped.
         for (target, count) in [(10, 0), (11, 0), (12, 1), (15, 2), (16, 3), (99, 3)] {

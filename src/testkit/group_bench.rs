@@ -28,9 +28,28 @@ struct Member {
     id: String,
     intent: HeartbeatIntent,
     sequence: u64,
-    /// Identifies the coordinator instance that answered the latest heartbeat.
+    /// Identifies the coordinator instance that responded to the latest heartbeat.
     incarnation: Option<Incarnation>,
     owned: PartitionSet,
+}
+
+impl Member {
+    fn unjoined(index: usize) -> Self {
+        Self {
+            id: format!("member-{index:016}"),
+            intent: HeartbeatIntent::Join,
+            sequence: 0,
+            incarnation: None,
+            owned: PartitionSet::default(),
+        }
+    }
+}
+
+/// The result of a command.
+struct Outcome {
+    /// The number of records that the command produced.
+    records: usize,
+    reply: Reply,
 }
 
 impl SimulatedGroup {
@@ -38,14 +57,7 @@ impl SimulatedGroup {
     #[must_use]
     pub fn unjoined(members: usize, partitions: u32) -> Self {
         let now = ClockReading { wall: Timestamp(1), monotonic: MonotonicTime(1) };
-        let member = |index: usize| Member {
-            id: format!("member-{index:016}"),
-            intent: HeartbeatIntent::Join,
-            sequence: 0,
-            incarnation: None,
-            owned: PartitionSet::default(),
-        };
-        let members = (0..members).map(member).collect();
+        let members = (0..members).map(Member::unjoined).collect();
         let mut group = Self { coordinator: GroupCoordinatorShard::default(), now, offset: Offset::ZERO, members };
         group.coordinator.on_loaded(now);
         group.set_max_members(group.members.len() + 1);
@@ -61,8 +73,16 @@ impl SimulatedGroup {
             group.heartbeat(member);
         }
         group.set_partition_count(partitions);
-        while (0..members).map(|member| group.heartbeat(member)).sum::<usize>() > 0 {}
-        group
+        // The group is stable once a whole round of heartbeats produces no records.
+        loop {
+            let mut records = 0;
+            for member in 0..members {
+                records += group.heartbeat(member);
+            }
+            if records == 0 {
+                return group;
+            }
+        }
     }
 
     /// Sets the topic's partition count.
@@ -73,12 +93,14 @@ impl SimulatedGroup {
     pub fn set_partition_count(&mut self, partitions: u32) {
         let topic = AssignableTopic { id: TopicId([7; 16]), partitions, racks: Vec::new(), is_internal: false };
         let topics = TopicsSnapshot([(TOPIC.to_owned(), topic)].into());
-        assert_eq!(self.execute(Command::UpdateTopics(Arc::new(topics))).1, Reply::Done);
+        let outcome = self.execute(Command::UpdateTopics(Arc::new(topics)));
+        assert_eq!(outcome.reply, Reply::Done);
     }
 
     fn set_max_members(&mut self, max_members: usize) {
         let config = GroupConfig::new().max_members(max_members);
-        assert_eq!(self.execute(Command::Configure(config)).1, Reply::Done);
+        let outcome = self.execute(Command::Configure(config));
+        assert_eq!(outcome.reply, Reply::Done);
     }
 
     /// Returns the number of simulated members, whether or not they have joined.
@@ -95,7 +117,7 @@ impl SimulatedGroup {
     /// Panics if `member` is out of range or the heartbeat is rejected.
     pub fn heartbeat(&mut self, member: usize) -> usize {
         let request = self.next_heartbeat_request(member);
-        let (records, reply) = self.execute(Command::Heartbeat(Box::new(request)));
+        let Outcome { records, reply } = self.execute(Command::Heartbeat(Box::new(request)));
         let Reply::Heartbeat(HeartbeatResponse { epoch, incarnation, assignment, .. }) = reply else {
             panic!("{reply:?}")
         };
@@ -134,14 +156,15 @@ impl SimulatedGroup {
         HeartbeatRequest { group: "billing".to_owned(), member_id: id.clone(), intent: *intent, details, report }
     }
 
-    /// Runs `command` and applies its events. Returns the number of records produced, and the reply.
-    fn execute(&mut self, command: Command) -> (usize, Reply) {
+    /// Runs `command` and applies its events.
+    fn execute(&mut self, command: Command) -> Outcome {
         let decision = self.coordinator.decide(self.now, command);
         for event in &decision.events {
-            self.coordinator
-                .apply(EventContext { offset: self.offset, timestamp: Some(self.now.wall), producer: None }, event);
+            let context = EventContext { offset: self.offset, timestamp: Some(self.now.wall), producer: None };
+            self.coordinator.apply(context, event);
             self.offset = self.offset.plus(1);
         }
-        (decision.events.len(), decision.reply.expect("the coordinator should accept the command"))
+        let reply = decision.reply.expect("the coordinator should accept the command");
+        Outcome { records: decision.events.len(), reply }
     }
 }

@@ -19,7 +19,7 @@ pub fn encode_target_assignment(partitions: &BTreeSet<(TopicId, u32)>) -> (Vec<u
 #[must_use]
 pub fn decode_target_assignment(key: &[u8], value: &[u8]) -> Option<BTreeSet<(TopicId, u32)>> {
     match GroupCoordinatorShard::decode(key, Some(value)) {
-        Ok(Some(Event::TargetAssignment { partitions, .. })) => Some(partitions?.iter().collect()),
+        Ok(Some(Event::TargetAssignment { partitions: Some(partitions), .. })) => Some(partitions.iter().collect()),
         _ => None,
     }
 }

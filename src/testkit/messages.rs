@@ -25,23 +25,27 @@ pub struct Sample {
 /// Returns a sample of every version of every message that is part of Kafka's protocol.
 #[must_use]
 pub fn samples(seed: u64) -> Vec<Sample> {
-    let types = MESSAGE_TYPES.iter().filter(|message_type| message_type.api_key < FIRST_EXTENSION.cast_signed());
-    let versions =
-        types.flat_map(|message_type| message_type.format.versions.clone().map(move |version| (message_type, version)));
-    let samples = versions.map(|(message_type, version)| {
-        let mut sampler = Sampler::new(seed, version, message_type.format.is_flexible(version));
-        let mut message = (message_type.new)();
-        message.randomize(&mut sampler);
-        Sample {
-            name: message_type.name,
-            api_key: message_type.api_key,
-            version,
-            bytes: message_type.format.encode(&*message, version).body.concat().into(),
-            values: sampler.into_values(),
-            debug: format!("{message:?}"),
+    let mut all = Vec::new();
+    for message_type in MESSAGE_TYPES {
+        if message_type.api_key >= FIRST_EXTENSION.cast_signed() {
+            continue;
         }
-    });
-    samples.collect()
+        for version in message_type.format.versions.clone() {
+            let mut sampler = Sampler::new(seed, version, message_type.format.is_flexible(version));
+            let mut message = (message_type.new)();
+            message.randomize(&mut sampler);
+            let encoded = message_type.format.encode(&*message, version);
+            all.push(Sample {
+                name: message_type.name,
+                api_key: message_type.api_key,
+                version,
+                bytes: encoded.body.concat().into(),
+                values: sampler.into_values(),
+                debug: format!("{message:?}"),
+            });
+        }
+    }
+    all
 }
 
 /// Decodes a message of the named type, and returns its `Debug` output.

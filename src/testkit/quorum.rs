@@ -135,11 +135,16 @@ impl<'a> Harness<'a> {
     fn propose(&mut self) {
         self.proposal_count += 1;
         let payload = Bytes::from(format!("proposal {}", self.proposal_count));
-        let Some(epoch) = self.leader_epoch else { return self.check_proposal_rejected(LeaderEpoch(i32::MAX)) };
+        let Some(epoch) = self.leader_epoch else {
+            self.check_proposal_rejected(LeaderEpoch(i32::MAX));
+            return;
+        };
         match self.engine.propose(epoch, payload.clone()) {
             Ok(index) => {
-                let expected_index =
-                    self.proposed.back().map_or(self.requested_log.end_index(), |last| last.index.plus(1));
+                let expected_index = match self.proposed.back() {
+                    Some(last) => last.index.plus(1),
+                    None => self.requested_log.end_index(),
+                };
                 self.check(index == expected_index, "7: a proposal must get the next index");
                 self.proposed.push_back(Entry { index, epoch, payload, voter_set: None });
             }
@@ -187,35 +192,41 @@ impl<'a> Harness<'a> {
         self.next_commit = range.end;
         for index in (range.start.0..range.end.0).map(Offset) {
             let entry = self.synced_log.entry(index).cloned();
-            let previous = usize::try_from(index.0).ok().and_then(|i| self.committed.get(i)).cloned();
-            self.check(previous.is_none() || previous == entry, "2: a committed entry must never change");
-            self.committed.extend(entry.filter(|_| previous.is_none()));
+            let position = usize::try_from(index.0).unwrap_or(usize::MAX);
+            if let Some(previous) = self.committed.get(position) {
+                self.check(entry.as_ref() == Some(previous), "2: a committed entry must never change");
+            } else if let Some(entry) = entry {
+                self.committed.push(entry);
+            }
         }
     }
 
     fn on_leadership(&mut self, epoch: LeaderEpoch, leader: Option<NodeId>) {
-        let newer = self.announced.is_none_or(|(last_epoch, last_leader)| {
-            epoch > last_epoch || (epoch == last_epoch && last_leader.is_none())
-        });
-        self.check(
-            newer && self.announced != Some((epoch, leader)),
-            "3: an epoch is announced once, and again only to name its leader",
-        );
-        self.announced = Some((epoch, leader));
-        self.leader_epoch = (leader == Some(self.node)).then_some(epoch);
-        if self.leader_epoch.is_some() {
+        if let Some((last_epoch, last_leader)) = self.announced {
+            let names_the_leader = epoch == last_epoch && last_leader.is_none() && leader.is_some();
             self.check(
-                self.last_led_epoch.is_none_or(|last_led| last_led < epoch),
-                "3: an epoch is never led twice, even across restarts",
+                epoch > last_epoch || names_the_leader,
+                "3: an epoch is announced once, and again only to name its leader",
             );
-            self.check(
-                self.synced_log.hard_state().epoch >= epoch,
-                "1: an epoch must be synced before the node leads it",
-            );
-            let required_commit = self.recovered_end.max(Offset(self.committed.len() as u64));
-            self.check(self.next_commit >= required_commit, "4: leadership is announced after every earlier commit");
-            self.last_led_epoch = self.leader_epoch;
         }
+        self.announced = Some((epoch, leader));
+        if leader == Some(self.node) {
+            self.leader_epoch = Some(epoch);
+            self.check_election(epoch);
+            self.last_led_epoch = Some(epoch);
+        } else {
+            self.leader_epoch = None;
+        }
+    }
+
+    /// Checks that this node may become the leader of `epoch`.
+    fn check_election(&self, epoch: LeaderEpoch) {
+        if let Some(last_led_epoch) = self.last_led_epoch {
+            self.check(last_led_epoch < epoch, "3: an epoch is never led twice, even across restarts");
+        }
+        self.check(self.synced_log.hard_state().epoch >= epoch, "1: an epoch must be synced before the node leads it");
+        let required_commit = self.recovered_end.max(Offset(self.committed.len() as u64));
+        self.check(self.next_commit >= required_commit, "4: leadership is announced after every earlier commit");
     }
 
     /// Makes some pending writes durable. Then either notifies the engine or, sometimes, crashes without notifying it.
@@ -241,15 +252,23 @@ impl<'a> Harness<'a> {
         self.disk.extend(RaftRecord::from_persist(persist).map(|record| record.encode()));
     }
 
+    /// Returns the sequence number of the oldest pending write, or of the next write if none is pending.
+    fn first_unsynced_seq(&self) -> u64 {
+        match self.pending_writes.front() {
+            Some(persist) => persist.seq.0,
+            None => self.seq.0 + 1,
+        }
+    }
+
     /// Reports the latest synced write, even if it has already been reported.
     fn report_synced(&mut self) {
-        let first_unsynced = self.pending_writes.front().map_or(self.seq.0 + 1, |persist| persist.seq.0);
+        let first_unsynced = self.first_unsynced_seq();
         self.engine.on_synced(PersistSeq(first_unsynced - 1));
     }
 
     /// Delivers an earlier sync notification out of order.
     fn report_stale_sync(&mut self) {
-        let first_unsynced = self.pending_writes.front().map_or(self.seq.0 + 1, |persist| persist.seq.0);
+        let first_unsynced = self.first_unsynced_seq();
         let stale_seq = self.random.below(first_unsynced);
         self.engine.on_synced(PersistSeq(stale_seq));
         self.handle_outputs();
@@ -260,7 +279,8 @@ impl<'a> Harness<'a> {
         let message: Vec<u8> = (0..length).map(|_| self.random.below(256).to_le_bytes()[0]).collect();
         let before = format!("{:?}", self.engine.status());
         // The engine may reject a message from an unknown node or ignore it as stale, but its state must not change.
-        drop(self.engine.step(NodeId(self.node.0.wrapping_add(1)), &message));
+        let unknown_node = NodeId(self.node.0.wrapping_add(1));
+        let _ = self.engine.step(unknown_node, &message);
         self.check(
             before == format!("{:?}", self.engine.status()),
             "6: a malformed peer message must not change the state",
@@ -276,8 +296,12 @@ impl<'a> Harness<'a> {
 
     fn snapshot(&mut self) {
         let committed = self.next_commit.0.saturating_sub(self.synced_log.start_index().0);
+        if committed == 0 {
+            return;
+        }
         let index = Offset(self.synced_log.start_index().0 + self.random.below(committed));
-        let Some(entry_id) = self.synced_log.entry(index).filter(|_| committed > 0).map(Entry::id) else { return };
+        let Some(entry) = self.synced_log.entry(index) else { return };
+        let entry_id = entry.id();
         self.record_snapshot(entry_id);
         if self.pending_writes.is_empty() && self.random.one_in(2) {
             self.disk = self.synced_log.records().map(|record| record.encode()).collect();
@@ -295,7 +319,8 @@ impl<'a> Harness<'a> {
 
     fn resign_or_fail(&mut self) {
         if self.random.one_in(3) {
-            return self.inject_storage_fault();
+            self.inject_storage_fault();
+            return;
         }
         if let Some(epoch) = self.leader_epoch {
             self.engine.resign(LeaderEpoch(epoch.0 - 1), None);
@@ -329,10 +354,16 @@ impl<'a> Harness<'a> {
         self.restart();
     }
 
+    fn replay_disk(&self) -> Result<RaftLog, String> {
+        let mut loader = RaftLogLoader::default();
+        for record in &self.disk {
+            loader.replay_record(record)?;
+        }
+        loader.finish()
+    }
+
     fn restart(&mut self) {
-        let mut replay = RaftLogLoader::default();
-        let result = self.disk.iter().try_for_each(|record| replay.replay_record(record));
-        let raft_log = result.and_then(|()| replay.finish());
+        let raft_log = self.replay_disk();
         self.check(raft_log.is_ok(), &format!("the engine's writes must be replayable: {raft_log:?}"));
         self.synced_log = raft_log.unwrap_or_default();
         self.check(
@@ -347,7 +378,8 @@ impl<'a> Harness<'a> {
         self.recovered_end = self.synced_log.end_index();
         self.leader_epoch = None;
         self.announced = None;
-        self.engine = (self.restore)(&self.synced_log, self.random.below(u64::MAX));
+        let engine_seed = self.random.below(u64::MAX);
+        self.engine = (self.restore)(&self.synced_log, engine_seed);
     }
 
     fn check_status(&mut self) {
@@ -372,7 +404,10 @@ impl<'a> Harness<'a> {
             "a single voter must become leader when there are no faults",
         );
         self.propose();
-        let end = self.proposed.back().map_or(Offset::ZERO, |last| last.index.plus(1));
+        let end = match self.proposed.back() {
+            Some(last) => last.index.plus(1),
+            None => Offset::ZERO,
+        };
         self.run_until(|harness| harness.next_commit >= end, "7: proposals must be committed when there are no faults");
         self.check(self.proposed.is_empty(), "7: proposals must be persisted when there are no faults");
     }

@@ -63,6 +63,15 @@ fn create(storage: &dyn Storage, path: &Path, content: &[u8]) -> Arc<dyn Storage
     file
 }
 
+fn create_and_close(storage: &dyn Storage, path: &Path, content: &[u8]) {
+    let file = create(storage, path, content);
+    drop(file);
+}
+
+fn length(file: &dyn StorageFile) -> u64 {
+    file.len().expect("reading the file length failed")
+}
+
 fn write(file: &dyn StorageFile, position: u64, content: &[u8]) {
     file.write(position, &[IoSlice::new(content)]).expect("write failed");
 }
@@ -82,11 +91,28 @@ fn list_names(storage: &dyn Storage, directory: &Path) -> Vec<String> {
     storage.list(directory).expect("list failed").into_iter().map(|entry| entry.name).collect()
 }
 
+/// Bytes that a read has returned, with a copy to detect whether they change later.
+struct EarlierRead {
+    bytes: Bytes,
+    copy: Vec<u8>,
+}
+
+impl EarlierRead {
+    fn new(bytes: Bytes) -> Self {
+        let copy = bytes.to_vec();
+        Self { bytes, copy }
+    }
+
+    fn is_unchanged(&self) -> bool {
+        self.bytes == self.copy
+    }
+}
+
 fn create_and_open(storage: &dyn Storage, directory: &Path) {
     let path = directory.join("file");
     assert_fails(storage.open(&path, CAPACITY), ErrorKind::NotFound, "opening a missing file");
     let created = storage.create(&path, CAPACITY).expect("create failed");
-    assert_eq!(created.len().expect("reading the file length failed"), 0, "a new file should be empty");
+    assert_eq!(length(&*created), 0, "a new file should be empty");
     assert!(created.is_empty().expect("reading the file length failed"));
     write(&*created, 0, b"content");
     assert!(!created.is_empty().expect("reading the file length failed"));
@@ -105,7 +131,7 @@ fn create_and_open(storage: &dyn Storage, directory: &Path) {
 fn directories(storage: &dyn Storage, directory: &Path) {
     let inner = directory.join("inner");
     storage.create_directory(&inner).expect("create_directory failed");
-    drop(create(storage, &inner.join("file"), b"1"));
+    create_and_close(storage, &inner.join("file"), b"1");
     storage.create_directory(&inner).expect("creating an existing directory should succeed");
     assert_eq!(list_names(storage, &inner), ["file"], "creating an existing directory should keep its contents");
     assert_fails(
@@ -121,9 +147,9 @@ fn directories(storage: &dyn Storage, directory: &Path) {
 fn list_and_modified(storage: &dyn Storage, directory: &Path) {
     assert_eq!(storage.list(directory).expect("list failed"), [], "the test directory should start empty");
     let file = create(storage, &directory.join("b"), b"12345");
-    drop(create(storage, &directory.join("a.c"), b""));
+    create_and_close(storage, &directory.join("a.c"), b"");
     storage.create_directory(&directory.join("a")).expect("create failed");
-    drop(create(storage, &directory.join("a/inner"), b"1"));
+    create_and_close(storage, &directory.join("a/inner"), b"1");
     let entries = storage.list(directory).expect("list failed");
     let listing: Vec<_> = entries.iter().map(|e| (e.name.as_str(), e.len, e.is_directory)).collect();
     assert_eq!(
@@ -152,15 +178,17 @@ fn list_and_modified(storage: &dyn Storage, directory: &Path) {
 }
 
 fn remove_directory(storage: &dyn Storage, directory: &Path) {
-    let (inner, file) = (directory.join("inner"), directory.join("inner/file"));
+    let inner = directory.join("inner");
+    let path = directory.join("inner/file");
     storage.create_directory(&inner).expect("create failed");
-    drop(storage.create(&file, 0).expect("create failed"));
+    let file = storage.create(&path, 0).expect("create failed");
+    drop(file);
     assert_fails(
         storage.remove_directory(&inner),
         ErrorKind::DirectoryNotEmpty,
         "removing a directory that is not empty",
     );
-    storage.remove(&file).expect("remove failed");
+    storage.remove(&path).expect("remove failed");
     storage.remove_directory(&inner).expect("remove failed");
     assert_fails(storage.remove_directory(&inner), ErrorKind::NotFound, "removing a missing directory");
     storage.create_directory(&inner).expect("recreating a removed directory failed");
@@ -168,23 +196,25 @@ fn remove_directory(storage: &dyn Storage, directory: &Path) {
 }
 
 fn remove_and_rename_by_name(storage: &dyn Storage, directory: &Path) {
-    let [from, to] = ["from", "to"].map(|name| directory.join(name));
-    drop(create(storage, &from, b"new"));
-    drop(create(storage, &to, b"old content"));
+    let from = directory.join("from");
+    let to = directory.join("to");
+    create_and_close(storage, &from, b"new");
+    create_and_close(storage, &to, b"old content");
     storage.rename(&from, &to).expect("rename failed");
     assert_eq!(list_names(storage, directory), ["to"], "rename should replace the destination");
     assert_eq!(read(&*storage.open(&to, 0).expect("open failed")), "new");
     assert_fails(storage.rename(&from, &to), ErrorKind::NotFound, "renaming a missing file");
     storage.remove(&to).expect("remove failed");
-    assert_eq!(list_names(storage, directory), [""; 0]);
+    assert_eq!(list_names(storage, directory), Vec::<String>::new());
     assert_fails(storage.remove(&to), ErrorKind::NotFound, "removing a missing file");
-    drop(create(storage, &to, b"again"));
+    create_and_close(storage, &to, b"again");
 }
 
 fn hard_links(storage: &dyn Storage, directory: &Path) {
     let inner = directory.join("inner");
     storage.create_directory(&inner).expect("create failed");
-    let (path, second) = (directory.join("file"), inner.join("second"));
+    let path = directory.join("file");
+    let second = inner.join("second");
     let file = create(storage, &path, b"0123456789");
     storage.link(&path, &second).expect("link failed");
     assert_fails(storage.link(&path, &second), ErrorKind::AlreadyExists, "linking to an existing path");
@@ -227,19 +257,22 @@ fn locks(storage: &dyn Storage, directory: &Path) {
     assert_fails(lock(LockMode::Exclusive), ErrorKind::WouldBlock, "taking a second exclusive lock");
     assert_fails(lock(LockMode::Shared), ErrorKind::WouldBlock, "taking a shared lock while an exclusive lock is held");
     drop(exclusive);
-    let shared = [LockMode::Shared, LockMode::Shared].map(|mode| lock(mode).expect("shared locks should not conflict"));
+    let first_shared = lock(LockMode::Shared).expect("shared locks should not conflict");
+    let second_shared = lock(LockMode::Shared).expect("shared locks should not conflict");
     assert_fails(
         lock(LockMode::Exclusive),
         ErrorKind::WouldBlock,
         "taking an exclusive lock while shared locks are held",
     );
-    drop(shared);
+    drop(first_shared);
+    drop(second_shared);
     let old_lock = lock(LockMode::Exclusive).expect("dropping a lock should release it");
     storage.remove(&path).expect("removing a held lock file failed");
     assert_fails(lock(LockMode::Exclusive), ErrorKind::WouldBlock, "locking after the held lock file was removed");
     assert_fails(lock(LockMode::Shared), ErrorKind::WouldBlock, "sharing a lock after its held file was removed");
     drop(old_lock);
-    drop(lock(LockMode::Exclusive).expect("lock should recreate a removed lock file"));
+    let new_lock = lock(LockMode::Exclusive).expect("lock should recreate a removed lock file");
+    drop(new_lock);
     let result = storage.lock(&directory.join("none/.lock"), LockMode::Exclusive);
     assert_fails(result, ErrorKind::NotFound, "locking in a missing directory");
 }
@@ -253,7 +286,7 @@ fn write_and_read_back(storage: &dyn Storage, directory: &Path) {
     let file = create(storage, &directory.join("file"), b"");
     write(&*file, 0, b"0123");
     write(&*file, 4, b"456789");
-    assert_eq!(file.len().expect("reading the file length failed"), 10);
+    assert_eq!(length(&*file), 10);
     let read_range = |range| file.read(range).expect("read failed");
     assert_eq!(read_range(0..10), "0123456789");
     assert_eq!(read_range(3..5), "34");
@@ -271,8 +304,8 @@ fn write_and_read_back(storage: &dyn Storage, directory: &Path) {
 
 fn vectored_write(storage: &dyn Storage, directory: &Path) {
     let file = create(storage, &directory.join("file"), b">");
-    let pieces: Vec<Vec<u8>> =
-        [3, 0, 70_000, 1, 40_000, 40_000, 9].iter().zip(b'a'..).map(|(n, b)| vec![b; *n]).collect();
+    let sizes = [3, 0, 70_000, 1, 40_000, 40_000, 9];
+    let pieces: Vec<Vec<u8>> = sizes.into_iter().zip(b'a'..).map(|(size, byte)| vec![byte; size]).collect();
     let slices: Vec<_> = pieces.iter().map(|piece| IoSlice::new(piece)).collect();
     file.write(1, &slices).expect("vectored write failed");
     assert!(read(&*file)[1..] == pieces.concat()[..], "slices should be written contiguously and in order");
@@ -287,7 +320,8 @@ fn overwrite(storage: &dyn Storage, directory: &Path) {
     write(&*file, 9, b"Zz");
     assert_eq!(read(&*file), "0123XY678Zz");
     assert_eq!(earlier_read, "0123456789", "overwriting changed previously returned bytes");
-    drop((file, earlier_read));
+    drop(file);
+    drop(earlier_read);
     assert_eq!(read(&*storage.open(&path, CAPACITY).expect("open failed")), "0123XY678Zz");
     assert_eq!(list_names(storage, directory), ["file"], "no temporary files should remain");
 }
@@ -295,21 +329,17 @@ fn overwrite(storage: &dyn Storage, directory: &Path) {
 fn extend(storage: &dyn Storage, directory: &Path) {
     let file = create(storage, &directory.join("file"), b"ab");
     file.extend(200_000).expect("extend failed");
-    assert_eq!(file.len().expect("reading the file length failed"), 200_000);
+    assert_eq!(length(&*file), 200_000);
     let extended = read(&*file);
     assert!(extended[..2] == b"ab"[..] && extended[2..].iter().all(|byte| *byte == 0), "extend should append zeros");
     file.extend(10).expect("extending to a smaller length should be a no-op");
-    assert_eq!(file.len().expect("reading the file length failed"), 200_000);
+    assert_eq!(length(&*file), 200_000);
     write(&*file, 2, b"cd");
     write(&*file, 1000, b"ef");
     assert!(extended[2..].iter().all(|byte| *byte == 0), "a write changed previously returned zeros");
     assert_eq!(file.read(0..6).expect("read failed"), "abcd\0\0".as_bytes());
     assert_eq!(file.read(999..1003).expect("read failed"), "\0ef\0".as_bytes());
-    assert_eq!(
-        file.len().expect("reading the file length failed"),
-        200_000,
-        "a write into preallocated space should not grow the file"
-    );
+    assert_eq!(length(&*file), 200_000, "a write into preallocated space should not grow the file");
     file.sync().expect("sync failed");
     file.truncate(4).expect("truncating preallocated space failed");
     assert_eq!(read(&*file), "abcd");
@@ -321,10 +351,11 @@ fn truncate(storage: &dyn Storage, directory: &Path) {
     let path = directory.join("file");
     let file = create(storage, &path, &vec![7; 100_000]);
     file.truncate(200_000).expect("truncating to a larger length should be a no-op");
-    assert_eq!(file.len().expect("reading the file length failed"), 100_000);
+    assert_eq!(length(&*file), 100_000);
     let earlier_read = file.read(50_000..100_000).expect("read failed");
     file.truncate(10).expect("truncate failed");
-    assert_eq!((file.len().expect("reading the file length failed"), read(&*file)), (10, Bytes::from_static(&[7; 10])));
+    assert_eq!(length(&*file), 10);
+    assert_eq!(read(&*file), Bytes::from_static(&[7; 10]));
     assert!(
         earlier_read.len() == 50_000 && earlier_read.iter().all(|byte| *byte == 7),
         "truncate changed previously returned bytes"
@@ -333,26 +364,35 @@ fn truncate(storage: &dyn Storage, directory: &Path) {
     write(&*file, 10, &vec![8; 90_000]);
     assert!(earlier_read.iter().all(|byte| *byte == 7), "a write after truncate changed previously returned bytes");
     let reread = read(&*file);
-    assert!(reread[..10] == [7; 10] && reread[10..].iter().all(|byte| *byte == 8) && reread.len() == 90_010);
+    assert_eq!(reread[..10], [7; 10]);
+    assert!(reread[10..].iter().all(|byte| *byte == 8));
+    assert_eq!(reread.len(), 90_010);
     file.truncate(0).expect("truncating to zero failed");
-    assert!(file.is_empty().expect("reading the file length failed") && read(&*file).is_empty());
+    assert!(file.is_empty().expect("reading the file length failed"));
+    assert!(read(&*file).is_empty());
     file.sync().expect("sync failed");
-    drop((file, earlier_read, reread));
-    assert_eq!(storage.open(&path, CAPACITY).expect("open failed").len().expect("reading the file length failed"), 0);
+    drop(file);
+    drop(earlier_read);
+    drop(reread);
+    assert_eq!(length(&*storage.open(&path, CAPACITY).expect("open failed")), 0);
     assert_eq!(list_names(storage, directory), ["file"], "no temporary files should remain");
 }
 
 fn rename_open_file(storage: &dyn Storage, directory: &Path) {
-    let [first, second, third] = ["1", "2", "3"].map(|name| directory.join(name));
+    let first = directory.join("1");
+    let second = directory.join("2");
+    let third = directory.join("3");
     let file = create(storage, &first, b"content");
     let earlier_read = read(&*file);
     file.rename(&second).expect("rename failed");
     assert_eq!(list_names(storage, directory), ["2"]);
     write(&*file, 7, b"!");
-    drop(create(storage, &third, b"in the way"));
+    create_and_close(storage, &third, b"in the way");
     file.rename(&third).expect("renaming over an existing file failed");
     assert_eq!(list_names(storage, directory), ["3"]);
-    assert_eq!((earlier_read, read(&*file)), (Bytes::from("content"), Bytes::from("content!")));
+    assert_eq!(read(&*file), "content!");
+    assert_eq!(earlier_read, "content");
+    drop(earlier_read);
     file.truncate(1).expect("truncate after rename failed");
     file.sync().expect("sync failed");
     assert_eq!(list_names(storage, directory), ["3"]);
@@ -364,7 +404,7 @@ fn rename_open_file(storage: &dyn Storage, directory: &Path) {
 
     storage.remove(&third).expect("remove failed");
     assert_fails(file.rename(&first), ErrorKind::NotFound, "renaming a removed file");
-    drop(create(storage, &third, b"another"));
+    create_and_close(storage, &third, b"another");
     assert!(file.rename(&first).is_err(), "a stale handle should not rename a new file at the same path");
     assert_eq!(list_names(storage, directory), ["3", "inner"]);
 }
@@ -374,7 +414,7 @@ fn removed_while_open(storage: &dyn Storage, directory: &Path) {
     let file = create(storage, &path, b"content");
     let earlier_read = read(&*file);
     storage.remove(&path).expect("remove failed");
-    assert_eq!(list_names(storage, directory), [""; 0]);
+    assert_eq!(list_names(storage, directory), Vec::<String>::new());
     match file.read(0..7) {
         Ok(bytes) => assert_eq!(bytes, "content"),
         Err(error) => assert_eq!(error.kind(), ErrorKind::NotFound),
@@ -387,9 +427,9 @@ fn removed_while_open(storage: &dyn Storage, directory: &Path) {
 
 fn returned_bytes_are_immutable(storage: &dyn Storage, directory: &Path) {
     let file = create(storage, &directory.join("file"), b"");
-    let mut earlier_reads: Vec<(Bytes, Vec<u8>)> = Vec::new();
+    let mut earlier_reads = Vec::new();
     for round in 0..40_u8 {
-        let len = file.len().expect("reading the file length failed");
+        let len = length(&*file);
         match round % 5 {
             0 | 1 => write(&*file, len, &vec![round; 5000]),
             2 => file.extend(len + 3000).expect("extend failed"),
@@ -397,14 +437,14 @@ fn returned_bytes_are_immutable(storage: &dyn Storage, directory: &Path) {
             _ => write(&*file, len / 2, &vec![round; 1000]),
         }
         let bytes = read(&*file);
-        earlier_reads.push((bytes.clone(), bytes.to_vec()));
-        earlier_reads.push((bytes.slice(bytes.len() / 3..), bytes[bytes.len() / 3..].to_vec()));
+        earlier_reads.push(EarlierRead::new(bytes.clone()));
+        earlier_reads.push(EarlierRead::new(bytes.slice(bytes.len() / 3..)));
         if round % 7 == 0 {
             file.sync().expect("sync failed");
             earlier_reads.remove(0);
         }
         assert!(
-            earlier_reads.iter().all(|(borrowed, copy)| borrowed == copy),
+            earlier_reads.iter().all(EarlierRead::is_unchanged),
             "previously returned bytes changed in round {round}"
         );
     }
@@ -441,11 +481,7 @@ fn reopen_file(storage: &dyn Storage, directory: &Path) {
     let earlier_read = read(&*file);
     drop(file);
     let file = storage.open(&path, CAPACITY).expect("open failed");
-    assert_eq!(
-        file.len().expect("reading the file length failed"),
-        1000,
-        "the length should include preallocated space"
-    );
+    assert_eq!(length(&*file), 1000, "the length should include preallocated space");
     file.truncate(5).expect("truncate failed");
     file.sync().expect("syncing the writes of an earlier handle failed");
     write(&*file, 5, b" second");
@@ -488,7 +524,9 @@ fn concurrent_readers_and_writer(storage: &dyn Storage, directory: &Path) {
     let reads = AtomicU64::new(0);
     thread::scope(|scope| {
         for seed in 0..3 {
-            let (file, progress, reads) = (&*file, &progress, &reads);
+            let file = &*file;
+            let progress = &progress;
+            let reads = &reads;
             scope.spawn(move || run_reader(file, progress, reads, seed));
         }
         let writer = scope.spawn(|| run_writer(&*file, directory, &progress));
@@ -526,7 +564,7 @@ fn run_writer(file: &dyn StorageFile, directory: &Path, progress: &WriterProgres
 }
 
 fn run_reader(file: &dyn StorageFile, progress: &WriterProgress, reads: &AtomicU64, seed: u64) {
-    let mut earlier_reads: VecDeque<(Bytes, Vec<u8>)> = VecDeque::new();
+    let mut earlier_reads = VecDeque::new();
     let mut count = 0_u64;
     while !progress.done.load(Ordering::Acquire) || count == 0 {
         count += 1;
@@ -539,49 +577,60 @@ fn run_reader(file: &dyn StorageFile, progress: &WriterProgress, reads: &AtomicU
             assert!(bytes.len() as u64 >= end, "read is missing published bytes");
             check_records(&bytes[..usize::try_from(end).expect("the file size fits in usize")]);
         }
-        let copy = bytes.to_vec();
-        earlier_reads.push_back((bytes, copy));
+        earlier_reads.push_back(EarlierRead::new(bytes));
         if earlier_reads.len() > 4 {
-            let (borrowed, copy) = earlier_reads.pop_front().expect("the queue is not empty");
-            assert!(borrowed == copy, "previously returned bytes changed");
+            let oldest = earlier_reads.pop_front().expect("the queue is not empty");
+            assert!(oldest.is_unchanged(), "previously returned bytes changed");
         }
     }
-    assert!(earlier_reads.iter().all(|(borrowed, copy)| borrowed == copy), "previously returned bytes changed");
+    assert!(earlier_reads.iter().all(EarlierRead::is_unchanged), "previously returned bytes changed");
     reads.fetch_add(count, Ordering::Relaxed);
 }
 
 /// Runs three threads that each write two files and read the others' files. An implementation that limits open
 /// descriptors then has to close files that other threads are using.
 fn concurrent_writers(storage: &dyn Storage, directory: &Path) {
-    const CHUNK_BYTES: usize = 5_000;
     let files: Vec<_> = (0..6).map(|index| create(storage, &directory.join(format!("{index}.0")), b"")).collect();
     let ends: Vec<AtomicU64> = files.iter().map(|_| AtomicU64::new(0)).collect();
     thread::scope(|scope| {
         for thread_index in 0..3 {
-            let (files, ends) = (&files, &ends);
-            scope.spawn(move || {
-                for round in 0..60 {
-                    let index = thread_index + 3 * (round % 2);
-                    let (file, byte) = (&*files[index], u8::try_from(index).expect("the file index fits in u8"));
-                    let end = ends[index].load(Ordering::Relaxed);
-                    write(file, end, &[byte; CHUNK_BYTES]);
-                    ends[index].store(end + CHUNK_BYTES as u64, Ordering::Release);
-                    if round % 5 == 0 {
-                        file.sync().expect("sync failed");
-                    }
-                    if round % 7 == 0 {
-                        file.rename(&directory.join(format!("{index}.{round}"))).expect("rename failed");
-                    }
-                    let other = (thread_index + round) % files.len();
-                    let end = ends[other].load(Ordering::Acquire);
-                    let bytes = files[other].read(end / 2..end).expect("read failed");
-                    assert_eq!(bytes.len() as u64, end - end / 2);
-                    assert!(bytes.iter().all(|byte| usize::from(*byte) == other), "read returned another file's data");
-                }
-            });
+            let files = &files;
+            let ends = &ends;
+            scope.spawn(move || write_own_files_and_read_others(thread_index, files, ends, directory));
         }
     });
     for (file, end) in files.iter().zip(&ends) {
-        assert_eq!(file.len().expect("reading the file length failed"), end.load(Ordering::Relaxed));
+        assert_eq!(length(&**file), end.load(Ordering::Relaxed));
+    }
+}
+
+/// Runs one thread of [`concurrent_writers`]. Each file is filled with its own index, and `ends` holds the number of
+/// bytes written to it.
+fn write_own_files_and_read_others(
+    thread_index: usize,
+    files: &[Arc<dyn StorageFile>],
+    ends: &[AtomicU64],
+    directory: &Path,
+) {
+    const CHUNK_BYTES: usize = 5_000;
+    for round in 0..60 {
+        let index = thread_index + 3 * (round % 2);
+        let file = &*files[index];
+        let byte = u8::try_from(index).expect("the file index fits in u8");
+        let end = ends[index].load(Ordering::Relaxed);
+        write(file, end, &[byte; CHUNK_BYTES]);
+        ends[index].store(end + CHUNK_BYTES as u64, Ordering::Release);
+        if round % 5 == 0 {
+            file.sync().expect("sync failed");
+        }
+        if round % 7 == 0 {
+            file.rename(&directory.join(format!("{index}.{round}"))).expect("rename failed");
+        }
+
+        let other = (thread_index + round) % files.len();
+        let end = ends[other].load(Ordering::Acquire);
+        let bytes = files[other].read(end / 2..end).expect("read failed");
+        assert_eq!(bytes.len() as u64, end - end / 2);
+        assert!(bytes.iter().all(|byte| usize::from(*byte) == other), "read returned another file's data");
     }
 }

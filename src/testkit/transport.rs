@@ -58,21 +58,25 @@ fn recv_times_out(network: &Network) {
 fn frames_reach_only_their_destination(network: &Network) {
     let mut checker = DeliveryChecker::new(network);
     network[0].send(UNKNOWN_NODE, vec![0].into());
-    for (tag, (from, to)) in (1..).zip([(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)]) {
+    let links = [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)];
+    for (tag, (from, to)) in (1..).zip(links) {
         checker.deliver(from, to, &vec![tag].into());
     }
 }
 
 fn frames_of_all_sizes_arrive_unaltered(network: &Network) {
     let mut checker = DeliveryChecker::new(network);
-    let pattern = Bytes::from((0..251).collect::<Vec<u8>>().repeat(5000)).slice(..1 << 20);
+    let period: Vec<u8> = (0..251).collect();
+    let pattern = Bytes::from(period.repeat(5000)).slice(..1 << 20);
     for len in [1, 255, 256, 1500, 65_535, 65_536, pattern.len()] {
         let chunks = vec![pattern.slice(..len / 3), Bytes::new(), pattern.slice(len / 3..len)];
         checker.deliver(0, 1, &Frame::new(chunks));
     }
     // This frame has more chunks than one vectored write accepts.
-    checker.deliver(0, 1, &Frame::new((0..3000).map(|index| pattern.slice(index..=index)).collect()));
-    checker.deliver(0, 1, &Frame::new(vec![pattern.clone(); MAX_FRAME_BYTES / pattern.len()]));
+    let one_byte_chunks = (0..3000).map(|index| pattern.slice(index..=index)).collect();
+    checker.deliver(0, 1, &Frame::new(one_byte_chunks));
+    let largest_frame = Frame::new(vec![pattern.clone(); MAX_FRAME_BYTES / pattern.len()]);
+    checker.deliver(0, 1, &largest_frame);
 }
 
 fn concurrent_frames_are_not_interleaved(network: &Network) {
@@ -83,7 +87,11 @@ fn concurrent_frames_are_not_interleaved(network: &Network) {
         thread::scope(|scope| {
             for &tag in &missing {
                 let frame = Frame::new(vec![vec![tag; 100].into(); 10]);
-                scope.spawn(move || (0..20).for_each(|_| network[0].send(NODES[1], frame.clone())));
+                scope.spawn(move || {
+                    for _ in 0..20 {
+                        network[0].send(NODES[1], frame.clone());
+                    }
+                });
             }
             while let Some((_, frame)) = network[1].recv(SHORT_WAIT) {
                 let bytes = frame.to_bytes();
@@ -115,8 +123,13 @@ fn closed_peer_does_not_affect_others(network: &Network) {
 /// Compares received frames with those that were sent.
 struct DeliveryChecker<'a> {
     network: &'a Network,
-    /// The sender, destination and contents of each frame.
-    sent: Vec<(NodeId, NodeId, Frame)>,
+    sent: Vec<SentFrame>,
+}
+
+struct SentFrame {
+    from: NodeId,
+    to: NodeId,
+    frame: Frame,
 }
 
 impl<'a> DeliveryChecker<'a> {
@@ -126,7 +139,7 @@ impl<'a> DeliveryChecker<'a> {
 
     /// Sends `frame` repeatedly until it arrives. Its contents must differ from those of all earlier frames.
     fn deliver(&mut self, from: usize, to: usize, frame: &Frame) {
-        self.sent.push((NODES[from], NODES[to], frame.clone()));
+        self.sent.push(SentFrame { from: NODES[from], to: NODES[to], frame: frame.clone() });
         let deadline = SystemClock.monotonic().after(DELIVERY_TIMEOUT);
         let mut wait = SHORT_WAIT;
         loop {
@@ -134,10 +147,10 @@ impl<'a> DeliveryChecker<'a> {
             self.network[from].send(NODES[to], frame.clone());
             while let Some((sender, received)) = self.network[to].recv(wait) {
                 let bytes = received.to_bytes();
-                let index = self.sent.iter().position(|(.., sent)| has_contents(sent, &bytes));
+                let index = self.sent.iter().position(|sent| has_contents(&sent.frame, &bytes));
                 let index = index.expect("rule 1: received a frame that was altered or never sent to a known node");
-                let (source, destination, _) = self.sent[index];
-                assert_eq!((sender, NODES[to]), (source, destination), "rule 2: wrong sender or destination");
+                let sent = &self.sent[index];
+                assert_eq!((sender, NODES[to]), (sent.from, sent.to), "rule 2: wrong sender or destination");
                 if index + 1 == self.sent.len() {
                     return;
                 }
@@ -148,7 +161,12 @@ impl<'a> DeliveryChecker<'a> {
 }
 
 fn has_contents(frame: &Frame, bytes: &[u8]) -> bool {
-    frame.chunks().iter().try_fold(bytes, |rest, chunk| rest.strip_prefix(&chunk[..])).is_some_and(<[u8]>::is_empty)
+    let mut remaining = bytes;
+    for chunk in frame.chunks() {
+        let Some(rest) = remaining.strip_prefix(&chunk[..]) else { return false };
+        remaining = rest;
+    }
+    remaining.is_empty()
 }
 
 fn check_deadline(deadline: MonotonicTime) {

@@ -119,7 +119,7 @@ const BOOLEAN: &[(&str, bool)] = &[("true", true), ("false", false)];
 /// A search for one key in several tables. The first table that has the key decides the outcome.
 #[must_use]
 pub(crate) struct Lookup<'a> {
-    /// What is being configured, such as "topic".
+    /// The kind of object being configured, such as "topic".
     kind: &'static str,
     key: &'a str,
     value: &'a str,
@@ -149,7 +149,9 @@ impl<'a> Lookup<'a> {
     pub(crate) fn unsupported(mut self, table: &[Unsupported]) -> Self {
         for Unsupported { keys, reason } in table {
             for &(key, accepted) in *keys {
-                self.valid_keys.extend(accepted.map(|_| key));
+                if accepted.is_some() {
+                    self.valid_keys.push(key);
+                }
                 let is_match = if key.ends_with('.') { self.key.starts_with(key) } else { key == self.key };
                 if self.outcome.is_some() || !is_match {
                     continue;
@@ -169,12 +171,25 @@ impl<'a> Lookup<'a> {
 
     /// Returns the outcome, or an error that names the closest valid key if no table had the key.
     pub(crate) fn finish(self) -> Result<()> {
-        self.outcome.unwrap_or_else(|| {
-            let normalized = self.key.to_ascii_lowercase().replace(['_', '-'], ".");
-            let scored = self.valid_keys.into_iter().map(|key| (similarity(&normalized, key), key));
-            let closest = scored.reduce(|best, next| if next.0 > best.0 { next } else { best }).unwrap_or_default().1;
-            Err(Error::UnknownSetting { kind: self.kind, name: self.key.to_owned(), closest })
-        })
+        if let Some(outcome) = self.outcome {
+            return outcome;
+        }
+        Err(Error::UnknownSetting { kind: self.kind, name: self.key.to_owned(), closest: self.closest_valid_key() })
+    }
+
+    /// Returns the valid key that is most similar to the requested one. The first one wins a tie.
+    fn closest_valid_key(&self) -> &'static str {
+        let normalized = self.key.to_ascii_lowercase().replace(['_', '-'], ".");
+        let mut closest = "";
+        let mut best_score = f64::NEG_INFINITY;
+        for &key in &self.valid_keys {
+            let score = similarity(&normalized, key);
+            if score > best_score {
+                closest = key;
+                best_score = score;
+            }
+        }
+        closest
     }
 }
 
@@ -193,10 +208,11 @@ pub(crate) fn set<T>(field: &mut T, value: ParseResult<T>) -> ParseResult<()> {
 }
 
 pub(crate) fn parse_enum<T: Copy>(variants: &[(&'static str, T)], text: &str) -> ParseResult<T> {
-    let found = variants.iter().find(|(name, _)| *name == text).map(|(_, value)| *value);
-    found.ok_or_else(|| {
-        format!("expected one of {:?}, got {text:?}", variants.iter().map(|(name, _)| *name).collect::<Vec<_>>())
-    })
+    if let Some((_, value)) = variants.iter().find(|(name, _)| *name == text) {
+        return Ok(*value);
+    }
+    let names: Vec<_> = variants.iter().map(|(name, _)| *name).collect();
+    Err(format!("expected one of {names:?}, got {text:?}"))
 }
 
 /// Parses `true` or `false`. Like Kafka, this ignores case.
@@ -221,10 +237,14 @@ fn parse_limit(text: &str, unit: &str, unlimited: i64) -> ParseResult<Option<u64
 }
 
 fn parse_duration_limit(text: &str) -> ParseResult<Option<Duration>> {
-    parse_limit(text, "milliseconds", UNLIMITED).map(|ms| ms.map(Duration::from_millis))
+    let millis = parse_limit(text, "milliseconds", UNLIMITED)?;
+    Ok(millis.map(Duration::from_millis))
 }
 
 pub(crate) fn parse_duration(text: &str) -> ParseResult<Duration> {
-    let limit = parse_duration_limit(text).map_err(|_| format!("expected a number of milliseconds, got {text:?}"))?;
-    limit.ok_or_else(|| format!("{text} (unlimited) is not allowed"))
+    match parse_duration_limit(text) {
+        Ok(Some(duration)) => Ok(duration),
+        Ok(None) => Err(format!("{text} (unlimited) is not allowed")),
+        Err(_) => Err(format!("expected a number of milliseconds, got {text:?}")),
+    }
 }

@@ -95,7 +95,8 @@ impl<'de> Deserialize<'de> for Settings {
 /// Deserializes a map with the keys of [`TopicConfig::set`]. See [`Settings`].
 impl<'de> Deserialize<'de> for TopicConfig {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Self::new().set_all(Settings::deserialize(deserializer)?).map_err(de::Error::custom)
+        let settings = Settings::deserialize(deserializer)?;
+        Self::new().set_all(settings).map_err(de::Error::custom)
     }
 }
 
@@ -106,7 +107,9 @@ impl Serialize for TopicConfig {
         // Validate first, because an invalid value may have no exact representation as text.
         self.validate().map_err(ser::Error::custom)?;
         let mut settings = vec![("num.partitions", self.partitions.to_string())];
-        settings.extend(self.replication_factor.map(|replicas| ("replication.factor", replicas.to_string())));
+        if let Some(replicas) = self.replication_factor {
+            settings.push(("replication.factor", replicas.to_string()));
+        }
         settings.extend(self.settings());
         serializer.collect_map(settings)
     }
@@ -177,7 +180,10 @@ impl<'de> Visitor<'de> for ValueVisitor<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
-        let prefix = self.key.map(|key| key + ".").unwrap_or_default();
+        let prefix = match self.key {
+            Some(key) => format!("{key}."),
+            None => String::new(),
+        };
         while let Some(key) = map.next_key::<String>()? {
             map.next_value_seed(ValueVisitor { key: Some(format!("{prefix}{key}")), settings: self.settings })?;
         }

@@ -73,7 +73,8 @@ fn any_change() -> impl Strategy<Value = Change> {
         change(any_variant(HighWatermarkMode::NAMES), TopicConfig::high_watermark_mode),
         change(any_millis(), TopicConfig::flush_interval),
         change((any_millis(), 1..1000_u64), |mut config, (age, records)| {
-            (config.max_unsynced_age, config.max_unsynced_records) = (Some(age), Some(records));
+            config.max_unsynced_age = Some(age);
+            config.max_unsynced_records = Some(records);
             config
         }),
         change(any_millis(), TopicConfig::checkpoint_interval),

@@ -37,17 +37,12 @@ pub(super) const SETTINGS: &[Setting] = &[
     },
     Setting {
         name: "retention.ms",
-        format: |config| Some(config.partition.retention.age.map_or("-1".to_owned(), format_millis)),
-        apply: |config, text| {
-            set(
-                &mut config.partition.retention.age,
-                parse_limit(text, "milliseconds", -1).map(|ms| ms.map(Duration::from_millis)),
-            )
-        },
+        format: |config| Some(format_retention_age(config.partition.retention.age)),
+        apply: |config, text| set(&mut config.partition.retention.age, parse_retention_age(text)),
     },
     Setting {
         name: "retention.bytes",
-        format: |config| Some(config.partition.retention.bytes.map_or("-1".to_owned(), |bytes| bytes.to_string())),
+        format: |config| Some(format_retention_bytes(config.partition.retention.bytes)),
         apply: |config, text| set(&mut config.partition.retention.bytes, parse_limit(text, "bytes", -1)),
     },
     Setting {
@@ -272,14 +267,24 @@ impl TopicConfig {
     #[must_use]
     pub fn settings(&self) -> Vec<(&'static str, String)> {
         let default = Self::new();
-        let differing = SETTINGS.iter().filter(|setting| (setting.format)(self) != (setting.format)(&default));
-        differing.filter_map(|setting| Some((setting.name, (setting.format)(self)?))).collect()
+        let mut settings = Vec::new();
+        for setting in SETTINGS {
+            let Some(value) = (setting.format)(self) else { continue };
+            let default_value = (setting.format)(&default);
+            if default_value.as_ref() != Some(&value) {
+                settings.push((setting.name, value));
+            }
+        }
+        settings
     }
 
     /// Returns text that differs between two configurations if any of their counts or settings do.
     pub(crate) fn fingerprint(&self) -> String {
-        let counts = format!("{} {}", self.partitions, self.replication_factor.unwrap_or(0));
-        self.settings().into_iter().fold(counts, |text, (name, value)| text + "\n" + name + "=" + &value)
+        let mut lines = vec![format!("{} {}", self.partitions, self.replication_factor.unwrap_or(0))];
+        for (name, value) in self.settings() {
+            lines.push(format!("{name}={value}"));
+        }
+        lines.join("\n")
     }
 
     /// Returns every stored setting, with `None` for those that are unset.
@@ -291,7 +296,7 @@ impl TopicConfig {
     #[cfg(feature = "wire")]
     pub(crate) fn fixed_settings() -> impl Iterator<Item = (&'static str, &'static str)> {
         let keys = UNSUPPORTED.iter().chain(COMPRESSION_LEVELS).flat_map(|unsupported| unsupported.keys);
-        keys.filter_map(|&(key, value)| Some((key, value?)))
+        keys.filter_map(|&(key, accepted)| accepted.map(|value| (key, value)))
     }
 
     /// Sets a value by key, in the format used by Kafka's tools and [`TopicConfig::settings`].
@@ -319,8 +324,11 @@ impl TopicConfig {
     /// - [`Error::InvalidConfig`](crate::Error::InvalidConfig) if the value is malformed or not supported. Conflicts
     ///   between settings are detected when the configuration is used.
     pub fn set(mut self, key: &str, value: &str) -> Result<Self> {
-        let lookup = self.look_up_stored(key, value).setters(COUNTS.iter().copied(), &mut self);
-        lookup.unsupported(UNSUPPORTED).unsupported(COMPRESSION_LEVELS).finish()?;
+        self.look_up_stored(key, value)
+            .setters(COUNTS.iter().copied(), &mut self)
+            .unsupported(UNSUPPORTED)
+            .unsupported(COMPRESSION_LEVELS)
+            .finish()?;
         Ok(self)
     }
 
@@ -330,7 +338,11 @@ impl TopicConfig {
     ///
     /// Returns the first error from `set`.
     pub fn set_all(self, settings: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>)>) -> Result<Self> {
-        settings.into_iter().try_fold(self, |config, (key, value)| config.set(key.as_ref(), value.as_ref()))
+        let mut config = self;
+        for (key, value) in settings {
+            config = config.set(key.as_ref(), value.as_ref())?;
+        }
+        Ok(config)
     }
 
     /// Applies a setting that [`Self::settings`] returned. Changes nothing on failure.
@@ -339,18 +351,28 @@ impl TopicConfig {
     }
 
     fn look_up_stored<'a>(&mut self, key: &'a str, value: &'a str) -> Lookup<'a> {
-        Lookup::new("topic", key, value).setters(SETTINGS.iter().map(|setting| (setting.name, setting.apply)), self)
+        let setters = SETTINGS.iter().map(|setting| (setting.name, setting.apply));
+        Lookup::new("topic", key, value).setters(setters, self)
     }
 
     /// Returns the settings in which `requested` differs from `self`, ignoring the partition count.
     pub(crate) fn differences(&self, requested: &Self) -> Vec<ConfigDifference> {
-        let replicas = |config: &Self| config.replication_factor.map(|replicas| replicas.to_string());
-        let compare = |setting, format: &dyn Fn(&Self) -> Option<String>| {
-            let (existing, requested) = (format(self), format(requested));
-            (existing != requested).then_some(ConfigDifference { setting, existing, requested })
-        };
-        let settings = SETTINGS.iter().filter_map(|setting| compare(setting.name, &setting.format));
-        compare("replication.factor", &replicas).into_iter().chain(settings).collect()
+        let mut differences = Vec::new();
+        if self.replication_factor != requested.replication_factor {
+            differences.push(ConfigDifference {
+                setting: "replication.factor",
+                existing: self.replication_factor.map(|replicas| replicas.to_string()),
+                requested: requested.replication_factor.map(|replicas| replicas.to_string()),
+            });
+        }
+        for setting in SETTINGS {
+            let existing = (setting.format)(self);
+            let requested = (setting.format)(requested);
+            if existing != requested {
+                differences.push(ConfigDifference { setting: setting.name, existing, requested });
+            }
+        }
+        differences
     }
 }
 
@@ -370,8 +392,28 @@ fn parse_millis(text: &str) -> ParseResult<Duration> {
     parse_number(text, "milliseconds").map(Duration::from_millis)
 }
 
+fn parse_retention_age(text: &str) -> ParseResult<Option<Duration>> {
+    let millis = parse_limit(text, "milliseconds", -1)?;
+    Ok(millis.map(Duration::from_millis))
+}
+
+fn format_retention_age(age: Option<Duration>) -> String {
+    match age {
+        Some(age) => format_millis(age),
+        None => "-1".to_owned(),
+    }
+}
+
+fn format_retention_bytes(bytes: Option<u64>) -> String {
+    match bytes {
+        Some(bytes) => bytes.to_string(),
+        None => "-1".to_owned(),
+    }
+}
+
 fn format_enum<T: Copy + PartialEq>(variants: &[(&'static str, T)], value: T) -> Option<String> {
-    variants.iter().find(|(_, other)| *other == value).map(|(name, _)| (*name).to_owned())
+    let (name, _) = variants.iter().find(|(_, other)| *other == value)?;
+    Some((*name).to_owned())
 }
 
 fn format_millis(duration: Duration) -> String {
@@ -379,5 +421,8 @@ fn format_millis(duration: Duration) -> String {
 }
 
 fn format_duration_limit(limit: Option<Duration>) -> String {
-    limit.map_or_else(|| UNLIMITED.to_string(), format_millis)
+    match limit {
+        Some(duration) => format_millis(duration),
+        None => UNLIMITED.to_string(),
+    }
 }

@@ -276,7 +276,7 @@ fn dropping_monitor_in_callback_stops_alerts() {
     let shared_monitor = Arc::clone(&monitor);
     let alerts = fixture.alerts.clone();
     let builder = fixture.monitor_builder().on_alert(move |alert| {
-        drop(shared_monitor.lock().take());
+        *shared_monitor.lock() = None;
         alerts.lock().push(alert.clone());
     });
     *monitor.lock() = Some(builder.start().unwrap());

@@ -462,7 +462,8 @@ mod tests {
 
     /// Starts a cluster whose only node is a voter.
     fn voter() -> Arc<Node> {
-        let (node_id, config) = (NodeId(0), ClusterConfig::new("test", [NodeId(0)]));
+        let node_id = NodeId(0);
+        let config = ClusterConfig::new("test", [NodeId(0)]);
         let options = NodeOptions {
             disk_quota: None,
             disk_reserve_bytes: 0,

@@ -210,7 +210,8 @@ mod tests {
 
     #[test]
     fn stale_and_future_leader_epochs_fail_only_their_partitions() {
-        let (id, storage) = (NodeId(1), MemoryStorage::new(1));
+        let id = NodeId(1);
+        let storage = MemoryStorage::new(1);
         let config = ClusterConfig::new("test", [id]);
         let builder = || Log::builder("/log").storage(storage.shared()).background_threads(false);
         builder().format(id, &config).unwrap();

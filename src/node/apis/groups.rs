@@ -146,7 +146,8 @@ mod tests {
 
     #[test]
     fn bad_requests_are_rejected_and_change_nothing() {
-        let (node, id) = (Node::new(Arc::new(ManualClock::default())), TopicId([1; 16]));
+        let node = Node::new(Arc::new(ManualClock::default()));
+        let id = TopicId([1; 16]);
         node.admin()
             .execute("t", AdminCommand::CreateTopic { name: "t".to_owned(), id, config: TopicConfig::new() })
             .unwrap();
@@ -155,7 +156,8 @@ mod tests {
         let commit = |topic_id, epoch, count| {
             let partitions = vec![OffsetCommitRequestPartition::default(); count];
             let topics = vec![OffsetCommitRequestTopic { name: "t".to_owned(), partitions, topic_id }];
-            let (group_id, coordinator_epoch) = ("g".to_owned(), Some(epoch));
+            let group_id = "g".to_owned();
+            let coordinator_epoch = Some(epoch);
             call(&node, &OffsetCommitRequest { group_id, topics, coordinator_epoch, ..OffsetCommitRequest::default() })
         };
         assert!(matches!(commit(None, epoch, 1), Err(Error::InvalidRequest { .. })));

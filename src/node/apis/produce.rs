@@ -21,7 +21,7 @@ use crate::protocol::{
 };
 use crate::types::{NodeId, TopicId};
 
-/// How long a response waits for the remaining batches once the first batch has a result. Batches that are still
+/// The time that a response waits for the remaining batches once the first batch has a result. Batches that are still
 /// pending then fail with a timeout.
 const MAX_RESULT_DELAY: Duration = Duration::from_millis(250);
 
@@ -153,8 +153,8 @@ mod tests {
 
     /// Starts a cluster of one node with the topic `orders`.
     fn start() -> (Log, TopicId) {
-        let (storage, config) =
-            (MemoryStorage::new(1), ClusterConfig::new("test", [NODE]).transaction_topic_partitions(1));
+        let storage = MemoryStorage::new(1);
+        let config = ClusterConfig::new("test", [NODE]).transaction_topic_partitions(1);
         let builder = || Log::builder("/log").storage(storage.shared()).background_threads(false);
         builder().format(NODE, &config).unwrap();
         let log = builder().cluster(NODE, config, InProcessNetwork::new().join(NODE)).open().unwrap();
@@ -177,8 +177,8 @@ mod tests {
         topic_id: TopicId,
         partition_data: Vec<PartitionProduceData>,
     ) -> Result<Vec<Result<Offset>>> {
-        let (node, topic_data) =
-            (log.node(), vec![TopicProduceData { topic_id, partition_data, ..Default::default() }]);
+        let node = log.node();
+        let topic_data = vec![TopicProduceData { topic_id, partition_data, ..Default::default() }];
         let request =
             ProduceRequest { transactional_id: id.map(str::to_owned), acks: -1, timeout: TIMEOUT, topic_data };
         let call = node.router().call(NODE, &request, node.clock().monotonic().after(TIMEOUT));

@@ -153,7 +153,8 @@ mod tests {
 
     #[test]
     fn invalid_partitions_are_rejected() {
-        let (id, long_name) = (Some(TopicId([1; 16])), "t".repeat(1000));
+        let id = Some(TopicId([1; 16]));
+        let long_name = "t".repeat(1000);
         for (name, id, count) in
             [("t", None, 1), (&long_name, id, 1), (STATE_TOPIC, id, 1), ("t", id, MAX_PARTITIONS + 1)]
         {

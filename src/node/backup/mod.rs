@@ -48,7 +48,7 @@ use staging::Staging;
 
 pub use options::{BackupOptions, BackupProgress, BackupReport};
 
-/// How many times a backup tries to make a consistent copy before it fails with `Error::LogChanged`.
+/// The number of times that a backup tries to make a consistent copy before it fails with `Error::LogChanged`.
 const MAX_ATTEMPTS: usize = 100;
 /// The maximum number of dependencies that the three passes may record. Limits their memory to about 200 MiB.
 const MAX_DEPENDENCIES: usize = 1 << 20;

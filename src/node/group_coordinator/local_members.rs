@@ -255,10 +255,11 @@ mod tests {
 
     #[test]
     fn events_visit_only_the_members_that_they_concern() {
-        let (storage, clock) = (MemoryStorage::new(1).shared(), Arc::new(ManualClock::at(Timestamp(0))));
+        let storage = MemoryStorage::new(1).shared();
+        let clock = Arc::new(ManualClock::at(Timestamp(0)));
         let env = Environment::new(NodeId(0), None, "/log".into(), storage, clock, 1);
         let members = LocalMembers::new(Arc::new(Scheduler::new(Arc::new(env), false)));
-        let counters = [(); 10].map(|()| Arc::new(CountingMember::default()));
+        let counters: [Arc<CountingMember>; 10] = Default::default();
         let mut ids = Vec::new();
         for (index, counter) in (0..).zip(&counters) {
             let id = members.register(&format!("group-{}", index / 2), Arc::downgrade(counter) as _);

@@ -119,7 +119,7 @@ fn partitions_are_rebalanced_as_members_change() {
     fixture.run_for(&mut members, Duration::from_secs(15));
     assert_eq!([members[0].owned.len(), members[1].owned.len()], [3, 3]);
     // A dropped member leaves, and the other takes over with its next heartbeat.
-    drop(members.pop());
+    members.pop();
     fixture.run_for(&mut members, Duration::from_secs(6));
     assert_eq!(members[0].owned.len(), 6);
     // A member that stops polling is removed after the poll timeout, but not earlier.
@@ -258,7 +258,7 @@ fn rebalance_does_not_wait_for_heartbeat_interval() {
         .execute("orders", AdminCommand::AddPartitions { name: "orders".to_owned(), total: 8 })
         .unwrap();
     assert_eq!(run_briefly(&mut members), [4, 4], "after partitions were added");
-    drop(members.pop());
+    members.pop();
     assert_eq!(run_briefly(&mut members), [8], "after a member left");
     // A stable group writes no records.
     let end_offset = fixture.offsets_partition("g").log_end_offset();
@@ -490,7 +490,8 @@ fn load_skips_and_reports_corrupt_records() {
 /// length of the remainder.
 fn batch_positions(bytes: &[u8]) -> Vec<usize> {
     let length = |position: usize| u32::from_be_bytes(bytes[position + 8..position + 12].try_into().unwrap()) as usize;
-    let (mut positions, mut position) = (Vec::new(), 0);
+    let mut positions = Vec::new();
+    let mut position = 0;
     while position + 12 < bytes.len() && length(position) > 0 {
         positions.push(position);
         position += 12 + length(position);
@@ -634,7 +635,8 @@ fn finished_caller_wakes_next_waiter() {
         .groups()
         .commit_offsets("g", None, (vec![(topic_partition("orders", 0), offset_entry(1))], &[]), None)
         .unwrap();
-    let (path, node) = (fixture.offsets_partition("g").path().to_owned(), Arc::clone(&fixture.node));
+    let path = fixture.offsets_partition("g").path().to_owned();
+    let node = Arc::clone(&fixture.node);
     let is_first = std::sync::atomic::AtomicBool::new(true);
     // Block the first sync until the second commit is waiting.
     fixture.storage.fail_when(move |operation| {
@@ -651,7 +653,8 @@ fn finished_caller_wakes_next_waiter() {
     });
     let (sender, receiver) = std::sync::mpsc::channel();
     for index in 0..2 {
-        let (node, sender) = (Arc::clone(&fixture.node), sender.clone());
+        let node = Arc::clone(&fixture.node);
+        let sender = sender.clone();
         std::thread::spawn(move || {
             node.groups()
                 .commit_offsets("g", None, (vec![(topic_partition("orders", index), offset_entry(2))], &[]), None)

@@ -160,10 +160,13 @@ mod tests {
     fn too_many_parked_fetches_evict_the_oldest_of_the_same_node() {
         let fetches = ParkedFetches::default();
         let park = |node| fetches.park(NodeId(node), Waker::noop().clone());
-        let (other, oldest) = (park(1), park(2));
+        let other = park(1);
+        let oldest = park(2);
         let newer: Vec<_> = (0..MAX_PARKED_PER_CLIENT).map(|_| park(2)).collect();
         assert!(oldest.is_evicted() && !other.is_evicted() && !newer.iter().any(ParkedFetch::is_evicted));
-        drop((other, oldest, newer));
+        drop(other);
+        drop(oldest);
+        drop(newer);
         assert!(fetches.0.lock().wakers.is_empty());
     }
 }

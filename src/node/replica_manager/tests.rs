@@ -37,8 +37,10 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Self {
-        let (clock, storage) = (Arc::new(ManualClock::at(Timestamp(0))), MemoryStorage::new(0).shared());
-        let (executor, registry) = (Executor::new(Arc::clone(&clock) as _, || {}), Arc::new(Registry::default()));
+        let clock = Arc::new(ManualClock::at(Timestamp(0)));
+        let storage = MemoryStorage::new(0).shared();
+        let executor = Executor::new(Arc::clone(&clock) as _, || {});
+        let registry = Arc::new(Registry::default());
         storage.create_directory(Path::new("/log")).unwrap();
         let checkpoints = Arc::new(
             OffsetCheckpoints::open(Arc::clone(&storage), Path::new("/log"), /* clean shutdown */ false).unwrap(),
@@ -228,7 +230,8 @@ fn fetch_confirms_leadership_as_of_the_previous_response() {
 fn waiting_appends_fail_when_the_isr_is_too_small_or_the_leader_resigns() {
     let node = Fixture::new();
     let [shrunk, resigned] = [0, 1].map(|index| {
-        let (replica, ticket) = (Arc::clone(&node.replicas[index]), node.append(index));
+        let replica = Arc::clone(&node.replicas[index]);
+        let ticket = node.append(index);
         node.executor.spawn(async move { replica.committed(ticket).await })
     });
     node.advance(SECOND);
@@ -246,7 +249,9 @@ fn waiting_appends_fail_when_the_isr_is_too_small_or_the_leader_resigns() {
 
 #[test]
 fn response_from_before_a_role_change_is_ignored() {
-    let (source, node, fetcher) = (Fixture::new(), Fixture::new(), Arc::default());
+    let source = Fixture::new();
+    let node = Fixture::new();
+    let fetcher = Arc::default();
     source.append(0);
     let data = source.fetch(request(0, &[(0, 0)])).remove(0);
     let replica = node.replicas[0].cluster().unwrap();

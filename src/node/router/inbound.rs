@@ -17,8 +17,8 @@ pub(super) const MAX_SESSIONS: usize = 1024;
 pub(super) const MAX_HANDLERS_PER_API: usize = 4096;
 /// The maximum total size of the requests that are being handled, per API key. Further requests are dropped.
 const MAX_REQUEST_BYTES_PER_API: usize = 2 * MAX_FRAME_BYTES;
-/// How long a response stays cached if the caller never acknowledges it. Responses must expire, because they can keep
-/// deleted segments memory-mapped.
+/// The time that a response stays cached if the caller never acknowledges it. Responses must expire, because they can
+/// keep deleted segments memory-mapped.
 pub(super) const RESPONSE_RETENTION: Duration = Duration::from_secs(5);
 /// The limit on the total size of a session's large responses.
 const MAX_CACHED_BYTES: usize = MAX_FRAME_BYTES;

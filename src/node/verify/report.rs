@@ -17,7 +17,7 @@ pub struct VerifyReport {
     pub problems: Vec<Problem>,
 }
 
-/// How much of the segment files has been checked.
+/// The progress of checking the segment files.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Progress {

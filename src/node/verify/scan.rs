@@ -23,7 +23,7 @@ use crate::storage::directory::{file_exists, list, parent_of};
 use crate::storage::{DirEntry, Storage};
 use crate::types::{TopicId, TopicPartition};
 
-/// How many more times a check runs after it has found problems in a log that may be running.
+/// The number of times that a check is repeated after it has found problems in a log that may be running.
 const MAX_REPEATED_CHECKS: usize = 2;
 /// The number of bytes to check in a partition between two progress reports.
 const PROGRESS_INTERVAL_BYTES: u64 = 1 << 20;

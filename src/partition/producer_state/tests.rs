@@ -75,7 +75,8 @@ impl TestLog {
 }
 
 fn is_out_of_order(result: &Result<Option<DuplicateBatch>>, expected_sequence: i32, found_sequence: i32) -> bool {
-    let (expected_sequence, found_sequence) = (Sequence(expected_sequence), Sequence(found_sequence));
+    let expected_sequence = Sequence(expected_sequence);
+    let found_sequence = Sequence(found_sequence);
     matches!(result, Err(Error::OutOfOrderSequence { producer_id: ID, expected, found })
         if *expected == expected_sequence && *found == found_sequence)
 }
@@ -258,7 +259,9 @@ fn opening_transaction_requires_verification_guard() {
 #[test]
 fn transaction_with_lost_marker_is_aborted() {
     let aborted = |first: u64, last: u64, stable: u64| {
-        let (first_offset, last_offset, last_stable_offset) = (Offset(first), Offset(last), Offset(stable));
+        let first_offset = Offset(first);
+        let last_offset = Offset(last);
+        let last_stable_offset = Offset(stable);
         Some(AbortedTransaction { producer_id: ID, first_offset, last_offset, last_stable_offset })
     };
     let mut log = TestLog::default();
@@ -292,7 +295,8 @@ fn commit_must_match_open_transaction() {
     let mut log = TestLog::default();
     assert!(is_new(&log.push(None, &batch(3, 0, 1, /* transactional */ true, 0))));
     let check = |log: &TestLog, epoch: i16, result: TransactionResult, version| {
-        let (producer_id, producer_epoch) = (ID, ProducerEpoch(epoch));
+        let producer_id = ID;
+        let producer_epoch = ProducerEpoch(epoch);
         let marker =
             EndTxnMarker { result, producer_id, producer_epoch, coordinator_epoch: 3, timestamp: Timestamp(0) };
         log.producers.check_marker(&marker, version)

@@ -86,7 +86,8 @@ fn uncommitted_batches_are_deduplicated_after_restart() {
 
 #[test]
 fn stale_high_watermark_checkpoint_does_not_commit_new_records() {
-    let (storage, config) = (MemoryStorage::new(1), || PartitionConfig::new().durability(Durability::Os));
+    let storage = MemoryStorage::new(1);
+    let config = || PartitionConfig::new().durability(Durability::Os);
     let partition = open_with_manual_watermark(&storage, config());
     append(&partition, batch(3));
     partition.advance_high_watermark(Offset(3)).unwrap();
@@ -184,8 +185,10 @@ fn follower_deletes_only_below_leaders_log_start() {
 
 #[test]
 fn follower_accepts_batch_that_compaction_made_larger_than_segment() {
-    let (storage, config) = (MemoryStorage::new(1), || compacted().segment_bytes(4000));
-    let (leader, follower) = (leader(config()), open_replica(&storage, config()));
+    let storage = MemoryStorage::new(1);
+    let config = || compacted().segment_bytes(4000);
+    let leader = leader(config());
+    let follower = open_replica(&storage, config());
     append(&leader, tombstones(350, Compression::None));
     assert_eq!(leader.stats().bytes, 3_737);
     commit_and_compact(&leader, 0);
@@ -221,7 +224,8 @@ fn replication_and_recovery_never_decompress() {
 
 #[test]
 fn compaction_keeps_tombstones_and_markers_for_lagging_follower() {
-    let (leader, follower) = (leader(compacted()), follower(compacted()));
+    let leader = leader(compacted());
+    let follower = follower(compacted());
     append(&leader, batch(1));
     append(&leader, transactional(0));
     catch_up(&follower, &leader);
@@ -283,7 +287,8 @@ fn early_removal_waits_for_lagging_follower() {
 
 #[test]
 fn compaction_stops_at_high_watermark_and_preserves_epochs() {
-    let (leader, follower) = (leader(compacted()), follower(compacted()));
+    let leader = leader(compacted());
+    let follower = follower(compacted());
     for epoch in 0..4 {
         leader.become_leader(LeaderEpoch(epoch)).unwrap();
         append(&leader, batch(1));
@@ -299,7 +304,8 @@ fn compaction_stops_at_high_watermark_and_preserves_epochs() {
 
 #[test]
 fn power_loss_leaves_no_hole_in_a_compacted_replica() {
-    let (storage, config) = (MemoryStorage::new(1), compacted().durability(Durability::Os).segment_bytes(200));
+    let storage = MemoryStorage::new(1);
+    let config = compacted().durability(Durability::Os).segment_bytes(200);
     let partition = open_replica(&storage, config.clone());
     for offset in 0..10 {
         replicate(&partition, &encoded_at(batch(1), offset, 0)).unwrap();
@@ -329,7 +335,8 @@ fn repeated_recovery_reads_the_segments_of_an_interrupted_swap() {
 
         let failure = storage.operation_count() + failing_operation;
         storage.fail_at(failure, Fault::Io);
-        drop(partition.recover());
+        // Recovery may fail at the injected fault.
+        let _ = partition.recover();
         if storage.operation_count() <= failure {
             break;
         }
@@ -340,7 +347,8 @@ fn repeated_recovery_reads_the_segments_of_an_interrupted_swap() {
 
 #[test]
 fn recovery_reports_corruption_again_until_it_is_repaired() {
-    let (storage, config) = (MemoryStorage::new(1), PartitionConfig::new().segment_bytes(200));
+    let storage = MemoryStorage::new(1);
+    let config = PartitionConfig::new().segment_bytes(200);
     let partition = open_replica(&storage, config.clone());
     for offset in 0..10 {
         replicate(&partition, &encoded_at(batch(1), offset, 0)).unwrap();
@@ -358,7 +366,8 @@ fn recovery_reports_corruption_again_until_it_is_repaired() {
 
 #[test]
 fn gap_found_on_a_full_disk_is_reported_by_the_next_open() {
-    let (storage, config) = (MemoryStorage::new(1), PartitionConfig::new().segment_bytes(200));
+    let storage = MemoryStorage::new(1);
+    let config = PartitionConfig::new().segment_bytes(200);
     let partition = open_replica(&storage, config.clone());
     for offset in 0..10 {
         replicate(&partition, &encoded_at(batch(1), offset, 0)).unwrap();
@@ -370,7 +379,8 @@ fn gap_found_on_a_full_disk_is_reported_by_the_next_open() {
         crashed.fail_when(|operation| {
             operation.path.to_str()?.contains(findings::FINDINGS_FILE).then_some(Fault::NoSpace)
         });
-        drop(builder(&crashed, config.clone()).in_log(context(&crashed, /* clean_shutdown */ false)).open());
+        // Opening may fail at the injected fault.
+        let _ = builder(&crashed, config.clone()).in_log(context(&crashed, /* clean_shutdown */ false)).open();
         crashed.clear_faults();
         assert_eq!(open_replica(&crashed, config.clone()).recovery().first_corrupt_offset(), gap, "seed {seed}");
         gap_count += usize::from(gap.is_some());

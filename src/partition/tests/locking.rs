@@ -9,12 +9,14 @@ fn append(partition: &Partition, sequence: i32) {
     let mut batch = BatchBuilder::new();
     batch.producer(ProducerId(1), ProducerEpoch(0), Sequence(sequence));
     batch.push(&Record::new(&[0; 400])).unwrap();
-    drop(partition.append(&mut batch).unwrap());
+    // Do not wait for the acknowledgement.
+    let _ticket = partition.append(&mut batch).unwrap();
 }
 
 #[test]
 fn rolls_deletions_and_checkpoints_sync_outside_the_writer_lock() {
-    let (storage, clock) = (MemoryStorage::new(1), Arc::new(ManualClock::at(NOW)));
+    let storage = MemoryStorage::new(1);
+    let clock = Arc::new(ManualClock::at(NOW));
     let config = PartitionConfig::new().durability(Durability::Sync).segment_bytes(1024);
     let partition = builder(&storage, config).clock(clock.clone()).open().unwrap();
     // The first sync also writes the flags.
@@ -22,7 +24,8 @@ fn rolls_deletions_and_checkpoints_sync_outside_the_writer_lock() {
     partition.sync().unwrap();
 
     let syncs = Arc::new(Mutex::new(Vec::new()));
-    let (observed, writer) = (Arc::clone(&syncs), Arc::downgrade(&partition.inner.writer));
+    let observed = Arc::clone(&syncs);
+    let writer = Arc::downgrade(&partition.inner.writer);
     // Inject no faults, but record for each sync whether the writer lock was free.
     storage.fail_when(move |operation| {
         if matches!(operation.kind, OperationKind::Sync | OperationKind::SyncDirectory) {

@@ -99,7 +99,8 @@ fn append(partition: &Partition, mut batch: BatchBuilder) -> AppendTicket {
 }
 
 fn end_transaction(partition: &Partition, result: TransactionResult) -> Result<()> {
-    let (producer_id, producer_epoch) = (ProducerId(1), ProducerEpoch(0));
+    let producer_id = ProducerId(1);
+    let producer_epoch = ProducerEpoch(0);
     let marker = EndTxnMarker { result, producer_id, producer_epoch, coordinator_epoch: 0, timestamp: NOW };
     partition.append_marker(&marker, TransactionVersion::V1)?.wait()
 }
@@ -131,7 +132,8 @@ fn log_start_and_end(partition: &Partition) -> (u64, u64) {
 }
 
 fn read_offsets(partition: &Partition, options: ReadOptions) -> Vec<u64> {
-    let (mut offsets, mut next) = (Vec::new(), partition.log_start_offset());
+    let mut offsets = Vec::new();
+    let mut next = partition.log_start_offset();
     loop {
         let fetched = partition.try_read(next, options).unwrap();
         offsets.extend(fetched.records().map(|record| record.offset().0));

@@ -100,7 +100,8 @@ fn remote_read_matches_local_read() {
 #[test]
 fn invalid_fetched_batch_is_neither_returned_nor_skipped() {
     let decode = |records: Vec<u8>, offset| {
-        let (next_offset, high_watermark) = (Offset(5), Offset(5));
+        let next_offset = Offset(5);
+        let high_watermark = Offset(5);
         let raw = RawFetch { records: records.into(), next_offset, high_watermark, ..RawFetch::default() };
         FetchData::from_raw(raw, Offset(offset), IsolationLevel::ReadUncommitted, 1_000)
     };

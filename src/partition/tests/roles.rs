@@ -38,7 +38,8 @@ fn follower_rejects_appends_and_deletions() {
 
 #[test]
 fn replication_methods_are_rejected_on_leader_and_in_public_api() {
-    let (follower, leader) = (follower(PartitionConfig::new()), leader(PartitionConfig::new()));
+    let follower = follower(PartitionConfig::new());
+    let leader = leader(PartitionConfig::new());
     let bytes = encoded_at(batch(1), 0, 0);
     for result in [
         follower.truncate_to(Offset(0), TruncateMode::Force).map(drop),
@@ -78,7 +79,8 @@ fn replica_never_advances_epoch_or_high_watermark_by_itself() {
 
 #[test]
 fn append_in_another_epoch_is_rejected() {
-    let (partition, mut batch) = (follower(PartitionConfig::new()), batch(1));
+    let partition = follower(PartitionConfig::new());
+    let mut batch = batch(1);
     partition.become_leader(LeaderEpoch(3)).unwrap();
     for epoch in [2, 3, 4] {
         let result = partition.append_sealed(&mut batch, AppendOrigin::Coordinator, Some(LeaderEpoch(epoch)));
@@ -105,7 +107,8 @@ fn durable_append_is_not_committed_until_high_watermark_passes() {
 #[test]
 fn high_watermark_of_later_leader_does_not_commit_append() {
     let partition = leader(PartitionConfig::new());
-    let (committed, replaced) = (append(&partition, batch(1)), append(&partition, batch(1)));
+    let committed = append(&partition, batch(1));
+    let replaced = append(&partition, batch(1));
     partition.update_high_watermark(Offset(1));
     partition.become_follower();
     partition.truncate_whole_batches(Offset(1), TruncateMode::UncommittedOnly).unwrap();
@@ -148,7 +151,8 @@ fn verification_guard_does_not_outlive_leadership() {
 
 #[test]
 fn sole_replica_syncs_everything_before_next_commit() {
-    let (storage, requests) = (MemoryStorage::new(1), Arc::new(FlushRequests::default()));
+    let storage = MemoryStorage::new(1);
+    let requests = Arc::new(FlushRequests::default());
     let context = LogContext {
         flush_listener: Some(Arc::clone(&requests) as _),
         ..context(&storage, /* clean_shutdown */ false)
@@ -180,7 +184,8 @@ fn sole_replica_syncs_everything_before_next_commit() {
 
 #[test]
 fn observer_is_called_after_each_change() {
-    let (partition, calls) = (leader(PartitionConfig::new()), Arc::new(AtomicUsize::new(0)));
+    let partition = leader(PartitionConfig::new());
+    let calls = Arc::new(AtomicUsize::new(0));
     let counter = Arc::clone(&calls);
     partition.set_observer(Box::new(move || counter.store(1, Ordering::Relaxed)));
     let was_called = || calls.swap(0, Ordering::Relaxed) > 0;

@@ -38,7 +38,8 @@ impl Fixture {
         let mut fixture = Self { node, clock, storage: MemoryStorage::new(7), topics: Topics::new() };
         // Open a producer before creating topics. Allocating the first producer id reloads the topics from the
         // controller, which does not know the topics that this fixture publishes and would drop them.
-        drop(fixture.producer());
+        let producer = fixture.producer();
+        drop(producer);
         fixture.create_topic("orders", 1, partitions, config);
         fixture
     }

@@ -38,6 +38,10 @@ fn deletion_before_sync_returns_unknown_topic() {
     assert!(matches!(delivery.wait(), Err(Error::UnknownTopic { .. })));
 }
 
+fn send_without_waiting(producer: &crate::producer::Producer, topic: &str) {
+    let _delivery = producer.send(topic, Record::new("a")).unwrap();
+}
+
 /// A deleted topic's files stay open as long as the producer holds its partitions.
 #[test]
 fn deleted_topic_is_evicted() {
@@ -45,7 +49,7 @@ fn deleted_topic_is_evicted() {
     let triggers: [EvictionTrigger; 3] = [
         |fixture, _| fixture.node.scheduler().tick(),
         |_, producer| assert!(producer.flush().is_err_and(|error| matches!(error, Error::UnknownTopic { .. }))),
-        |_, producer| drop(producer.send("refunds", Record::new("a")).unwrap()),
+        |_, producer| send_without_waiting(producer, "refunds"),
     ];
     for trigger in triggers {
         let mut fixture = Fixture::unsynced(2);
@@ -54,14 +58,15 @@ fn deleted_topic_is_evicted() {
         let result = producer.send("orders", Record::new("a").partition(0)).unwrap().wait();
         result.unwrap();
         let pending = producer.send("orders", Record::new("b").partition(1)).unwrap();
-        drop(producer.send("refunds", Record::new("a")).unwrap());
+        send_without_waiting(&producer, "refunds");
         let partitions = [0, 1].map(|index| fixture.partition(index).downgrade());
         fixture.delete_topic("orders");
         trigger(&fixture, &producer);
         assert!(matches!(pending.try_wait(), Some(Err(Error::UnknownTopic { .. }))));
         drop(pending);
         assert!(partitions.iter().all(|partition| partition.upgrade().is_none()));
-        drop(producer.flush());
+        // The flush may report the deleted topic.
+        let _ = producer.flush();
         assert_eq!(
             read_all(fixture.topics["refunds"].partition(0).unwrap())[0].1,
             "a",
@@ -78,6 +83,6 @@ fn earlier_deadline_wakes_waiters_without_background_threads() {
     let signal = crate::sync::Arc::new(crate::sync::Signal::new());
     let _listener = fixture.node.scheduler().listen(&signal);
     assert!(!signal.wait(std::time::Duration::ZERO));
-    drop(producer.send("orders", Record::new("a")).unwrap());
+    send_without_waiting(&producer, "orders");
     assert!(signal.wait(std::time::Duration::ZERO));
 }

@@ -56,12 +56,17 @@ impl Discovery {
 
     /// Returns the time of the next requests, or `None` if this node cannot be the founder.
     pub(super) fn deadline(&self) -> Option<MonotonicTime> {
-        (self.request.has_entries || self.voters.first() == Some(&self.local.node_id)).then_some(self.next_request_at)
+        if self.can_be_founder() { Some(self.next_request_at) } else { None }
+    }
+
+    fn can_be_founder(&self) -> bool {
+        let has_lowest_node_id = self.voters.first() == Some(&self.local.node_id);
+        self.request.has_entries || has_lowest_node_id
     }
 
     /// Returns the requests that are due, and schedules their repetition.
     pub(super) fn requests(&mut self, now: MonotonicTime, interval: Duration) -> Vec<(NodeId, DiscoveryRequest)> {
-        if self.deadline().is_none_or(|deadline| now < deadline) {
+        if !self.can_be_founder() || now < self.next_request_at {
             return Vec::new();
         }
         self.next_request_at = now.after(interval);
@@ -83,12 +88,13 @@ impl Discovery {
     }
 
     pub(super) fn on_response(&mut self, from: ReplicaKey, round: u64) {
-        if round != self.request.round || self.deadline().is_none() || !self.voters.contains(&from.node_id) {
+        if round != self.request.round || !self.can_be_founder() || !self.voters.contains(&from.node_id) {
             return;
         }
         self.responses.insert(from.node_id, from);
         // Start another round if this one is complete but does not repeat the previous round's result.
-        if self.awaited_voters().next().is_none() && self.responses != self.previous_responses {
+        let is_round_complete = self.awaited_voters().next().is_none();
+        if is_round_complete && self.responses != self.previous_responses {
             self.previous_responses = std::mem::take(&mut self.responses);
             self.request.round = round.wrapping_add(1);
             self.next_request_at = MonotonicTime::default();
@@ -97,10 +103,16 @@ impl Discovery {
 
     /// Returns the first voter set, once two consecutive rounds have had the same result.
     pub(super) fn voter_set(&self) -> Option<VoterSet> {
-        let key = |node: &NodeId| {
-            if *node == self.local.node_id { Some(self.local) } else { self.responses.get(node).copied() }
-        };
-        Some(VoterSet { voters: self.voters.iter().map(key).collect::<Option<_>>()?, learners: Vec::new() })
+        let mut voters = Vec::new();
+        for node in &self.voters {
+            if *node == self.local.node_id {
+                voters.push(self.local);
+            } else {
+                let response = self.responses.get(node)?;
+                voters.push(*response);
+            }
+        }
+        Some(VoterSet { voters, learners: Vec::new() })
     }
 
     fn awaited_voters(&self) -> impl Iterator<Item = NodeId> {

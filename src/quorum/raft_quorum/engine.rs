@@ -19,7 +19,7 @@ use super::storage::{
 use super::vote_guard::LogEnd;
 use crate::mutants;
 use crate::quorum::record::RaftRecord;
-use crate::quorum::{Entry, EntryId, HardState, QuorumContext, RaftLog, ReplicaKey, Role, VoterSet};
+use crate::quorum::{EntryId, HardState, QuorumContext, RaftLog, ReplicaKey, Role, VoterSet};
 use crate::random::Random;
 use crate::types::Offset;
 
@@ -90,13 +90,19 @@ impl Engine {
     /// Returns the latest voter set that is known to be committed. As an exception, the first voter set is returned
     /// even while it is uncommitted, because there is no earlier one.
     pub(super) fn committed_voter_set(&self, high_watermark: Offset) -> &VoterSet {
-        let uncommitted = self.voter_set_index.filter(|index| *index >= high_watermark);
-        uncommitted.and_then(|index| self.log().voter_set_before(index)).unwrap_or(&self.voter_set)
+        if let Some(index) = self.voter_set_index
+            && index >= high_watermark
+            && let Some(previous) = self.log().voter_set_before(index)
+        {
+            return previous;
+        }
+        &self.voter_set
     }
 
-    /// Returns the Raft index and the term of the last committed entry.
-    pub(super) fn last_committed(&self) -> (u64, u64) {
-        self.node.raft.raft_log.commit_info()
+    /// Returns the term and the Raft index of the last committed entry.
+    pub(super) fn last_committed(&self) -> LogEnd {
+        let (index, term) = self.node.raft.raft_log.commit_info();
+        LogEnd { term, index }
     }
 
     pub(super) fn term(&self) -> u64 {
@@ -105,20 +111,20 @@ impl Engine {
 
     pub(super) fn log_end(&self) -> LogEnd {
         let log = &self.node.raft.raft_log;
-        (log.last_term(), log.last_index())
+        LogEnd { term: log.last_term(), index: log.last_index() }
     }
 
     /// Describes this node's log, in response to a request of the given round.
     pub(super) fn state(&self, round: u64) -> VoterState {
-        let (last_term, last_index) = self.log_end();
-        let (committed_index, committed_term) = self.last_committed();
+        let log_end = self.log_end();
+        let committed = self.last_committed();
         VoterState {
             round,
             term: self.term(),
-            last_term,
-            last_index,
-            committed_term,
-            committed_index,
+            last_term: log_end.term,
+            last_index: log_end.index,
+            committed_term: committed.term,
+            committed_index: committed.index,
             voter_set_index: self.voter_set_position(),
             voters: self.voter_set.voters.clone(),
         }
@@ -167,34 +173,44 @@ impl Engine {
 
     /// Returns `true` on a leader that accepts proposals and whose latest voter set is committed.
     pub(super) fn can_change_voters(&self) -> bool {
-        self.accepts_proposals() && self.voter_set_index.is_none_or(|index| index.0 < self.node.raft.raft_log.committed)
+        self.accepts_proposals() && self.is_voter_set_committed()
+    }
+
+    fn is_voter_set_committed(&self) -> bool {
+        match self.voter_set_index {
+            Some(index) => index.0 < self.node.raft.raft_log.committed,
+            // A snapshot contains only committed entries.
+            None => true,
+        }
     }
 
     /// Returns the role of a node that has not announced its own leadership.
     pub(super) fn non_leader_role(&self) -> Role {
         if self.node.raft.state != StateRole::Follower {
-            Role::Candidate
-        } else if self.can_campaign() {
-            Role::Follower
-        } else if self.node.raft.leader_id != raft::INVALID_ID
-            || (!self.is_removed && self.voter_set.learners.contains(&self.local))
-        {
-            Role::Learner
-        } else {
-            Role::Observer
+            return Role::Candidate;
         }
+        if self.can_campaign() {
+            return Role::Follower;
+        }
+        let has_leader = self.node.raft.leader_id != raft::INVALID_ID;
+        let is_listed_as_learner = !self.is_removed && self.voter_set.learners.contains(&self.local);
+        if has_leader || is_listed_as_learner { Role::Learner } else { Role::Observer }
     }
 
     /// Returns the index after the last entry that `member` has acknowledged to this leader.
     pub(super) fn acknowledged_end(&self, member: ReplicaKey) -> Option<Offset> {
-        let progress = self.node.raft.prs().get(to_raft_id(member));
-        progress.filter(|_| self.is_leader()).map(|progress| Offset(progress.matched))
+        if !self.is_leader() {
+            return None;
+        }
+        let progress = self.node.raft.prs().get(to_raft_id(member))?;
+        Some(Offset(progress.matched))
     }
 
     /// Returns `true` if `member` has the latest voter set and the entries before `end`.
     pub(super) fn has_caught_up(&self, member: ReplicaKey, end: Offset) -> bool {
-        let acknowledged = self.acknowledged_end(member);
-        acknowledged >= Some(end) && acknowledged > self.voter_set_index
+        let Some(acknowledged) = self.acknowledged_end(member) else { return false };
+        let lacks_voter_set = self.voter_set_index.is_some_and(|index| acknowledged <= index);
+        acknowledged >= end && !lacks_voter_set
     }
 
     /// Returns the number of ticks until the next heartbeat or election timeout, or `None` if no timer is running.
@@ -223,7 +239,8 @@ impl Engine {
         // Step down in two cases that the `raft` crate ignores: a learner whose leader has timed out must forget that
         // leader, and a resigning leader must stop leading even if the leadership transfer failed.
         let may_campaign = may_lead && self.can_campaign();
-        if (times_out && !may_campaign) || (was_resigning && self.node.raft.lead_transferee.is_none()) {
+        let has_transfer_ended = was_resigning && self.node.raft.lead_transferee.is_none();
+        if (times_out && !may_campaign) || has_transfer_ended {
             self.step_down();
         }
         self.is_leader() && self.node.raft.heartbeat_elapsed() == 0
@@ -231,38 +248,45 @@ impl Engine {
 
     /// Processes a decoded message, unless it contradicts the log in a way that would make the `raft` crate panic.
     pub(super) fn step(&mut self, from: ReplicaKey, mut message: Message) -> Result<(), String> {
-        let raft = &self.node.raft;
-        (message.from, message.to) = (to_raft_id(from), raft.id);
-        let last_index = raft.raft_log.last_index();
+        message.from = to_raft_id(from);
+        message.to = self.node.raft.id;
+        let last_index = self.node.raft.raft_log.last_index();
         self.check_term(message.term)?;
-        match message.msg_type {
-            _ if message.term < raft.term => {}
-            MessageType::MsgAppend | MessageType::MsgHeartbeat => {
-                if self.has_lost_entries(&message) {
-                    message.commit = 0;
+        // A message from an earlier term needs no checks, because the `raft` crate does not apply it.
+        if message.term >= self.term() {
+            match message.msg_type {
+                MessageType::MsgAppend | MessageType::MsgHeartbeat => {
+                    if self.has_lost_entries(&message) {
+                        message.commit = 0;
+                    }
+                    self.is_removed = false;
                 }
-                self.is_removed = false;
+                MessageType::MsgAppendResponse if message.term == self.term() && self.is_leader() => {
+                    require(message.index <= last_index, "the acknowledged index is beyond the end of the log")?;
+                }
+                MessageType::MsgSnapshot => self.accept_snapshot(from, &mut message)?,
+                MessageType::MsgTimeoutNow if self.is_removed => return Ok(()),
+                _ => {}
             }
-            MessageType::MsgAppendResponse if message.term == raft.term && self.is_leader() => {
-                require(message.index <= last_index, "the acknowledged index is beyond the end of the log")?;
-            }
-            MessageType::MsgSnapshot => {
-                let (index, term) = self.last_committed();
-                let conflicts = (message.index == index && message.log_term != term)
-                    || (message.index > index && message.log_term < term);
-                require(!conflicts, "the snapshot conflicts with the committed entries")?;
-                self.received_voter_set = decode_voter_set(&message.context)?;
-                self.is_removed = false;
-                // The `raft` crate ignores a snapshot that does not list this node, such as a snapshot from before the
-                // node was added. List just the sender and this node for now. `flush` then loads the real members.
-                let members = message.mut_snapshot().mut_metadata().mut_conf_state();
-                (members.voters, members.learners) = (vec![to_raft_id(from)], vec![raft.id]);
-            }
-            MessageType::MsgTimeoutNow if self.is_removed => return Ok(()),
-            _ => {}
         }
         // Ignore the result: `step` fails only for a late response from a former member.
-        drop(self.node.step(message));
+        let _ = self.node.step(message);
+        Ok(())
+    }
+
+    /// Checks a snapshot message against the log, records its voter set, and prepares it for the `raft` crate.
+    fn accept_snapshot(&mut self, from: ReplicaKey, message: &mut Message) -> Result<(), String> {
+        let committed = self.last_committed();
+        let conflicts = (message.index == committed.index && message.log_term != committed.term)
+            || (message.index > committed.index && message.log_term < committed.term);
+        require(!conflicts, "the snapshot conflicts with the committed entries")?;
+        self.received_voter_set = decode_voter_set(&message.context)?;
+        self.is_removed = false;
+        // The `raft` crate ignores a snapshot that does not list this node, such as a snapshot from before the node was
+        // added. List just the sender and this node for now. `flush` then loads the real members.
+        let members = message.mut_snapshot().mut_metadata().mut_conf_state();
+        members.voters = vec![to_raft_id(from)];
+        members.learners = vec![self.node.raft.id];
         Ok(())
     }
 
@@ -293,8 +317,8 @@ impl Engine {
     /// The node obeys the notice, and starts no more elections, only if its log is behind that entry. A node that lacks
     /// a committed entry cannot win an election anyway, so obeying an outdated notice is harmless.
     pub(super) fn on_removed(&mut self, term: u64, index: u64) {
-        let log = &self.node.raft.raft_log;
-        if !self.is_leader() && (log.last_term(), log.last_index()) < (term, index) {
+        let committed = LogEnd { term, index };
+        if !self.is_leader() && self.log_end() < committed {
             self.is_removed = true;
             self.step_down();
         }
@@ -305,7 +329,8 @@ impl Engine {
         let term = self.node.raft.term + 1;
         self.node.raft.become_follower(term, raft::INVALID_ID);
         let entry = raft::eraftpb::Entry { context: encode_voter_set(Some(voter_set)).into(), ..Default::default() };
-        require(self.node.raft.append_entry(&mut [entry]), "failed to append the first voter set")?;
+        let is_appended = self.node.raft.append_entry(&mut [entry]);
+        require(is_appended, "failed to append the first voter set")?;
         self.flush(self.local.directory_id, outbox)?;
         self.node.campaign().map_err(|error| error.to_string())
     }
@@ -344,17 +369,20 @@ impl Engine {
         snapshot: Bytes,
         outbox: &mut Outbox,
     ) -> Result<(), String> {
-        if self.log().entry(last_included.index).map(Entry::id) != Some(last_included) {
+        let is_in_log = self.log().entry(last_included.index).is_some_and(|entry| entry.id() == last_included);
+        if !is_in_log {
             return Ok(());
         }
         // Commit the snapshot's entries first. The node may have fetched them from the controller as an observer,
         // before the `raft` crate learned that they are committed.
         self.node.raft.raft_log.maybe_commit(last_included.index.0 + 1, to_term(last_included.epoch));
-        self.flush(self.log().hard_state().quorum_id.unwrap_or_default(), outbox)?;
+        let quorum_id = self.log().hard_state().quorum_id.unwrap_or_default();
+        self.flush(quorum_id, outbox)?;
         outbox.on_snapshot(last_included);
         let store = self.node.mut_store();
         store.snapshot = snapshot;
-        store.log.apply(store.log.snapshot_marker(last_included))
+        let marker = store.log.snapshot_marker(last_included);
+        store.log.apply(marker)
     }
 
     /// Passes the pending writes and the resulting state to `outbox`, and returns the messages to send.
@@ -377,47 +405,71 @@ impl Engine {
             self.node.on_persist_ready(number);
             self.node.advance_apply();
         }
-        let (raft, log) = (&self.node.raft, self.log());
-        let applies_early = mutants::is_enabled(mutants::CLUSTER_APPLY_BEFORE_COMMIT);
-        outbox.announce(Announcement {
-            epoch: log.hard_state().epoch,
-            leader: to_node_id(raft.leader_id).filter(|_| !self.is_leader() || self.accepts_proposals()),
-            high_watermark: if applies_early { log.end_index() } else { Offset(raft.raft_log.committed) },
-        });
+        outbox.announce(self.announcement());
         for message in &mut messages {
-            if message.has_snapshot() {
-                message.context = encode_voter_set(log.voter_set_before(log.start_index())).into();
-            } else if message.msg_type == MessageType::MsgHeartbeat {
-                // Send the term of the committed entry, so that the recipient can check that it has the same entry. If
-                // the term was discarded with a snapshot, send no commit index.
-                message.commit_term = raft.raft_log.term(message.commit).unwrap_or(0);
-                if message.commit_term == 0 {
-                    message.commit = 0;
-                }
-            }
+            self.complete_message(message);
         }
         // Sort to keep the output deterministic, because the `raft` crate emits messages in hash table order.
         messages.sort_by_key(|message| message.to);
         Ok(messages)
     }
 
+    /// Returns the state to report to the node once the pending writes are synced.
+    fn announcement(&self) -> Announcement {
+        let raft = &self.node.raft;
+        let log = self.log();
+        // This node reports itself as the leader only while it accepts proposals.
+        let leader = if self.is_leader() && !self.accepts_proposals() { None } else { to_node_id(raft.leader_id) };
+        let applies_early = mutants::is_enabled(mutants::CLUSTER_APPLY_BEFORE_COMMIT);
+        let high_watermark = if applies_early { log.end_index() } else { Offset(raft.raft_log.committed) };
+        Announcement { epoch: log.hard_state().epoch, leader, high_watermark }
+    }
+
+    /// Fills in the fields of an outgoing message that the `raft` crate does not set.
+    fn complete_message(&self, message: &mut Message) {
+        if message.has_snapshot() {
+            let log = self.log();
+            let voter_set = log.voter_set_before(log.start_index());
+            message.context = encode_voter_set(voter_set).into();
+        } else if message.msg_type == MessageType::MsgHeartbeat {
+            // Send the term of the committed entry, so that the recipient can check that it has the same entry. If
+            // the term was discarded with a snapshot, send no commit index.
+            message.commit_term = self.node.raft.raft_log.term(message.commit).unwrap_or(0);
+            if message.commit_term == 0 {
+                message.commit = 0;
+            }
+        }
+    }
+
     /// Stores the hard state and either entries or a snapshot. Returns `true` if the voter set may have changed.
     fn write(&mut self, ready: &raft::Ready, quorum_id: [u8; 16], outbox: &mut Outbox) -> Result<bool, String> {
         let entries = ready.entries().iter().map(to_entry).collect::<Result<Vec<_>, _>>()?;
         let has_snapshot = !ready.snapshot().is_empty();
-        let may_change_voters = has_snapshot
-            || entries.iter().any(|entry| entry.voter_set.is_some() || Some(entry.index) <= self.voter_set_index);
-        let hard_state = HardState {
-            epoch: to_epoch(self.node.raft.term)?,
-            vote: to_node_id(self.node.raft.vote).filter(|_| !mutants::is_enabled(mutants::CLUSTER_VOTE_NOT_PERSISTED)),
-            quorum_id: self.log().hard_state().quorum_id.or((has_snapshot || !entries.is_empty()).then_some(quorum_id)),
+        let adds_voter_set = entries.iter().any(|entry| entry.voter_set.is_some());
+        let overwrites_voter_set = match self.voter_set_index {
+            Some(index) => entries.iter().any(|entry| entry.index <= index),
+            None => false,
         };
+        let may_change_voters = has_snapshot || adds_voter_set || overwrites_voter_set;
+
+        let mut hard_state = HardState {
+            epoch: to_epoch(self.node.raft.term)?,
+            vote: to_node_id(self.node.raft.vote),
+            quorum_id: self.log().hard_state().quorum_id,
+        };
+        if mutants::is_enabled(mutants::CLUSTER_VOTE_NOT_PERSISTED) {
+            hard_state.vote = None;
+        }
+        if hard_state.quorum_id.is_none() && (has_snapshot || !entries.is_empty()) {
+            hard_state.quorum_id = Some(quorum_id);
+        }
+
         let store = self.node.mut_store();
         outbox.persist(&mut store.log, hard_state, entries)?;
         if has_snapshot {
             let metadata = ready.snapshot().get_metadata();
-            let (last_included, voter_set) =
-                (to_entry_id(metadata.index, metadata.term)?, self.received_voter_set.take());
+            let last_included = to_entry_id(metadata.index, metadata.term)?;
+            let voter_set = self.received_voter_set.take();
             store.log.apply(RaftRecord::Snapshot(last_included, voter_set.clone()))?;
             store.snapshot = ready.snapshot().data.clone();
             outbox.restore(last_included, voter_set, store.snapshot.clone());
@@ -428,25 +480,33 @@ impl Engine {
     /// Makes the `raft` crate's members match the latest voter set in the log.
     fn load_voter_set(&mut self) -> Result<(), String> {
         self.voter_set = self.log().voter_set().cloned().unwrap_or_default();
-        self.voter_set_index =
-            self.log().entries().iter().rfind(|entry| entry.voter_set.is_some()).map(|entry| entry.index);
-        let ids = |keys: &[ReplicaKey]| keys.iter().copied().map(to_raft_id).collect::<BTreeSet<_>>();
-        let (mut voters, learners) = (ids(&self.voter_set.voters), ids(&self.voter_set.learners));
+        let latest_change = self.log().entries().iter().rfind(|entry| entry.voter_set.is_some());
+        self.voter_set_index = latest_change.map(|entry| entry.index);
+
+        let mut voters = to_raft_ids(&self.voter_set.voters);
+        let learners = to_raft_ids(&self.voter_set.learners);
         if voters.is_empty() {
             // The `raft` crate requires at least one voter, so add a placeholder. Real members have odd Raft ids.
             voters.insert(2);
         }
         let known = self.node.raft.prs().iter().map(|(id, _)| *id);
         let removed: BTreeSet<_> = known.filter(|id| !voters.contains(id) && !learners.contains(id)).collect();
-        let changes = voters
-            .iter()
-            .map(|id| (ConfChangeType::AddNode, *id))
-            .chain(learners.difference(&voters).map(|id| (ConfChangeType::AddLearnerNode, *id)))
-            .chain(removed.into_iter().map(|id| (ConfChangeType::RemoveNode, id)));
-        for (change_type, node_id) in changes {
-            let change = ConfChange { change_type, node_id, ..Default::default() };
-            self.node.apply_conf_change(&change).map_err(|error| error.to_string())?;
+
+        for &id in &voters {
+            self.change_member(ConfChangeType::AddNode, id)?;
         }
+        for &id in learners.difference(&voters) {
+            self.change_member(ConfChangeType::AddLearnerNode, id)?;
+        }
+        for id in removed {
+            self.change_member(ConfChangeType::RemoveNode, id)?;
+        }
+        Ok(())
+    }
+
+    fn change_member(&mut self, change_type: ConfChangeType, raft_id: u64) -> Result<(), String> {
+        let change = ConfChange { change_type, node_id: raft_id, ..Default::default() };
+        self.node.apply_conf_change(&change).map_err(|error| error.to_string())?;
         Ok(())
     }
 
@@ -456,7 +516,8 @@ impl Engine {
 
     fn campaign_if_only_voter(&mut self) {
         if self.voter_set.voters == [self.local] {
-            drop(self.node.campaign());
+            // If the election does not start now, the election timeout starts one later.
+            let _ = self.node.campaign();
         }
     }
 
@@ -468,5 +529,10 @@ impl Engine {
 
 /// Returns between one and one and a half election timeouts.
 fn random_election_ticks(random: &mut Random) -> usize {
-    usize::from(ELECTION_TICKS) + usize::try_from(random.below((ELECTION_TICKS / 2).into())).unwrap_or(0)
+    let extra_ticks = random.below(u64::from(ELECTION_TICKS / 2));
+    usize::from(ELECTION_TICKS) + usize::try_from(extra_ticks).unwrap_or(0)
+}
+
+fn to_raft_ids(keys: &[ReplicaKey]) -> BTreeSet<u64> {
+    keys.iter().copied().map(to_raft_id).collect()
 }

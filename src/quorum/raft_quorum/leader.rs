@@ -93,47 +93,63 @@ impl LeaderState {
     /// voter under an old directory id, the set removes that voter. Otherwise, it makes the learner a voter.
     pub(super) fn next_promotion(&self, engine: &Engine) -> Option<VoterSet> {
         let current = engine.voter_set();
-        let is_ready = |learner: &&ReplicaKey| {
-            self.is_reachable(**learner, current) && engine.has_caught_up(**learner, self.catch_up_target)
-        };
-        current.learners.iter().filter(is_ready).find_map(|learner| {
+        for &learner in &current.learners {
+            let is_ready = self.is_reachable(learner, current) && engine.has_caught_up(learner, self.catch_up_target);
+            if !is_ready {
+                continue;
+            }
             let mut next = current.clone();
             match next.voters.binary_search_by_key(&learner.node_id, |voter| voter.node_id) {
                 Ok(old_identity) => {
                     next.voters.remove(old_identity);
                 }
                 Err(position) => {
-                    next.voters.insert(position, *learner);
-                    next.learners.retain(|other| other != learner);
+                    next.voters.insert(position, learner);
+                    next.learners.retain(|other| *other != learner);
                 }
             }
-            (next.validate().is_ok() && self.has_reachable_majority(&next)).then_some(next)
-        })
+            if next.validate().is_ok() && self.has_reachable_majority(&next) {
+                return Some(next);
+            }
+        }
+        None
     }
 
     /// Returns `preferred` if it is a reachable voter, or else the voter that can take over soonest.
     pub(super) fn successor(&self, engine: &Engine, preferred: Option<NodeId>) -> Option<ReplicaKey> {
         let voter_set = engine.voter_set();
-        voter_set.voters.iter().copied().filter(|voter| *voter != self.local).max_by_key(|&voter| {
-            let is_preferred = Some(voter.node_id) == preferred;
-            (
-                self.is_reachable(voter, voter_set),
-                is_preferred,
-                engine.acknowledged_end(voter),
-                self.last_contact(voter),
-            )
+        let other_voters = voter_set.voters.iter().copied().filter(|voter| *voter != self.local);
+        other_voters.max_by_key(|&voter| SuccessorRank {
+            is_reachable: self.is_reachable(voter, voter_set),
+            is_preferred: Some(voter.node_id) == preferred,
+            acknowledged_end: engine.acknowledged_end(voter),
+            last_contact: self.last_contact(voter),
         })
     }
 
     fn has_reachable_majority(&self, voter_set: &VoterSet) -> bool {
-        2 * voter_set.voters.iter().filter(|voter| self.is_reachable(**voter, voter_set)).count()
-            > voter_set.voters.len()
+        let reachable = voter_set.voters.iter().filter(|voter| self.is_reachable(**voter, voter_set)).count();
+        2 * reachable > voter_set.voters.len()
     }
 
     /// Returns `true` if `member` has responded recently, and its node has not since responded from another directory.
     fn is_reachable(&self, member: ReplicaKey, voter_set: &VoterSet) -> bool {
-        let contact = self.last_contact(member);
-        contact.is_some_and(|time| self.now.since(time) < self.election_timeout)
-            && voter_set.members().all(|other| other.node_id != member.node_id || self.last_contact(other) <= contact)
+        let Some(contact) = self.last_contact(member) else { return false };
+        if self.now.since(contact) >= self.election_timeout {
+            return false;
+        }
+        let is_replaced = voter_set.members().any(|other| {
+            other.node_id == member.node_id && self.last_contact(other).is_some_and(|time| time > contact)
+        });
+        !is_replaced
     }
+}
+
+/// Orders the voters by how suitable they are as the next leader. The fields are compared in order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct SuccessorRank {
+    is_reachable: bool,
+    is_preferred: bool,
+    acknowledged_end: Option<Offset>,
+    last_contact: Option<MonotonicTime>,
 }

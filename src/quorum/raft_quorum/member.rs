@@ -9,12 +9,12 @@ use super::discovery::Discovery;
 use super::engine::{ELECTION_TICKS, Engine, HEARTBEAT_TICKS};
 use super::leader::LeaderState;
 use super::message::{
-    Body, Chunk, HEADER_BYTES, Header, MAX_APPEND_BYTES, MESSAGE_OVERHEAD_BYTES, VoterState, require,
+    Body, Chunk, DiscoveryRequest, HEADER_BYTES, Header, MAX_APPEND_BYTES, MESSAGE_OVERHEAD_BYTES, VoterState, require,
 };
 use super::outbox::Outbox;
 use super::storage::to_raft_id;
-use super::transfers::{IncomingTransfer, OutgoingTransfers};
-use super::vote_guard::VoteGuard;
+use super::transfers::{IncomingTransfer, OutgoingTransfers, Receipt};
+use super::vote_guard::{LogEnd, VoteGuard};
 use crate::clock::MonotonicTime;
 use crate::mutants;
 use crate::quorum::{
@@ -88,10 +88,17 @@ impl Member {
 
     pub(super) fn deadline(&self) -> Option<MonotonicTime> {
         let Some(last_tick) = self.last_tick else { return Some(self.now) };
-        let timeout =
-            self.engine.ticks_until_timeout().map(|ticks| last_tick.after(self.tick_interval.saturating_mul(ticks)));
+        let timeout = self.engine.ticks_until_timeout().map(|ticks| last_tick.after(self.duration_of(ticks)));
         let discovery_deadline = self.discovery.as_ref().and_then(Discovery::deadline);
         [timeout, discovery_deadline, self.vote_guard.deadline()].into_iter().flatten().min()
+    }
+
+    fn duration_of(&self, ticks: u32) -> Duration {
+        self.tick_interval.saturating_mul(ticks)
+    }
+
+    fn heartbeat_interval(&self) -> Duration {
+        self.tick_interval * u32::from(HEARTBEAT_TICKS)
     }
 
     pub(super) fn tick(&mut self, now: MonotonicTime) {
@@ -99,23 +106,34 @@ impl Member {
         if let Some(leader) = &mut self.leader {
             leader.set_time(now);
         }
-        let last_tick = self.last_tick.unwrap_or(now);
-        let elapsed_ticks =
-            u32::try_from(now.since(last_tick).as_nanos() / self.tick_interval.as_nanos()).unwrap_or(u32::MAX);
-        // After a long pause, advance only as far as the first timeout and drop the remaining ticks. Peers then have
-        // time to respond before the next timeout.
-        let ticks = elapsed_ticks.min(self.engine.ticks_until_timeout().unwrap_or(0));
-        self.last_tick =
-            Some(if ticks < elapsed_ticks { now } else { last_tick.after(self.tick_interval.saturating_mul(ticks)) });
+        let ticks = self.take_due_ticks(now);
         self.vote_guard.update(self.engine.log_end(), now);
-        for voter in self.vote_guard.due_requests(now, self.tick_interval * HEARTBEAT_TICKS.into()) {
+        for voter in self.vote_guard.due_requests(now, self.heartbeat_interval()) {
             self.send(voter, &Body::StateRequest { round: self.vote_guard.round() });
         }
         for _ in 0..ticks {
             let may_lead = self.vote_guard.allows_leading(self.engine.log_end());
-            if self.engine.tick(may_lead) {
+            let has_sent_heartbeats = self.engine.tick(may_lead);
+            if has_sent_heartbeats {
                 self.on_heartbeat();
             }
+        }
+    }
+
+    /// Returns the number of ticks by which the engine must advance, and moves `last_tick` past them.
+    fn take_due_ticks(&mut self, now: MonotonicTime) -> u32 {
+        let last_tick = self.last_tick.unwrap_or(now);
+        let elapsed_ticks = now.since(last_tick).as_nanos() / self.tick_interval.as_nanos();
+        let elapsed_ticks = u32::try_from(elapsed_ticks).unwrap_or(u32::MAX);
+        let ticks_until_timeout = self.engine.ticks_until_timeout().unwrap_or(0);
+        if elapsed_ticks > ticks_until_timeout {
+            // After a long pause, advance only as far as the first timeout and drop the remaining ticks. Peers then
+            // have time to respond before the next timeout.
+            self.last_tick = Some(now);
+            ticks_until_timeout
+        } else {
+            self.last_tick = Some(last_tick.after(self.duration_of(elapsed_ticks)));
+            elapsed_ticks
         }
     }
 
@@ -128,24 +146,22 @@ impl Member {
         }
         // The `raft` crate pauses appends to a member after sending it a snapshot. Resume the appends once no chunks
         // are being sent to that member.
-        for member in self.engine.voter_set().clone().members().filter(|member| !self.outgoing.is_sending_to(*member)) {
-            self.engine.finish_snapshot(member);
+        let voter_set = self.engine.voter_set().clone();
+        for member in voter_set.members() {
+            if !self.outgoing.is_sending_to(member) {
+                self.engine.finish_snapshot(member);
+            }
         }
     }
 
     /// Processes a message, or describes why it is invalid.
     pub(super) fn step(&mut self, sender: NodeId, message: &[u8]) -> Result<(), String> {
-        let (header @ Header { from, to, .. }, body) = Header::decode(message)?;
+        let (header, body) = Header::decode(message)?;
+        let Header { from, to, .. } = header;
         require(from.node_id == sender && sender != self.local.node_id, "the message names the wrong sender")?;
         require(to.node_id == self.local.node_id, "the message is addressed to another node")?;
         match Body::decode(body)? {
-            Body::DiscoveryRequest(request) => {
-                if self.discovery.as_ref().map_or(Ok(false), |discovery| discovery.accepts(request))? {
-                    // The quorum is only being created, so this node has nothing to forget.
-                    self.vote_guard.end();
-                    self.send(from, &Body::DiscoveryResponse { round: request.round });
-                }
-            }
+            Body::DiscoveryRequest(request) => self.on_discovery_request(from, request)?,
             // Ignore messages for this node's previous directory id. Peers send them until the voter set is updated.
             _ if to != self.local && !mutants::is_enabled(mutants::CLUSTER_WIPED_VOTER_VOTES) => {}
             Body::DiscoveryResponse { round } => {
@@ -176,6 +192,16 @@ impl Member {
         Ok(())
     }
 
+    fn on_discovery_request(&mut self, from: ReplicaKey, request: DiscoveryRequest) -> Result<(), String> {
+        let Some(discovery) = &self.discovery else { return Ok(()) };
+        if discovery.accepts(request)? {
+            // The quorum is only being created, so this node has nothing to forget.
+            self.vote_guard.end();
+            self.send(from, &Body::DiscoveryResponse { round: request.round });
+        }
+        Ok(())
+    }
+
     fn on_voter_state(&mut self, from: ReplicaKey, state: &VoterState) -> Result<(), String> {
         self.engine.check_term(state.term)?;
         if state.round != self.vote_guard.round() {
@@ -185,9 +211,12 @@ impl Member {
             self.on_rival_state(from, state);
         } else if self.engine.is_outdated_sole_voter(state) {
             self.vote_guard.ignore(from);
-        } else if self.vote_guard.on_response(from, state, self.now) {
-            self.engine.observe_term(state.term);
-            self.vote_guard.update(self.engine.log_end(), self.now);
+        } else {
+            let was_expected = self.vote_guard.on_response(from, state, self.now);
+            if was_expected {
+                self.engine.observe_term(state.term);
+                self.vote_guard.update(self.engine.log_end(), self.now);
+            }
         }
         Ok(())
     }
@@ -215,7 +244,10 @@ impl Member {
     /// Returns `true` if the log belongs to the given quorum, or is still empty.
     fn can_follow(&self, quorum_id: [u8; 16]) -> bool {
         let log = self.engine.log();
-        log.hard_state().quorum_id.map_or(log.last_entry_id().is_none(), |own| own == quorum_id)
+        match log.hard_state().quorum_id {
+            Some(own_id) => own_id == quorum_id,
+            None => log.last_entry_id().is_none(),
+        }
     }
 
     fn step_raft(&mut self, header: Header, message: Message) -> Result<(), String> {
@@ -250,12 +282,14 @@ impl Member {
             self.send(header.from, &Body::EntriesLost);
         }
         let is_member = self.is_member(header.from);
-        match (kind, &mut self.leader) {
-            (MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse, Some(leader)) if is_member => {
-                leader.on_response(header.from);
+        match kind {
+            MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse if is_member => {
+                if let Some(leader) = &mut self.leader {
+                    leader.on_response(header.from);
+                }
             }
             // A non-member that asks for votes has missed its removal, so notify it.
-            (MessageType::MsgRequestPreVote, _) if !is_member && self.engine.can_change_voters() => {
+            MessageType::MsgRequestPreVote if !is_member && self.engine.can_change_voters() => {
                 self.notify_removed(header.from);
             }
             _ => {}
@@ -265,7 +299,7 @@ impl Member {
 
     /// Returns `true` if acting on the message could contradict a vote or an entry that this node has forgotten.
     fn must_abstain(&self, message: &Message) -> bool {
-        let candidate_log_end = (message.log_term, message.index);
+        let candidate_log_end = LogEnd { term: message.log_term, index: message.index };
         match message.msg_type {
             // A candidate that cannot win would keep starting elections, and restart the timers of those that can.
             MessageType::MsgRequestPreVote => self.vote_guard.knows_better_log(candidate_log_end),
@@ -279,11 +313,14 @@ impl Member {
         if !self.engine.follows(header.from) {
             return Ok(());
         }
-        let (position, complete) = self.incoming.receive(chunk)?;
-        match complete.as_deref().map(Body::decode).transpose()? {
-            Some(Body::Raft(message)) => self.step_raft(header, *message)?,
-            Some(_) => return Err("the chunks do not form a Raft message".to_owned()),
-            None => self.current_header = Some(header),
+        let Receipt { position, completed } = self.incoming.receive(chunk)?;
+        if let Some(bytes) = completed {
+            let Body::Raft(message) = Body::decode(&bytes)? else {
+                return Err("the chunks do not form a Raft message".to_owned());
+            };
+            self.step_raft(header, *message)?;
+        } else {
+            self.current_header = Some(header);
         }
         self.send(header.from, &Body::ChunkResponse { transfer_id: chunk.transfer_id, position });
         Ok(())
@@ -292,7 +329,8 @@ impl Member {
     pub(super) fn propose(&mut self, epoch: LeaderEpoch, batch: Bytes) -> Result<Offset, NotLeader> {
         self.leader_state(epoch)?;
         let index = self.engine.log().end_index();
-        self.engine.propose(batch).map(|()| index).map_err(|_| self.not_leader())
+        self.engine.propose(batch).map_err(|_| self.not_leader())?;
+        Ok(index)
     }
 
     pub(super) fn resign(&mut self, epoch: LeaderEpoch, preferred: Option<NodeId>) {
@@ -305,17 +343,19 @@ impl Member {
     /// Proposes a voter change. If the change would remove this leader, it resigns instead, so that its successor can
     /// make the change.
     pub(super) fn change_voters(&mut self, epoch: LeaderEpoch, change: VoterChange) -> Result<(), VoterChangeError> {
-        let next = self.leader_state(epoch)?.plan(self.engine.voter_set(), change)?;
+        let leader = self.leader_state(epoch)?;
+        let next = leader.plan(self.engine.voter_set(), change)?;
         if next == *self.engine.voter_set() {
-            Ok(())
-        } else if !self.engine.can_change_voters() {
-            Err(VoterChangeError::InProgress)
-        } else if next.voters.contains(&self.local) {
-            self.engine.propose_voter_set(&next).map_err(VoterChangeError::Rejected)
-        } else {
-            self.resign(epoch, None);
-            Err(self.not_leader().into())
+            return Ok(());
         }
+        if !self.engine.can_change_voters() {
+            return Err(VoterChangeError::InProgress);
+        }
+        if !next.voters.contains(&self.local) {
+            self.resign(epoch, None);
+            return Err(self.not_leader().into());
+        }
+        self.engine.propose_voter_set(&next).map_err(VoterChangeError::Rejected)
     }
 
     pub(super) fn compact(&mut self, last_included: EntryId, snapshot: Bytes) -> Result<(), String> {
@@ -326,31 +366,29 @@ impl Member {
     /// leadership to the node.
     fn leader_state(&self, epoch: LeaderEpoch) -> Result<&LeaderState, NotLeader> {
         let announced = self.outbox.announced();
-        let is_announced = (announced.epoch, announced.leader) == (epoch, Some(self.local.node_id));
+        let is_announced = announced.epoch == epoch && announced.leader == Some(self.local.node_id);
         let is_current = self.engine.log().hard_state().epoch == epoch && self.engine.accepts_proposals();
-        self.leader.as_ref().filter(|_| is_announced && is_current).ok_or_else(|| self.not_leader())
+        match &self.leader {
+            Some(leader) if is_announced && is_current => Ok(leader),
+            _ => Err(self.not_leader()),
+        }
     }
 
     fn not_leader(&self) -> NotLeader {
         let announced = self.outbox.announced();
-        let leader = announced.leader.filter(|node| *node != self.local.node_id || self.engine.accepts_proposals());
+        let has_stopped_leading = announced.leader == Some(self.local.node_id) && !self.engine.accepts_proposals();
+        let leader = if has_stopped_leading { None } else { announced.leader };
         NotLeader { epoch: announced.epoch, leader }
     }
 
     pub(super) fn status(&self) -> QuorumStatus {
         let announced = self.outbox.announced();
         let voter_set = self.engine.committed_voter_set(announced.high_watermark);
-        let describe = |key: &ReplicaKey| ReplicaStatus {
-            node_id: key.node_id,
-            directory_id: Some(key.directory_id),
-            end_index: self.engine.acknowledged_end(*key),
-            last_contact: self.leader.as_ref().and_then(|leader| leader.last_contact(*key)),
-        };
         let voters = match &self.discovery {
             Some(discovery) => {
                 discovery.voters().iter().map(|&node_id| ReplicaStatus { node_id, ..Default::default() }).collect()
             }
-            None => voter_set.voters.iter().map(describe).collect(),
+            None => voter_set.voters.iter().map(|key| self.replica_status(*key)).collect(),
         };
         let is_leader = announced.leader == Some(self.local.node_id);
         QuorumStatus {
@@ -359,8 +397,17 @@ impl Member {
             role: if is_leader { Role::Leader } else { self.engine.non_leader_role() },
             high_watermark: announced.high_watermark,
             voters,
-            learners: voter_set.learners.iter().map(describe).collect(),
+            learners: voter_set.learners.iter().map(|key| self.replica_status(*key)).collect(),
             error: None,
+        }
+    }
+
+    fn replica_status(&self, member: ReplicaKey) -> ReplicaStatus {
+        ReplicaStatus {
+            node_id: member.node_id,
+            directory_id: Some(member.directory_id),
+            end_index: self.engine.acknowledged_end(member),
+            last_contact: self.leader.as_ref().and_then(|leader| leader.last_contact(member)),
         }
     }
 
@@ -369,17 +416,22 @@ impl Member {
     pub(super) fn flush(&mut self) -> Result<(), String> {
         self.flush_engine()?;
         self.current_header = None;
+        let request_interval = self.heartbeat_interval();
         if let Some(discovery) = &mut self.discovery {
             if let Some(voter_set) = discovery.voter_set() {
                 self.vote_guard.end();
                 self.engine.create_quorum(&voter_set, &mut self.outbox)?;
                 return self.flush_engine();
             }
-            for (node_id, request) in discovery.requests(self.now, self.tick_interval * HEARTBEAT_TICKS.into()) {
-                self.send(ReplicaKey { node_id, directory_id: [0; 16] }, &Body::DiscoveryRequest(request));
+            for (node_id, request) in discovery.requests(self.now, request_interval) {
+                // The recipient's directory id is not known yet.
+                let to = ReplicaKey { node_id, directory_id: [0; 16] };
+                self.send(to, &Body::DiscoveryRequest(request));
             }
         }
-        if let Some(leader) = self.leader.as_mut().filter(|_| self.engine.can_change_voters()) {
+        if let Some(leader) = &mut self.leader
+            && self.engine.can_change_voters()
+        {
             let promotion = leader.next_promotion(&self.engine);
             for member in leader.take_removed(self.engine.voter_set()) {
                 self.notify_removed(member);
@@ -393,13 +445,11 @@ impl Member {
     }
 
     fn flush_engine(&mut self) -> Result<(), String> {
-        for message in self.engine.flush(self.quorum_id(), &mut self.outbox)? {
-            let requester = self.current_header.map(|header| header.from);
-            let to = requester
-                .into_iter()
-                .chain(self.engine.voter_set().members())
-                .find(|key| to_raft_id(*key) == message.to);
-            if let Some(to) = to.filter(|to| to.node_id != self.local.node_id) {
+        let messages = self.engine.flush(self.quorum_id(), &mut self.outbox)?;
+        for message in messages {
+            if let Some(to) = self.find_recipient(message.to)
+                && to.node_id != self.local.node_id
+            {
                 self.send(to, &Body::Raft(Box::new(message)));
             }
         }
@@ -408,19 +458,30 @@ impl Member {
         }
         if self.engine.is_leader() {
             self.has_led_alone = self.engine.voter_set().voters == [self.local];
-        }
-        if !self.engine.is_leader() {
+            if self.leader.is_none() {
+                let election_timeout = self.tick_interval * u32::from(ELECTION_TICKS);
+                let log_end = self.engine.log().end_index();
+                self.leader = Some(LeaderState::new(self.local, election_timeout, self.now, log_end));
+            }
+        } else {
             self.leader = None;
             self.outgoing.clear();
-        } else if self.leader.is_none() {
-            let election_timeout = self.tick_interval * ELECTION_TICKS.into();
-            self.leader = Some(LeaderState::new(self.local, election_timeout, self.now, self.engine.log().end_index()));
         }
         Ok(())
     }
 
+    /// Returns the node with the given Raft id: the sender of the message being processed, or else a member.
+    fn find_recipient(&self, raft_id: u64) -> Option<ReplicaKey> {
+        if let Some(header) = self.current_header
+            && to_raft_id(header.from) == raft_id
+        {
+            return Some(header.from);
+        }
+        self.engine.voter_set().members().find(|member| to_raft_id(*member) == raft_id)
+    }
+
     fn notify_removed(&mut self, former_member: ReplicaKey) {
-        let (index, term) = self.engine.last_committed();
+        let LogEnd { term, index } = self.engine.last_committed();
         self.send(former_member, &Body::Removed { term, index });
     }
 
@@ -432,15 +493,21 @@ impl Member {
             if self.outgoing.is_sending_to(to) {
                 return;
             }
-            body = Body::Chunk(self.outgoing.start(to, body.into())).encode();
+            let first_chunk = self.outgoing.start(to, body.into());
+            body = Body::Chunk(first_chunk).encode();
         }
-        self.outbox.send(to.node_id, Header { from: self.local, to, quorum_id: self.quorum_id() }.encode(&body));
+        let header = Header { from: self.local, to, quorum_id: self.quorum_id() };
+        self.outbox.send(to.node_id, header.encode(&body));
     }
 
     /// Returns the id of this node's quorum. A node with an empty log has none, and uses the id that it was sent.
     fn quorum_id(&self) -> [u8; 16] {
-        let own = self.engine.log().hard_state().quorum_id;
-        let current = self.current_header.map(|header| header.quorum_id);
-        own.or(current).or(self.offered_quorum_id).unwrap_or_default()
+        if let Some(own_id) = self.engine.log().hard_state().quorum_id {
+            return own_id;
+        }
+        match self.current_header {
+            Some(header) => header.quorum_id,
+            None => self.offered_quorum_id.unwrap_or_default(),
+        }
     }
 }

@@ -90,8 +90,10 @@ impl Header {
         if version != VERSION {
             return Err(format!("unsupported message version {version}: expected {VERSION}"));
         }
-        let (from, to) = (ReplicaKey::decode(&mut reader)?, ReplicaKey::decode(&mut reader)?);
-        Ok((Self { from, to, quorum_id: reader.array("the quorum id")? }, reader.remaining()))
+        let from = ReplicaKey::decode(&mut reader)?;
+        let to = ReplicaKey::decode(&mut reader)?;
+        let quorum_id = reader.array("the quorum id")?;
+        Ok((Self { from, to, quorum_id }, reader.remaining()))
     }
 }
 
@@ -200,16 +202,7 @@ impl Body {
             }
             Self::StateResponse(state) => {
                 bytes.push(STATE_RESPONSE);
-                for number in [state.round, state.term, state.last_term, state.last_index] {
-                    bytes.put_u64(number);
-                }
-                for number in [state.committed_term, state.committed_index, state.voter_set_index] {
-                    bytes.put_u64(number);
-                }
-                bytes.push(u8::try_from(state.voters.len()).unwrap_or(u8::MAX));
-                for voter in &state.voters {
-                    voter.encode(&mut bytes);
-                }
+                put_voter_state(state, &mut bytes);
             }
         }
         bytes
@@ -241,7 +234,22 @@ impl Body {
             STATE_RESPONSE => Self::StateResponse(read_voter_state(&mut reader)?),
             other => return Err(format!("unknown message kind {other}")),
         };
-        reader.finish().map(|()| body)
+        reader.finish()?;
+        Ok(body)
+    }
+}
+
+fn put_voter_state(state: &VoterState, into: &mut Vec<u8>) {
+    into.put_u64(state.round);
+    into.put_u64(state.term);
+    into.put_u64(state.last_term);
+    into.put_u64(state.last_index);
+    into.put_u64(state.committed_term);
+    into.put_u64(state.committed_index);
+    into.put_u64(state.voter_set_index);
+    into.push(u8::try_from(state.voters.len()).unwrap_or(u8::MAX));
+    for voter in &state.voters {
+        voter.encode(into);
     }
 }
 
@@ -256,7 +264,8 @@ fn read_voter_state(reader: &mut FieldReader<'_>) -> Result<VoterState, String> 
         voter_set_index: reader.u64("the index of the voter set")?,
         voters: Vec::new(),
     };
-    for _ in 0..reader.u8("the voter count")? {
+    let voter_count = reader.u8("the voter count")?;
+    for _ in 0..voter_count {
         state.voters.push(ReplicaKey::decode(reader)?);
     }
     require(state.term <= MAX_TERM, "the term is too high")?;
@@ -264,15 +273,23 @@ fn read_voter_state(reader: &mut FieldReader<'_>) -> Result<VoterState, String> 
 }
 
 fn put_raft(message: &Message, into: &mut Vec<u8>) {
-    let code = (0..).zip(RAFT_TYPES).find(|(_, kind)| *kind == message.msg_type);
-    into.push(code.map_or(u8::MAX, |(code, _)| code));
     let snapshot = message.snapshot.as_ref();
     let metadata = snapshot.and_then(|snapshot| snapshot.metadata.as_ref());
-    let (log_term, index) = metadata.map_or((message.log_term, message.index), |last| (last.term, last.index));
-    for number in [message.term, log_term, message.commit_term, index, message.commit, message.reject_hint] {
-        into.put_u64(number);
-    }
-    into.push((message.reject || message.context == raft::CAMPAIGN_TRANSFER).into());
+    // A snapshot message uses these two fields for the last entry that the snapshot includes.
+    let (log_term, index) = match metadata {
+        Some(last_included) => (last_included.term, last_included.index),
+        None => (message.log_term, message.index),
+    };
+    let flag = message.reject || message.context == raft::CAMPAIGN_TRANSFER;
+
+    into.push(type_code(message.msg_type));
+    into.put_u64(message.term);
+    into.put_u64(log_term);
+    into.put_u64(message.commit_term);
+    into.put_u64(index);
+    into.put_u64(message.commit);
+    into.put_u64(message.reject_hint);
+    into.push(u8::from(flag));
     for entry in &message.entries {
         into.put_u64(entry.term);
         put_bytes(&entry.context, into);
@@ -284,11 +301,22 @@ fn put_raft(message: &Message, into: &mut Vec<u8>) {
     }
 }
 
+/// Returns the position of `kind` in [`RAFT_TYPES`], or a code that no recipient accepts if it is not listed.
+fn type_code(kind: MessageType) -> u8 {
+    match RAFT_TYPES.iter().position(|listed| *listed == kind) {
+        Some(position) => u8::try_from(position).unwrap_or(u8::MAX),
+        None => u8::MAX,
+    }
+}
+
 fn read_raft(reader: &mut FieldReader<'_>) -> Result<Message, String> {
     let code = reader.u8("the message type")?;
     let term = read_number(reader, "the term", MAX_TERM)?;
+    let Some(&msg_type) = RAFT_TYPES.get(usize::from(code)) else {
+        return Err(format!("unknown Raft message type {code}"));
+    };
     let mut message = Message {
-        msg_type: *RAFT_TYPES.get(usize::from(code)).ok_or_else(|| format!("unknown Raft message type {code}"))?,
+        msg_type,
         term,
         log_term: read_number(reader, "the log term", term)?,
         commit_term: read_number(reader, "the commit term", term)?,
@@ -302,7 +330,8 @@ fn read_raft(reader: &mut FieldReader<'_>) -> Result<Message, String> {
     match message.msg_type {
         MessageType::MsgAppend => read_entries(reader, &mut message)?,
         MessageType::MsgSnapshot => {
-            let (index, log_term) = (message.index, message.log_term);
+            let index = message.index;
+            let log_term = message.log_term;
             require(index > 0 && log_term > 0, "the snapshot includes no entries")?;
             message.context = read_voter_set(reader)?;
             let snapshot = message.mut_snapshot();
@@ -323,22 +352,27 @@ fn read_raft(reader: &mut FieldReader<'_>) -> Result<Message, String> {
 
 fn read_entries(reader: &mut FieldReader<'_>, message: &mut Message) -> Result<(), String> {
     require((message.index == 0) == (message.log_term == 0), "only one of the index and the log term is 0")?;
-    let (mut index, mut min_term) = (message.index, message.log_term.max(1));
+    let mut index = message.index;
+    let mut min_term = message.log_term.max(1);
     while !reader.remaining().is_empty() {
         require(message.entries.len() < MAX_ENTRIES_PER_MESSAGE, "the message has too many entries")?;
         let term = read_number(reader, "the term of an entry", message.term)?;
         require(term >= min_term, "the terms of the entries decrease")?;
-        let (context, data) = (read_voter_set(reader)?, read_bytes(reader, "the payload")?);
+        let context = read_voter_set(reader)?;
+        let data = read_bytes(reader, "the payload")?;
         require(context.is_empty() || data.is_empty(), "an entry has both a payload and a voter set")?;
-        (index, min_term) = (index + 1, term);
+        index += 1;
+        min_term = term;
         message.entries.push(Entry { term, index, data, context, ..Default::default() });
     }
     Ok(())
 }
 
+/// Reads a voter set and checks that it is valid, but returns it in its encoded form.
 fn read_voter_set(reader: &mut FieldReader<'_>) -> Result<Bytes, String> {
     let bytes = read_bytes(reader, "the voter set")?;
-    decode_voter_set(&bytes).map(|_| bytes)
+    decode_voter_set(&bytes)?;
+    Ok(bytes)
 }
 
 fn read_number(reader: &mut FieldReader<'_>, field: &str, max: u64) -> Result<u64, String> {

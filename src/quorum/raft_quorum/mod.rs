@@ -20,6 +20,7 @@ mod tests;
 mod transfers;
 mod vote_guard;
 
+use std::any::Any;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
@@ -81,7 +82,8 @@ impl RaftQuorum {
     pub fn restore(context: &QuorumContext<'_>) -> Result<Self, String> {
         catch_panic(|| {
             let mut member = Member::new(context)?;
-            member.flush().map(|()| Self { member, error: None })
+            member.flush()?;
+            Ok(Self { member, error: None })
         })
     }
 
@@ -92,9 +94,16 @@ impl RaftQuorum {
         }
         let result = catch_panic(|| {
             let value = operation(&mut self.member);
-            self.member.flush().map(|()| value)
+            self.member.flush()?;
+            Ok(value)
         });
-        result.map_err(|reason| self.error = Some(Error::QuorumStopped { reason })).ok()
+        match result {
+            Ok(value) => Some(value),
+            Err(reason) => {
+                self.error = Some(Error::QuorumStopped { reason });
+                None
+            }
+        }
     }
 
     const fn no_leader(&self) -> NotLeader {
@@ -112,11 +121,17 @@ impl MetadataQuorum for RaftQuorum {
         if self.member.is_outdated() {
             self.error = Some(Error::InvalidLogDir { path: PathBuf::new(), reason: LogDirProblem::OutdatedVoter });
         }
-        result.unwrap_or(Ok(())).map_err(|reason| InvalidMessage { from, reason })
+        match result {
+            Some(Err(reason)) => Err(InvalidMessage { from, reason }),
+            Some(Ok(())) | None => Ok(()),
+        }
     }
 
     fn propose(&mut self, epoch: LeaderEpoch, batch: Bytes) -> Result<Offset, NotLeader> {
-        self.run(|member| member.propose(epoch, batch)).ok_or_else(|| self.no_leader())?
+        match self.run(|member| member.propose(epoch, batch)) {
+            Some(result) => result,
+            None => Err(self.no_leader()),
+        }
     }
 
     fn resign(&mut self, epoch: LeaderEpoch, successor: Option<NodeId>) {
@@ -124,11 +139,15 @@ impl MetadataQuorum for RaftQuorum {
     }
 
     fn change_voters(&mut self, epoch: LeaderEpoch, change: VoterChange) -> Result<(), VoterChangeError> {
-        self.run(|member| member.change_voters(epoch, change)).ok_or_else(|| self.no_leader())?
+        match self.run(|member| member.change_voters(epoch, change)) {
+            Some(result) => result,
+            None => Err(self.no_leader().into()),
+        }
     }
 
     fn on_snapshot_created(&mut self, last_included: EntryId, snapshot: Bytes) {
-        if let Some(Err(reason)) = self.run(|member| member.compact(last_included, snapshot)) {
+        let result = self.run(|member| member.compact(last_included, snapshot));
+        if let Some(Err(reason)) = result {
             self.error = Some(Error::QuorumStopped { reason });
         }
     }
@@ -165,8 +184,18 @@ impl fmt::Debug for RaftQuorum {
 }
 
 fn catch_panic<T>(operation: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
-    catch_unwind(AssertUnwindSafe(operation)).unwrap_or_else(|panic| {
-        let message = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref().copied());
-        Err(format!("the Raft implementation panicked: {}", message.unwrap_or("no message")))
-    })
+    match catch_unwind(AssertUnwindSafe(operation)) {
+        Ok(result) => result,
+        Err(payload) => Err(format!("the Raft implementation panicked: {}", panic_message(payload.as_ref()))),
+    }
+}
+
+fn panic_message(payload: &(dyn Any + Send)) -> &str {
+    if let Some(message) = payload.downcast_ref::<String>() {
+        message
+    } else if let Some(message) = payload.downcast_ref::<&str>() {
+        message
+    } else {
+        "no message"
+    }
 }

@@ -67,13 +67,14 @@ impl Outbox {
         hard_state: HardState,
         entries: Vec<Entry>,
     ) -> Result<(), String> {
-        let hard_state = (hard_state != log.hard_state()).then_some(hard_state);
-        if hard_state.is_some() || !entries.is_empty() {
-            let persist = Persist { seq: PersistSeq(self.last_queued.0 + 1), hard_state, entries };
-            log.apply_write(&persist)?;
-            self.last_queued = persist.seq;
-            self.writes.push_back(Output::Persist(persist));
+        let hard_state = if hard_state == log.hard_state() { None } else { Some(hard_state) };
+        if hard_state.is_none() && entries.is_empty() {
+            return Ok(());
         }
+        let persist = Persist { seq: PersistSeq(self.last_queued.0 + 1), hard_state, entries };
+        log.apply_write(&persist)?;
+        self.last_queued = persist.seq;
+        self.writes.push_back(Output::Persist(persist));
         Ok(())
     }
 
@@ -94,13 +95,16 @@ impl Outbox {
     }
 
     pub(super) fn announce(&mut self, announcement: Announcement) {
-        if std::mem::replace(&mut self.latest, announcement) != announcement {
+        if announcement != self.latest {
+            self.latest = announcement;
             self.waiting.push_back((self.last_queued, Waiting::Announcement(announcement)));
         }
     }
 
     pub(super) fn on_synced(&mut self, seq: PersistSeq) {
-        self.last_synced = self.last_synced.max(seq.min(self.last_emitted));
+        // The node cannot have synced a write that it has not received yet.
+        let synced = seq.min(self.last_emitted);
+        self.last_synced = self.last_synced.max(synced);
     }
 
     pub(super) fn poll(&mut self) -> Option<Output> {
@@ -118,11 +122,13 @@ impl Outbox {
                     if high_watermark > self.announced.high_watermark {
                         // Report the commit first, and keep the announcement for any leadership change.
                         self.waiting.push_front((seq, next));
-                        let start = std::mem::replace(&mut self.announced.high_watermark, high_watermark);
+                        let start = self.announced.high_watermark;
+                        self.announced.high_watermark = high_watermark;
                         return Some(Output::Committed(start..high_watermark));
                     }
-                    if (epoch, leader) != (self.announced.epoch, self.announced.leader) {
-                        (self.announced.epoch, self.announced.leader) = (epoch, leader);
+                    if epoch != self.announced.epoch || leader != self.announced.leader {
+                        self.announced.epoch = epoch;
+                        self.announced.leader = leader;
                         return Some(Output::Leadership { epoch, leader });
                     }
                 }

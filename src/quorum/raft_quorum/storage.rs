@@ -28,7 +28,10 @@ impl raft::Storage for LogStore {
         // The stored vote lacks the directory id, so the candidate's Raft id cannot be rebuilt. Use an even number as a
         // placeholder. Real members have odd ids (see `to_raft_id`), so no candidate matches it, and this node grants
         // no further vote in the stored term.
-        state.hard_state.vote = stored.vote.map_or(raft::INVALID_ID, |node| (u64::from(node.0) << 32) | 2);
+        state.hard_state.vote = match stored.vote {
+            Some(node) => (u64::from(node.0) << 32) | 2,
+            None => raft::INVALID_ID,
+        };
         state.hard_state.commit = self.log.start_index().0;
         Ok(state)
     }
@@ -41,7 +44,8 @@ impl raft::Storage for LogStore {
         _context: GetEntriesContext,
     ) -> raft::Result<Vec<eraftpb::Entry>> {
         let max_size = max_size.into().unwrap_or(u64::MAX);
-        let (mut entries, mut size) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut size = 0;
         for index in low..high {
             let entry = to_raft_entry(self.entry(index)?);
             size += (ENTRY_OVERHEAD_BYTES + entry.data.len() + entry.context.len()) as u64;
@@ -55,7 +59,10 @@ impl raft::Storage for LogStore {
 
     fn term(&self, index: u64) -> raft::Result<u64> {
         if index == self.log.start_index().0 {
-            return Ok(self.log.snapshot().map_or(0, |id| to_term(id.epoch)));
+            return match self.log.snapshot() {
+                Some(last_included) => Ok(to_term(last_included.epoch)),
+                None => Ok(0),
+            };
         }
         Ok(to_term(self.entry(index)?.epoch))
     }
@@ -95,7 +102,10 @@ pub(super) fn to_raft_id(key: ReplicaKey) -> u64 {
 }
 
 pub(super) fn to_node_id(raft_id: u64) -> Option<NodeId> {
-    u32::try_from(raft_id >> 32).ok().filter(|_| raft_id != raft::INVALID_ID).map(NodeId)
+    if raft_id == raft::INVALID_ID {
+        return None;
+    }
+    u32::try_from(raft_id >> 32).ok().map(NodeId)
 }
 
 pub(super) fn to_term(epoch: LeaderEpoch) -> u64 {
@@ -107,12 +117,15 @@ pub(super) fn to_epoch(term: u64) -> Result<LeaderEpoch, String> {
 }
 
 pub(super) fn to_entry_id(index: u64, term: u64) -> Result<EntryId, String> {
-    Ok(EntryId { index: Offset(index.checked_sub(1).ok_or("no entry has Raft index 0")?), epoch: to_epoch(term)? })
+    let offset = index.checked_sub(1).ok_or("no entry has Raft index 0")?;
+    let epoch = to_epoch(term)?;
+    Ok(EntryId { index: Offset(offset), epoch })
 }
 
 pub(super) fn to_entry(entry: &eraftpb::Entry) -> Result<Entry, String> {
     let EntryId { index, epoch } = to_entry_id(entry.index, entry.term)?;
-    Ok(Entry { index, epoch, payload: entry.data.clone(), voter_set: decode_voter_set(&entry.context)? })
+    let voter_set = decode_voter_set(&entry.context)?;
+    Ok(Entry { index, epoch, payload: entry.data.clone(), voter_set })
 }
 
 fn to_raft_entry(entry: &Entry) -> eraftpb::Entry {
@@ -135,7 +148,11 @@ pub(super) fn encode_voter_set(voter_set: Option<&VoterSet>) -> Vec<u8> {
 }
 
 pub(super) fn decode_voter_set(bytes: &[u8]) -> Result<Option<VoterSet>, String> {
+    if bytes.is_empty() {
+        return Ok(None);
+    }
     let mut reader = FieldReader::new(bytes);
-    let voter_set = (!bytes.is_empty()).then(|| VoterSet::decode(&mut reader)).transpose()?;
-    reader.finish().map(|()| voter_set)
+    let voter_set = VoterSet::decode(&mut reader)?;
+    reader.finish()?;
+    Ok(Some(voter_set))
 }

@@ -40,7 +40,8 @@ fn snapshot() -> Bytes {
 
 /// Returns the log of a single-node quorum, with a snapshot and one more entry.
 fn single_node_log() -> RaftLog {
-    let (mut log, epoch) = (RaftLog::default(), LeaderEpoch(4));
+    let mut log = RaftLog::default();
+    let epoch = LeaderEpoch(4);
     log.apply(RaftRecord::HardState(HardState { epoch, vote: Some(NodeId(0)), quorum_id: None })).unwrap();
     log.apply(RaftRecord::Snapshot(EntryId { index: Offset(8), epoch }, None)).unwrap();
     log.apply(RaftRecord::Entry(Entry { index: Offset(9), epoch, payload: "topic".into(), voter_set: None })).unwrap();
@@ -274,7 +275,8 @@ fn voter_changes_happen_one_at_a_time() {
 #[test]
 fn follower_that_lost_acknowledged_entries_catches_up() {
     let mut cluster = Cluster::of_three(0);
-    let (old_log, epoch) = (cluster.hosts[&2].log.clone(), cluster.status(1).epoch);
+    let old_log = cluster.hosts[&2].log.clone();
+    let epoch = cluster.status(1).epoch;
     cluster.quorum(1).propose(epoch, "topic".into()).unwrap();
     cluster.run_for_millis(1);
     cluster.start(key(2, 1), &[1, 2, 3], old_log);

@@ -29,7 +29,8 @@ struct Transfer {
 
 impl Transfer {
     fn next_chunk(&self, chunk_bytes: usize) -> Chunk {
-        let data = self.bytes.slice(self.position..self.bytes.len().min(self.position + chunk_bytes));
+        let end = (self.position + chunk_bytes).min(self.bytes.len());
+        let data = self.bytes.slice(self.position..end);
         Chunk { transfer_id: self.id, total_bytes: self.bytes.len(), position: self.position, data }
     }
 }
@@ -57,22 +58,26 @@ impl OutgoingTransfers {
     /// recipient that has restarted reports a lower position. The transfer then resumes from there after a heartbeat
     /// interval.
     pub(super) fn on_response(&mut self, from: ReplicaKey, id: u64, position: usize) -> Option<Chunk> {
-        let transfer = self.transfers.get_mut(&from).filter(|transfer| transfer.id == id)?;
+        let transfer = self.transfers.get_mut(&from)?;
+        if transfer.id != id {
+            return None;
+        }
         if position >= transfer.bytes.len() {
             self.transfers.remove(&from);
             return None;
         }
         transfer.silent_heartbeats = 0;
-        let previous = std::mem::replace(&mut transfer.position, position);
-        (position > previous).then(|| transfer.next_chunk(self.chunk_bytes))
+        let has_advanced = position > transfer.position;
+        transfer.position = position;
+        if has_advanced { Some(transfer.next_chunk(self.chunk_bytes)) } else { None }
     }
 
     /// Returns the chunks to send again because a whole heartbeat interval has passed without a response.
     pub(super) fn on_heartbeat(&mut self) -> Vec<(ReplicaKey, Chunk)> {
-        self.transfers.retain(|_, transfer| {
+        for transfer in self.transfers.values_mut() {
             transfer.silent_heartbeats += 1;
-            transfer.silent_heartbeats <= MAX_SILENT_HEARTBEATS
-        });
+        }
+        self.transfers.retain(|_, transfer| transfer.silent_heartbeats <= MAX_SILENT_HEARTBEATS);
         let stalled = self.transfers.iter().filter(|(_, transfer)| transfer.silent_heartbeats > 1);
         stalled.map(|(to, transfer)| (*to, transfer.next_chunk(self.chunk_bytes))).collect()
     }
@@ -93,23 +98,36 @@ pub(super) struct IncomingTransfer {
     bytes: Vec<u8>,
 }
 
+/// The result of receiving a chunk.
+pub(super) struct Receipt {
+    /// The position to acknowledge.
+    pub(super) position: usize,
+    /// All the bytes of the transfer, if the chunk completed it.
+    pub(super) completed: Option<Vec<u8>>,
+}
+
 impl IncomingTransfer {
-    /// Returns the position to acknowledge, and all the bytes if this chunk completes the transfer.
-    pub(super) fn receive(&mut self, chunk: &Chunk) -> Result<(usize, Option<Vec<u8>>), String> {
+    /// Stores `chunk` if it continues this transfer or starts a new one.
+    pub(super) fn receive(&mut self, chunk: &Chunk) -> Result<Receipt, String> {
         let end = chunk.position.saturating_add(chunk.data.len());
         require(chunk.total_bytes <= MAX_TRANSFER_BYTES, "the snapshot or entry is too large")?;
         require(!chunk.data.is_empty() && end <= chunk.total_bytes, "the chunk is empty or out of range")?;
-        if (chunk.transfer_id, chunk.total_bytes) != (self.id, self.total_bytes) {
+        let is_new_transfer = chunk.transfer_id != self.id || chunk.total_bytes != self.total_bytes;
+        if is_new_transfer {
             if chunk.position > 0 {
-                return Ok((0, None));
+                return Ok(Receipt { position: 0, completed: None });
             }
             *self = Self { id: chunk.transfer_id, total_bytes: chunk.total_bytes, ..Self::default() };
         }
         if chunk.position != self.position {
-            return Ok((self.position, None));
+            return Ok(Receipt { position: self.position, completed: None });
         }
         self.bytes.extend_from_slice(&chunk.data);
         self.position = end;
-        Ok((end, (end == self.total_bytes).then(|| std::mem::take(&mut self.bytes))))
+        if end < self.total_bytes {
+            return Ok(Receipt { position: end, completed: None });
+        }
+        let bytes = std::mem::take(&mut self.bytes);
+        Ok(Receipt { position: end, completed: Some(bytes) })
     }
 }

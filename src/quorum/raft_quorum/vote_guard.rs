@@ -27,9 +27,14 @@ const MAX_ELECTION_TIMEOUTS: u32 = 10;
 const MAX_ASKED_VOTERS: usize = 64;
 
 /// The term and the Raft index of a log's last entry. A greater value is a more up-to-date log.
-pub(super) type LogEnd = (u64, u64);
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct LogEnd {
+    // The derived ordering compares the fields in this order.
+    pub(super) term: u64,
+    pub(super) index: u64,
+}
 
-/// What a voter has learned from the other voters since it started.
+/// Restricts a voter's votes, based on the responses of the other voters since it started.
 pub(super) struct VoteGuard {
     node_id: NodeId,
     /// Identifies this start, so that responses to an earlier one are ignored.
@@ -66,7 +71,7 @@ impl VoteGuard {
             asked: Vec::new(),
             has_ended: false,
             highest_term: 0,
-            committed: (0, 0),
+            committed: LogEnd { term: 0, index: 0 },
             started_at: None,
             next_request_at: MonotonicTime::default(),
         }
@@ -106,7 +111,8 @@ impl VoteGuard {
 
     /// Returns `true` if the responses so far rule out a vote for a candidate whose log ends at `log_end`.
     pub(super) fn knows_better_log(&self, log_end: LogEnd) -> bool {
-        self.committed > log_end || self.peers.iter().any(|peer| peer.log_end > Some(log_end))
+        let has_better_log = |peer: &Peer| peer.log_end.is_some_and(|peer_end| peer_end > log_end);
+        self.committed > log_end || self.peers.iter().any(has_better_log)
     }
 
     /// Returns `true` if this node may vote in `term` for a candidate whose log ends at `log_end`.
@@ -119,9 +125,10 @@ impl VoteGuard {
     pub(super) fn on_response(&mut self, from: ReplicaKey, state: &VoterState, now: MonotonicTime) -> bool {
         let Some(peer) = self.peers.iter_mut().find(|peer| peer.key == from) else { return false };
         peer.silent_since = Some(now);
-        self.committed = self.committed.max((state.committed_term, state.committed_index));
+        let committed = LogEnd { term: state.committed_term, index: state.committed_index };
+        self.committed = self.committed.max(committed);
         if peer.log_end.is_none() {
-            peer.log_end = Some((state.last_term, state.last_index));
+            peer.log_end = Some(LogEnd { term: state.last_term, index: state.last_index });
             self.highest_term = self.highest_term.max(state.term);
             self.add_voters(&state.voters);
         }

@@ -87,20 +87,22 @@ impl SingleNodeQuorum {
     /// already `i32::MAX`.
     pub fn restore(node_id: NodeId, raft_log: &RaftLog) -> Result<Self, String> {
         let HardState { epoch, quorum_id, .. } = raft_log.hard_state();
-        let is_only_member = raft_log
-            .voter_set()
-            .map_or(quorum_id.is_none(), |voter_set| voter_set.members().all(|key| key.node_id == node_id));
+        let is_only_member = match raft_log.voter_set() {
+            Some(voter_set) => voter_set.members().all(|key| key.node_id == node_id),
+            None => quorum_id.is_none(),
+        };
         if !is_only_member {
             return Err("the metadata log is shared with other voters; enable the `raft` feature".to_owned());
         }
+        let Some(new_epoch) = next_epoch(epoch) else {
+            return Err(format!("cannot start a new epoch: {epoch} is the maximum"));
+        };
         let end = raft_log.end_index();
         Ok(Self {
             node_id,
             quorum_id,
             epoch,
-            state: ElectionState::Starting(
-                next_epoch(epoch).ok_or_else(|| format!("cannot start a new epoch: {epoch} is the maximum"))?,
-            ),
+            state: ElectionState::Starting(new_epoch),
             last_seq: PersistSeq::default(),
             in_flight: VecDeque::new(),
             proposed: Vec::new(),
@@ -115,13 +117,18 @@ impl SingleNodeQuorum {
     }
 
     fn leader(&self) -> Option<NodeId> {
-        matches!(self.state, ElectionState::Leader).then_some(self.node_id)
+        match self.state {
+            ElectionState::Leader => Some(self.node_id),
+            _ => None,
+        }
     }
 
     /// Returns the next output in priority order: commits, leadership, then writes.
     fn next_output(&mut self) -> Option<Output> {
         if self.can_commit() && self.high_watermark < self.synced_end {
-            return Some(Output::Committed(mem::replace(&mut self.high_watermark, self.synced_end)..self.synced_end));
+            let committed = self.high_watermark..self.synced_end;
+            self.high_watermark = self.synced_end;
+            return Some(Output::Committed(committed));
         }
         if matches!(self.state, ElectionState::Elected) {
             self.state = ElectionState::Leader;
@@ -138,21 +145,20 @@ impl SingleNodeQuorum {
 
     fn next_persist(&mut self) -> Option<Persist> {
         let seq = PersistSeq(self.last_seq.0 + 1);
-        let new_epoch = match self.state {
-            ElectionState::Starting(epoch) => Some(epoch),
+        let hard_state = match self.state {
+            ElectionState::Starting(epoch) => {
+                self.state = ElectionState::PersistingVote(seq, epoch);
+                Some(HardState { epoch, vote: Some(self.node_id), quorum_id: self.quorum_id })
+            }
             _ => None,
         };
-        if new_epoch.is_none() && self.proposed.is_empty() {
+        if hard_state.is_none() && self.proposed.is_empty() {
             return None;
-        }
-        if let Some(epoch) = new_epoch {
-            self.state = ElectionState::PersistingVote(seq, epoch);
         }
         self.last_seq = seq;
         self.in_flight.push_back((seq, self.next_index));
-        let hard_state =
-            new_epoch.map(|epoch| HardState { epoch, vote: Some(self.node_id), quorum_id: self.quorum_id });
-        Some(Persist { seq, hard_state, entries: mem::take(&mut self.proposed) })
+        let entries = mem::take(&mut self.proposed);
+        Some(Persist { seq, hard_state, entries })
     }
 }
 
@@ -175,7 +181,9 @@ impl MetadataQuorum for SingleNodeQuorum {
 
     /// Starts a new election. As the only voter, the node commits its pending entries and leads the next epoch.
     fn resign(&mut self, epoch: LeaderEpoch, _successor: Option<NodeId>) {
-        if let Some(next) = next_epoch(epoch).filter(|_| self.is_leader_of(epoch)) {
+        if self.is_leader_of(epoch)
+            && let Some(next) = next_epoch(epoch)
+        {
             self.state = ElectionState::Starting(next);
         }
     }
@@ -183,8 +191,10 @@ impl MetadataQuorum for SingleNodeQuorum {
     fn on_snapshot_created(&mut self, _last_included: EntryId, _snapshot: Bytes) {}
 
     fn on_synced(&mut self, synced_seq: PersistSeq) {
-        while let Some((_, end)) = self.in_flight.front().filter(|(seq, _)| *seq <= synced_seq) {
-            self.synced_end = *end;
+        while let Some(&(seq, end_index)) = self.in_flight.front()
+            && seq <= synced_seq
+        {
+            self.synced_end = end_index;
             self.in_flight.pop_front();
         }
         if let ElectionState::PersistingVote(vote_seq, epoch) = self.state

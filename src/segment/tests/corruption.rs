@@ -48,7 +48,8 @@ fn expect_corrupt(result: crate::error::Result<SegmentBatches>) -> (u64, Range<O
 
 /// Reads the whole segment. Returns the readable batches and the offset ranges reported by [`Error::Corrupt`].
 fn read_skipping_corruption(reader: &SegmentReader, bounds: &ReadBounds<'_>) -> (Vec<Vec<u8>>, Vec<Range<u64>>) {
-    let (mut batches, mut corrupt_ranges) = (Vec::new(), Vec::new());
+    let mut batches = Vec::new();
+    let mut corrupt_ranges = Vec::new();
     let mut next = reader.base_offset();
     while next < bounds.up_to {
         match reader.read(next, 350, bounds) {
@@ -367,10 +368,10 @@ fn randomly_corrupted_batches_are_never_returned() {
             let byte_index = random_below(bytes.len());
             match random_below(4) {
                 0 => bytes[byte_index] = random_below(256) as u8,
-                1 => drop(bytes.drain(
-                    byte_index
-                        ..(byte_index + random_below(200)).min(byte_index + bytes.len() - byte_index).min(bytes.len()),
-                )),
+                1 => {
+                    let end = (byte_index + random_below(200)).min(bytes.len());
+                    bytes.drain(byte_index..end);
+                }
                 2 => bytes.insert(byte_index, random_below(256) as u8),
                 _ => bytes.extend_from_within(byte_index..(byte_index + 150).min(bytes.len())),
             }

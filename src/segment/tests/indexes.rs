@@ -161,8 +161,10 @@ fn lookup_spans_disk_and_memory() {
                 segment.release_index_memory();
             }
         }
-        let (index, time_index) = (segment.offset_index(), segment.time_index());
-        let (entries, time_entries) = (index.entries(), time_index.entries());
+        let index = segment.offset_index();
+        let time_index = segment.time_index();
+        let entries = index.entries();
+        let time_entries = time_index.entries();
         assert_eq!((entries.len(), time_entries.len()), (1299, 1299), "{}", dir.name);
         for offset in (490..500 + 1300 * 3 + 5).map(Offset) {
             let expected = entries.iter().rfind(|e| e.offset <= offset).copied();
@@ -181,17 +183,25 @@ proptest! {
     /// This test also checks that both indexes round-trip through their file formats.
     #[test]
     fn lookups_match_linear_scan(steps in prop::collection::vec((1_u64..50, 1_u64..5000, 0_i64..3), 0..200)) {
-        let (mut offset_index, mut time_index) = (OffsetIndex::new(Offset(7)), TimeIndex::new(Offset(7)));
-        let (mut offset, mut position, mut timestamp) = (7, 0, 0);
-        let (mut offset_model, mut time_model) = (Vec::new(), Vec::new());
+        let mut offset_index = OffsetIndex::new(Offset(7));
+        let mut time_index = TimeIndex::new(Offset(7));
+        let mut offset = 7;
+        let mut position = 0;
+        let mut timestamp = 0;
+        let mut offset_model = Vec::new();
+        let mut time_model = Vec::new();
         for (offset_step, bytes, time_step) in steps {
-            (offset, position, timestamp) = (offset + offset_step, position + bytes, timestamp + time_step);
+            offset += offset_step;
+            position += bytes;
+            timestamp += time_step;
             prop_assert!(offset_index.append(entry(offset, position)));
             prop_assert!(!offset_index.append(entry(offset, position + 1)));
             offset_model.push(entry(offset, position));
             let newer = time_model.last().is_none_or(|last: &TimeIndexEntry| last.timestamp.0 < timestamp);
             prop_assert_eq!(time_index.append(time_entry(timestamp, offset)), newer);
-            time_model.extend(newer.then_some(time_entry(timestamp, offset)));
+            if newer {
+                time_model.push(time_entry(timestamp, offset));
+            }
         }
         for target in 0..offset + 3 {
             let expected = offset_model.iter().rfind(|e| e.offset.0 <= target).copied().unwrap_or(entry(7, 0));

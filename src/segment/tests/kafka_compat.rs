@@ -35,7 +35,10 @@ fn load_fixture(dir: &SegmentDir, skip: impl Fn(&str) -> bool) -> Fixture {
     for entry in std::fs::read_dir(fixture.join("orders-0")).unwrap() {
         let path = entry.unwrap().path();
         let name = path.file_name().unwrap().to_str().unwrap();
-        let Some((base, extension)) = name.split_once('.').filter(|_| !skip(name)) else { continue };
+        let Some((base, extension)) = name.split_once('.') else { continue };
+        if skip(name) {
+            continue;
+        }
         if let Ok(base) = base.parse() {
             dir.write_file(base, extension, &std::fs::read(&path).unwrap());
         }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::take_up_to;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::GroupConfig;
 use crate::error::Result;
@@ -33,17 +34,21 @@ const MAX_CHECKED_EPOCH: u32 = i32::MAX.unsigned_abs() - 100;
 pub fn group_state(mut bytes: &[u8]) {
     let mut harness =
         Harness { coordinator: GroupCoordinatorShard::default(), now: ClockReading::default(), offset: Offset::ZERO };
-    while let Some((lengths, rest)) = bytes.split_first_chunk::<2>() {
-        let [key_len, value_len] = lengths.map(usize::from);
-        let producer = (key_len & 0x80 != 0).then_some(PRODUCER);
-        let (key, rest) = rest.split_at(rest.len().min(key_len & 0x7f));
-        let (value, rest) = rest.split_at(rest.len().min(value_len));
+    while let Some((&[key_header, value_len], rest)) = bytes.split_first_chunk() {
         bytes = rest;
+        let is_transactional = key_header & 0x80 != 0;
+        let key_len = key_header & 0x7f;
+        let key = take_up_to(&mut bytes, key_len.into());
+        let value = take_up_to(&mut bytes, value_len.into());
         if key.is_empty() {
             let result =
                 if value_len.is_multiple_of(2) { TransactionResult::Committed } else { TransactionResult::Aborted };
             harness.end_transaction(result);
-        } else if let Ok(Some(event)) = GroupCoordinatorShard::decode(key, (value_len > 0).then_some(value)) {
+            continue;
+        }
+        let value = if value_len > 0 { Some(value) } else { None };
+        if let Ok(Some(event)) = GroupCoordinatorShard::decode(key, value) {
+            let producer = if is_transactional { Some(PRODUCER) } else { None };
             harness.apply(producer, &event);
         }
     }
@@ -69,7 +74,7 @@ struct SimulatedMember {
     intent: HeartbeatIntent,
     details: MemberDetails,
     sequence: u64,
-    /// Identifies the coordinator instance that answered the latest heartbeat.
+    /// Identifies the coordinator instance that responded to the latest heartbeat.
     incarnation: Option<Incarnation>,
     owned: PartitionSet,
 }
@@ -82,7 +87,8 @@ impl Harness {
             GroupCoordinatorShard::decode(&record.key, record.value.as_deref()).as_ref(),
             Ok(&Some(event.clone()))
         );
-        let timestamp = Some(self.now.wall).filter(|_| self.offset.0.is_multiple_of(2));
+        // Every second record has no timestamp, so that both cases are covered.
+        let timestamp = if self.offset.0.is_multiple_of(2) { Some(self.now.wall) } else { None };
         self.coordinator.apply(EventContext { offset: self.offset, timestamp, producer }, event);
         self.offset = self.offset.plus(1);
     }
@@ -138,15 +144,18 @@ impl Harness {
     /// Checks that each group reaches a stable assignment, and can be deleted after its members have left.
     fn check_convergence(&mut self) {
         let groups = self.list_groups();
-        let mut clients: Vec<_> = groups.iter().flat_map(|group| self.resumable_members(group)).collect();
+        let mut clients = Vec::new();
+        for group in &groups {
+            clients.extend(self.resumable_members(group));
+        }
         for round in 0..16 {
             self.advance_seconds(5);
             clients.retain_mut(|client| self.heartbeat(client));
             if round == 6 {
                 self.set_partition_count(4);
-                clients.extend(
-                    groups.iter().filter(|group| !group.is_empty()).map(|group| SimulatedMember::joining(group)),
-                );
+                for group in groups.iter().filter(|group| !group.is_empty()) {
+                    clients.push(SimulatedMember::joining(group));
+                }
             }
         }
         for group in groups.iter().filter(|group| !group.is_empty()) {
@@ -173,22 +182,26 @@ impl Harness {
 
     /// Returns the members of `group` that have enough state to resume heartbeats.
     fn resumable_members(&mut self, group: &str) -> Vec<SimulatedMember> {
-        let members = self.describe(group).map(|description| description.members).unwrap_or_default();
-        let clients = members.into_iter().filter(|member| !member.is_replaced).filter_map(|member| {
-            let intent = HeartbeatIntent::KeepAlive(member.epoch?);
+        let Some(description) = self.describe(group) else { return Vec::new() };
+        let mut clients = Vec::new();
+        for member in description.members {
+            if member.is_replaced {
+                continue;
+            }
+            let Some(epoch) = member.epoch else { continue };
+            let Some(details) = member.details else { continue };
             let owned = member.assigned.iter().chain(member.revoking.iter()).collect();
-            let (group, details) = (group.to_owned(), member.details?);
-            Some(SimulatedMember {
-                group,
+            clients.push(SimulatedMember {
+                group: group.to_owned(),
                 member_id: member.member_id,
-                intent,
+                intent: HeartbeatIntent::KeepAlive(epoch),
                 details,
                 sequence: 0,
                 incarnation: None,
                 owned,
-            })
-        });
-        clients.collect()
+            });
+        }
+        clients
     }
 
     /// Sends a heartbeat and applies the assignment immediately. Returns `true` if the client is still a member.
@@ -199,18 +212,23 @@ impl Harness {
             last_incarnation: client.incarnation,
             owned: client.owned.clone(),
         };
-        let (group, member_id) = (client.group.clone(), client.member_id.clone());
-        let request =
-            HeartbeatRequest { group, member_id, intent: client.intent, details: client.details.clone(), report };
-        match self.execute(Command::Heartbeat(Box::new(request))) {
-            Ok(Reply::Heartbeat(HeartbeatResponse { epoch, incarnation, assignment, .. })) => {
-                client.intent = HeartbeatIntent::KeepAlive(epoch);
-                client.incarnation = Some(incarnation);
-                client.owned = assignment.unwrap_or_else(|| client.owned.clone());
-                true
-            }
-            _ => false,
+        let request = HeartbeatRequest {
+            group: client.group.clone(),
+            member_id: client.member_id.clone(),
+            intent: client.intent,
+            details: client.details.clone(),
+            report,
+        };
+        let reply = self.execute(Command::Heartbeat(Box::new(request)));
+        let Ok(Reply::Heartbeat(HeartbeatResponse { epoch, incarnation, assignment, .. })) = reply else {
+            return false;
+        };
+        client.intent = HeartbeatIntent::KeepAlive(epoch);
+        client.incarnation = Some(incarnation);
+        if let Some(assignment) = assignment {
+            client.owned = assignment;
         }
+        true
     }
 }
 
@@ -237,7 +255,8 @@ fn assert_stable_assignment(description: &GroupSnapshot) {
     let mut owned = BTreeSet::new();
     for member in &description.members {
         for partition in member.assigned.iter().chain(member.revoking.iter()) {
-            assert!(owned.insert(partition), "{partition:?} has two owners: {description:?}");
+            let is_first_owner = owned.insert(partition);
+            assert!(is_first_owner, "{partition:?} has two owners: {description:?}");
         }
     }
     assert_eq!(description.state, GroupState::Stable, "{description:?}");

@@ -8,6 +8,8 @@ use crate::journal::{Entry, FILE_NAMES, JournalContents, Marker, PendingReplays}
 use crate::storage::{MemoryStorage, Storage};
 use crate::types::Offset;
 
+const SEGMENT_NAME: &str = "00000000000000000000.log";
+
 /// Replays `bytes` as a journal file, together with a second file of valid entries that are derived from `bytes`.
 /// Checks that the replay removes the marker, creates no file, and leaves other partitions unchanged.
 ///
@@ -22,27 +24,34 @@ pub fn journal(bytes: &[u8]) {
     }
     assert_eq!(Entry::decode_all(&Bytes::copy_from_slice(&valid), |_| true), entries);
 
-    let (storage, root) = (MemoryStorage::new(0), Path::new("/"));
-    let marker = Marker::new(&root.join("journaled-0"), 1);
-    let [segment, other] = ["journaled-0", "other-0"].map(|name| root.join(name).join("00000000000000000000.log"));
-    for directory in [&segment, &other].into_iter().filter_map(|path| path.parent()) {
-        storage.create_directory(directory).expect("failed to create the directory");
-    }
-    let files = [(segment, &b"data"[..]), (other.clone(), b"data"), (marker.path(), b"")];
-    for (path, contents) in
-        files.into_iter().chain(FILE_NAMES.map(|name| root.join(name)).into_iter().zip([bytes, &valid]))
-    {
-        storage.set_contents(path, contents).expect("failed to create the file");
-    }
+    let storage = MemoryStorage::new(0);
+    let root = Path::new("/");
+    let journaled_directory = root.join("journaled-0");
+    let other_directory = root.join("other-0");
+    let marker = Marker::new(&journaled_directory, 1);
+    storage.create_directory(&journaled_directory).expect("failed to create the directory");
+    storage.create_directory(&other_directory).expect("failed to create the directory");
+    let other_segment = other_directory.join(SEGMENT_NAME);
+    create_file(&storage, &journaled_directory.join(SEGMENT_NAME), b"data");
+    create_file(&storage, &other_segment, b"data");
+    create_file(&storage, &marker.path(), b"");
+    create_file(&storage, &root.join(FILE_NAMES[0]), bytes);
+    create_file(&storage, &root.join(FILE_NAMES[1]), &valid);
+
     let file_count = storage.paths().len();
     let pending = PendingReplays::default();
-    drop(pending.check(&storage, root, &marker.directory));
+    // Before the replay, the check may fail. It only must not panic.
+    let _ = pending.check(&storage, root, &marker.directory);
     // The only error is an unsupported version.
     let Ok(contents) = JournalContents::read(&storage, root, std::slice::from_ref(&marker)) else { return };
     contents.replay(&storage, &marker, &|_| None).expect("failed to replay");
     pending.check(&storage, root, &marker.directory).expect("the replay is still pending");
     assert_eq!(storage.paths().len(), file_count - 1);
-    assert_eq!(storage.contents(other).as_deref(), Some(&b"data"[..]));
+    assert_eq!(storage.contents(other_segment).as_deref(), Some(&b"data"[..]));
+}
+
+fn create_file(storage: &MemoryStorage, path: &Path, contents: &[u8]) {
+    storage.set_contents(path, contents).expect("failed to create the file");
 }
 
 fn derive_entry(bytes: &[u8]) -> Option<Entry> {

@@ -71,6 +71,13 @@ pub fn frames(bytes: &[u8]) {
     crate::node::router::fuzzing::fuzz_frames(bytes);
 }
 
+/// Removes `count` bytes from the start of `input` and returns them. Returns fewer if `input` is shorter.
+fn take_up_to<'a>(input: &mut &'a [u8], count: usize) -> &'a [u8] {
+    let (taken, rest) = input.split_at(count.min(input.len()));
+    *input = rest;
+    taken
+}
+
 /// Prefixes `payload` with a valid checksum.
 fn with_checksum(payload: &[u8]) -> Vec<u8> {
     let mut record = vec![0; 4];
@@ -96,9 +103,9 @@ fn check_snapshot(bytes: &[u8]) {
 fn check_raft_log(mut bytes: &[u8]) {
     let mut replay = RaftLogLoader::default();
     while let Some((length, rest)) = bytes.split_first() {
-        let (payload, rest) = rest.split_at(rest.len().min(usize::from(*length)));
-        drop(replay.replay_record(&with_checksum(payload)));
         bytes = rest;
+        let payload = take_up_to(&mut bytes, usize::from(*length));
+        let _ = replay.replay_record(&with_checksum(payload));
     }
     let Ok(raft_log) = replay.finish() else { return };
     let mut second_replay = RaftLogLoader::default();
@@ -113,12 +120,11 @@ fn check_raft_log(mut bytes: &[u8]) {
 /// Checks that accepted records round-trip, and that a coordinator loaded from them can run its pending actions.
 pub fn transaction_state(mut bytes: &[u8]) {
     let mut coordinator = TransactionCoordinatorShard::default();
-    while let Some((lengths, rest)) = bytes.split_first_chunk::<2>() {
-        let [key_len, value_len] = lengths.map(usize::from);
-        let (key, rest) = rest.split_at(rest.len().min(key_len));
-        let (value, rest) = rest.split_at(rest.len().min(value_len));
+    while let Some((&[key_len, value_len], rest)) = bytes.split_first_chunk() {
         bytes = rest;
-        let value = (!value.is_empty()).then_some(value);
+        let key = take_up_to(&mut bytes, key_len.into());
+        let value = take_up_to(&mut bytes, value_len.into());
+        let value = if value.is_empty() { None } else { Some(value) };
         let Ok(Some(event)) = TransactionCoordinatorShard::decode(key, value) else { continue };
         let encoded = TransactionCoordinatorShard::encode(&event);
         assert_eq!(
@@ -134,7 +140,8 @@ pub fn transaction_state(mut bytes: &[u8]) {
             Action::AbortTimedOut { id, producer } => Command::AbortTimedOut { id, producer },
             Action::Expire { ids } => Command::Expire { ids },
         };
-        assert!(coordinator.decide(ClockReading::default(), command).reply.is_ok());
+        let decision = coordinator.decide(ClockReading::default(), command);
+        assert!(decision.reply.is_ok());
     }
 }
 
@@ -158,7 +165,8 @@ pub fn control(bytes: &[u8]) {
     let batch = marker_batch(&marker);
     let header = BatchHeader::parse(&batch).expect("a marker batch should have a valid header");
     let mut batches = Batches::new(batch.into());
-    assert!(batches.push(0, header, 0).is_ok());
+    let pushed = batches.push(0, header, 0);
+    assert!(pushed.is_ok());
     let decoded = batches.iter().next().and_then(|batch| batch.control());
     assert_eq!(decoded, ControlRecord::parse(Some(key), Some(value)).ok());
 }

@@ -18,20 +18,20 @@ pub fn messages(bytes: &[u8]) {
         assert_eq!(decoded.to_string(), error.to_string());
     }
     let chunks: Vec<_> = body.chunks(usize::from(chunk_size) + 1).map(Bytes::copy_from_slice).collect();
-    let types = MESSAGE_TYPES.iter().filter(|other| other.api_key == i16::from_be_bytes([key_high, key_low]));
-    for (message_type, version) in
-        types.flat_map(|other| other.format.versions.clone().map(move |version| (other, version)))
-    {
-        let reencode = |body: &[Bytes], details: &[u8]| {
-            let mut message = (message_type.new)();
-            message_type.format.decode(&mut *message, version, NodeId(0), body, details).ok()?;
-            let encoded = message_type.format.encode(&*message, version);
-            Some((encoded.body, encoded.error_details))
-        };
-        let encoded = reencode(&[Bytes::copy_from_slice(body)], details);
-        assert_eq!(reencode(&chunks, details), encoded);
-        if let Some((body, details)) = &encoded {
-            assert_eq!(reencode(body, details), encoded);
+    let api_key = i16::from_be_bytes([key_high, key_low]);
+    for message_type in MESSAGE_TYPES.iter().filter(|message_type| message_type.api_key == api_key) {
+        for version in message_type.format.versions.clone() {
+            let reencode = |body: &[Bytes], details: &[u8]| {
+                let mut message = (message_type.new)();
+                message_type.format.decode(&mut *message, version, NodeId(0), body, details).ok()?;
+                let encoded = message_type.format.encode(&*message, version);
+                Some((encoded.body, encoded.error_details))
+            };
+            let encoded = reencode(&[Bytes::copy_from_slice(body)], details);
+            assert_eq!(reencode(&chunks, details), encoded);
+            if let Some((body, details)) = &encoded {
+                assert_eq!(reencode(body, details), encoded);
+            }
         }
     }
 }
@@ -46,7 +46,8 @@ mod tests {
     fn every_message_round_trips_and_survives_corruption() {
         let mut random = Random::seeded(1);
         for (seed, message_type) in (0..).zip(MESSAGE_TYPES.iter().flat_map(|message_type| [message_type; 8])) {
-            let (mut message, mut decoded) = ((message_type.new)(), (message_type.new)());
+            let mut message = (message_type.new)();
+            let mut decoded = (message_type.new)();
             let version = *message_type.format.versions.end();
             message.randomize(&mut Sampler::new(seed, version, message_type.format.is_flexible(version)));
             let encoded = message_type.format.encode(&*message, version);
@@ -62,7 +63,9 @@ mod tests {
                 [&message_type.api_key.to_be_bytes(), &[2, details_size], details, &encoded.body.concat()].concat();
             for _ in 0..20 {
                 let mut corrupted = input.clone();
-                corrupted[usize::try_from(random.below(input.len() as u64)).unwrap()] ^= 1 << random.below(8);
+                let bit = random.below(8);
+                let position = usize::try_from(random.below(input.len() as u64)).unwrap();
+                corrupted[position] ^= 1 << bit;
                 messages(&corrupted);
             }
         }

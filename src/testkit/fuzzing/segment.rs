@@ -45,8 +45,10 @@ pub fn segment_recovery(data: &[u8]) {
     assert!(recovery.valid_bytes <= bytes.len() as u64);
     segment.truncate_bytes(recovery.valid_bytes).expect("no storage faults are injected");
     let second = segment.recover(&active, &mut ()).expect("no storage faults are injected");
-    assert_eq!((second.valid_bytes, second.invalid_tail), (recovery.valid_bytes, None));
-    assert_eq!((second.batches, second.next_offset), (recovery.batches, recovery.next_offset));
+    assert_eq!(second.valid_bytes, recovery.valid_bytes);
+    assert_eq!(second.invalid_tail, None);
+    assert_eq!(second.batches, recovery.batches);
+    assert_eq!(second.next_offset, recovery.next_offset);
     check_reads(segment.reader(), &ReadBounds { contiguous, ..ReadBounds::default() });
 }
 
@@ -99,6 +101,7 @@ fn check_reads(reader: &SegmentReader, bounds: &ReadBounds<'_>) {
             Err(_) => break,
         }
     }
+    // These lookups may fail on a corrupt segment, but they must not panic.
     let _ = reader.offset_for_timestamp(Timestamp(1), Offset(0), bounds);
     let _ = reader.largest_timestamp();
 }

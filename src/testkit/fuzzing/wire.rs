@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
 
+use super::take_up_to;
 use crate::clock::ManualClock;
 use crate::config::TopicConfig;
 use crate::log::Log;
@@ -33,19 +34,34 @@ pub struct WireReport {
 /// header.
 #[expect(clippy::must_use_candidate, reason = "the fuzzer needs only the checks")]
 pub fn wire(mut bytes: &[u8]) -> WireReport {
-    let (storage, clock) = (MemoryStorage::new(0), Arc::new(ManualClock::default()));
-    let builder = Log::builder("/log").storage(storage.shared()).clock(Arc::clone(&clock) as _).seed(0);
-    let builder = builder.background_threads(false).disk_reserve_bytes(0).advertised_address("host", 9092);
-    let log = builder.open().expect("the log should open");
+    let storage = MemoryStorage::new(0);
+    let clock = Arc::new(ManualClock::default());
+    let log = Log::builder("/log")
+        .storage(storage.shared())
+        .clock(Arc::clone(&clock) as _)
+        .seed(0)
+        .background_threads(false)
+        .disk_reserve_bytes(0)
+        .advertised_address("host", 9092)
+        .open()
+        .expect("the log should open");
     log.create_topic("t", TopicConfig::new()).expect("the topic should be created");
     storage.fail_from(MAX_STORAGE_OPERATIONS, Fault::Io);
     let server = Server::builder(&log).auto_create_topics(true).build().expect("the server should be valid");
     let mut report = WireReport::default();
     while let Some((&[key, version, size], rest)) = bytes.split_first_chunk() {
-        let (key, version, is_raw) = (i16::from(key), i16::from(version), size == u8::MAX);
-        let body;
-        (body, bytes) = rest.split_at(if is_raw { rest.len() } else { rest.len().min(size.max(1).into()) });
-        let frame = if is_raw { body.to_vec() } else { request_frame(key, version, body, size == 0) };
+        bytes = rest;
+        let key = i16::from(key);
+        let version = i16::from(version);
+        let is_raw = size == u8::MAX;
+        let frame = if is_raw {
+            take_up_to(&mut bytes, usize::MAX).to_vec()
+        } else {
+            let is_seed = size == 0;
+            let body_size = if is_seed { 1 } else { usize::from(size) };
+            let body = take_up_to(&mut bytes, body_size);
+            request_frame(key, version, body, is_seed)
+        };
         let mut connection = server.accept("client").expect("the server should accept a connection");
         match exchange(&mut connection, &frame) {
             Ok(Some(response)) if !is_raw && !response.is_empty() => check_response(key, version, response),
@@ -53,7 +69,7 @@ pub fn wire(mut bytes: &[u8]) -> WireReport {
                 // Let a delayed response time out, or abandon it.
                 clock.advance(Duration::from_secs(1));
                 log.tick();
-                drop(exchange(&mut connection, &[]));
+                let _ = exchange(&mut connection, &[]);
             }
             Err(Disconnect::InvalidRequest(_)) => report.invalid_requests += 1,
             _ => {}
@@ -76,12 +92,14 @@ fn request_frame(key: i16, version: i16, body: &[u8], is_seed: bool) -> Vec<u8> 
     // The correlation id is 0, the client id is empty, and there are no tagged fields.
     let zeros = vec![0; 6 + usize::from(is_flexible)];
     let frame = [&key.to_be_bytes()[..], &version.to_be_bytes(), &zeros, &body].concat();
-    [&u32::try_from(frame.len()).unwrap_or(u32::MAX).to_be_bytes()[..], &frame].concat()
+    let size = u32::try_from(frame.len()).unwrap_or(u32::MAX);
+    [&size.to_be_bytes()[..], &frame].concat()
 }
 
 /// Sends `input` and returns all output, or `None` if a response is delayed.
 fn exchange(connection: &mut Connection, mut input: &[u8]) -> Result<Option<Bytes>, Disconnect> {
-    let (context, mut received) = (&mut Context::from_waker(Waker::noop()), Vec::new());
+    let context = &mut Context::from_waker(Waker::noop());
+    let mut received = Vec::new();
     loop {
         if let Poll::Ready(buffer) = connection.poll_input(context)? {
             let count = buffer.len().min(input.len());
@@ -101,8 +119,12 @@ fn check_response(key: i16, version: i16, mut frame: Bytes) {
     const API_VERSIONS: i16 = 18;
     let response = MESSAGE_TYPES.iter().rfind(|other| other.api_key == key).expect("the API key should be known");
     let version = if response.format.versions.contains(&version) { version } else { 0 };
-    assert_eq!(frame.get_u32() as usize, frame.len());
-    frame.advance(4 + usize::from(key != API_VERSIONS && response.format.is_flexible(version)));
-    let decoded = response.format.decode(&mut *(response.new)(), version, NodeId(0), &[frame], &[]);
+    let size = frame.get_u32() as usize;
+    assert_eq!(size, frame.len());
+    // Skip the header: the correlation id and, if it has them, the number of tagged fields.
+    let has_tagged_fields = key != API_VERSIONS && response.format.is_flexible(version);
+    frame.advance(4 + usize::from(has_tagged_fields));
+    let mut message = (response.new)();
+    let decoded = response.format.decode(&mut *message, version, NodeId(0), &[frame], &[]);
     assert_eq!(decoded, Ok(()), "version {version} of {}", response.name);
 }

@@ -27,11 +27,18 @@ pub(super) struct History {
     written_voter_sets: BTreeMap<EntryId, VoterSet>,
     /// The durable entries, as (entry, node that synced it).
     synced_entries: BTreeSet<(EntryId, ReplicaKey)>,
-    /// The durable votes, as (epoch, candidate, voter).
-    synced_votes: BTreeSet<(LeaderEpoch, NodeId, ReplicaKey)>,
+    /// The durable votes.
+    synced_votes: BTreeSet<Vote>,
     /// The epochs whose leader has announced itself.
     led_epochs: BTreeSet<LeaderEpoch>,
     leaders: BTreeMap<LeaderEpoch, NodeId>,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Vote {
+    epoch: LeaderEpoch,
+    candidate: NodeId,
+    voter: ReplicaKey,
 }
 
 impl History {
@@ -62,19 +69,30 @@ impl History {
     }
 
     pub(super) fn on_written(&mut self, persist: &Persist) {
-        self.written_voter_sets
-            .extend(persist.entries.iter().filter_map(|entry| Some((entry.id(), entry.voter_set.clone()?))));
+        for entry in &persist.entries {
+            if let Some(voter_set) = &entry.voter_set {
+                self.written_voter_sets.insert(entry.id(), voter_set.clone());
+            }
+        }
     }
 
     pub(super) fn on_synced(&mut self, node: ReplicaKey, persist: &Persist) {
-        self.synced_entries.extend(persist.entries.iter().map(|entry| (entry.id(), node)));
-        self.synced_votes.extend(persist.hard_state.and_then(|state| Some((state.epoch, state.vote?, node))));
+        for entry in &persist.entries {
+            self.synced_entries.insert((entry.id(), node));
+        }
+        if let Some(state) = persist.hard_state
+            && let Some(candidate) = state.vote
+        {
+            self.synced_votes.insert(Vote { epoch: state.epoch, candidate, voter: node });
+        }
     }
 
     /// Records the next committed entry without checking it.
     pub(super) fn push(&mut self, entry: &Entry) {
         self.state.extend(checksum(entry));
-        self.voter_sets.extend(entry.voter_set.clone().map(|voter_set| (entry.index, voter_set)));
+        if let Some(voter_set) = &entry.voter_set {
+            self.voter_sets.insert(entry.index, voter_set.clone());
+        }
     }
 
     /// Checks an entry that a node reports as committed, and records it if no node has reported it before.
@@ -82,8 +100,11 @@ impl History {
         if entry.index == self.end() {
             let is_synced = has_majority(log, entry.index, &|voter| self.synced_entries.contains(&(entry.id(), voter)));
             self.check(is_synced, "1: a majority must sync an entry before it is committed")?;
-            let is_proposed =
-                self.proposals.get(&entry.id()).map_or(entry.payload.is_empty(), |proposal| proposal == entry);
+            let is_proposed = match self.proposals.get(&entry.id()) {
+                Some(proposal) => proposal == entry,
+                // The entries that the quorum creates itself have no payload.
+                None => entry.payload.is_empty(),
+            };
             self.check(is_proposed, "7: a proposal must be committed unchanged, and only at its own index")?;
             self.push(entry);
         }
@@ -127,13 +148,13 @@ impl History {
             // because a later leader may have changed the log.
             return Ok(());
         }
-        let is_elected =
-            has_majority(log, log.start_index(), &|voter| self.synced_votes.contains(&(epoch, leader, voter)));
+        let has_voted = |voter| self.synced_votes.contains(&Vote { epoch, candidate: leader, voter });
+        let is_elected = has_majority(log, log.start_index(), &has_voted);
         self.check(is_elected, "1 and 8: a majority of the recorded directories must sync their votes for a leader")?;
-        self.check(
-            log.entry(committed).is_none_or(|entry| entry.epoch == epoch),
-            "4: leadership is announced after every earlier commit",
-        )
+        if let Some(first_uncommitted) = log.entry(committed) {
+            self.check(first_uncommitted.epoch == epoch, "4: leadership is announced after every earlier commit")?;
+        }
+        Ok(())
     }
 
     fn check(&self, condition: bool, rule: &str) -> Result<(), String> {
@@ -144,11 +165,15 @@ impl History {
 /// Returns `true` if `agrees` holds for a majority of any voter set that was in effect at index `start` or later. Any
 /// of these sets is accepted, because implementations differ in when they switch to a new one.
 fn has_majority(log: &RaftLog, start: Offset, agrees: &dyn Fn(ReplicaKey) -> bool) -> bool {
-    let later = log.entries().iter().filter(|entry| entry.index >= start).filter_map(|entry| entry.voter_set.as_ref());
-    log.voter_set_before(start)
-        .into_iter()
-        .chain(later)
-        .any(|set| 2 * set.voters.iter().filter(|voter| agrees(**voter)).count() > set.voters.len())
+    let has_majority_in = |set: &VoterSet| {
+        let agreeing = set.voters.iter().filter(|voter| agrees(**voter)).count();
+        2 * agreeing > set.voters.len()
+    };
+    if log.voter_set_before(start).is_some_and(has_majority_in) {
+        return true;
+    }
+    let later_entries = log.entries().iter().filter(|entry| entry.index >= start);
+    later_entries.filter_map(|entry| entry.voter_set.as_ref()).any(has_majority_in)
 }
 
 fn checksum(entry: &Entry) -> [u8; CHECKSUM_BYTES] {

@@ -12,8 +12,7 @@ use bytes::Bytes;
 use super::history::{History, check};
 use crate::quorum::record::RaftRecord;
 use crate::quorum::{
-    Entry, MetadataQuorum, Output, Persist, PersistSeq, QuorumContext, QuorumFactory, RaftLog, RaftLogLoader,
-    ReplicaKey,
+    MetadataQuorum, Output, Persist, PersistSeq, QuorumContext, QuorumFactory, RaftLog, RaftLogLoader, ReplicaKey,
 };
 use crate::types::{LeaderEpoch, NodeId, Offset};
 
@@ -59,7 +58,9 @@ pub(super) struct Host {
 impl Host {
     pub(super) fn start(disk: Disk, factory: &QuorumFactory, seed: u64) -> Result<Self, String> {
         let mut loader = RaftLogLoader::default();
-        disk.records.iter().try_for_each(|record| loader.replay_record(record))?;
+        for record in &disk.records {
+            loader.replay_record(record)?;
+        }
         let log = loader.finish()?;
         let quorum = factory(&QuorumContext {
             local: disk.key,
@@ -84,13 +85,17 @@ impl Host {
 
     /// Returns the latest announced epoch if this node is its leader. Other nodes may already be in a later epoch.
     pub(super) fn led_epoch(&self) -> Option<LeaderEpoch> {
-        self.announced.filter(|(_, leader)| *leader == Some(self.disk.key.node_id)).map(|(epoch, _)| epoch)
+        let (epoch, leader) = self.announced?;
+        if leader == Some(self.disk.key.node_id) { Some(epoch) } else { None }
     }
 
     /// Makes up to `count` writes durable.
     pub(super) fn sync(&mut self, count: usize, history: &mut History) {
-        for persist in self.unsynced.drain(..count.min(self.unsynced.len())) {
-            RaftRecord::from_persist(&persist).for_each(|record| self.disk.append(&record));
+        let count = count.min(self.unsynced.len());
+        for persist in self.unsynced.drain(..count) {
+            for record in RaftRecord::from_persist(&persist) {
+                self.disk.append(&record);
+            }
             history.on_synced(self.disk.key, &persist);
             self.quorum.on_synced(persist.seq);
         }
@@ -98,8 +103,9 @@ impl Host {
 
     /// Takes a snapshot that covers all committed entries except the last `retained` entries.
     pub(super) fn take_snapshot(&mut self, retained: u64, history: &mut History) -> Result<(), String> {
-        let index = self.next_commit.0.checked_sub(retained + 1);
-        let Some(id) = index.and_then(|index| self.log.entry(Offset(index))).map(Entry::id) else { return Ok(()) };
+        let Some(index) = self.next_commit.0.checked_sub(retained + 1) else { return Ok(()) };
+        let Some(entry) = self.log.entry(Offset(index)) else { return Ok(()) };
+        let id = entry.id();
         let snapshot = Bytes::copy_from_slice(history.snapshot(id.index));
         self.store_snapshot(self.log.snapshot_marker(id), snapshot.clone(), history)?;
         self.disk.records = self.log.records().map(|record| record.encode()).collect();
@@ -144,10 +150,10 @@ impl Host {
     }
 
     pub(super) fn check_running(&self) -> Result<(), String> {
-        self.quorum
-            .status()
-            .error
-            .map_or(Ok(()), |error| Err(format!("6: only a storage error may stop the quorum: {error}")))
+        match self.quorum.status().error {
+            Some(error) => Err(format!("6: only a storage error may stop the quorum: {error}")),
+            None => Ok(()),
+        }
     }
 
     fn on_committed(&mut self, range: Range<Offset>, history: &mut History) -> Result<(), String> {
@@ -156,12 +162,11 @@ impl Host {
             "2: commits are gapless and report each index once",
         )?;
         self.next_commit = range.end;
-        (range.start.0..range.end.0).try_for_each(|index| {
-            history.check_commit(
-                self.log.entry(Offset(index)).ok_or("2: a committed entry must be in the log")?,
-                &self.log,
-            )
-        })
+        for index in range.start.0..range.end.0 {
+            let entry = self.log.entry(Offset(index)).ok_or("2: a committed entry must be in the log")?;
+            history.check_commit(entry, &self.log)?;
+        }
+        Ok(())
     }
 
     fn on_leadership(
@@ -172,7 +177,8 @@ impl Host {
     ) -> Result<(), String> {
         check(epoch >= self.min_epoch, "3: the epoch must not decrease")?;
         check(self.announced != Some((epoch, leader)), "3: an announcement must differ from the previous one")?;
-        (self.min_epoch, self.announced) = (epoch, Some((epoch, leader)));
+        self.min_epoch = epoch;
+        self.announced = Some((epoch, leader));
         let Some(leader) = leader else { return Ok(()) };
         history.check_leader(epoch, leader)?;
         if leader == self.disk.key.node_id {

@@ -21,6 +21,8 @@ use crate::random::Random;
 use crate::types::{LeaderEpoch, NodeId, Offset};
 
 const NODES: usize = 5;
+/// Each seed draws its number of initial voters from this list.
+const INITIAL_VOTER_COUNTS: [u32; 7] = [1, 2, 3, 3, 3, 4, 5];
 /// The virtual time that passes in one step: a tenth of the election timeout.
 const STEP: Duration = Duration::from_millis(10);
 const STEPS_WITH_FAULTS: usize = 800;
@@ -47,7 +49,9 @@ const MAX_RECENT_MESSAGES: usize = 32;
 pub fn multi_voter_quorum_suite(seeds: Range<u64>, factory: &QuorumFactory) {
     for seed in seeds {
         Simulation::run(seed, factory, |simulation| {
-            (0..STEPS_WITH_FAULTS).try_for_each(|_| simulation.step_with_faults())?;
+            for _ in 0..STEPS_WITH_FAULTS {
+                simulation.step_with_faults()?;
+            }
             simulation.check_liveness()
         });
     }
@@ -62,12 +66,18 @@ pub fn forged_quorum_messages(script: &[u8], factory: &QuorumFactory) {
     let Some((&seed, script)) = script.split_first() else { return };
     Simulation::run(seed.into(), factory, |simulation| {
         simulation.history.has_forged_messages = true;
-        (0..seed).try_for_each(|_| simulation.step_with_faults())?;
-        for &forgery in script.as_chunks().0 {
+        for _ in 0..seed {
+            simulation.step_with_faults()?;
+        }
+        let (forgeries, _) = script.as_chunks();
+        for &forgery in forgeries {
             simulation.step_with_faults()?;
             simulation.forge(forgery)?;
         }
-        (0..NODES).try_for_each(|node| simulation.restart(node, 0))
+        for node in 0..NODES {
+            simulation.restart(node, 0)?;
+        }
+        Ok(())
     });
 }
 
@@ -76,6 +86,11 @@ struct Packet {
     from: NodeId,
     to: usize,
     message: Bytes,
+}
+
+struct PacketInFlight {
+    arrival_step: usize,
+    packet: Packet,
 }
 
 /// The nodes and their network. A node's id is its position in `hosts`.
@@ -88,8 +103,7 @@ struct Simulation<'a> {
     hosts: Vec<Host>,
     /// The step at which each node finishes restarting.
     down_until: [usize; NODES],
-    /// Each packet with the step at which it arrives.
-    in_flight: Vec<(usize, Packet)>,
+    in_flight: Vec<PacketInFlight>,
     /// The latest packets sent, newest first. `forge` alters copies of them.
     recent: VecDeque<Packet>,
     /// The links that drop all messages, as (sender, recipient).
@@ -102,49 +116,70 @@ struct Simulation<'a> {
 impl<'a> Simulation<'a> {
     fn run(seed: u64, factory: &'a QuorumFactory, scenario: impl FnOnce(&mut Self) -> Result<(), String>) {
         let mut random = Random::seeded(seed);
+        let voter_count = INITIAL_VOTER_COUNTS[below(&mut random, INITIAL_VOTER_COUNTS.len())];
+        let fault_percent = below(&mut random, 20);
         let mut simulation = Self {
             factory,
             now: MonotonicTime::default(),
             step: 0,
-            initial_voters: (0..[1, 2, 3, 3, 3, 4, 5][below(&mut random, 7)]).map(NodeId).collect(),
+            initial_voters: (0..voter_count).map(NodeId).collect(),
             hosts: Vec::new(),
             down_until: [0; NODES],
             in_flight: Vec::new(),
             recent: VecDeque::new(),
             cut_links: BTreeSet::new(),
-            fault_percent: below(&mut random, 20),
+            fault_percent,
             history: History::default(),
             random,
         };
-        if let Err(rule) = simulation.start().and_then(|()| scenario(&mut simulation)) {
+        let mut result = simulation.start();
+        if result.is_ok() {
+            result = scenario(&mut simulation);
+        }
+        if let Err(rule) = result {
             let statuses: Vec<_> = simulation.hosts.iter().map(|host| format!("{:?}", host.quorum.status())).collect();
             panic!("seed {seed}, step {}: {rule}; quorum statuses:\n{}", simulation.step, statuses.join("\n"));
         }
     }
 
     fn start(&mut self) -> Result<(), String> {
-        let former_single_node = self.initial_voters.get(below(&mut self.random, 2 * NODES)).copied();
+        // The choice is often out of range, in which case every node starts with an empty log.
+        let choice = self.random_below(2 * NODES);
+        let former_single_node = self.initial_voters.get(choice).copied();
         for node_id in (0..).map(NodeId).take(NODES) {
             let mut disk = self.new_disk(node_id, /* may format */ true);
             if former_single_node == Some(node_id) {
-                let epoch = LeaderEpoch(3);
-                disk.append(&RaftRecord::HardState(HardState { epoch, vote: Some(node_id), quorum_id: None }));
-                for index in (0..20).map(Offset) {
-                    let entry = Entry { index, epoch, payload: Bytes::from_static(b"existing"), voter_set: None };
-                    self.history.push(&entry);
-                    disk.append(&RaftRecord::Entry(entry));
-                }
+                self.write_single_node_log(&mut disk);
             }
-            self.hosts.push(Host::start(disk, self.factory, self.random.below(u64::MAX))?);
+            let host = self.start_host(disk)?;
+            self.hosts.push(host);
         }
         Ok(())
+    }
+
+    /// Writes the log of a former single-node quorum to `disk`, and records its entries as committed.
+    fn write_single_node_log(&mut self, disk: &mut Disk) {
+        let epoch = LeaderEpoch(3);
+        let hard_state = HardState { epoch, vote: Some(disk.key.node_id), quorum_id: None };
+        disk.append(&RaftRecord::HardState(hard_state));
+        for index in (0..20).map(Offset) {
+            let entry = Entry { index, epoch, payload: Bytes::from_static(b"existing"), voter_set: None };
+            self.history.push(&entry);
+            disk.append(&RaftRecord::Entry(entry));
+        }
+    }
+
+    fn start_host(&mut self, disk: Disk) -> Result<Host, String> {
+        let seed = self.random.below(u64::MAX);
+        Host::start(disk, self.factory, seed)
     }
 
     /// Creates an empty disk. If `may_format` is set and the node is an initial voter, the disk is formatted as one.
     fn new_disk(&mut self, node_id: NodeId, may_format: bool) -> Disk {
         let is_formatted = may_format && self.initial_voters.contains(&node_id);
         let key = ReplicaKey { node_id, directory_id: self.random.uuid() };
-        Disk::new(key, if is_formatted { self.initial_voters.clone() } else { Vec::new() })
+        let initial_voters = if is_formatted { self.initial_voters.clone() } else { Vec::new() };
+        Disk::new(key, initial_voters)
     }
 
     fn random_below(&mut self, bound: usize) -> usize {
@@ -176,16 +211,14 @@ impl<'a> Simulation<'a> {
     }
 
     fn poll(&mut self, node: usize) -> Result<(), String> {
-        for (to, message) in self.hosts[node].poll(&mut self.history).map_err(|rule| format!("{rule} (node {node})"))? {
+        let messages = self.hosts[node].poll(&mut self.history).map_err(|rule| format!("{rule} (node {node})"))?;
+        for (to, message) in messages {
             let packet = Packet { from: self.hosts[node].disk.key.node_id, to: to.0 as usize, message };
             if packet.to >= NODES {
                 continue;
             }
-            let is_lost = self.cut_links.contains(&(node, packet.to)) || self.draw_fault();
-            let copies = if is_lost { 0 } else { 1 + usize::from(self.draw_fault()) };
-            for _ in 0..copies {
-                let delay = if self.draw_fault() { self.random_below(30) } else { 0 };
-                self.in_flight.push((self.step + delay, packet.clone()));
+            if !self.cut_links.contains(&(node, packet.to)) {
+                self.transmit(&packet);
             }
             self.recent.push_front(packet);
             self.recent.truncate(MAX_RECENT_MESSAGES);
@@ -193,20 +226,37 @@ impl<'a> Simulation<'a> {
         Ok(())
     }
 
+    /// Puts a packet on the network, which may lose, duplicate or delay it.
+    fn transmit(&mut self, packet: &Packet) {
+        let is_lost = self.draw_fault();
+        if is_lost {
+            return;
+        }
+        let is_duplicated = self.draw_fault();
+        let copies = if is_duplicated { 2 } else { 1 };
+        for _ in 0..copies {
+            let is_delayed = self.draw_fault();
+            let delay = if is_delayed { self.random_below(30) } else { 0 };
+            self.in_flight.push(PacketInFlight { arrival_step: self.step + delay, packet: packet.clone() });
+        }
+    }
+
     /// Delivers messages, fires timers and syncs writes.
     fn advance(&mut self) -> Result<(), String> {
         self.step += 1;
         self.now = self.now.after(STEP);
-        let arrived: Vec<_> = self.in_flight.extract_if(.., |(arrival, _)| *arrival <= self.step).collect();
-        for (_, packet) in arrived {
-            self.deliver(&packet)?;
+        let arrived: Vec<_> = self.in_flight.extract_if(.., |in_flight| in_flight.arrival_step <= self.step).collect();
+        for in_flight in arrived {
+            self.deliver(&in_flight.packet)?;
         }
         for node in 0..NODES {
             if self.hosts[node].quorum.deadline().is_some_and(|deadline| deadline <= self.now) {
+                // Any call fires the timers that are due.
                 self.call(node, |_, _| Ok(()))?;
             }
             if self.is_up(node) {
-                let count = if self.draw_fault() { self.random_below(2) } else { usize::MAX };
+                let is_slow = self.draw_fault();
+                let count = if is_slow { self.random_below(2) } else { usize::MAX };
                 self.hosts[node].sync(count, &mut self.history);
                 self.poll(node)?;
             }
@@ -223,7 +273,8 @@ impl<'a> Simulation<'a> {
 
     fn step_with_faults(&mut self) -> Result<(), String> {
         let leaders: Vec<_> = (0..NODES).filter(|node| self.hosts[*node].led_epoch().is_some()).collect();
-        let (node, choice) = (self.random_below(NODES), self.random_below(leaders.len().max(1)));
+        let node = self.random_below(NODES);
+        let choice = self.random_below(leaders.len().max(1));
         let leader = leaders.get(choice).copied().unwrap_or(node);
         let key = self.hosts[node].disk.key;
         match self.random_below(300) {
@@ -238,25 +289,14 @@ impl<'a> Simulation<'a> {
             112..118 if self.history.possible_voter_sets().all(|set| self.is_intact(set)) => {
                 self.change_voters(leader, VoterChange::Remove(key.node_id))?;
             }
-            118..120 => self.call(leader, |host, _| {
-                let epoch = host.led_epoch().unwrap_or_default();
-                host.quorum.resign(epoch, Some(key.node_id));
-                check(host.quorum.propose(epoch, "late".into()).is_err(), "4: a resigned leader must reject proposals")
-            })?,
+            118..120 => self.resign(leader, key.node_id)?,
             120..123 => self.partition_network(),
             123..130 => self.cut_links.clear(),
             130..132 => {
                 let steps = self.random_below(60);
                 self.restart(node, steps)?;
             }
-            132 => {
-                for node in 0..NODES {
-                    let steps = self.random_below(5);
-                    if steps < 4 {
-                        self.restart(node, steps)?;
-                    }
-                }
-            }
+            132 => self.restart_most_nodes()?,
             133..135 => self.wipe(node)?,
             135..138 => self.send_garbage(node)?,
             // Restart nodes more often during an election, to detect a quorum that does not store its vote.
@@ -277,6 +317,15 @@ impl<'a> Simulation<'a> {
         })
     }
 
+    fn resign(&mut self, node: usize, successor: NodeId) -> Result<(), String> {
+        self.call(node, |host, _| {
+            let epoch = host.led_epoch().unwrap_or_default();
+            host.quorum.resign(epoch, Some(successor));
+            let result = host.quorum.propose(epoch, "late".into());
+            check(result.is_err(), "4: a resigned leader must reject proposals")
+        })
+    }
+
     fn change_voters(&mut self, node: usize, change: VoterChange) -> Result<(), String> {
         self.call(node, |host, _| {
             let result = host.quorum.change_voters(host.led_epoch().unwrap_or_default(), change);
@@ -289,9 +338,24 @@ impl<'a> Simulation<'a> {
         let (left, right): (Vec<_>, Vec<_>) = (0..NODES).partition(|_| self.random.one_in(2));
         self.cut_links.clear();
         for from in left {
-            self.cut_links.extend(right.iter().map(|&to| (from, to)));
-            self.cut_links.extend(right.iter().map(|&to| (to, from)).filter(|_| is_two_way));
+            for &to in &right {
+                self.cut_links.insert((from, to));
+                if is_two_way {
+                    self.cut_links.insert((to, from));
+                }
+            }
         }
+    }
+
+    /// Simulates a power failure that stops each node briefly, with a probability of 80%.
+    fn restart_most_nodes(&mut self) -> Result<(), String> {
+        for node in 0..NODES {
+            let steps = self.random_below(5);
+            if steps < 4 {
+                self.restart(node, steps)?;
+            }
+        }
+        Ok(())
     }
 
     /// Stops a node for the given number of steps. Only some of its unsynced writes survive.
@@ -301,24 +365,31 @@ impl<'a> Simulation<'a> {
         host.check_running()?;
         host.quorum.on_storage_error(Error::TimedOut);
         host.sync(surviving, &mut self.history);
-        check(host.quorum.poll().is_none(), "6: there must be no output after a storage fault")?;
-        *host = Host::start(host.disk.clone(), self.factory, self.random.below(u64::MAX))?;
+        let output = host.quorum.poll();
+        check(output.is_none(), "6: there must be no output after a storage fault")?;
+        let disk = host.disk.clone();
+        self.hosts[node] = self.start_host(disk)?;
         self.down_until[node] = self.step + steps;
         Ok(())
     }
 
     /// Replaces a node's disk with an empty one, if a majority of the voters is certain to keep its data.
     fn wipe(&mut self, node: usize) -> Result<(), String> {
-        if self.history.voter_set().is_none()
-            || !self.history.possible_voter_sets().all(|set| set.voters.len() >= 3 && self.is_intact(set))
-        {
+        if self.history.voter_set().is_none() {
+            return Ok(());
+        }
+        let tolerates_disk_loss =
+            self.history.possible_voter_sets().all(|set| set.voters.len() >= 3 && self.is_intact(set));
+        if !tolerates_disk_loss {
             return Ok(());
         }
         // Never reformat the initial voter with the highest id. If all initial voters were reformatted, they would form
         // a second quorum.
-        let (node_id, may_format) = (self.hosts[node].disk.key.node_id, node + 1 < self.initial_voters.len());
+        let may_format = node + 1 < self.initial_voters.len();
+        let node_id = self.hosts[node].disk.key.node_id;
         self.hosts[node].check_running()?;
-        self.hosts[node] = Host::start(self.new_disk(node_id, may_format), self.factory, self.random.below(u64::MAX))?;
+        let disk = self.new_disk(node_id, may_format);
+        self.hosts[node] = self.start_host(disk)?;
         Ok(())
     }
 
@@ -329,37 +400,41 @@ impl<'a> Simulation<'a> {
 
     fn send_garbage(&mut self, node: usize) -> Result<(), String> {
         let from = self.hosts[(node + 1) % NODES].disk.key.node_id;
-        let message: Vec<_> = (0..self.random_below(10)).flat_map(|_| self.random.uuid()).collect();
+        let blocks = self.random_below(10);
+        let mut message = Vec::new();
+        for _ in 0..blocks {
+            message.extend(self.random.uuid());
+        }
         self.call(node, |host, _| {
-            drop(host.quorum.step(from, &message));
-            check(host.quorum.poll().is_none(), "6: a malformed peer message must not change the state")
+            // The quorum may either reject the message or ignore it.
+            let _ = host.quorum.step(from, &message);
+            let output = host.quorum.poll();
+            check(output.is_none(), "6: a malformed peer message must not change the state")
         })
     }
 
-    /// Delivers an altered copy of the recent message that `choice` selects. `edits` holds two (position, value) pairs,
-    /// and `operation` selects how each pair changes the message.
-    fn forge(&mut self, [choice, operation, edits @ ..]: [u8; 6]) -> Result<(), String> {
+    /// Delivers an altered copy of a recent message. The bytes of `forgery` select the message, an operation, and two
+    /// (position, value) pairs that the operation applies.
+    fn forge(&mut self, forgery: [u8; 6]) -> Result<(), String> {
+        let [choice, operation, first_position, first_value, second_position, second_value] = forgery;
         let Some(packet) = self.recent.get(usize::from(choice) % MAX_RECENT_MESSAGES) else { return Ok(()) };
         let mut message = packet.message.to_vec();
-        for &[position, value] in edits.as_chunks().0 {
-            match (operation % 8, message.get_mut(usize::from(position))) {
-                (0, _) => message.resize(position.into(), value),
-                (1..=3, Some(byte)) => *byte = value,
-                (4 | 5, Some(byte)) => *byte = byte.wrapping_add(value),
-                (_, Some(byte)) => *byte = byte.wrapping_sub(value),
-                (_, None) => {}
-            }
-        }
-        self.deliver(&Packet { message: message.into(), ..*packet })
+        alter_message(&mut message, operation, first_position.into(), first_value);
+        alter_message(&mut message, operation, second_position.into(), second_value);
+        let forged = Packet { from: packet.from, to: packet.to, message: message.into() };
+        self.deliver(&forged)
     }
 
     fn check_liveness(&mut self) -> Result<(), String> {
         self.fault_percent = 0;
         self.cut_links.clear();
         let keys: Vec<_> = self.hosts.iter().map(|host| host.disk.key).collect();
+        // The end of the committed log when all nodes first were voters. Every node must commit beyond it.
         let mut target = None;
         for _ in 0..MAX_RECOVERY_STEPS {
-            self.hosts.iter().try_for_each(Host::check_running)?;
+            for host in &self.hosts {
+                host.check_running()?;
+            }
             let leader = (0..NODES).max_by_key(|node| self.hosts[*node].led_epoch()).unwrap_or(0);
             self.change_voters(leader, VoterChange::Add(keys[self.step % NODES]))?;
             if self.history.voter_set().is_some_and(|set| set.voters == keys) {
@@ -373,6 +448,21 @@ impl<'a> Simulation<'a> {
         }
         Err("without faults, every node must become a voter and commit new proposals".to_owned())
     }
+}
+
+/// Resizes `message` to `position` bytes or changes the byte at `position`, depending on `operation`.
+fn alter_message(message: &mut Vec<u8>, operation: u8, position: usize, value: u8) {
+    let operation = operation % 8;
+    if operation == 0 {
+        message.resize(position, value);
+        return;
+    }
+    let Some(byte) = message.get_mut(position) else { return };
+    *byte = match operation {
+        1..=3 => value,
+        4 | 5 => byte.wrapping_add(value),
+        _ => byte.wrapping_sub(value),
+    };
 }
 
 fn below(random: &mut Random, bound: usize) -> usize {

@@ -13,7 +13,7 @@ use crate::types::{LeaderEpoch, NodeId, Offset};
 
 pub(super) type Factory<'a> = &'a dyn Fn(&ReplicationContext) -> Box<dyn Replication>;
 
-/// How long a follower may lag before it leaves the ISR (Kafka: `replica.lag.time.max.ms`).
+/// The time that a follower may lag before it leaves the ISR (Kafka: `replica.lag.time.max.ms`).
 pub(super) const MAX_LAG: Duration = Duration::from_secs(30);
 const MAX_FETCH_RECORDS: u64 = 3;
 /// Without faults, the replicas must converge within this many rounds of one second.
@@ -140,9 +140,9 @@ impl<'a> Harness<'a> {
     pub(super) fn settle(&mut self) {
         self.run_on_all(Step::Unfence);
         for _ in 0..MAX_ROUNDS {
-            for step in [Step::ApplyMetadata, Step::Flush, Step::Replicate] {
-                self.run_on_all(step);
-            }
+            self.run_on_all(Step::ApplyMetadata);
+            self.run_on_all(Step::Flush);
+            self.run_on_all(Step::Replicate);
             if self.has_converged() && self.is_idle() {
                 return;
             }
@@ -163,66 +163,88 @@ impl<'a> Harness<'a> {
 
     fn step(&mut self, step: Step) {
         match step {
-            Step::Append(node) | Step::DeleteRecords(node) | Step::InvalidFetches(node)
-                if !self.replicas[node].is_leader() => {}
-            Step::Append(node) => {
-                let epoch = self.replicas[node].leader_epoch();
-                self.replicas[node].log.append(epoch);
-                self.poll(node);
-            }
-            Step::Flush(node) => {
-                let log = &mut self.replicas[node].log;
-                if log.view().durable_offset < log.end() {
-                    log.sync();
-                    self.poll(node);
-                }
-            }
-            Step::DeleteRecords(node) => self.replicas[node].log.advance_start(Offset::MAX),
+            Step::Append(node) => self.append(node),
+            Step::Flush(node) => self.flush(node),
+            Step::DeleteRecords(node) => self.delete_records(node),
             Step::SendFetch(node) => self.send_fetch(node),
             Step::DeliverResponse(node) => self.deliver_response(node),
-            Step::Replicate(node) if self.replicas[node].is_leader() => {}
-            Step::Replicate(node) => {
-                self.run(
-                    &[Step::SendFetch, Step::DeliverResponse, Step::Flush, Step::SendFetch].map(|step| step(node)),
-                );
-            }
+            Step::Replicate(node) => self.replicate(node),
             Step::ApplyMetadata(node) => self.apply_metadata(node),
             Step::Fence(node) => self.controller.fence(self.replicas[node].id),
             Step::Unfence(node) => self.controller.unfence(self.replicas[node].id, self.replicas[node].node_epoch),
             Step::PowerLoss(node) => self.restart(node),
-            Step::DiskLoss(node) => {
-                let id = self.replicas[node].id;
-                if self.controller.electable().any(|other| other != id) {
-                    self.controller.report_data_loss(id);
-                    self.replicas[node].log = ModelLog::default();
-                    self.restart(node);
-                }
-            }
+            Step::DiskLoss(node) => self.lose_disk(node),
             Step::InvalidFetches(node) => self.send_invalid_fetches(node),
             Step::Elect => self.controller.elect(),
-            Step::AlterPartition(index) => {
-                if let Some(proposal) = self.proposals.iter_mut().filter(|other| other.outcome.is_none()).nth(index) {
-                    proposal.outcome = Some(self.controller.alter_partition(&proposal.change));
-                }
-            }
-            Step::DeliverOutcome => self.report_outcome(|proposal| proposal.outcome),
-            Step::TimeOut => self.report_outcome(|_| Some(IsrOutcome::Unknown)),
-            Step::Wait(duration) => {
-                self.now = self.now.after(duration);
-                for node in 0..self.replicas.len() {
-                    if self.replicas[node].deadline.is_some_and(|deadline| deadline <= self.now) {
-                        self.poll(node);
-                    }
-                }
-            }
+            Step::AlterPartition(index) => self.alter_partition(index),
+            Step::DeliverOutcome => self.deliver_outcome(),
+            Step::TimeOut => self.time_out_proposal(),
+            Step::Wait(duration) => self.wait(duration),
         }
         self.proposals.retain(|proposal| proposal.is_awaited || proposal.outcome.is_none());
+    }
+
+    fn append(&mut self, node: usize) {
+        let replica = &mut self.replicas[node];
+        if replica.is_leader() {
+            replica.log.append(replica.leader_epoch());
+            self.poll(node);
+        }
+    }
+
+    fn flush(&mut self, node: usize) {
+        let log = &mut self.replicas[node].log;
+        if log.view().durable_offset < log.end() {
+            log.sync();
+            self.poll(node);
+        }
+    }
+
+    fn delete_records(&mut self, node: usize) {
+        let replica = &mut self.replicas[node];
+        if replica.is_leader() {
+            replica.log.advance_start(Offset::MAX);
+        }
+    }
+
+    fn replicate(&mut self, node: usize) {
+        if !self.replicas[node].is_leader() {
+            self.run(&[Step::SendFetch(node), Step::DeliverResponse(node), Step::Flush(node), Step::SendFetch(node)]);
+        }
+    }
+
+    /// Restarts a node with an empty log, unless no other replica could be elected.
+    fn lose_disk(&mut self, node: usize) {
+        let id = self.replicas[node].id;
+        if self.controller.electable().any(|other| other != id) {
+            self.controller.report_data_loss(id);
+            self.replicas[node].log = ModelLog::default();
+            self.restart(node);
+        }
+    }
+
+    fn alter_partition(&mut self, index: usize) {
+        let mut unhandled = self.proposals.iter_mut().filter(|proposal| proposal.outcome.is_none());
+        if let Some(proposal) = unhandled.nth(index) {
+            let outcome = self.controller.alter_partition(&proposal.change);
+            proposal.outcome = Some(outcome);
+        }
+    }
+
+    fn wait(&mut self, duration: Duration) {
+        self.now = self.now.after(duration);
+        for node in 0..self.replicas.len() {
+            if self.replicas[node].deadline.is_some_and(|deadline| deadline <= self.now) {
+                self.poll(node);
+            }
+        }
     }
 
     fn restart(&mut self, node: usize) {
         let replica = &mut self.replicas[node];
         replica.log.lose_power();
-        *replica = Replica::new(self.factory, replica.id, replica.node_epoch + 1, std::mem::take(&mut replica.log));
+        let log = std::mem::take(&mut replica.log);
+        *replica = Replica::new(self.factory, replica.id, replica.node_epoch + 1, log);
         self.run(&[Step::Fence(node), Step::Unfence(node), Step::ApplyMetadata(node)]);
     }
 
@@ -232,7 +254,9 @@ impl<'a> Harness<'a> {
             return;
         }
         if replica.leader_epoch() != self.controller.state().leader_epoch {
-            (replica.session, replica.response, replica.deadline) = (None, None, None);
+            replica.session = None;
+            replica.response = None;
+            replica.deadline = None;
         }
         replica.controller.clone_from(&self.controller);
         if replica.is_leader() {
@@ -255,7 +279,9 @@ impl<'a> Harness<'a> {
         let is_consistent = replica.log.matches(&self.committed, output.high_watermark);
         self.check(is_durable, 1, "the high watermark is above the leader's durable offset");
         self.check(is_consistent, 1, "two leaders committed different records at the same offset");
-        self.check(output.deadline.is_none_or(|deadline| deadline > self.now), 6, "a deadline is not in the future");
+        if let Some(deadline) = output.deadline {
+            self.check(deadline > self.now, 6, "a deadline is not in the future");
+        }
         if let Some(change) = output.isr_change {
             self.check_proposal(self.replicas[node].id, &change);
             self.proposals.push(Proposal { change, outcome: None, is_awaited: true });
@@ -274,12 +300,26 @@ impl<'a> Harness<'a> {
         }
     }
 
-    /// Finds the oldest awaited proposal for which `outcome` returns `Some`, and reports that outcome to the leader.
-    fn report_outcome(&mut self, outcome: fn(&Proposal) -> Option<IsrOutcome>) {
-        let mut awaited = self.proposals.iter_mut().filter(|proposal| proposal.is_awaited);
-        let Some((outcome, proposal)) = awaited.find_map(|proposal| Some((outcome(proposal)?, proposal))) else {
-            return;
-        };
+    fn deliver_outcome(&mut self) {
+        for (index, proposal) in self.proposals.iter().enumerate() {
+            if proposal.is_awaited
+                && let Some(outcome) = proposal.outcome
+            {
+                self.report_outcome(index, outcome);
+                return;
+            }
+        }
+    }
+
+    fn time_out_proposal(&mut self) {
+        if let Some(index) = self.proposals.iter().position(|proposal| proposal.is_awaited) {
+            self.report_outcome(index, IsrOutcome::Unknown);
+        }
+    }
+
+    /// Reports `outcome` to the replica that made the proposal at `index`, if it is still the leader of that epoch.
+    fn report_outcome(&mut self, index: usize, outcome: IsrOutcome) {
+        let proposal = &mut self.proposals[index];
         proposal.is_awaited = false;
         if let Some(leader) = self.replicas.iter().position(|replica| replica.leads(proposal.change.leader_epoch)) {
             self.replicas[leader].protocol.on_isr_outcome(&proposal.change, outcome, self.now);
@@ -301,7 +341,8 @@ impl<'a> Harness<'a> {
         let position = follower.protocol.fetch_position(&follower.log.view());
         let fetch = Fetch { follower: follower.id, node_epoch: follower.node_epoch, position };
         if position.offset < follower.log.end() {
-            return self.truncate(node, position.offset);
+            self.truncate(node, position.offset);
+            return;
         }
         let Some(leader) = self.leader_of(node) else { return };
         let is_retained = position.offset >= self.replicas[leader].log.view().log_start_offset;
@@ -321,7 +362,7 @@ impl<'a> Harness<'a> {
             records: log.read(position.offset, position.offset.plus(MAX_FETCH_RECORDS)).to_vec(),
             is_prefix: is_served && is_retained && log.matches(&self.replicas[node].log, position.offset),
         };
-        self.replicas[node].session = is_served.then_some(fetch);
+        self.replicas[node].session = if is_served { Some(fetch) } else { None };
         self.replicas[node].response = Some(response);
     }
 
@@ -333,6 +374,9 @@ impl<'a> Harness<'a> {
     }
 
     fn send_invalid_fetches(&mut self, leader: usize) {
+        if !self.replicas[leader].is_leader() {
+            return;
+        }
         let position = FetchPosition { offset: Offset::MAX, durable_offset: Offset::MAX, ..FetchPosition::default() };
         for node in 0..self.replicas.len() {
             let sender = &mut self.replicas[node];
@@ -374,25 +418,31 @@ impl<'a> Harness<'a> {
         if let Some(leader) = self.leader_of(node) {
             let log = &self.replicas[leader].log;
             let committed = log.read(offset, log.view().high_watermark);
-            let is_safe =
-                self.replicas[node].log.read(offset, Offset::MAX).iter().all(|other| !committed.contains(other));
+            let removed = self.replicas[node].log.read(offset, Offset::MAX);
+            let is_safe = removed.iter().all(|record| !committed.contains(record));
             self.check(is_safe, 4, "a follower removed a committed record that the leader has");
         }
         self.replicas[node].log.truncate(offset);
     }
 
     fn has_committed_records(&self, id: NodeId) -> bool {
-        let (log, end) = (&self.replicas[id.0 as usize].log, self.committed.end());
+        let log = &self.replicas[id.0 as usize].log;
+        let end = self.committed.end();
         log.view().durable_offset >= end && log.matches(&self.committed, end)
     }
 
     fn has_converged(&self) -> bool {
-        let (state, end) = (self.controller.state(), self.committed.end());
+        let state = self.controller.state();
         let Some(leader) = state.leader else { return false };
+        if state.isr.len() != state.replicas.len() {
+            return false;
+        }
         let start = self.replicas[leader.0 as usize].log.view().log_start_offset;
-        let mut logs = self.replicas.iter().map(|replica| replica.log.view());
-        state.isr.len() == state.replicas.len()
-            && logs.all(|log| log.log_end_offset == end && log.high_watermark == end && log.log_start_offset >= start)
+        let end = self.committed.end();
+        self.replicas.iter().all(|replica| {
+            let log = replica.log.view();
+            log.log_end_offset == end && log.high_watermark == end && log.log_start_offset >= start
+        })
     }
 
     fn is_idle(&self) -> bool {

@@ -17,6 +17,8 @@ use harness::{Factory, Harness, MAX_LAG, Step};
 
 /// The number of random steps per seed.
 const STEPS: u32 = 600;
+/// Each seed draws its number of replicas from this list.
+const REPLICA_COUNTS: [usize; 6] = [1, 2, 3, 3, 3, 5];
 
 /// Checks that a protocol satisfies the [`Replication`] contract. `factory` creates the instance of one replica.
 ///
@@ -36,11 +38,12 @@ pub fn replication_suite(seeds: Range<u64>, factory: &dyn Fn(&ReplicationContext
     run_scenarios(factory);
     for seed in seeds {
         let mut random = Random::seeded(seed);
-        let replicas = [1, 2, 3, 3, 3, 5][random_index(&mut random, 6)];
+        let replicas = REPLICA_COUNTS[random_index(&mut random, REPLICA_COUNTS.len())];
         let min_isr = 1 + random_index(&mut random, replicas.min(3));
         let mut harness = Harness::new(format!("seed {seed}"), factory, replicas, min_isr);
         for _ in 0..STEPS {
-            harness.run(&[random_step(&mut random, replicas)]);
+            let step = random_step(&mut random, replicas);
+            harness.run(&[step]);
         }
         harness.settle();
     }
@@ -107,7 +110,10 @@ fn random_step(random: &mut Random, replicas: usize) -> Step {
         17..20 => Wait(MAX_LAG),
         20..30 => Wait(Duration::from_millis(random.below(2_000))),
         30..40 => Unfence(node),
-        40..55 => AlterPartition(usize::from(random.one_in(3))),
+        40..55 => {
+            let index = usize::from(random.one_in(3));
+            AlterPartition(index)
+        }
         55..65 => DeliverOutcome,
         65..95 => ApplyMetadata(node),
         95..120 => Append(node),

@@ -37,7 +37,8 @@ impl ModelController {
     pub(super) fn fence(&mut self, id: NodeId) {
         self.active_nodes.remove(&id);
         if self.state.isr.contains(&id) {
-            self.set_isr(self.state.isr.iter().copied().filter(|member| *member != id).collect());
+            let remaining = self.state.isr.iter().copied().filter(|member| *member != id).collect();
+            self.set_isr(remaining);
         }
         if self.state.leader == Some(id) {
             self.elect();
@@ -59,28 +60,42 @@ impl ModelController {
 
     /// Starts a new leader epoch, with another leader if possible.
     pub(super) fn elect(&mut self) {
+        let leader = self.next_leader();
+        let mut isr = self.state.isr.clone();
+        if isr.is_empty()
+            && let Some(leader) = leader
+        {
+            isr.push(leader);
+        }
+        self.set_isr(isr);
+        self.state.leader = leader;
+        self.state.leader_epoch.0 += 1;
+    }
+
+    /// Returns the active candidate with the next node id after the current leader's, wrapping around.
+    fn next_leader(&self) -> Option<NodeId> {
         let state = &self.state;
         let candidates = if state.isr.is_empty() { &state.eligible_leaders } else { &state.isr };
         let active = candidates.iter().copied().filter(|id| self.active_nodes.contains_key(id));
-        // Choose the next node id after the current leader's, wrapping around.
-        let leader = active.min_by_key(|id| (Some(*id) <= state.leader, *id));
-        self.set_isr(if state.isr.is_empty() { leader.into_iter().collect() } else { state.isr.clone() });
-        self.state.leader = leader;
-        self.state.leader_epoch.0 += 1;
+        if let Some(current) = state.leader
+            && let Some(next) = active.clone().filter(|id| *id > current).min()
+        {
+            return Some(next);
+        }
+        active.min()
     }
 
     /// Returns the outcome that `change` would have now.
     pub(super) fn check(&self, change: &IsrChange) -> IsrOutcome {
         // The members are deliberately checked before the epochs. A retry can then be `Rejected` even though an earlier
         // attempt succeeded, which the protocol under test must tolerate.
-        if change.isr.iter().any(|(id, node_epoch)| self.active_nodes.get(id) != Some(node_epoch)) {
-            IsrOutcome::Rejected
-        } else if (change.leader_epoch, change.partition_epoch) == (self.state.leader_epoch, self.state.partition_epoch)
-        {
-            IsrOutcome::Accepted
-        } else {
-            IsrOutcome::Stale
+        let all_active = change.isr.iter().all(|(id, node_epoch)| self.active_nodes.get(id) == Some(node_epoch));
+        if !all_active {
+            return IsrOutcome::Rejected;
         }
+        let is_current =
+            change.leader_epoch == self.state.leader_epoch && change.partition_epoch == self.state.partition_epoch;
+        if is_current { IsrOutcome::Accepted } else { IsrOutcome::Stale }
     }
 
     pub(super) fn alter_partition(&mut self, change: &IsrChange) -> IsrOutcome {
@@ -92,8 +107,11 @@ impl ModelController {
     }
 
     fn set_isr(&mut self, isr: Vec<NodeId>) {
-        self.state.eligible_leaders =
-            self.electable().filter(|id| isr.len() < self.min_isr && !isr.contains(id)).collect();
+        if isr.len() < self.min_isr {
+            self.state.eligible_leaders = self.electable().filter(|id| !isr.contains(id)).collect();
+        } else {
+            self.state.eligible_leaders.clear();
+        }
         self.state.isr = isr;
         self.state.partition_epoch += 1;
     }

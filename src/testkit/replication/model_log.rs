@@ -6,7 +6,11 @@ use crate::replication::LogView;
 use crate::types::{LeaderEpoch, Offset};
 
 /// A record's offset and leader epoch, which together identify it.
-pub(super) type ModelRecord = (Offset, LeaderEpoch);
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct ModelRecord {
+    offset: Offset,
+    epoch: LeaderEpoch,
+}
 
 #[derive(Default)]
 pub(super) struct ModelLog {
@@ -38,7 +42,7 @@ impl ModelLog {
 
     /// Returns the records that the log has from `start` up to `end`.
     pub(super) fn read(&self, start: Offset, end: Offset) -> &[ModelRecord] {
-        let index = |offset| self.records.partition_point(|record| record.0 < offset);
+        let index = |offset| self.records.partition_point(|record| record.offset < offset);
         self.records.get(index(start)..index(end)).unwrap_or_default()
     }
 
@@ -54,12 +58,12 @@ impl ModelLog {
 
     pub(super) fn append(&mut self, epoch: LeaderEpoch) {
         self.begin_epoch(epoch);
-        self.records.push((self.end(), epoch));
+        self.records.push(ModelRecord { offset: self.end(), epoch });
     }
 
     pub(super) fn extend(&mut self, records: &[ModelRecord]) {
-        for (_, epoch) in records {
-            self.append(*epoch);
+        for record in records {
+            self.append(record.epoch);
         }
     }
 
@@ -68,7 +72,7 @@ impl ModelLog {
     }
 
     pub(super) fn truncate(&mut self, offset: Offset) {
-        self.records.retain(|record| record.0 < offset);
+        self.records.retain(|record| record.offset < offset);
         self.start = self.start.min(offset);
         self.durable_offset = self.durable_offset.min(offset);
         self.high_watermark = self.high_watermark.min(offset);
@@ -87,7 +91,7 @@ impl ModelLog {
 
     pub(super) fn advance_start(&mut self, offset: Offset) {
         self.start = self.start.max(offset.min(self.high_watermark));
-        self.records.retain(|record| record.0 >= self.start);
+        self.records.retain(|record| record.offset >= self.start);
         self.epochs.truncate_from_start(self.start);
     }
 }

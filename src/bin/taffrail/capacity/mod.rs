@@ -32,11 +32,17 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
 }
 
 fn to_text(workload: &Workload, plan: &Plan) -> String {
-    let plural =
-        |count: u64, noun: &str| format!("{} {noun}{}", format_count(count.into()), if count == 1 { "" } else { "s" });
-    let (events, size) = (plural(workload.events_per_second, "event"), format_bytes(workload.event_bytes.into()));
-    let (days, replicas) = (plural(workload.retention_days, "day"), plural(workload.replication_factor, "replica"));
+    let events = plural(workload.events_per_second, "event");
+    let size = format_bytes(workload.event_bytes.into());
+    let days = plural(workload.retention_days, "day");
+    let replicas = plural(workload.replication_factor, "replica");
     format!("{events} of {size} per second, retained for {days} on {replicas}:\n{}", plan.to_string().trim_end())
+}
+
+/// Formats a count with its noun, such as "1 day" or "7 days".
+fn plural(count: u64, noun: &str) -> String {
+    let suffix = if count == 1 { "" } else { "s" };
+    format!("{} {noun}{suffix}", format_count(count.into()))
 }
 
 /// Formats the inputs and results. `serde_json` is not used, because its numbers are limited to 64 bits.

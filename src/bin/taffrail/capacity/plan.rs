@@ -48,7 +48,8 @@ fn up_to<const MAX: u64>(text: &str) -> Result<u64, String> {
 impl Workload {
     /// Calculates the resources that this workload needs.
     pub(super) fn plan(&self) -> Plan {
-        let (events, size) = (u128::from(self.events_per_second), u128::from(self.event_bytes));
+        let events = u128::from(self.events_per_second);
+        let size = u128::from(self.event_bytes);
         let replicas = u128::from(self.replication_factor);
         let bytes = events * size;
         let retained_bytes = bytes * DAY * u128::from(self.retention_days);
@@ -56,9 +57,12 @@ impl Workload {
         let partitions = self.partition_count();
         let read_bytes_per_second = self.consume_rate();
         let surplus_bytes_per_second = read_bytes_per_second.saturating_sub(bytes);
-        let (outage_hours, retention_hours) = (u128::from(self.outage_hours), u128::from(self.retention_days) * 24);
+        let outage_hours = u128::from(self.outage_hours);
+        let retention_hours = u128::from(self.retention_days) * 24;
         let backlog_bytes = bytes * outage_hours.min(retention_hours) * HOUR;
         let lost_hours = outage_hours.saturating_sub(retention_hours);
+        let catch_up_seconds =
+            if surplus_bytes_per_second > 0 { Some(backlog_bytes.div_ceil(surplus_bytes_per_second)) } else { None };
         Plan {
             events_per_day: events * DAY,
             bytes_per_day: bytes * DAY,
@@ -79,7 +83,7 @@ impl Workload {
             lost_events: events * lost_hours * HOUR,
             lost_bytes: bytes * lost_hours * HOUR,
             surplus_events_per_second: surplus_bytes_per_second / size,
-            catch_up_seconds: (surplus_bytes_per_second > 0).then(|| backlog_bytes.div_ceil(surplus_bytes_per_second)),
+            catch_up_seconds,
             read_bytes_per_second,
         }
     }
@@ -87,12 +91,18 @@ impl Workload {
     /// Returns the smallest partition count that gives every consumer a partition, and keeps each partition's traffic
     /// within one consumer's throughput. The result may exceed [`MAX_PARTITIONS`].
     fn partition_count(&self) -> u128 {
-        let (events, size) = (u128::from(self.events_per_second), u128::from(self.event_bytes));
-        let by_events = self.consumer_events_per_second.map_or(1, |per_consumer| events.div_ceil(per_consumer.into()));
-        let by_bytes = self
-            .consumer_mb_per_second
-            .map_or(1, |per_consumer| (events * size).div_ceil(u128::from(per_consumer) * MEGA));
-        by_events.max(by_bytes).max(self.consumers.into())
+        let events = u128::from(self.events_per_second);
+        let size = u128::from(self.event_bytes);
+        let mut partitions = u128::from(self.consumers);
+        if let Some(events_per_consumer) = self.consumer_events_per_second {
+            let needed = events.div_ceil(events_per_consumer.into());
+            partitions = partitions.max(needed);
+        }
+        if let Some(mb_per_consumer) = self.consumer_mb_per_second {
+            let needed = (events * size).div_ceil(u128::from(mb_per_consumer) * MEGA);
+            partitions = partitions.max(needed);
+        }
+        partitions
     }
 
     /// Returns the group's throughput in bytes per second. The unit is bytes because, for large events, a rate in
@@ -155,8 +165,8 @@ pub(super) struct Plan {
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut line = |name: &str, text: String| writeln!(f, "  {name:<22}{text}");
-        let (daily, replicated) =
-            (format_daily_bytes(self.bytes_per_day), format_daily_bytes(self.replicated_bytes_per_day));
+        let daily = format_daily_bytes(self.bytes_per_day);
+        let replicated = format_daily_bytes(self.replicated_bytes_per_day);
         line("per day", format!("{} events, {daily}, {replicated} replicated", format_count(self.events_per_day)))?;
         line("disk", format!("{}, {} replicated", format_bytes(self.retained_bytes), format_bytes(self.disk_bytes)))?;
         line(
@@ -182,7 +192,8 @@ impl fmt::Display for Plan {
         let backlog = format!("{} events, {}", format_count(self.backlog_events), format_bytes(self.backlog_bytes));
         line("backlog", backlog)?;
         if self.lost_hours > 0 {
-            let (lost, hours) = (format_count(self.lost_events), format_count(self.lost_hours));
+            let lost = format_count(self.lost_events);
+            let hours = format_count(self.lost_hours);
             let reason = format!("the outage exceeds retention by {hours} h");
             line("LOST", format!("{lost} events, {}: {reason}", format_bytes(self.lost_bytes)))?;
         }

@@ -85,7 +85,8 @@ fn mutated_frames_with_valid_checksums_do_not_panic() {
     // `fuzz_frames` starts from `Inbound::new(0)`. Do the same here, so that it accepts the session id in the frames
     // that are recorded below.
     *pair.routers[&CALLEE].inbound.lock() = Inbound::new(0);
-    let (call, mut input) = (pair.call(CALLEE, echo(1, 0)), Vec::new());
+    let call = pair.call(CALLEE, echo(1, 0));
+    let mut input = Vec::new();
     while call.try_take().is_none() {
         let frames = pair.take_frames();
         // Record each frame twice, in the input format of `fuzz_frames`: a length byte, then the frame without its

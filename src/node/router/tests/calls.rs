@@ -6,7 +6,8 @@ use crate::random::Random;
 
 #[test]
 fn call_takes_two_frames_and_copies_no_batches() {
-    let (pair, request) = (Pair::connected(), echo(1, 100_000));
+    let pair = Pair::connected();
+    let request = echo(1, 100_000);
     let call = pair.call(CALLEE, request.clone());
     for _ in 0..2 {
         let frames = pair.take_frames();
@@ -36,7 +37,8 @@ fn unreachable_peer_times_out_at_the_deadline() {
 #[test]
 fn abandoned_call_does_not_start_after_a_later_one() {
     let pair = Pair::connected();
-    drop(pair.call(CALLEE, echo(1, 0)));
+    let abandoned = pair.call(CALLEE, echo(1, 0));
+    drop(abandoned);
     let delayed = pair.take_frames();
     pair.finish(&pair.call(CALLEE, echo(2, 0))).unwrap();
     pair.deliver(delayed);
@@ -63,9 +65,12 @@ fn large_frame_on_a_slow_link_is_resent_once_per_loss() {
     // Each case lists the large frames to drop, numbered from 1 in the order in which they are sent.
     for lost in [vec![], vec![1], vec![2], vec![1, 3]] {
         let pair = Pair::connected();
-        let (call, mut large_frames) = (pair.call(CALLEE, echo(1, 10_000)), 0);
+        let call = pair.call(CALLEE, echo(1, 10_000));
+        let mut large_frames = 0;
         while call.try_take().map(Result::unwrap).is_none() {
-            (0..60).for_each(|_| pair.advance(STEP));
+            for _ in 0..60 {
+                pair.advance(STEP);
+            }
             pair.deliver(pair.take_frames().into_iter().filter(|(_, frame)| {
                 let is_large = frame.len() > 10_000;
                 large_frames += usize::from(is_large);
@@ -88,11 +93,13 @@ fn calls_run_at_most_once_across_restarts() {
 
 /// Runs four clients that each make one call after another, and sometimes abandon one.
 fn run_with_faults(seed: u64, with_restarts: bool) {
-    let (mut pair, mut random) = (Pair::new(), Random::seeded(seed));
+    let mut pair = Pair::new();
+    let mut random = Random::seeded(seed);
     let mut clients: [Option<(u64, Task<Result<EchoResponse>>)>; 4] = Default::default();
     // Maps each request's tag to its sender: the calling router's incarnation and the index of the client.
     let mut senders = BTreeMap::new();
-    let (mut delayed, mut successes) = (BTreeMap::<u64, Vec<_>>::new(), 0);
+    let mut delayed = BTreeMap::<u64, Vec<_>>::new();
+    let mut successes = 0;
     for step in 0..600 {
         for (index, client) in clients.iter_mut().enumerate() {
             let (tag, call) = client.get_or_insert_with(|| {

@@ -22,7 +22,8 @@ fn elect(topics: &LocalTopics, leader: Option<NodeId>) {
 
 /// Starts a call that records each attempt in `pair.started`.
 fn start(pair: &Pair, leader: Option<NodeId>) -> (Arc<LocalTopics>, Task<Result<()>>) {
-    let (router, attempts) = (Arc::clone(&pair.routers[&CALLER]), Arc::clone(&pair.started));
+    let router = Arc::clone(&pair.routers[&CALLER]);
+    let attempts = Arc::clone(&pair.started);
     let scheduler = Arc::new(Scheduler::new(Arc::clone(&router.env), /* background threads */ false));
     let topics = Arc::new(LocalTopics::new(Arc::clone(&router.env), scheduler));
     elect(&topics, leader);
@@ -36,7 +37,8 @@ fn start(pair: &Pair, leader: Option<NodeId>) -> (Arc<LocalTopics>, Task<Result<
             }
         }
     };
-    let (shared, deadline) = (Arc::clone(&topics), pair.clock.monotonic().after(Duration::from_secs(1)));
+    let shared = Arc::clone(&topics);
+    let deadline = pair.clock.monotonic().after(Duration::from_secs(1));
     let call = async move { router.call_leader(&shared, TOPIC, 0, deadline, attempt).await };
     let task = pair.routers[&CALLER].executor.spawn(call);
     pair.advance(Duration::ZERO);

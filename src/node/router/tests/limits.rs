@@ -23,7 +23,8 @@ fn excess_calls_wait_without_starving_other_apis() {
 #[test]
 fn cached_response_is_freed_by_the_next_call_or_by_expiry() {
     for makes_next_call in [false, true] {
-        let (pair, request) = (Pair::connected(), echo(1, 100_000));
+        let pair = Pair::connected();
+        let request = echo(1, 100_000);
         pair.finish(&pair.call(CALLEE, request.clone())).unwrap();
         assert!(!request.data[0].is_unique());
         if makes_next_call {
@@ -37,8 +38,10 @@ fn cached_response_is_freed_by_the_next_call_or_by_expiry() {
 
 #[test]
 fn handler_is_dropped_at_the_deadline() {
-    let (pair, request) = (Pair::connected(), EchoRequest { delay: TIMEOUT * 2, ..echo(1, 100_000) });
-    drop(pair.call(CALLEE, request.clone()));
+    let pair = Pair::connected();
+    let request = EchoRequest { delay: TIMEOUT * 2, ..echo(1, 100_000) };
+    let abandoned = pair.call(CALLEE, request.clone());
+    drop(abandoned);
     pair.deliver(pair.take_frames());
     assert!(!request.data[0].is_unique());
     pair.advance(TIMEOUT);
@@ -60,7 +63,8 @@ fn cached_bytes_are_bounded() {
 
 #[test]
 fn handlers_of_abandoned_calls_are_bounded() {
-    let (mut inbound, limit) = (Inbound::new(0), MAX_HANDLERS_PER_API as u64);
+    let mut inbound = Inbound::new(0);
+    let limit = MAX_HANDLERS_PER_API as u64;
     let first = open_session(&mut inbound, 0);
     for id in 0..=limit {
         assert_eq!(try_start_call(&mut inbound, CallId { correlation_id: id, ..first }, &[id]), id < limit);

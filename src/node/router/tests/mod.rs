@@ -87,7 +87,8 @@ impl Pair {
     /// Starts a node, always with the same seed.
     fn restart(&mut self, node: NodeId, cluster_id: &str) {
         self.clock.advance(Duration::from_millis(1));
-        let (cluster, storage) = (ClusterConfig::new(cluster_id, [CALLER]), MemoryStorage::new(0).shared());
+        let cluster = ClusterConfig::new(cluster_id, [CALLER]);
+        let storage = MemoryStorage::new(0).shared();
         let env = Environment::new(node, Some(cluster), "/log".into(), storage, self.clock.clone(), 7);
         let executor = Executor::new(self.clock.clone(), || {});
         let router = Router::new(Arc::new(env), Arc::clone(&executor), Some(self.wire.clone()));
@@ -107,7 +108,8 @@ impl Pair {
 
     fn call<R: Request>(&self, to: NodeId, request: R) -> Task<Result<R::Response>> {
         let router = Arc::clone(&self.routers[&CALLER]);
-        let (executor, deadline) = (Arc::clone(&router.executor), self.clock.monotonic().after(TIMEOUT));
+        let executor = Arc::clone(&router.executor);
+        let deadline = self.clock.monotonic().after(TIMEOUT);
         executor.call_then_poll_tasks(|| executor.spawn(async move { router.call(to, &request, deadline).await }))
     }
 
@@ -117,7 +119,8 @@ impl Pair {
 
     fn deliver(&self, frames: impl IntoIterator<Item = (NodeId, Frame)>) {
         for (to, frame) in frames {
-            let (router, from) = (&self.routers[&to], if to == CALLER { CALLEE } else { CALLER });
+            let router = &self.routers[&to];
+            let from = if to == CALLER { CALLEE } else { CALLER };
             router
                 .executor
                 .call_then_poll_tasks(|| router.on_frame(from, envelope::decode(frame, router.cluster_id())));
