@@ -23,23 +23,37 @@ pub(crate) struct Admin {
 
 impl Actor for Admin {
     fn step(&mut self, world: &World, rng: &mut Rng) -> Duration {
-        let Some(process) = world.random_process(rng).filter(|_| !self.has_recovered) else { return millis(100) };
-        let call = |name, result: Result<()>| world.success(&process, format_args!("admin {name}"), result).is_some();
+        let Some(process) = world.random_process(rng) else { return millis(100) };
+        if self.has_recovered {
+            return millis(100);
+        }
         let log = &process.log;
         if !world.is_fault_phase() {
-            self.has_recovered = call("elects preferred leaders", log.elect_preferred_leaders().map(drop));
+            let result = log.elect_preferred_leaders();
+            self.has_recovered =
+                world.success(&process, format_args!("admin elects preferred leaders"), result).is_some();
             return millis(100);
         }
         match rng.below(8) {
-            0..3 => call("elects preferred leaders", log.elect_preferred_leaders().map(drop)),
+            0..3 => {
+                let result = log.elect_preferred_leaders();
+                world.success(&process, format_args!("admin elects preferred leaders"), result);
+            }
             3 => {
                 let config = world.plan.topic_config(EVENTS).flush_interval(millis(rng.between(50, 5_000)));
-                call("changes a configuration", log.set_topic_config(EVENTS, config))
+                let result = log.set_topic_config(EVENTS, config);
+                world.success(&process, format_args!("admin changes a configuration"), result);
             }
-            4 => call("measures lag", log.lag("setup").map(drop)),
-            5 => call("cleans a partition", clean(world, rng, &process)),
+            4 => {
+                let result = log.lag("setup");
+                world.success(&process, format_args!("admin measures lag"), result);
+            }
+            5 => {
+                let result = clean(world, rng, &process);
+                world.success(&process, format_args!("admin cleans a partition"), result);
+            }
             _ => self.create_or_delete(world, &process),
-        };
+        }
         millis(rng.between(1, 1_000))
     }
 
@@ -53,9 +67,8 @@ impl Actor for Admin {
 }
 
 impl Admin {
-    /// Deletes the temporary topic if it exists, and creates it otherwise. Returns `false` if this or an earlier
-    /// request has left it unknown whether the topic exists.
-    fn create_or_delete(&mut self, world: &World, process: &Process) -> bool {
+    /// Deletes the temporary topic if it exists, and creates it otherwise.
+    fn create_or_delete(&mut self, world: &World, process: &Process) {
         let (event, result) = if self.topic_exists {
             ("topics deleted", process.log.delete_topic(TEMPORARY))
         } else {
@@ -69,7 +82,6 @@ impl Admin {
             _ => self.is_in_doubt = true,
         }
         self.topic_exists = !self.topic_exists;
-        !self.is_in_doubt
     }
 }
 

@@ -32,17 +32,20 @@ impl Entry {
     /// Reads the entries in `offsets` from a replica, including aborted records and transaction markers.
     pub(crate) fn read(replica: &Partition, offsets: Range<Offset>) -> Result<Vec<Self>> {
         let options = ReadOptions::new().up_to(ReadLimit::LogEnd).isolation_level(IsolationLevel::ReadUncommitted);
-        let (mut entries, mut next) = (Vec::new(), offsets.start);
+        let mut entries = Vec::new();
+        let mut next = offsets.start;
         while next < offsets.end {
             let data = replica.try_read(next, options)?;
             assert!(data.next_offset() > next, "a read of {} makes no progress at {next}", replica.name());
             for batch in data.batches() {
+                let header = batch.header();
+                let transaction = if header.is_transactional() { header.producer_id() } else { None };
                 let records = batch.records().filter(|record| (next..offsets.end).contains(&record.offset()));
                 entries.extend(records.map(|record| Self {
                     offset: record.offset(),
                     id: record_id(&record),
-                    leader_epoch: batch.header().leader_epoch(),
-                    transaction: batch.header().producer_id().filter(|_| batch.header().is_transactional()),
+                    leader_epoch: header.leader_epoch(),
+                    transaction,
                     control: batch.control(),
                     key: record.key().map(<[u8]>::to_vec),
                     value: record.value().map(<[u8]>::to_vec),

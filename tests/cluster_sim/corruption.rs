@@ -13,7 +13,8 @@ use crate::world::World;
 /// Flips a bit in the file that identifies a node as a member of the metadata quorum, if the quorum keeps a majority
 /// without that node. The node then rejoins the quorum as if it had lost its disk, but keeps its replicas.
 pub(crate) fn corrupt_voter_identity(world: &World, rng: &mut Rng, node: u32) {
-    let (storage, model) = (world.cluster.storage(node), &mut *world.model.lock());
+    let storage = world.cluster.storage(node);
+    let model = &mut *world.model.lock();
     let path = Path::new(DIRECTORY).join("__taffrail_metadata-0/voter.taffrail");
     // Skip runs with voter changes. In such a run, the node may be the only member of the last voter set that it knows.
     // It then correctly refuses to start, because no other voter could restore its metadata.
@@ -22,7 +23,9 @@ pub(crate) fn corrupt_voter_identity(world: &World, rng: &mut Rng, node: u32) {
         && let Some(bytes) = storage.contents(&path)
     {
         model.trace.count("corrupt voter identities");
-        storage.flip_bit(path, rng.below(bytes.len() as u64), rng.below(8) as u8).unwrap();
+        let position = rng.below(bytes.len() as u64);
+        let bit = rng.below(8) as u8;
+        storage.flip_bit(path, position, bit).unwrap();
         model.metadata.on_wipe(node, &mut model.trace);
     }
 }
@@ -30,7 +33,8 @@ pub(crate) fn corrupt_voter_identity(world: &World, rng: &mut Rng, node: u32) {
 /// Flips a bit in a random segment of a user or internal topic, or deletes that segment. Skips the replicas that have
 /// suffered another fault since the node last opened them.
 pub(crate) fn corrupt_segment(world: &World, rng: &mut Rng, node: u32) {
-    let (storage, Model { partitions, trace, .. }) = (world.cluster.storage(node), &mut *world.model.lock());
+    let storage = world.cluster.storage(node);
+    let Model { partitions, trace, .. } = &mut *world.model.lock();
     let mut candidates: Vec<_> = partitions
         .iter_mut()
         .filter(|(_, partition)| {
@@ -44,7 +48,8 @@ pub(crate) fn corrupt_segment(world: &World, rng: &mut Rng, node: u32) {
     let is_segment =
         |path: &PathBuf| path.starts_with(&directory) && path.extension().is_some_and(|extension| extension == "log");
     let segments: Vec<_> = storage.paths().into_iter().filter(is_segment).collect();
-    let Some(path) = segments.get(rng.index(segments.len())) else { return };
+    let segment_index = rng.index(segments.len());
+    let Some(path) = segments.get(segment_index) else { return };
     // Exclude the zero-filled preallocation at the end of the file.
     let Some(last_position) = storage.contents(path).unwrap().iter().rposition(|byte| *byte != 0) else { return };
     if rng.one_in(3) {
@@ -53,7 +58,8 @@ pub(crate) fn corrupt_segment(world: &World, rng: &mut Rng, node: u32) {
         storage.remove(path).unwrap();
         storage.sync_directory(&directory).unwrap();
     } else {
-        let (position, bit) = (rng.between(0, last_position as u64), rng.below(8) as u8);
+        let position = rng.between(0, last_position as u64);
+        let bit = rng.below(8) as u8;
         trace.log(format_args!(
             "bit {bit} of byte {position} of {last_position} flips in {} on node {node}",
             path.display()

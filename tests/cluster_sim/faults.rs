@@ -64,7 +64,7 @@ const WEIGHTS: [(u64, Kind); 13] = [
     (2, Kind::IoErrors),
 ];
 
-/// What a node loses besides its process.
+/// The state that a node loses besides its process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Loss {
     Nothing,
@@ -109,7 +109,8 @@ pub(crate) struct FaultInjector {
 
 impl Actor for FaultInjector {
     fn step(&mut self, world: &World, rng: &mut Rng) -> Duration {
-        let (cluster, now) = (&world.cluster, world.cluster.now());
+        let cluster = &world.cluster;
+        let now = world.cluster.now();
         let is_due = |time| time <= now || !world.is_fault_phase();
         for ((from, to), _) in self.blocked_until.extract_if(.., |_, until| is_due(*until)) {
             cluster.unblock(from, to);
@@ -119,21 +120,34 @@ impl Actor for FaultInjector {
                 world.count("kills at a storage operation");
                 self.kill(world, rng, node, None);
             }
-            match self.repairs.get(&node) {
-                Some(&(time, repair)) if is_due(time) => self.repair(world, rng, node, repair),
-                Some(_) => {}
+            if let Some(&(time, repair)) = self.repairs.get(&node) {
+                if is_due(time) {
+                    self.repair(world, rng, node, repair);
+                }
+            } else {
                 // `clear_damage_if_recovered` verifies the replicas, which would reveal the corruption. Delay that
                 // call, so that clients and followers can find the corruption first.
-                None if world.model.lock().damaged.get(&node) == Some(&Damage::Corruption) && !rng.one_in(40) => {}
-                None => protection::clear_damage_if_recovered(&mut world.model.lock(), node),
+                let is_corrupt = world.model.lock().damaged.get(&node) == Some(&Damage::Corruption);
+                if !is_corrupt || rng.one_in(40) {
+                    protection::clear_damage_if_recovered(&mut world.model.lock(), node);
+                }
             }
         }
         let voter = world.model.lock().metadata.last_node_to_vote.take();
-        self.rolled_back_voter.take_if(|node| world.model.lock().metadata.has_caught_up(*node));
+        if let Some(node) = self.rolled_back_voter
+            && world.model.lock().metadata.has_caught_up(node)
+        {
+            self.rolled_back_voter = None;
+        }
         if !world.is_fault_phase() || self.rolled_back_voter.is_some() {
             cluster.set_faults(Faults::NONE);
-            world.plan.nodes().for_each(|node| cluster.storage(node).clear_faults());
-        } else if let Some(node) = voter.filter(|_| std::mem::take(&mut self.awaits_vote)) {
+            for node in world.plan.nodes() {
+                cluster.storage(node).clear_faults();
+            }
+        } else if self.awaits_vote
+            && let Some(node) = voter
+        {
+            self.awaits_vote = false;
             world.count("power losses after a vote");
             self.kill(world, rng, node, None);
             self.repair(world, rng, node, Repair::Restart(Loss::Power));
@@ -141,8 +155,11 @@ impl Actor for FaultInjector {
             self.next_fault = now.after(millis(rng.below(self.max_interval_ms)));
             self.inject(world, rng);
         }
-        let repair_delays = self.repairs.values().map(|(time, _)| time.since(cluster.now()));
-        repair_delays.fold(millis(rng.between(1, 15)), Ord::min)
+        let mut delay = millis(rng.between(1, 15));
+        for (repair_time, _) in self.repairs.values() {
+            delay = delay.min(repair_time.since(cluster.now()));
+        }
+        delay
     }
 
     fn has_recovered(&self, world: &World) -> bool {
@@ -167,15 +184,23 @@ impl FaultInjector {
     }
 
     fn inject(&mut self, world: &World, rng: &mut Rng) {
-        let (cluster, kind) = (&world.cluster, rng.weighted(&self.weights));
+        let cluster = &world.cluster;
+        let kind = rng.weighted(&self.weights);
         self.copies.take(world, world.plan.random_node(rng));
         let controller = world.model.lock().metadata.controller();
-        let node = controller.filter(|_| rng.one_in(6)).unwrap_or_else(|| world.plan.random_node(rng));
+        let node = if let Some(controller) = controller
+            && rng.one_in(6)
+        {
+            controller
+        } else {
+            world.plan.random_node(rng)
+        };
         if self.repairs.contains_key(&node) || cluster.storage(node).is_killed() {
             return;
         }
         let duration = random_duration(rng);
-        let (end, storage) = (cluster.now().after(duration), cluster.storage(node));
+        let end = cluster.now().after(duration);
+        let storage = cluster.storage(node);
         world.log(format_args!("fault: {kind:?} on node {node} for {duration:?}"));
         match kind {
             Kind::LossyNetwork => cluster.set_faults(Faults {
@@ -228,7 +253,9 @@ impl FaultInjector {
             }
             Kind::PowerLossAfterVote => self.awaits_vote = true,
             Kind::DiskFull | Kind::IoErrors => {
-                if protection::mark_damaged_if_safe(&mut world.model.lock(), &world.plan, node, Damage::DiskErrors) {
+                let is_safe =
+                    protection::mark_damaged_if_safe(&mut world.model.lock(), &world.plan, node, Damage::DiskErrors);
+                if is_safe {
                     protection::mark_replicas_until_reopened(&mut world.model.lock(), node, Damage::DiskErrors);
                     break_disk(world, rng, &storage, kind);
                     self.repairs.insert(node, (end, Repair::FixDisk));
@@ -284,7 +311,11 @@ impl FaultInjector {
                 world.cluster.storage(node).clear_faults();
                 let model = &mut *world.model.lock();
                 let replicas = model.partitions.values().filter_map(|partition| partition.replicas.get(&node));
-                replicas.filter(|replica| !replica.is_healthy()).for_each(|_| model.trace.count("poisoned replicas"));
+                for replica in replicas {
+                    if !replica.is_healthy() {
+                        model.trace.count("poisoned replicas");
+                    }
+                }
             }
         }
         world.log(format_args!("repair: {repair:?} on node {node}"));
@@ -393,7 +424,9 @@ fn start(world: &World, node: u32) {
         config.voters = world.model.lock().metadata.voters().into_iter().map(NodeId).collect();
     }
     match cluster.try_restart(node, config) {
-        Ok(()) => drop(world.model.lock().processes.insert(node, Process { node, log: cluster.log(node), storage })),
+        Ok(()) => {
+            world.model.lock().processes.insert(node, Process { node, log: cluster.log(node), storage });
+        }
         Err(error) => assert!(storage.is_killed(), "node {node} fails to start: {error}"),
     }
 }
@@ -413,19 +446,25 @@ fn wipe(world: &World, rng: &mut Rng, node: u32) {
 }
 
 fn break_disk(world: &World, rng: &mut Rng, storage: &MemoryStorage, kind: Kind) {
-    let (event, fault) = match kind {
-        Kind::DiskFull => ("full disks", Fault::NoSpace),
-        _ => ("I/O errors", rng.pick(&[Fault::Io, Fault::Io, Fault::SyncFailure, Fault::ShortWrite(40)])),
+    let fault = if let Kind::DiskFull = kind {
+        world.count("full disks");
+        Fault::NoSpace
+    } else {
+        world.count("I/O errors");
+        rng.pick(&[Fault::Io, Fault::Io, Fault::SyncFailure, Fault::ShortWrite(40)])
     };
-    world.count(event);
-    let (model, period) = (world.model.clone(), rng.pick(&[1, 7, 41]));
+    let model = world.model.clone();
+    let period = rng.pick(&[1, 7, 41]);
     world.log(format_args!("one in {period} operations on the disk fails with {fault:?}"));
     match fault {
         Fault::NoSpace => storage.set_disk_full(),
         // The simulator locks the model while it inspects a replica. Inject no errors during that time, because the
         // simulator's own reads must not fail.
         _ => {
-            storage.fail_when(move |operation| (operation.number % period == 0 && !model.is_locked()).then_some(fault));
+            storage.fail_when(move |operation| {
+                let should_fail = operation.number % period == 0 && !model.is_locked();
+                if should_fail { Some(fault) } else { None }
+            });
         }
     }
 }
@@ -436,16 +475,43 @@ fn random_duration(rng: &mut Rng) -> Duration {
     millis(rng.below(limit))
 }
 
+/// The direction of the links that a fault affects, seen from the side that contains the chosen node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Direction {
+    Both,
+    Outgoing,
+    Incoming,
+}
+
 /// Splits the nodes into two random sides, one of which contains `node`. Returns some or all of the links between the
 /// sides as (sender, destination), in one or both directions.
 fn random_links(world: &World, rng: &mut Rng, node: u32) -> Vec<(u32, u32)> {
-    let (is_alone, is_partial) = (rng.one_in(2), rng.one_in(3));
-    let (inside, mut outside): (Vec<_>, Vec<_>) =
-        world.plan.nodes().partition(|other| *other == node || (!is_alone && rng.one_in(3)));
-    outside.retain(|_| !is_partial || rng.one_in(2));
-    let directions = rng.pick(&[0..2, 0..2, 0..1, 1..2]);
-    let pairs = inside.iter().flat_map(|&a| outside.iter().map(move |&b| [(a, b), (b, a)]));
-    let links = pairs.flat_map(|pair| pair[directions.clone()].to_vec()).collect();
+    let is_alone = rng.one_in(2);
+    let is_partial = rng.one_in(3);
+    let mut inside = Vec::new();
+    let mut outside = Vec::new();
+    for other in world.plan.nodes() {
+        if other == node || (!is_alone && rng.one_in(3)) {
+            inside.push(other);
+        } else {
+            outside.push(other);
+        }
+    }
+    if is_partial {
+        outside.retain(|_| rng.one_in(2));
+    }
+    let direction = rng.pick(&[Direction::Both, Direction::Both, Direction::Outgoing, Direction::Incoming]);
+    let mut links = Vec::new();
+    for &inside_node in &inside {
+        for &outside_node in &outside {
+            if direction != Direction::Incoming {
+                links.push((inside_node, outside_node));
+            }
+            if direction != Direction::Outgoing {
+                links.push((outside_node, inside_node));
+            }
+        }
+    }
     world.log(format_args!("the fault affects the links {links:?}"));
     links
 }

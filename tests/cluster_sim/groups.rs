@@ -33,8 +33,10 @@ impl GroupPartition {
     /// Returns the committed offsets that the coordinator may report once the commit at `acknowledged_index` has
     /// succeeded: the offset of that commit or of any later one. For `None`, returns 0 and the offset of every commit.
     fn allowed_offsets(&self, acknowledged_index: Option<usize>) -> Vec<Offset> {
-        acknowledged_index
-            .map_or_else(|| [&[Offset::ZERO], &self.commits[..]].concat(), |index| self.commits[index..].to_vec())
+        match acknowledged_index {
+            Some(index) => self.commits[index..].to_vec(),
+            None => [&[Offset::ZERO], &self.commits[..]].concat(),
+        }
     }
 }
 
@@ -73,16 +75,19 @@ struct Listener {
 
 impl Listener {
     fn record(&self, event: &'static str, partitions: &[TopicPartition], is_assigned: bool) {
-        let (mut group, trace) = (self.group.0.lock(), &mut self.model.lock().trace);
+        let mut group = self.group.0.lock();
+        let trace = &mut self.model.lock().trace;
         for name in partitions {
             trace.log(format_args!("member {:x}: {event}: {name}", self.member));
             trace.count(event);
             group.positions.remove(&(self.member, name.partition));
             let partition = &mut group.partitions[name.partition as usize];
-            partition.owner.take_if(|owner| *owner == self.member);
+            if partition.owner == Some(self.member) {
+                partition.owner = None;
+            }
             if is_assigned {
-                (partition.owner, partition.acknowledged_index_at_assignment) =
-                    (Some(self.member), partition.acknowledged_index);
+                partition.owner = Some(self.member);
+                partition.acknowledged_index_at_assignment = partition.acknowledged_index;
             }
         }
     }
@@ -126,14 +131,27 @@ impl Member {
 
 impl Actor for Member {
     fn step(&mut self, world: &World, rng: &mut Rng) -> Duration {
-        let ended =
-            self.session.take_if(|session| !session.process.is_alive() || (world.is_fault_phase() && rng.one_in(80)));
-        if let Some(Session { id, consumer, process, .. }) = ended.filter(|_| rng.one_in(2)) {
-            world.success(&process, format_args!("member {id:x} closes"), consumer.close());
+        let should_end = match &self.session {
+            Some(session) => !session.process.is_alive() || (world.is_fault_phase() && rng.one_in(80)),
+            None => false,
+        };
+        if should_end && let Some(ended) = self.session.take() {
+            // Half of the sessions are closed explicitly. The others are only dropped.
+            if rng.one_in(2) {
+                let Session { id, consumer, process, .. } = ended;
+                world.success(&process, format_args!("member {id:x} closes"), consumer.close());
+            } else {
+                drop(ended);
+            }
         }
         match &mut self.session {
-            Some(session) if rng.one_in(4) => session.commit(world),
-            Some(session) => while session.poll(world).is_some() {},
+            Some(session) => {
+                if rng.one_in(4) {
+                    session.commit(world);
+                } else {
+                    while session.poll(world).is_some() {}
+                }
+            }
             None => self.session = Session::open(world, rng, &self.group),
         }
         millis(rng.between(1, 80))
@@ -141,17 +159,21 @@ impl Actor for Member {
 
     /// Returns `true` if the group has read all records and has at least attempted to commit their offsets.
     fn has_recovered(&self, world: &World) -> bool {
-        let (group, model) = (self.group.0.lock(), world.model.lock());
+        let group = self.group.0.lock();
+        let model = world.model.lock();
         EVENT_PARTITIONS.iter().zip(&group.partitions).all(|(id, partition)| {
-            let (log, offset) = (&model.partitions[id].log, partition.commits.last().copied().unwrap_or_default());
-            log.required_entries(offset..log.end(), ReadCommitted, /* is compacted */ false).next().is_none()
+            let log = &model.partitions[id].log;
+            let offset = partition.commits.last().copied().unwrap_or_default();
+            let mut unconsumed = log.required_entries(offset..log.end(), ReadCommitted, /* is compacted */ false);
+            unconsumed.next().is_none()
         })
     }
 }
 
 impl Session {
     fn open(world: &World, rng: &mut Rng, group: &SharedGroup) -> Option<Self> {
-        let (process, id) = (world.random_process(rng)?, rng.next_seed());
+        let process = world.random_process(rng)?;
+        let id = rng.next_seed();
         let listener = Listener { member: id, group: group.clone(), model: world.model.clone() };
         let result = process.log.consumer(GROUP).subscribe([EVENTS]).rebalance_listener(listener).open();
         let consumer = world.success(&process, format_args!("member {id:x} opens"), result)?;
@@ -164,7 +186,8 @@ impl Session {
             Ok(records) if records.is_empty() => return None,
             result => world.success(&self.process, format_args!("member {:x} polls", self.id), result)?,
         };
-        let (id, mut group) = (partition_of(&records), self.group.0.lock());
+        let id = partition_of(&records);
+        let mut group = self.group.0.lock();
         let position = group.positions.insert((self.id, id.1), records.next_offset());
         let partition = &group.partitions[id.1 as usize];
         assert!(
@@ -188,7 +211,8 @@ impl Session {
             let mut group = self.group.0.lock();
             let Some(&offset) = group.positions.get(&(self.id, id.1)) else { continue };
             let partition = &mut group.partitions[id.1 as usize];
-            let (index, is_owner) = (partition.commits.len(), partition.owner == Some(self.id));
+            let index = partition.commits.len();
+            let is_owner = partition.owner == Some(self.id);
             if is_owner {
                 if partition.allowed_offsets(partition.acknowledged_index) == [offset] {
                     continue;
@@ -197,10 +221,9 @@ impl Session {
             }
             drop(group);
             let result = self.consumer.commit_offsets([(id, offset)]);
-            if world
-                .success(&self.process, format_args!("member {:x} commits {offset} for {id:?}", self.id), result)
-                .is_some()
-            {
+            let committed =
+                world.success(&self.process, format_args!("member {:x} commits {offset} for {id:?}", self.id), result);
+            if committed.is_some() {
                 assert!(is_owner, "ownership: the fenced member {:x} commits {id:?}", self.id);
                 world.count("offset commits");
                 let partition = &mut self.group.0.lock().partitions[id.1 as usize];

@@ -316,7 +316,8 @@ impl BlockedRead {
         let (release, released) = mpsc::channel();
         let thread = std::thread::spawn(move || {
             GATE.set(Some((blocked, released)));
-            drop(read());
+            // The read exists only to block in the storage, so its result does not matter.
+            let _ = read();
             GATE.take();
         });
         has_blocked.recv().expect("the read should reach the storage");

@@ -177,7 +177,9 @@ fn run_seeds(count: u64, plan: fn(u64) -> Plan, required: &[(u64, &[&str])]) {
         u64::MAX => (env_count("SIM_FIRST", 0), count),
         seed => (seed, 1),
     };
-    let (start, mut counters, mut failures) = (Instant::now(), Counters::default(), Vec::new());
+    let start = Instant::now();
+    let mut counters = Counters::default();
+    let mut failures = Vec::new();
     for seed in first..first + count {
         let (trace, violation) = run(plan(seed));
         counters.merge(&trace.counters);
@@ -197,7 +199,8 @@ fn same_seed_produces_same_trace() {
         return;
     }
     for seed in 1_000_000..1_000_002 + env_count("SIM_SEEDS", 0) / 100 {
-        let [first, second] = [seed; 2].map(|seed| run(Plan::new(seed)).0.lines);
+        let first = run(Plan::new(seed)).0.lines;
+        let second = run(Plan::new(seed)).0.lines;
         let divergence = first.iter().zip(&second).find(|(first, second)| first != second);
         assert!(divergence.is_none(), "seed {seed} is not deterministic: {divergence:#?}");
         assert_eq!(first.len(), second.len(), "seed {seed} is not deterministic");

@@ -13,7 +13,7 @@ use taffrail::types::{LeaderEpoch, NodeId};
 
 use crate::trace::Trace;
 
-/// What one member of the quorum has synced, and therefore must not forget.
+/// The state that one member of the quorum has synced, and therefore must not forget.
 #[derive(Default)]
 struct Synced {
     epoch: LeaderEpoch,
@@ -51,12 +51,17 @@ pub(crate) struct MetadataModel {
 impl MetadataModel {
     /// Checks that a member that starts still has everything that it had synced. Returns the epochs of its entries.
     pub(crate) fn on_start(&mut self, context: &QuorumContext<'_>) -> Vec<LeaderEpoch> {
-        let (key, node, hard_state) = (context.local, context.local.node_id, context.log.hard_state());
+        let key = context.local;
+        let node = context.local.node_id;
+        let hard_state = context.log.hard_state();
         assert!(!self.wiped.contains(&key), "node {node} has the identity of its lost disk");
         if context.initial_voters.contains(&node) && self.members.keys().all(|other| other.node_id != node) {
             self.initial_voter_set.voters.push(key);
         }
-        let mut log = context.log.snapshot().map_or_else(Vec::new, |id| self.on_snapshot(id, &context.snapshot));
+        let mut log = match context.log.snapshot() {
+            Some(id) => self.on_snapshot(id, &context.snapshot),
+            None => Vec::new(),
+        };
         log.extend(context.log.entries().iter().map(|entry| entry.epoch));
         self.record_entries(context.log.entries());
 
@@ -103,7 +108,9 @@ impl MetadataModel {
                 "node {node} commits metadata entry {id} before a majority has synced it"
             );
             if let Some(set) = self.voter_sets.get(&id) {
-                let (voters, learners, previous) = (ids(&set.voters), ids(&set.learners), self.voters());
+                let voters = ids(&set.voters);
+                let learners = ids(&set.learners);
+                let previous = self.voters();
                 trace.log(format_args!("entry {id} commits the voters {voters:?} and the learners {learners:?}"));
                 if voters != previous {
                     trace.count(if voters.len() > previous.len() { "voters added" } else { "voters removed" });
@@ -187,7 +194,8 @@ impl MetadataModel {
     }
 
     fn record_hard_state(&mut self, key: ReplicaKey, HardState { epoch, vote, .. }: HardState) {
-        let (node, synced) = (key.node_id, self.members.get_mut(&key).unwrap());
+        let node = key.node_id;
+        let synced = self.members.get_mut(&key).unwrap();
         assert!(epoch >= synced.epoch, "the quorum epoch of node {node} fell from {} to {epoch}", synced.epoch);
         synced.epoch = epoch;
         if let Some(&earlier) = synced.votes.get(&epoch) {
@@ -201,7 +209,7 @@ impl MetadataModel {
             let is_member =
                 self.voter_sets.values().chain([&self.initial_voter_set]).any(|set| set.voters.contains(&key));
             assert!(is_member, "node {node} votes in epoch {epoch}, but its disk never joined the quorum");
-            self.last_node_to_vote = (candidate != node).then_some(node.0);
+            self.last_node_to_vote = if candidate == node { None } else { Some(node.0) };
         }
     }
 
@@ -270,12 +278,16 @@ impl MetadataModel {
     /// Returns the reason why the quorum has not fully recovered, if there is one.
     pub(crate) fn pending_recovery(&self) -> Option<&'static str> {
         let VoterSet { voters, learners } = self.voter_set_of(&self.committed);
-        match () {
-            () if voters.iter().any(|key| self.wiped.contains(key)) => Some("has not replaced a wiped voter"),
-            () if !learners.is_empty() => Some("has not promoted a learner"),
-            () if voters.iter().any(|key| self.members[key].log != self.committed) => Some("has a lagging voter"),
-            () => None,
+        if voters.iter().any(|key| self.wiped.contains(key)) {
+            return Some("has not replaced a wiped voter");
         }
+        if !learners.is_empty() {
+            return Some("has not promoted a learner");
+        }
+        if voters.iter().any(|key| self.members[key].log != self.committed) {
+            return Some("has a lagging voter");
+        }
+        None
     }
 }
 

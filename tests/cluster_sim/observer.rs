@@ -23,7 +23,8 @@ struct Observer {
 /// Creates the replication protocol for a replica that a node has just opened. Wraps it only if the model tracks the
 /// partition.
 pub(crate) fn create(model: &SharedModel, context: &ReplicationContext) -> Box<dyn Replication> {
-    let (inner, name) = (IsrReplication::new(context), &context.topic_partition);
+    let inner = IsrReplication::new(context);
+    let name = &context.topic_partition;
     let node = context.node_id.0;
     let has_disk_errors = model.lock().damaged.get(&node) == Some(&Damage::DiskErrors);
     match model.lock().partitions.iter_mut().find(|(id, _)| **id == (name.topic.as_str(), name.partition)) {

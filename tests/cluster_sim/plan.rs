@@ -74,7 +74,7 @@ pub(crate) struct Plan {
     pub(crate) election_timeout: Duration,
     pub(crate) max_replica_lag: Duration,
     pub(crate) api_timeout: Duration,
-    /// How long faults are injected.
+    /// The length of the phase in which faults are injected.
     pub(crate) duration: Duration,
     /// Whether faults are limited so that each partition keeps a replica with all committed records.
     pub(crate) protects_replicas: bool,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use taffrail::producer::Delivery;
 use taffrail::types::Compression;
-use taffrail::{Acks, Error, Producer};
+use taffrail::{Acks, Error, Producer, Record};
 
 use crate::model::Process;
 use crate::plan::millis;
@@ -33,7 +33,12 @@ struct Session {
 
 impl Actor for ProducerActor {
     fn step(&mut self, world: &World, rng: &mut Rng) -> Duration {
-        self.session.take_if(|session| !session.process.is_alive() || (world.is_fault_phase() && rng.one_in(80)));
+        if let Some(session) = &self.session {
+            let should_end = !session.process.is_alive() || (world.is_fault_phase() && rng.one_in(80));
+            if should_end {
+                self.session = None;
+            }
+        }
         match &mut self.session {
             Some(session) => session.step(world, rng),
             None => self.session = Session::open(world, rng),
@@ -49,13 +54,23 @@ impl Actor for ProducerActor {
 
 impl Session {
     fn open(world: &World, rng: &mut Rng) -> Option<Self> {
-        let (process, id) = (world.random_process(rng)?, rng.next_seed());
+        let process = world.random_process(rng)?;
+        let id = rng.next_seed();
         let acks = rng.weighted(&[(4, Acks::All), (1, Acks::Leader)]);
         let compression =
             if rng.one_in(5) && cfg!(feature = "snappy") { Compression::Snappy } else { Compression::None };
-        let builder = process.log.producer().acks(acks).compression(compression).batch_size(rng.pick(&[130, 400]));
-        let result =
-            builder.linger(millis(rng.pick(&[0, 0, 10]))).delivery_timeout(millis(rng.pick(&[400, 3_000]))).open();
+        let batch_size = rng.pick(&[130, 400]);
+        let linger = millis(rng.pick(&[0, 0, 10]));
+        let delivery_timeout = millis(rng.pick(&[400, 3_000]));
+        let result = process
+            .log
+            .producer()
+            .acks(acks)
+            .compression(compression)
+            .batch_size(batch_size)
+            .linger(linger)
+            .delivery_timeout(delivery_timeout)
+            .open();
         let producer = world.success(&process, format_args!("producer {id:x} opens with {acks:?}"), result)?;
         Some(Self { id, producer, process, acks, pending: Vec::new(), is_working: false })
     }
@@ -69,23 +84,26 @@ impl Session {
         if should_send {
             self.is_working = !world.is_fault_phase();
             for partition in world.pick_partitions(rng) {
-                let (id, result) =
-                    world.send(rng, partition, (self.id, None), &|topic, record| self.producer.try_send(topic, record));
-                match world.outcome(
+                let try_send = |topic: &str, record: Record<'_>| self.producer.try_send(topic, record);
+                let (id, result) = world.send(rng, partition, (self.id, None), &try_send);
+                let outcome = world.outcome(
                     &self.process,
                     format_args!("producer {:x} sends record {id} to {partition:?}", self.id),
                     result,
-                ) {
+                );
+                match outcome {
                     Some(Ok(delivery)) => self.pending.push((id, delivery)),
                     Some(Err(error)) => self.on_error(world, id, &error),
                     None => return,
                 }
             }
         }
-        let is_flushed = rng.one_in(40)
-            && world
-                .success(&self.process, format_args!("producer {:x} flushes", self.id), self.producer.flush())
-                .is_some();
+        let is_flushed = if rng.one_in(40) {
+            let result = self.producer.flush();
+            world.success(&self.process, format_args!("producer {:x} flushes", self.id), result).is_some()
+        } else {
+            false
+        };
         for (id, delivery) in std::mem::take(&mut self.pending) {
             let Some(result) = delivery.try_wait() else {
                 assert!(!is_flushed, "record {id} is pending after a flush");

@@ -21,16 +21,27 @@ use crate::plan::Plan;
 pub(crate) fn mark_damaged_if_safe(model: &mut Model, plan: &Plan, node: u32, damage: Damage) -> bool {
     model.refresh_states();
     let mut damaged = model.damaged.clone();
-    damaged.entry(node).and_modify(|earlier| *earlier = damage.max(*earlier)).or_insert(damage);
-    let controller = model.metadata.controller().filter(|_| model.metadata.is_fully_committed());
-    let cluster = controller.and_then(|node| model.processes.get(&node)?.log.describe_cluster().ok());
-    let is_fenced =
-        |node| cluster.iter().flat_map(|cluster| &cluster.nodes).any(|other| other.id == node && !other.is_active);
+    let worst_damage = damaged.entry(node).or_insert(damage);
+    *worst_damage = damage.max(*worst_damage);
+    let cluster = if let Some(controller) = model.metadata.controller()
+        && model.metadata.is_fully_committed()
+        && let Some(process) = model.processes.get(&controller)
+    {
+        process.log.describe_cluster().ok()
+    } else {
+        None
+    };
+    let is_fenced = |node| match &cluster {
+        Some(cluster) => cluster.nodes.iter().any(|other| other.id == node && !other.is_active),
+        None => false,
+    };
     let is_safe = model.partitions.iter().all(|(&(topic, _), partition)| {
         let can_be_in_isr = |&(&node, damage): &(&u32, &Damage)| {
             let is_replica = partition.state().replicas.contains(&NodeId(node));
+            if !is_replica && !plan.moves_replicas {
+                return false;
+            }
             match damage {
-                _ if !is_replica && !plan.moves_replicas => false,
                 Damage::LostData | Damage::Rollback => !is_fenced(NodeId(node)) || partition.may_be_candidate(node),
                 Damage::DiskErrors | Damage::Corruption => true,
             }

@@ -44,7 +44,8 @@ pub(crate) fn create(model: &SharedModel, context: &QuorumContext<'_>) -> Result
 
 impl Observer {
     fn observe(&mut self, output: &Output) {
-        let (Model { metadata, trace, .. }, node) = (&mut *self.model.lock(), self.key.node_id);
+        let Model { metadata, trace, .. } = &mut *self.model.lock();
+        let node = self.key.node_id;
         match output {
             Output::Persist(write) => {
                 let keeps_commits = write.entries.iter().all(|entry| entry.index >= self.committed_end);
@@ -63,7 +64,8 @@ impl Observer {
                 trace.count("metadata snapshots restored");
                 assert!(last_included.index >= self.committed_end, "node {node} restores an outdated snapshot");
                 self.log = metadata.on_snapshot(*last_included, snapshot);
-                (self.committed_end, self.is_restoring) = (Offset(self.log.len() as u64), true);
+                self.committed_end = Offset(self.log.len() as u64);
+                self.is_restoring = true;
                 metadata.on_restore(self.key, &self.log, /* is synced */ false);
             }
             &Output::Leadership { epoch, leader: Some(leader) } => {

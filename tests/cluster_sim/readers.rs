@@ -27,7 +27,12 @@ struct Session {
 
 impl Actor for ReaderActor {
     fn step(&mut self, world: &World, rng: &mut Rng) -> Duration {
-        self.session.take_if(|session| !session.process.is_alive() || (world.is_fault_phase() && rng.one_in(30)));
+        if let Some(session) = &self.session {
+            let should_end = !session.process.is_alive() || (world.is_fault_phase() && rng.one_in(30));
+            if should_end {
+                self.session = None;
+            }
+        }
         if world.is_fault_phase() {
             read_from_lagging_leader(world, rng);
         }

@@ -22,7 +22,10 @@ pub(crate) struct ReassignmentAdmin {
 
 impl Actor for ReassignmentAdmin {
     fn step(&mut self, world: &World, rng: &mut Rng) -> Duration {
-        let Some(process) = world.random_process(rng).filter(|_| !self.has_recovered) else { return millis(100) };
+        let Some(process) = world.random_process(rng) else { return millis(100) };
+        if self.has_recovered {
+            return millis(100);
+        }
         if !world.is_fault_phase() {
             let running =
                 world.success(&process, format_args!("admin lists reassignments"), process.log.reassignments());
@@ -42,9 +45,12 @@ impl Actor for ReassignmentAdmin {
 impl ReassignmentAdmin {
     /// Returns `None` if the call failed, or if there was nothing to do.
     fn make_random_call(&mut self, world: &World, rng: &mut Rng, process: &Process) -> Option<()> {
-        let (log, plan) = (&process.log, &world.plan);
+        let log = &process.log;
+        let plan = &world.plan;
         let call = |event, result: Result<()>| {
-            world.success(process, format_args!("admin: {event}"), result).map(|()| world.count(event))
+            world.success(process, format_args!("admin: {event}"), result)?;
+            world.count(event);
+            Some(())
         };
         match (rng.below(10), self.drained) {
             (0..3, _) => {
@@ -52,11 +58,22 @@ impl ReassignmentAdmin {
                 let partition = running.get(rng.index(running.len()))?.partition.clone();
                 call("reassignments cancelled", log.cancel_reassignments([partition]))
             }
-            (3, _) => call("rebalances", log.rebalance().map(drop)),
-            (4 | 5, Some(node)) => call("nodes uncordoned", log.uncordon_node(node)).map(|()| self.drained = None),
+            (3, _) => {
+                world.success(process, format_args!("admin: rebalances"), log.rebalance())?;
+                world.count("rebalances");
+                Some(())
+            }
+            (4 | 5, Some(node)) => {
+                call("nodes uncordoned", log.uncordon_node(node))?;
+                self.drained = None;
+                Some(())
+            }
             (4, None) if plan.data_node_count > plan.replication_factor.max(3) => {
-                let node = *self.drained.insert(random_nodes(plan, rng, 1)[0]);
-                call("nodes drained", log.drain_node(node).map(drop))
+                let node = random_nodes(plan, rng, 1)[0];
+                self.drained = Some(node);
+                world.success(process, format_args!("admin: nodes drained"), log.drain_node(node))?;
+                world.count("nodes drained");
+                Some(())
             }
             _ => {
                 let moves = random_moves(plan, rng);
@@ -78,10 +95,14 @@ fn has_unassigned_files(world: &World, node: u32) -> bool {
 }
 
 fn random_moves(plan: &Plan, rng: &mut Rng) -> ReassignmentPlan {
-    let (mut moves, partitions) = (ReassignmentPlan::new(), plan.partitions().collect::<Vec<_>>());
+    let mut moves = ReassignmentPlan::new();
+    let partitions: Vec<_> = plan.partitions().collect();
     for _ in 0..rng.between(1, 2) {
         let id = rng.pick(&partitions);
-        let count = plan.replication_factor_of(id.0) + usize::from(id.0 == CLEANED && rng.one_in(3));
+        let mut count = plan.replication_factor_of(id.0);
+        if id.0 == CLEANED && rng.one_in(3) {
+            count += 1;
+        }
         moves = moves.assign(id, random_nodes(plan, rng, count));
     }
     if rng.one_in(2) { moves.throttle(rng.pick(&[10_000, 30_000])) } else { moves }

@@ -91,10 +91,14 @@ impl PartitionModel {
     /// Returns a node that considers itself the leader, but whose high watermark is behind the committed log. The node
     /// has either been replaced or just been elected.
     pub(crate) fn lagging_leader(&self) -> Option<u32> {
-        self.applied_epochs.iter().find_map(|(&node, epoch)| {
-            let is_lagging = self.replicas.get(&node)?.partition.high_watermark() < self.log.end();
-            (is_lagging && self.states[epoch].leader == Some(NodeId(node))).then_some(node)
-        })
+        for (&node, epoch) in &self.applied_epochs {
+            let Some(replica) = self.replicas.get(&node) else { continue };
+            let is_lagging = replica.partition.high_watermark() < self.log.end();
+            if is_lagging && self.states[epoch].leader == Some(NodeId(node)) {
+                return Some(node);
+            }
+        }
+        None
     }
 
     /// Stops checking the replica on `node`. Returns `false` if there was none.
@@ -106,37 +110,26 @@ impl PartitionModel {
     pub(crate) fn on_state(&mut self, state: &PartitionState, trace: &mut Trace) {
         let id = self.id;
         if let Some(known) = self.states.get(&state.partition_epoch) {
-            return assert_eq!(known, state, "{id:?} has two states in one partition epoch");
+            assert_eq!(known, state, "{id:?} has two states in one partition epoch");
+            return;
         }
         let PartitionState { leader, leader_epoch, isr, eligible_leaders, replicas, .. } = state;
-        let [replica_ids, isr_ids, eligible_ids] =
-            [replicas, isr, eligible_leaders].map(|nodes| nodes.iter().map(|node| node.0).collect::<Vec<_>>());
+        let ids = |nodes: &[NodeId]| nodes.iter().map(|node| node.0).collect::<Vec<_>>();
+        let replica_ids = ids(replicas);
+        let isr_ids = ids(isr);
+        let eligible_ids = ids(eligible_leaders);
         trace.log(format_args!(
             "{id:?} has leader {leader:?} in epoch {leader_epoch}, replicas {replica_ids:?}, ISR {isr_ids:?}, \
              ELR {eligible_ids:?}"
         ));
-        assert_eq!(self.leaders.entry(*leader_epoch).or_insert(*leader), leader, "{id:?} has two leaders in one epoch");
-        assert!(leader.is_none_or(|leader| isr.contains(&leader)), "the leader of {id:?} is not in sync");
+        let first_leader = self.leaders.entry(*leader_epoch).or_insert(*leader);
+        assert_eq!(first_leader, leader, "{id:?} has two leaders in one epoch");
+        if let Some(leader) = leader {
+            assert!(isr.contains(leader), "the leader of {id:?} is not in sync");
+        }
         if let Some((_, previous)) = self.states.range(..state.partition_epoch).next_back() {
             assert!(previous.leader_epoch <= *leader_epoch, "the leader epoch of {id:?} decreased");
-            let elected = leader.filter(|_| *leader != previous.leader);
-            let events = [
-                ("leader changes", elected.is_some()),
-                ("coordinator changes", elected.is_some() && INTERNAL_TOPICS.contains(&id.0)),
-                (
-                    "elections from the eligible leaders",
-                    elected.is_some_and(|node| previous.eligible_leaders.contains(&node)),
-                ),
-                (
-                    "elections by comparing logs",
-                    elected.is_some_and(|node| {
-                        !previous.isr.contains(&node) && !previous.eligible_leaders.contains(&node)
-                    }) && previous.partition_epoch + 1 == state.partition_epoch,
-                ),
-                ("ISR shrinks", isr.len() < previous.isr.len()),
-                ("ISR expansions", isr.len() > previous.isr.len()),
-            ];
-            events.iter().filter(|(_, has_happened)| *has_happened).for_each(|(event, _)| trace.count(event));
+            self.count_changes(previous, state, trace);
         }
         self.states.insert(state.partition_epoch, state.clone());
         let copies = replicas.iter().filter(|node| !self.is_still_copying(**node, state.partition_epoch)).count();
@@ -144,6 +137,30 @@ impl PartitionModel {
             copies >= self.plan.replication_factor_of(id.0),
             "{id:?} dropped a replica before its replacement was in sync"
         );
+    }
+
+    /// Counts the elections and ISR changes between two states of the partition.
+    fn count_changes(&self, previous: &PartitionState, state: &PartitionState, trace: &mut Trace) {
+        if state.leader != previous.leader
+            && let Some(elected) = state.leader
+        {
+            trace.count("leader changes");
+            if INTERNAL_TOPICS.contains(&self.id.0) {
+                trace.count("coordinator changes");
+            }
+            let is_next_state = previous.partition_epoch + 1 == state.partition_epoch;
+            if previous.eligible_leaders.contains(&elected) {
+                trace.count("elections from the eligible leaders");
+            } else if !previous.isr.contains(&elected) && is_next_state {
+                trace.count("elections by comparing logs");
+            }
+        }
+        if state.isr.len() < previous.isr.len() {
+            trace.count("ISR shrinks");
+        }
+        if state.isr.len() > previous.isr.len() {
+            trace.count("ISR expansions");
+        }
     }
 
     /// Returns `true` if the states up to `partition_epoch` prove that a reassignment added the replica on `node`, and
@@ -194,25 +211,31 @@ impl PartitionModel {
             // A replica that is still catching up starts over if the leader may have removed tombstones meanwhile.
             let may_start_over = self.plan.is_compacted(id.0) && self.electable().all(|other| other != node);
             let Some(replica) = self.replicas.get_mut(&node) else { continue };
-            let Replica { partition, checked, .. } = &*replica;
-            let (checked, high_watermark, end) = (*checked, partition.high_watermark(), partition.log_end_offset());
-            if (checked, replica.end) == (high_watermark, end) || !replica.is_healthy() {
+            let partition = &replica.partition;
+            let checked = replica.checked;
+            let high_watermark = partition.high_watermark();
+            let end = partition.log_end_offset();
+            let is_unchanged = checked == high_watermark && replica.end == end;
+            if is_unchanged || !replica.is_healthy() {
                 continue;
             }
-            let (start, last_stable) = (partition.log_start_offset(), partition.last_stable_offset());
+            let start = partition.log_start_offset();
+            let last_stable = partition.last_stable_offset();
             let offsets = [start, last_stable, high_watermark, end];
             assert!(offsets.is_sorted(), "{id:?} on node {node} has the offsets {offsets:?}");
             assert!(
                 high_watermark >= checked || damaged.contains_key(&node) || may_start_over,
                 "the high watermark of {id:?} on node {node} fell from {checked} to {high_watermark}"
             );
-            (replica.checked, replica.end) = (high_watermark, end);
+            replica.checked = high_watermark;
+            replica.end = end;
             // On a corrupt replica, skip the records that are already in the committed log. Otherwise, this check would
             // find the corruption before the node does.
             let is_corrupt = damaged.get(&node) == Some(&Damage::Corruption);
             let checked = if is_corrupt { checked.max(self.log.end().min(high_watermark)) } else { checked };
             let first = if self.plan.has_retention(id.0) { checked.max(start) } else { checked };
-            if !self.compare_and_extend(node, first..high_watermark, history, damaged) {
+            let was_compared = self.compare_and_extend(node, first..high_watermark, history, damaged);
+            if !was_compared {
                 self.replicas.get_mut(&node).unwrap().checked = checked;
             }
             self.check_electable(damaged);
@@ -221,7 +244,8 @@ impl PartitionModel {
 
     /// Checks that every replica that may be elected has stored all committed offsets.
     pub(crate) fn check_electable(&self, damaged: &Damaged) {
-        let (id, committed) = (self.id, self.log.end());
+        let id = self.id;
+        let committed = self.log.end();
         for node in self.electable().filter(|node| !damaged.contains_key(node)) {
             let Some(replica) = self.replicas.get(&node) else { continue };
             let stored = match self.plan.durability {
@@ -244,7 +268,8 @@ impl PartitionModel {
         history: &mut History,
         damaged: &Damaged,
     ) -> bool {
-        let (id, replica) = (self.id, &self.replicas[&node]);
+        let id = self.id;
+        let replica = &self.replicas[&node];
         let entries = match Entry::read(&replica.partition, offsets.clone()) {
             Ok(entries) => entries,
             Err(_) if !replica.is_healthy() => return false,
@@ -275,23 +300,28 @@ impl PartitionModel {
     pub(crate) fn pending_recovery(&self) -> Option<&'static str> {
         let state = self.state();
         let replicas = || self.replicas.values().map(|replica| &replica.partition);
-        let starts = || replicas().map(Partition::log_start_offset);
         let leader = state.leader.and_then(|leader| self.replicas.get(&leader.0));
-        match () {
-            () if state.isr.len().min(self.replicas.len()) < state.replicas.len() => Some("is under-replicated"),
-            () if self.replicas.len() > state.replicas.len() => Some("has a replica that was moved away"),
-            () if self.log.has_open_transactions() => Some("has a hanging transaction"),
-            () if replicas().any(|replica| replica.log_end_offset() != self.log.end()) => {
-                Some("has uncommitted records")
-            }
-            () if replicas().any(|replica| replica.last_stable_offset() != self.log.end()) => {
-                Some("has unstable records")
-            }
-            () if starts().min() < leader.map(|leader| leader.partition.log_start_offset()) => {
-                Some("has a follower whose log start offset is behind the leader's")
-            }
-            () => None,
+        if state.isr.len().min(self.replicas.len()) < state.replicas.len() {
+            return Some("is under-replicated");
         }
+        if self.replicas.len() > state.replicas.len() {
+            return Some("has a replica that was moved away");
+        }
+        if self.log.has_open_transactions() {
+            return Some("has a hanging transaction");
+        }
+        if replicas().any(|replica| replica.log_end_offset() != self.log.end()) {
+            return Some("has uncommitted records");
+        }
+        if replicas().any(|replica| replica.last_stable_offset() != self.log.end()) {
+            return Some("has unstable records");
+        }
+        let lowest_start = replicas().map(Partition::log_start_offset).min();
+        let leader_start = leader.map(|leader| leader.partition.log_start_offset());
+        if lowest_start < leader_start {
+            return Some("has a follower whose log start offset is behind the leader's");
+        }
+        None
     }
 
     /// Reads all replicas of a recovered partition again, at both isolation levels.
@@ -301,7 +331,9 @@ impl PartitionModel {
             let replica = self.replicas[&node].partition.clone();
             let start = if self.plan.has_retention(id.0) { replica.log_start_offset() } else { Offset::ZERO };
             self.compare_and_extend(node, start..self.log.end(), history, &Damaged::new());
-            let (mut next, mut offsets, mut latest) = (start, Vec::new(), BTreeMap::new());
+            let mut next = start;
+            let mut offsets = Vec::new();
+            let mut latest = BTreeMap::new();
             while next < self.log.end() {
                 let data =
                     replica.try_read(next, ReadOptions::new().isolation_level(IsolationLevel::ReadCommitted)).unwrap();
@@ -314,12 +346,9 @@ impl PartitionModel {
             for (entry, _) in latest.into_values().filter_map(|offset| self.log.get(offset)) {
                 assert!(!self.log.is_superseded(entry), "{id:?} on node {node} resurrects {entry:?}");
             }
-            if offsets.len()
-                < self
-                    .log
-                    .required_entries(start..next, IsolationLevel::ReadCommitted, /* is compacted */ false)
-                    .count()
-            {
+            let uncompacted =
+                self.log.required_entries(start..next, IsolationLevel::ReadCommitted, /* is compacted */ false);
+            if offsets.len() < uncompacted.count() {
                 trace.count("compacted records");
             }
         }

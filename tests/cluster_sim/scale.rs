@@ -31,7 +31,8 @@ fn large_cluster_survives_node_failure() {
     let cluster = start();
     cluster.create_topic(EVENTS, TopicConfig::new().partitions(partitions).replication_factor(3));
     write_to_all(&cluster, partitions, "before");
-    let (idle, metadata_before) = (idle_traffic(&cluster), metadata_bytes(&cluster));
+    let idle = idle_traffic(&cluster);
+    let metadata_before = metadata_bytes(&cluster);
 
     // With several voters, the worst node to lose is the active controller.
     let victim = if cfg!(feature = "raft") { cluster.controller() } else { 1 };
@@ -69,11 +70,12 @@ fn idle_traffic_does_not_grow_with_partition_count() {
     if std::env::var_os("SIM_SEED").is_some() {
         return;
     }
-    let (cluster, partitions) = (start(), partition_count());
-    let [few, many] = [("first", NODES, NODES), ("second", partitions, 3)].map(|(topic, count, replicas)| {
-        cluster.create_topic(topic, TopicConfig::new().partitions(count).replication_factor(replicas));
-        idle_traffic(&cluster)
-    });
+    let cluster = start();
+    let partitions = partition_count();
+    cluster.create_topic("first", TopicConfig::new().partitions(NODES).replication_factor(NODES));
+    let few = idle_traffic(&cluster);
+    cluster.create_topic("second", TopicConfig::new().partitions(partitions).replication_factor(3));
+    let many = idle_traffic(&cluster);
     println!("idle, per second: {few:?} with {NODES} partitions, {many:?} with {partitions} more");
     assert!(many.messages <= few.messages * 101 / 100 && many.bytes <= few.bytes * 101 / 100);
 }
@@ -103,7 +105,8 @@ fn idle_traffic(cluster: &TestCluster) -> Traffic {
 }
 
 fn measure(cluster: &TestCluster, run: impl FnOnce()) -> Traffic {
-    let (messages, bytes) = (cluster.frames_sent(), cluster.bytes_sent());
+    let messages = cluster.frames_sent();
+    let bytes = cluster.bytes_sent();
     run();
     Traffic { messages: cluster.frames_sent() - messages, bytes: cluster.bytes_sent() - bytes }
 }

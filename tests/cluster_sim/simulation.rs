@@ -51,12 +51,17 @@ struct Simulation {
 /// Runs the simulation, and panics at the first violation.
 pub(crate) fn run(plan: Plan, model: &SharedModel) {
     model.lock().trace.log(format_args!("{plan:?}"));
-    let (world, group) = (start(plan, model), SharedGroup::default());
+    let world = start(plan, model);
+    let group = SharedGroup::default();
     let actors = create_actors(&world, &group);
     // Leak the simulation if the run panics, because dropping a client could panic again.
     let simulation = ManuallyDrop::new(Arc::new(Simulation { actors, world }));
-    let (world, weak) = (&simulation.world, Arc::downgrade(&simulation));
-    world.cluster.on_step(move || weak.upgrade().map_or(MonotonicTime(u64::MAX), |simulation| simulation.step()));
+    let world = &simulation.world;
+    let weak = Arc::downgrade(&simulation);
+    world.cluster.on_step(move || match weak.upgrade() {
+        Some(simulation) => simulation.step(),
+        None => MonotonicTime(u64::MAX),
+    });
 
     world.cluster.run_for(plan.duration);
     while let Some(reason) = simulation.pending_recovery() {
@@ -79,7 +84,9 @@ pub(crate) fn run(plan: Plan, model: &SharedModel) {
         let Process { storage, .. } = model.lock().remove_process(node).unwrap();
         world.cluster.kill(node);
         let mut hasher = DefaultHasher::new();
-        storage.paths().iter().for_each(|path| (path, storage.contents(path)).hash(&mut hasher));
+        for path in &storage.paths() {
+            (path, storage.contents(path)).hash(&mut hasher);
+        }
         world.log(format_args!("the files of node {node} have the hash {:x}", hasher.finish()));
     }
     drop(actors);
@@ -94,7 +101,8 @@ fn start(plan: Plan, model: &SharedModel) -> World {
         .wrap_storage(lasting_faults::storage_wrapper(&plan))
         .config(|config| plan.configure_cluster(config))
         .customize(move |node, builder| {
-            let (model, quorum_model) = (shared.clone(), shared.clone());
+            let model = shared.clone();
+            let quorum_model = shared.clone();
             plan.configure_node(node, builder)
                 .replication(move |context| observer::create(&model, context))
                 .quorum(move |context| quorum_observer::create(&quorum_model, context))
@@ -159,7 +167,8 @@ fn check_partitions(world: &World) {
         partition.check_contents(&mut model.history, &mut model.trace);
     }
     for loss in world.cluster.log(0).describe_cluster().unwrap().possible_loss {
-        let (name, epoch) = (loss.partition, loss.leader_epoch);
+        let name = loss.partition;
+        let epoch = loss.leader_epoch;
         let is_protected = world.plan.partitions().any(|(topic, _)| topic == name.topic);
         assert!(!is_protected, "{name} reports a possible loss in epoch {epoch}");
     }
@@ -168,7 +177,8 @@ fn check_partitions(world: &World) {
 impl Simulation {
     /// Checks the invariants and runs the actors that are due. Returns the time at which the next actor is due.
     fn step(&self) -> MonotonicTime {
-        let (world, now) = (&self.world, self.world.cluster.now());
+        let world = &self.world;
+        let now = self.world.cluster.now();
         if std::thread::panicking() {
             return now;
         }

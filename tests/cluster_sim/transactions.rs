@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use taffrail::producer::TransactionalProducer;
 use taffrail::types::IsolationLevel::ReadCommitted;
-use taffrail::{Consumer, Error, Offset};
+use taffrail::{Consumer, Error, Offset, Record};
 
 use crate::committed_log::record_id;
 use crate::groups::final_offsets;
@@ -42,8 +42,12 @@ impl TransactionActor {
 impl Actor for TransactionActor {
     fn step(&mut self, world: &World, rng: &mut Rng) -> Duration {
         let is_fault_phase = world.is_fault_phase();
-        self.session
-            .take_if(|session| !session.process.is_alive() || session.is_fenced || (is_fault_phase && rng.one_in(25)));
+        if let Some(session) = &self.session {
+            let should_end = !session.process.is_alive() || session.is_fenced || (is_fault_phase && rng.one_in(25));
+            if should_end {
+                self.session = None;
+            }
+        }
         match &mut self.session {
             _ if self.has_recovered => self.session = None,
             Some(session) => {
@@ -70,18 +74,29 @@ impl Actor for TransactionActor {
 
 impl Session {
     fn open(world: &World, rng: &mut Rng, name: &str) -> Option<Self> {
-        let (process, id) = (world.random_process(rng)?, rng.next_seed());
-        let builder = process.log.transactional_producer(name).transaction_timeout(millis(rng.pick(&[400, 1_500])));
-        let result = builder.batch_size(rng.pick(&[130, 400])).delivery_timeout(millis(rng.pick(&[400, 1_000]))).open();
+        let process = world.random_process(rng)?;
+        let id = rng.next_seed();
+        let transaction_timeout = millis(rng.pick(&[400, 1_500]));
+        let batch_size = rng.pick(&[130, 400]);
+        let delivery_timeout = millis(rng.pick(&[400, 1_000]));
+        let result = process
+            .log
+            .transactional_producer(name)
+            .transaction_timeout(transaction_timeout)
+            .batch_size(batch_size)
+            .delivery_timeout(delivery_timeout)
+            .open();
         let producer = world.success(&process, format_args!("producer {id:x} opens as {name}"), result)?;
-        let consumer = (!rng.one_in(3)).then(|| process.log.consumer(GROUP).subscribe([EVENTS]).open()).transpose();
+        let consumer =
+            if rng.one_in(3) { Ok(None) } else { process.log.consumer(GROUP).subscribe([EVENTS]).open().map(Some) };
         let consumer = world.success(&process, format_args!("producer {id:x} subscribes"), consumer)?;
         Some(Self { id, producer, consumer, process, in_doubt: None, is_fenced: false })
     }
 
     /// Runs one transaction. Returns `None` unless it is known to have committed.
     fn transact(&mut self, world: &World, rng: &mut Rng) -> Option<()> {
-        let (process, decide) = (&self.process, |id, is_commit| world.model.lock().history.decide(id, is_commit));
+        let process = &self.process;
+        let decide = |id, is_commit| world.model.lock().history.decide(id, is_commit);
         let result = world.outcome(process, format_args!("producer {:x} begins", self.id), self.producer.begin())?;
         match &result {
             Ok(_) | Err(Error::TransactionAborted | Error::TransactionTimedOut { .. }) => {
@@ -97,16 +112,26 @@ impl Session {
             Err(_) => {}
         }
         let transaction = result.ok()?;
-        let inputs = self.consumer.as_mut().map_or(Some(Vec::new()), |consumer| poll(world, process, consumer))?;
+        let inputs = match &mut self.consumer {
+            Some(consumer) => poll(world, process, consumer)?,
+            None => Vec::new(),
+        };
         let id = world.model.lock().history.begin(inputs.clone());
         world.log(format_args!("transaction {id} has {:?} and the inputs {inputs:?}", transaction.identity()));
         for partition in world.pick_partitions(rng) {
-            let (record, result) =
-                world.send(rng, partition, (self.id, Some(id)), &|topic, record| transaction.send(topic, record));
-            let result = result.and_then(|delivery| if rng.one_in(3) { delivery.wait().map(drop) } else { Ok(()) });
+            let send_in_transaction = |topic: &str, record: Record<'_>| transaction.send(topic, record);
+            let (record, sent) = world.send(rng, partition, (self.id, Some(id)), &send_in_transaction);
+            let result = sent.and_then(|delivery| {
+                if rng.one_in(3) {
+                    delivery.wait()?;
+                }
+                Ok(())
+            });
             world.success(process, format_args!("transaction {id} sends record {record} to {partition:?}"), result)?;
         }
-        if let Some(consumer) = self.consumer.as_mut().filter(|_| !inputs.is_empty()) {
+        if !inputs.is_empty()
+            && let Some(consumer) = &mut self.consumer
+        {
             let result = transaction.send_offsets(consumer.transaction_offsets());
             world.success(process, format_args!("transaction {id} sends offsets"), result)?;
             world.count("transactional offset commits");
@@ -129,15 +154,21 @@ impl Session {
         } else {
             decide(id, result.is_ok());
         }
-        result.ok().inspect(|()| world.count("transactions committed"))
+        result.ok()?;
+        world.count("transactions committed");
+        Some(())
     }
 
     /// Seeks back to the committed offsets after a failed transaction. Drops the consumer if a seek fails.
     fn rewind(&mut self) {
-        self.consumer.take_if(|consumer| {
-            let assignment = consumer.assignment();
-            assignment.iter().any(|name| consumer.seek_to_committed((EVENTS, name.partition)).is_err())
-        });
+        let Some(consumer) = &mut self.consumer else { return };
+        for name in consumer.assignment() {
+            let result = consumer.seek_to_committed((EVENTS, name.partition));
+            if result.is_err() {
+                self.consumer = None;
+                return;
+            }
+        }
     }
 }
 

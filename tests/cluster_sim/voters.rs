@@ -16,8 +16,12 @@ pub(crate) struct VoterAdmin {
 
 impl Actor for VoterAdmin {
     fn step(&mut self, world: &World, rng: &mut Rng) -> Duration {
-        let Some(process) = world.random_process(rng).filter(|_| !self.has_recovered) else { return millis(100) };
-        let (node, is_fault_phase) = (world.plan.random_node(rng), world.is_fault_phase());
+        let Some(process) = world.random_process(rng) else { return millis(100) };
+        if self.has_recovered {
+            return millis(100);
+        }
+        let node = world.plan.random_node(rng);
+        let is_fault_phase = world.is_fault_phase();
         let voters = world.model.lock().metadata.voters();
         if is_fault_phase && voters.contains(&node) && (voters.len() > 3 || rng.one_in(3)) {
             remove_voter(world, &process, node);
@@ -27,7 +31,8 @@ impl Actor for VoterAdmin {
             let is_added = world.success(&process, format_args!("admin adds voter {node}"), result).is_some();
             self.has_recovered = is_added && !is_fault_phase;
         }
-        millis(rng.between(1, if voters.len() < 3 { 200 } else { 700 }))
+        let max_delay_ms = if voters.len() < 3 { 200 } else { 700 };
+        millis(rng.between(1, max_delay_ms))
     }
 
     fn has_recovered(&self, _: &World) -> bool {

@@ -87,9 +87,13 @@ impl World {
         send: &dyn Fn(&str, Record<'_>) -> Result<Delivery>,
     ) -> (usize, Result<Delivery>) {
         let id = self.model.lock().history.send(partition, producer, transaction);
-        let (key, value, header) = ([rng.below(8) as u8], vec![id as u8; rng.index(30)], id.to_be_bytes());
+        let key = [rng.below(8) as u8];
+        let value = vec![id as u8; rng.index(30)];
+        let header = id.to_be_bytes();
         let record = if rng.one_in(6) { Record::tombstone(&key) } else { Record::new(&value).key(&key) };
-        (id, send(partition.0, record.header("id", &header).partition(partition.1)))
+        let record = record.header("id", &header).partition(partition.1);
+        let result = send(partition.0, record);
+        (id, result)
     }
 
     /// Returns the partitions to write to next: a few random ones during the faults, and afterwards all user

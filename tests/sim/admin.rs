@@ -162,7 +162,8 @@ impl World {
         }
         self.resolve_topic(name);
         let topic = self.model.topic(name);
-        if let Some(id) = topic.id.filter(|_| !was_already_syncing && topic.syncs_before_ack()) {
+        let starts_syncing = !was_already_syncing && topic.syncs_before_ack();
+        if starts_syncing && let Some(id) = topic.id {
             // Switching away from `Durability::Os` fsyncs all existing records. If an earlier failed call already made
             // the switch, that fsync may still be pending. Therefore, only the records below the high watermark are
             // known to be durable.

@@ -186,15 +186,14 @@ impl World {
         let topic = self
             .describe_topic(&topic_partition.topic)
             .unwrap_or_else(|| panic!("{topic_partition} was assigned, but does not exist"));
-        let (consumed_since_seek, consumed_since_commit) = (false, false);
         let assigned = AssignedPartition {
             topic: topic.id,
             position: ExpectedPosition::Unknown,
             committed: None,
             possibly_committed: None,
             may_be_truncated: false,
-            consumed_since_seek,
-            consumed_since_commit,
+            consumed_since_seek: false,
+            consumed_since_commit: false,
         };
         let partition_id = (topic.id, topic_partition.partition);
         self.check_no_active_owner(group_index, member_index, partition_id);
@@ -249,37 +248,54 @@ impl World {
             || self.may_have_expired(group_index, topic_partition);
         let reads_uncommitted = self.groups[group_index].isolation == IsolationLevel::ReadUncommitted;
         let end = if reads_uncommitted { partition.high_watermark() } else { partition.last_stable_offset() };
-        let (start, end) = (partition.log_start_offset().0, end.max(partition.log_start_offset()).0);
+        let start = partition.log_start_offset().0;
+        let end = end.max(partition.log_start_offset()).0;
         let starts_at_latest = self.groups[group_index].start_offset == StartOffset::Latest;
         // Without a committed offset, a partition created after the consumer opened is read from its start, even under
         // `StartOffset::Latest`.
         let is_new_partition = self.groups[group_index].members[member_index].predates(partition_id);
         let is_latest = starts_at_latest && !is_new_partition;
         // The poll may have synced an offset commit afterwards. A commit of the journal then advances other partitions.
-        let earlier_end = self.ends_before_poll.get(&partition_id).map(|ends| ends[usize::from(!reads_uncommitted)].0);
-        let is_default_start =
-            if is_latest { (earlier_end.unwrap_or(end).min(end)..=end).contains(&offset) } else { offset == start };
+        let earlier_end = match self.ends_before_poll.get(&partition_id) {
+            Some(ends) if reads_uncommitted => ends.high_watermark.0,
+            Some(ends) => ends.last_stable_offset.0,
+            None => end,
+        };
+        let is_default_start = if is_latest { (earlier_end.min(end)..=end).contains(&offset) } else { offset == start };
+        let default_position =
+            if is_latest { ExpectedPosition::Offset(offset) } else { ExpectedPosition::LogStart(offset) };
         let is_corrupt = self.model.groups[group_index].is_corrupt;
         // Determine where the offset came from. The three branches are: ambiguous, from a commit, and from the
         // configured start offset.
-        let is_ambiguous = (is_corrupt || may_be_committed && may_have_no_commit) && is_default_start;
-        let (position, may_be_truncated, committed) = if is_ambiguous {
-            let position =
-                if is_latest { ExpectedPosition::Offset(offset) } else { ExpectedPosition::LogStart(offset) };
-            (position, true, None)
-        } else if may_be_committed || !(may_have_no_commit && is_default_start) {
+        let may_be_default_start = may_have_no_commit && is_default_start;
+        let is_ambiguous = (is_corrupt && is_default_start) || (may_be_committed && may_be_default_start);
+        let position;
+        let may_be_truncated;
+        let committed;
+        if is_ambiguous {
+            position = default_position;
+            may_be_truncated = true;
+            committed = None;
+        } else if may_be_committed || !may_be_default_start {
             let value =
                 self.observe_group_offset(group_index, topic_partition, Some(offset), /* require stable */ true);
-            (ExpectedPosition::Offset(offset), value.is_none_or(|value| value.may_be_truncated), Some(offset))
+            position = ExpectedPosition::Offset(offset);
+            may_be_truncated = match value {
+                Some(value) => value.may_be_truncated,
+                None => true,
+            };
+            committed = Some(offset);
         } else {
             self.observe_group_offset(group_index, topic_partition, None, /* require stable */ true);
             if starts_at_latest && is_new_partition && start < end {
                 self.trace.count("new partitions read from the start");
             }
-            (if is_latest { ExpectedPosition::Offset(offset) } else { ExpectedPosition::LogStart(offset) }, false, None)
-        };
+            position = default_position;
+            may_be_truncated = false;
+            committed = None;
+        }
         let group = &mut self.model.groups[group_index];
-        if may_be_truncated || is_latest && committed.is_none() {
+        if may_be_truncated || (is_latest && committed.is_none()) {
             group.allow_skip_below(partition_id, offset);
         }
         let member = &mut self.groups[group_index].members[member_index];

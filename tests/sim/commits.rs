@@ -10,19 +10,24 @@ use super::model::PartitionId;
 use super::txn_model::TxnState;
 use super::world::World;
 
+/// The offsets that a member's next commit covers.
+struct OffsetsToCommit {
+    /// The offsets that the commit definitely includes.
+    definite: Vec<(TopicPartition, Option<OffsetValue>)>,
+    /// The offsets that the commit might include.
+    optional: Vec<(TopicPartition, Option<OffsetValue>)>,
+}
+
 impl World {
     /// Returns the offsets that a commit would definitely include, and those it might include. Skips deleted topics.
     /// Offsets that the member believes it has already committed are left out unless `include_unchanged` is set.
-    fn offsets_to_commit(
-        &self,
-        group_index: usize,
-        member_index: usize,
-        include_unchanged: bool,
-    ) -> [Vec<(TopicPartition, Option<OffsetValue>)>; 2] {
-        let (mut definite, mut optional) = (Vec::new(), Vec::new());
+    fn offsets_to_commit(&self, group_index: usize, member_index: usize, include_unchanged: bool) -> OffsetsToCommit {
+        let mut definite = Vec::new();
+        let mut optional = Vec::new();
         let member = &self.groups[group_index].members[member_index];
         for ((topic, partition), assigned) in &member.assignment {
-            if self.describe_topic(topic).is_none_or(|description| description.id != assigned.topic) {
+            let topic_exists = self.describe_topic(topic).is_some_and(|description| description.id == assigned.topic);
+            if !topic_exists {
                 continue;
             }
             let durable = self.model.survives_power_loss((assigned.topic, *partition));
@@ -47,7 +52,7 @@ impl World {
                 ExpectedPosition::Offset(_) | ExpectedPosition::Unknown => {}
             }
         }
-        [definite, optional]
+        OffsetsToCommit { definite, optional }
     }
 
     /// Returns whether a transaction has committed this offset for the member. The consumer leaves such an offset out
@@ -63,13 +68,13 @@ impl World {
     /// Registers an in-flight commit of the member's positions in the model. If `include_unchanged` is set, the commit
     /// also covers positions that the member has already committed.
     pub(super) fn begin_commit(&mut self, group_index: usize, member_index: usize, include_unchanged: bool) -> Commit {
-        let [definite, optional] = self.offsets_to_commit(group_index, member_index, include_unchanged);
+        let OffsetsToCommit { definite, optional } =
+            self.offsets_to_commit(group_index, member_index, include_unchanged);
         let optional = self.model.begin_offset_commit(group_index, optional);
         let definite = self.model.begin_offset_commit(group_index, definite);
-        self.groups[group_index].members[member_index]
-            .assignment
-            .values_mut()
-            .for_each(|assigned| assigned.consumed_since_commit = false);
+        for assigned in self.groups[group_index].members[member_index].assignment.values_mut() {
+            assigned.consumed_since_commit = false;
+        }
         Commit { definite, optional }
     }
 
@@ -83,13 +88,12 @@ impl World {
     /// Updates the offsets that the member believes to be committed, or clears them if the commit failed.
     fn update_cached_commits(&mut self, group_index: usize, member_index: usize, commit: &Commit, is_committed: bool) {
         for (topic_partition, value) in &commit.definite.offsets {
-            let assigned = self.groups[group_index].members[member_index]
-                .assignment
-                .get_mut(&(topic_partition.topic.clone(), topic_partition.partition));
-            if let Some((assigned, value)) =
-                assigned.zip(*value).filter(|(assigned, value)| assigned.topic == value.topic)
-            {
-                assigned.committed = is_committed.then_some(value.offset);
+            let Some(value) = value else { continue };
+            let member = &mut self.groups[group_index].members[member_index];
+            let key = (topic_partition.topic.clone(), topic_partition.partition);
+            let Some(assigned) = member.assignment.get_mut(&key) else { continue };
+            if assigned.topic == value.topic {
+                assigned.committed = if is_committed { Some(value.offset) } else { None };
                 assigned.possibly_committed = None;
             }
         }
@@ -98,11 +102,27 @@ impl World {
     pub(super) fn commit_member(&mut self, group_index: usize, member_index: usize) {
         self.check_member_positions(group_index, member_index);
         match self.groups[group_index].members[member_index].commit_mode {
-            CommitMode::Async if !self.rng.one_in(5) => self.commit_async(group_index, member_index),
+            CommitMode::Async => {
+                if self.rng.one_in(5) {
+                    self.commit_blocking(group_index, member_index);
+                } else {
+                    self.commit_async(group_index, member_index);
+                }
+            }
             CommitMode::Transactional => self.commit_in_transaction(group_index, member_index),
-            CommitMode::Auto(..) => drop(self.poll_member(group_index, member_index)),
-            _ if self.rng.one_in(12) => self.commit_earlier_offset(group_index, member_index),
-            _ => drop(self.commit_sync(group_index, member_index)),
+            CommitMode::Auto(..) => {
+                self.poll_member(group_index, member_index);
+            }
+            CommitMode::Sync => self.commit_blocking(group_index, member_index),
+        }
+    }
+
+    /// Commits synchronously: usually the member's positions, and sometimes an earlier offset.
+    fn commit_blocking(&mut self, group_index: usize, member_index: usize) {
+        if self.rng.one_in(12) {
+            self.commit_earlier_offset(group_index, member_index);
+        } else {
+            self.commit_sync(group_index, member_index);
         }
     }
 
@@ -113,7 +133,7 @@ impl World {
         if matches!(member.commit_mode, CommitMode::Auto(..)) {
             return false;
         }
-        let [changed, _] = self.offsets_to_commit(group_index, member_index, /* include unchanged */ false);
+        let changed = self.offsets_to_commit(group_index, member_index, /* include unchanged */ false).definite;
         changed.iter().any(|(topic_partition, value)| {
             let assigned = &member.assignment[&(topic_partition.topic.clone(), topic_partition.partition)];
             value.is_some_and(|value| assigned.possibly_committed != Some(value.offset))
@@ -139,9 +159,11 @@ impl World {
 
     /// Commits an explicit offset at or shortly before the position in one random partition.
     pub(super) fn commit_earlier_offset(&mut self, group_index: usize, member_index: usize) {
-        let mut offsets: Vec<_> =
-            self.offsets_to_commit(group_index, member_index, /* include unchanged */ true)[0].clone();
-        let Some(index) = (!offsets.is_empty()).then(|| self.rng.index(offsets.len())) else { return };
+        let mut offsets = self.offsets_to_commit(group_index, member_index, /* include unchanged */ true).definite;
+        if offsets.is_empty() {
+            return;
+        }
+        let index = self.rng.index(offsets.len());
         let (topic_partition, value) = offsets.swap_remove(index);
         let Some(value) = value else { return };
         let offset = value.offset.saturating_sub(self.rng.below(5));
@@ -240,10 +262,10 @@ impl World {
             return;
         }
         for (topic_partition, value) in &commit.definite.offsets {
-            let partition_id = value.map(|value| (value.topic, topic_partition.partition));
-            let owner = partition_id.and_then(|partition_id: PartitionId| group.owners.get(&partition_id)).copied();
-            let is_owner = owner.is_none_or(|owner| owner == member.id);
-            assert!(is_owner, "{member} committed {topic_partition}, which is owned by {owner:?}");
+            let Some(value) = value else { continue };
+            let owner = group.owners.get(&(value.topic, topic_partition.partition)).copied();
+            let has_other_owner = owner.is_some_and(|owner| owner != member.id);
+            assert!(!has_other_owner, "{member} committed {topic_partition}, which is owned by {owner:?}");
         }
         let is_fenced =
             member.fenced == InstanceFenced::Yes && commit.definite.commit_id > member.fenced_after_commit_id;
@@ -349,9 +371,9 @@ fn is_rejection(error: &Error) -> bool {
 }
 
 fn format_commit(commit: &Commit) -> String {
-    let format_offset = |(topic_partition, value): &(TopicPartition, Option<OffsetValue>)| {
-        let offset = value.map(|value| value.offset);
-        format!("{topic_partition}@{}", offset.map_or_else(|| "none".to_owned(), |offset| offset.to_string()))
+    let format_offset = |(topic_partition, value): &(TopicPartition, Option<OffsetValue>)| match value {
+        Some(value) => format!("{topic_partition}@{}", value.offset),
+        None => format!("{topic_partition}@none"),
     };
     let offsets: Vec<_> = commit.definite.offsets.iter().map(format_offset).collect();
     if offsets.is_empty() { "nothing".to_owned() } else { offsets.join(" ") }

@@ -134,13 +134,11 @@ impl Model {
     ) -> Vec<(u64, KnownRecord)> {
         let Some(partition) = self.partitions.get(&partition_id) else { return records };
         let is_last = |(offset, record): &(u64, KnownRecord)| {
-            let key = self.key(record.serial);
-            let has_same_key = |other: &KnownRecord| self.key(other.serial) == key;
-            let is_live = !self.is_aborted(record.serial) && key.is_some() && !self.is_tombstone(record.serial);
+            let Some(key) = self.key(record.serial) else { return false };
+            let has_same_key = |other: &KnownRecord| self.key(other.serial) == Some(key);
+            let is_live = !self.is_aborted(record.serial) && !self.is_tombstone(record.serial);
             let is_superseded = partition.records.range(offset + 1..).any(|(_, record)| has_same_key(record));
-            is_live
-                && !is_superseded
-                && key.is_none_or(|key| self.unobserved_records(partition_id, key).next().is_none())
+            is_live && !is_superseded && self.unobserved_records(partition_id, key).next().is_none()
         };
         records.into_iter().filter(is_last).collect()
     }
@@ -163,8 +161,10 @@ impl Model {
     ) {
         let present: BTreeSet<u64> = snapshot.records().map(|(offset, _)| offset).collect();
         let is_compacted = self.is_compacted(partition_id.0);
-        let delete_retention =
-            self.topic_by_id(partition_id.0).map_or(Duration::ZERO, |topic| topic.min_delete_retention);
+        let delete_retention = match self.topic_by_id(partition_id.0) {
+            Some(topic) => topic.min_delete_retention,
+            None => Duration::ZERO,
+        };
         let Some(partition) = self.partitions.get(&partition_id) else { return };
         let mut removed = RemovedRecords::default();
         // The latest non-aborted offset of each key below the last stable offset.
@@ -186,7 +186,10 @@ impl Model {
                 removed.offsets.push(*offset);
             }
             let is_live = *offset < snapshot.last_stable_offset && !self.is_aborted(record.serial);
-            let Some(key) = self.key(record.serial).filter(|_| is_live) else { continue };
+            let Some(key) = self.key(record.serial) else { continue };
+            if !is_live {
+                continue;
+            }
             if is_present {
                 latest.entry(key).or_insert(*offset);
             } else if latest.contains_key(key) {
@@ -210,7 +213,9 @@ impl Model {
             }
         }
         let latest: BTreeMap<String, u64> = latest.into_iter().map(|(key, offset)| (key.to_owned(), offset)).collect();
-        removed.aborted.iter().for_each(|serial| self.observe_aborted(partition_id, *serial, now));
+        for serial in &removed.aborted {
+            self.observe_aborted(partition_id, *serial, now);
+        }
         let partition = self.partition(partition_id);
         partition.apply_removals(removed);
         partition.mark_scanned(snapshot.last_stable_offset);
@@ -315,8 +320,9 @@ impl PartitionModel {
     fn superseded_without_successor(&mut self, latest: &BTreeMap<String, u64>, start: u64) -> Vec<(String, u64)> {
         self.superseded.retain(|_, offset| *offset >= start);
         let is_lost = |(key, offset): &(&String, &u64)| {
-            let later = latest.get(*key).into_iter().chain(self.expired_tombstones.get(*key));
-            later.max().is_none_or(|later| later <= offset)
+            let mut candidates = latest.get(*key).into_iter().chain(self.expired_tombstones.get(*key));
+            let has_successor = candidates.any(|candidate| candidate > offset);
+            !has_successor
         };
         self.superseded.iter().filter(is_lost).map(|(key, offset)| (key.clone(), *offset)).collect()
     }

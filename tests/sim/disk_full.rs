@@ -46,9 +46,11 @@ impl World {
     }
 
     fn append_filler(&self) -> Result<()> {
-        let (partition, mut batch) = (self.log().partition(TOPIC, 0)?, BatchBuilder::new());
+        let partition = self.log().partition(TOPIC, 0)?;
+        let mut batch = BatchBuilder::new();
         batch.push(&Record::new(&vec![1; 20_000]))?;
         let _appended = partition.append(&mut batch)?;
-        partition.sync().map(drop)
+        partition.sync()?;
+        Ok(())
     }
 }

@@ -47,7 +47,8 @@ impl World {
     fn on_fault_injected(&mut self, line: String) {
         self.trace.log(line);
         self.trace.count("faults");
-        (self.faults_active, self.errors_allowed) = (true, true);
+        self.faults_active = true;
+        self.errors_allowed = true;
     }
 
     /// Makes a range of upcoming storage operations fail.
@@ -67,9 +68,11 @@ impl World {
         self.trace.log("faults cleared");
         self.storage.clear_faults();
         self.storage.set_capacity(None);
-        (self.faults_active, self.scheduled_crash) = (false, None);
+        self.faults_active = false;
+        self.scheduled_crash = None;
         for name in self.topic_names() {
-            let count = self.observe_topic(name).map_or(0, |topic| topic.partitions.len());
+            let Some(topic) = self.observe_topic(name) else { continue };
+            let count = topic.partitions.len();
             for index in (0..).take(count) {
                 let is_poisoned = self.log().partition(name, index).is_ok_and(|partition| partition.sync().is_err());
                 if is_poisoned {
@@ -192,11 +195,16 @@ impl World {
     /// Returns the position and header of a random batch in a segment file.
     fn random_batch(&mut self, path: &PathBuf) -> Option<(u64, BatchHeader)> {
         let bytes = self.storage.contents(path)?;
-        let (mut position, mut batches) = (0, Vec::new());
-        while let Some(header) = bytes.get(position..).and_then(|rest| BatchHeader::parse(rest).ok()) {
+        let mut position = 0;
+        let mut batches = Vec::new();
+        while let Some(rest) = bytes.get(position..) {
+            let Ok(header) = BatchHeader::parse(rest) else { break };
             batches.push((position as u64, header));
             position += usize::try_from(header.size()).ok()?;
         }
-        (!batches.is_empty()).then(|| self.rng.pick(&batches))
+        if batches.is_empty() {
+            return None;
+        }
+        Some(self.rng.pick(&batches))
     }
 }

@@ -93,9 +93,10 @@ impl World {
     fn lagging_partitions(&mut self, group_index: usize) -> BTreeSet<String> {
         let mut lagging = BTreeSet::new();
         for name in self.topic_names() {
-            let Some(topic) = self.describe_topic(name).filter(|_| self.groups[group_index].subscribes_to(name)) else {
+            let Some(topic) = self.describe_topic(name) else { continue };
+            if !self.groups[group_index].subscribes_to(name) {
                 continue;
-            };
+            }
             for index in (0..).take(topic.partitions.len()) {
                 let Some(partition) = self.partition(name, topic.id, index) else { continue };
                 let end = partition.high_watermark().0;
@@ -119,9 +120,10 @@ impl World {
     /// Checks that every visible record was delivered to some member, unless it was legitimately skipped.
     fn check_at_least_once(&mut self, group_index: usize) {
         for name in self.topic_names() {
-            let Some(topic) = self.describe_topic(name).filter(|_| self.groups[group_index].subscribes_to(name)) else {
+            let Some(topic) = self.describe_topic(name) else { continue };
+            if !self.groups[group_index].subscribes_to(name) {
                 continue;
-            };
+            }
             for index in (0..).take(topic.partitions.len()) {
                 let partition_id = (topic.id, index);
                 let Some(partition) = self.partition(name, topic.id, index) else { continue };

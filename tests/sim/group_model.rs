@@ -148,7 +148,9 @@ impl Model {
                     candidates[index].state = CandidateState::Committed;
                     candidates.drain(..index);
                 }
-                CommitOutcome::Rejected => drop(candidates.remove(index)),
+                CommitOutcome::Rejected => {
+                    candidates.remove(index);
+                }
                 CommitOutcome::Unknown => candidates[index].state = CandidateState::Unknown,
                 CommitOutcome::InTxn(transaction) => candidates[index].state = CandidateState::InTxn(transaction),
                 CommitOutcome::MaybeInTxn(transaction) => {
@@ -167,7 +169,7 @@ impl Model {
                 if candidate.state == CandidateState::InFlight {
                     candidate.state = CandidateState::Unknown;
                 }
-                if let Some(value) = candidate.value.as_mut().filter(|_| lost_power) {
+                if lost_power && let Some(value) = &mut candidate.value {
                     value.may_be_truncated |= !value.durable;
                 }
             }

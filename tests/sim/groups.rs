@@ -83,7 +83,8 @@ impl World {
     /// Performs a random action on a random group, or on a reader if the run has no groups.
     pub(super) fn step_group(&mut self) {
         if self.groups.is_empty() {
-            return self.step_reader();
+            self.step_reader();
+            return;
         }
         let group_index = self.rng.index(self.groups.len());
         let count = self.groups[group_index].members.len();
@@ -120,13 +121,16 @@ impl World {
     pub(super) fn maybe_commit_as_zombie(&mut self, group_index: usize) {
         let is_zombie = |member: &MemberActor| member.may_be_fenced() && !member.assignment.is_empty();
         let zombie = self.groups[group_index].members.iter().position(is_zombie);
-        if let Some(member_index) = zombie.filter(|_| self.rng.one_in(2)) {
-            self.check_member_positions(group_index, member_index);
-            if self.rng.one_in(2) {
-                self.commit_earlier_offset(group_index, member_index);
-            } else {
-                self.commit_sync(group_index, member_index);
-            }
+        let Some(member_index) = zombie else { return };
+        let should_commit = self.rng.one_in(2);
+        if !should_commit {
+            return;
+        }
+        self.check_member_positions(group_index, member_index);
+        if self.rng.one_in(2) {
+            self.commit_earlier_offset(group_index, member_index);
+        } else {
+            self.commit_sync(group_index, member_index);
         }
     }
 
@@ -271,7 +275,8 @@ impl World {
     /// Records which groups have an active member, which keeps their offsets from expiring.
     pub(super) fn track_group_activity(&mut self) {
         let now = self.clock.monotonic();
-        let (latest, retention_ms) = (self.max_wall_time.max(self.clock.wall()), self.min_offsets_retention_ms());
+        let latest = self.max_wall_time.max(self.clock.wall());
+        let retention_ms = self.min_offsets_retention_ms();
         self.max_wall_time = latest;
         for (group, model) in self.groups.iter().zip(&mut self.model.groups) {
             let is_active = group.members.iter().any(|member| {
@@ -296,7 +301,8 @@ impl World {
     }
 
     fn reset_group_offsets(&mut self, group_index: usize) {
-        let (group, topic) = (self.groups[group_index].name, self.random_topic_name());
+        let group = self.groups[group_index].name;
+        let topic = self.random_topic_name();
         let target = match self.rng.below(4) {
             0 => OffsetResetTarget::Earliest,
             1 => OffsetResetTarget::Latest,
@@ -308,8 +314,8 @@ impl World {
         let mut expected = Vec::new();
         for index in (0..).take(description.partitions.len()) {
             let Some(partition) = self.partition(topic, description.id, index) else { return };
-            let (start, end) =
-                (partition.log_start_offset(), partition.last_stable_offset().max(partition.log_start_offset()));
+            let start = partition.log_start_offset();
+            let end = partition.last_stable_offset().max(partition.log_start_offset());
             let offset = match target {
                 OffsetResetTarget::Latest => end,
                 OffsetResetTarget::Offset(offset) => offset.clamp(start, end),
@@ -332,10 +338,8 @@ impl World {
             let partition_id = (description.id, topic_partition.partition);
             self.model.groups[group_index].allow_skip_below(partition_id, offset.0);
             let durable = self.model.survives_power_loss(partition_id);
-            offsets.push((
-                topic_partition,
-                Some(OffsetValue { topic: description.id, offset: offset.0, durable, may_be_truncated: false }),
-            ));
+            let value = OffsetValue { topic: description.id, offset: offset.0, durable, may_be_truncated: false };
+            offsets.push((topic_partition, Some(value)));
         }
         self.on_admin_offset_change(group_index, offsets, result.is_ok(), "group offset resets");
     }

@@ -59,9 +59,11 @@ impl World {
     /// that the log still reaches its last known record. If the topic fsyncs before acknowledging, also checks that
     /// everything below the high watermark is synced.
     fn check_offsets(&mut self, partition_id: PartitionId, stats: &PartitionStats) {
-        let (syncs_before_ack, is_durable) =
-            (self.model.syncs_before_ack(partition_id.0), self.model.survives_power_loss(partition_id));
-        let (start, end, high_watermark) = (stats.log_start_offset.0, stats.log_end_offset.0, stats.high_watermark.0);
+        let syncs_before_ack = self.model.syncs_before_ack(partition_id.0);
+        let is_durable = self.model.survives_power_loss(partition_id);
+        let start = stats.log_start_offset.0;
+        let end = stats.log_end_offset.0;
+        let high_watermark = stats.high_watermark.0;
         assert!(start <= high_watermark && high_watermark <= end, "{partition_id:?}: {stats:?}");
         assert!(
             !syncs_before_ack || high_watermark <= stats.synced_offset.0,
@@ -87,7 +89,8 @@ impl World {
     fn check_last_stable_offset(&mut self, topic: &TopicDescription, index: u32) {
         let partition_id = (topic.id, index);
         let Some(partition) = self.partition(&topic.name, topic.id, index) else { return };
-        let (last_stable, high_watermark) = (partition.last_stable_offset().0, partition.high_watermark().0);
+        let last_stable = partition.last_stable_offset().0;
+        let high_watermark = partition.high_watermark().0;
         assert!(
             last_stable <= high_watermark,
             "{partition_id:?}: last stable offset {last_stable} exceeds high watermark {high_watermark}"
@@ -113,15 +116,17 @@ impl World {
     /// Checks that the log start offset only advances, and only past records that may be deleted.
     fn check_log_start_offset(&mut self, partition_id: PartitionId, stats: &PartitionStats) {
         let partition = self.model.partition(partition_id);
-        let (previous, start) = (partition.log_start_offset, stats.log_start_offset.0);
+        let previous = partition.log_start_offset;
+        let start = stats.log_start_offset.0;
         assert!(start >= previous, "{partition_id:?}: log start offset regressed from {previous} to {start}");
         let from = previous.max(partition.requested_start_offset);
         if start > from {
-            let deleted: Vec<_> =
+            let mut deleted: Vec<_> =
                 partition.records.range(from..start).map(|(offset, record)| (*offset, *record)).collect();
             // Ignore records that compaction may have removed already.
-            let is_compacted = self.model.is_compacted(partition_id.0);
-            let deleted = if is_compacted { self.model.filter_latest_per_key(partition_id, deleted) } else { deleted };
+            if self.model.is_compacted(partition_id.0) {
+                deleted = self.model.filter_latest_per_key(partition_id, deleted);
+            }
             self.check_retention(partition_id, &deleted, start, stats);
             self.trace.count("retention deletions");
             self.trace.log(format_args!(

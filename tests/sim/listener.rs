@@ -72,7 +72,7 @@ impl RebalanceListener for RecordingListener {
         partitions: &[TopicPartition],
     ) -> Result<()> {
         let positions = fetch_positions(context, self.assigned.iter());
-        let commit_result = self.commit_on_revoke.then(|| context.commit());
+        let commit_result = if self.commit_on_revoke { Some(context.commit()) } else { None };
         self.assigned.retain(|topic_partition| !partitions.contains(topic_partition));
         self.push(MemberEvent::Revoked(partitions.to_vec(), positions, commit_result));
         Ok(())

@@ -20,7 +20,8 @@ impl World {
         self.trace.log("fault injection stops");
         self.storage.clear_faults();
         self.storage.set_capacity(None);
-        (self.faults_active, self.scheduled_crash) = (false, None);
+        self.faults_active = false;
+        self.scheduled_crash = None;
         self.await_recovery();
         // Requests sent during faults may still fail, so drain them before errors are disallowed.
         self.drain_producers();
@@ -33,7 +34,9 @@ impl World {
         self.await_recovery();
         self.assert_no_open_txns();
         self.check_group_liveness();
-        (0..self.readers.len()).for_each(|index| self.drain_reader(index));
+        for index in 0..self.readers.len() {
+            self.drain_reader(index);
+        }
         self.scan_all();
         self.check_invariants();
         self.run_final_compaction();
@@ -116,8 +119,8 @@ impl World {
                 };
                 assert!(self.open_producer(index), "failed to open producer");
                 self.send_record(index, name, sent, Some(partition), None);
-                let rejected = self.model.sent.last().is_none_or(|sent| sent.rejected);
-                assert!(!rejected, "{name}-{partition} rejected the record");
+                let is_accepted = self.model.sent.last().is_some_and(|sent| !sent.rejected);
+                assert!(is_accepted, "{name}-{partition} rejected the record");
             }
         }
         self.flush_expecting_success(index);

@@ -128,7 +128,10 @@ impl MemberActor {
 
     /// Returns whether the consumer was opened before the partition was created.
     pub(super) fn predates(&self, (topic, partition): PartitionId) -> bool {
-        self.initial_partition_counts.get(&topic).is_none_or(|count| *count <= partition)
+        match self.initial_partition_counts.get(&topic) {
+            Some(initial_count) => partition >= *initial_count,
+            None => true,
+        }
     }
 
     pub(super) fn consumer(&mut self) -> &mut Consumer {
@@ -139,7 +142,7 @@ impl MemberActor {
 impl World {
     pub(super) fn open_member(&mut self, group_index: usize) {
         let commit_mode = self.random_commit_mode();
-        let instance_id = self.rng.one_in(2).then(|| self.rng.pick(&["one", "two"]));
+        let instance_id = if self.rng.one_in(2) { Some(self.rng.pick(&["one", "two"])) } else { None };
         let max_poll_interval = Duration::from_secs(self.rng.pick(&[2, 5, 5, 30]));
         let commit_on_revoke = self.rng.one_in(2) && matches!(commit_mode, CommitMode::Sync | CommitMode::Async);
         let is_successor = instance_id.is_some()
@@ -205,31 +208,29 @@ impl World {
             builder = builder.auto_commit(interval);
         }
         let consumer = builder.rebalance_listener(listener.clone()).open();
-        let consumer = Some(consumer.unwrap_or_else(|error| panic!("failed to open consumer: {error}")));
+        let consumer = consumer.unwrap_or_else(|error| panic!("failed to open consumer: {error}"));
         let group = group.name;
         self.consumer_count += 1;
-        let (id, last_poll_time, is_stalled) = (self.consumer_count, self.clock.monotonic(), false);
-        let (fenced, assignment, pending_commits) = (InstanceFenced::No, BTreeMap::new(), Vec::new());
         let member = MemberActor {
-            id,
+            id: self.consumer_count,
             group,
-            consumer,
+            consumer: Some(consumer),
             instance_id,
             commit_mode,
             max_poll_interval,
-            last_poll_time,
+            last_poll_time: self.clock.monotonic(),
             last_poll_was_late: false,
-            is_stalled,
-            fenced,
+            is_stalled: false,
+            fenced: InstanceFenced::No,
             member_id: None,
             joined_poll_seq: 0,
             last_poll_seq: self.poll_count,
             fenced_after_commit_id: 0,
             listener,
-            assignment,
+            assignment: BTreeMap::new(),
             initial_partition_counts,
             revoked_uncommitted: RevokedUncommitted::default(),
-            pending_commits,
+            pending_commits: Vec::new(),
             txn_offsets: Vec::new(),
         };
         self.trace.log(format_args!(
@@ -245,22 +246,27 @@ impl World {
     /// that have the same instance id.
     pub(super) fn track_membership(&mut self, group_index: usize, member_index: usize) {
         self.poll_count += 1;
-        let (poll_seq, last_commit_id) = (self.poll_count, self.model.last_commit_id);
+        let poll_seq = self.poll_count;
+        let last_commit_id = self.model.last_commit_id;
         let member = &mut self.groups[group_index].members[member_index];
-        let (previous_poll_seq, member_id) =
-            (member.last_poll_seq, member.consumer.as_ref().and_then(Consumer::member_id));
+        let previous_poll_seq = member.last_poll_seq;
+        let member_id = member.consumer.as_ref().and_then(Consumer::member_id);
         member.last_poll_seq = poll_seq;
         if member_id.is_some() && member_id == member.member_id {
             return;
         }
         // From here on, the member has either just joined, or has no member id. In the second case, it may be joining,
         // and so may fence the other members without knowing it yet.
-        let (id, instance_id, has_joined) = (member.id, member.instance_id, member_id.is_some());
+        let id = member.id;
+        let instance_id = member.instance_id;
+        let has_joined = member_id.is_some();
         if has_joined {
-            (member.member_id, member.joined_poll_seq) = (member_id, poll_seq);
+            member.member_id = member_id;
+            member.joined_poll_seq = poll_seq;
             // If another member had fenced this one, it is now unknown which of the two joined last.
-            member.fenced =
-                if member.fenced == InstanceFenced::No { InstanceFenced::No } else { InstanceFenced::Maybe };
+            if member.fenced != InstanceFenced::No {
+                member.fenced = InstanceFenced::Maybe;
+            }
         }
         let mut is_contested = false;
         for other in &mut self.groups[group_index].members {
@@ -269,7 +275,10 @@ impl World {
                 continue;
             }
             // A member that is joining concurrently may be ordered before or after this one.
-            is_contested |= other.consumer.as_ref().and_then(Consumer::member_id).is_none();
+            let other_member_id = other.consumer.as_ref().and_then(Consumer::member_id);
+            if other_member_id.is_none() {
+                is_contested = true;
+            }
             if other.fenced == InstanceFenced::Yes {
                 continue;
             }
@@ -281,7 +290,8 @@ impl World {
         }
         let member = &mut self.groups[group_index].members[member_index];
         if is_contested && member.fenced == InstanceFenced::No {
-            (member.fenced, member.fenced_after_commit_id) = (InstanceFenced::Maybe, last_commit_id);
+            member.fenced = InstanceFenced::Maybe;
+            member.fenced_after_commit_id = last_commit_id;
         }
     }
 

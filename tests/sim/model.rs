@@ -119,7 +119,9 @@ impl PartitionModel {
 
     /// Marks all known records below `end` as fsynced.
     fn mark_durable(&mut self, end: u64) {
-        self.records.range_mut(..end).for_each(|(_, record)| record.durable = true);
+        for (_, record) in self.records.range_mut(..end) {
+            record.durable = true;
+        }
         self.durable_high_watermark = self.high_watermark;
         self.durable_last_stable_offset = self.last_stable_offset;
     }
@@ -252,14 +254,20 @@ impl Model {
 
     /// Marks all known records of `topics` as fsynced.
     pub(super) fn mark_durable(&mut self, topics: &BTreeSet<TopicId>) {
-        let partitions = self.partitions.iter_mut().filter(|((topic, _), _)| topics.contains(topic));
-        partitions.for_each(|(_, partition)| partition.mark_durable(u64::MAX));
+        for ((topic, _), partition) in &mut self.partitions {
+            if topics.contains(topic) {
+                partition.mark_durable(u64::MAX);
+            }
+        }
     }
 
     /// Marks the topic's records below the high watermark as fsynced.
     pub(super) fn mark_committed_durable(&mut self, id: TopicId) {
-        let partitions = self.partitions.iter_mut().filter(|((topic, _), _)| *topic == id);
-        partitions.for_each(|(_, partition)| partition.mark_durable(partition.high_watermark));
+        for ((topic, _), partition) in &mut self.partitions {
+            if *topic == id {
+                partition.mark_durable(partition.high_watermark);
+            }
+        }
     }
 
     pub(super) fn live_topic_ids(&self) -> BTreeSet<TopicId> {
@@ -304,6 +312,9 @@ impl Model {
     }
 
     pub(super) fn may_use_append_time(&self, id: TopicId) -> bool {
-        self.topic_by_id(id).is_none_or(|topic| topic.may_use_append_time)
+        match self.topic_by_id(id) {
+            Some(topic) => topic.may_use_append_time,
+            None => true,
+        }
     }
 }

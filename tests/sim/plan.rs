@@ -114,7 +114,8 @@ fn with_compaction(config: TopicConfig, rng: &mut Rng) -> TopicConfig {
 }
 
 fn random_retention(rng: &mut Rng) -> Retention {
-    let (bytes, age) = (rng.between(300, 4_000), Duration::from_secs(rng.pick(&[60, 3_600])));
+    let bytes = rng.between(300, 4_000);
+    let age = Duration::from_secs(rng.pick(&[60, 3_600]));
     match rng.below(4) {
         0 => Retention::forever(),
         1 => Retention::forever().bytes(bytes),

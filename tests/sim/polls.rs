@@ -24,16 +24,26 @@ pub(super) struct FetchState {
     end: u64,
 }
 
+/// The part of a partition that one poll returned.
+struct PolledOffsets {
+    /// The offset at which the fetch started.
+    from: u64,
+    /// The offset of each returned record.
+    delivered: Vec<u64>,
+}
+
 impl World {
     /// Polls once and checks the result. Returns whether more records may be available.
     pub(super) fn poll_member(&mut self, group_index: usize, member_index: usize) -> bool {
         self.check_member_positions(group_index, member_index);
         let now = self.clock.monotonic();
         let auto_commit = match self.groups[group_index].members[member_index].commit_mode {
-            CommitMode::Auto(interval, deadline) => Some((interval, deadline)),
+            CommitMode::Auto(interval, deadline) => {
+                let commit = self.begin_commit(group_index, member_index, /* include unchanged */ true);
+                Some((commit, interval, deadline))
+            }
             _ => None,
         };
-        let commit = auto_commit.map(|_| self.begin_commit(group_index, member_index, true));
         self.ends_before_poll = self.partition_ends();
         let member = &mut self.groups[group_index].members[member_index];
         let result = member.consumer().try_poll();
@@ -43,13 +53,10 @@ impl World {
         let lost_partitions = self.groups[group_index].members[member_index].listener.has_lost_partitions();
         self.process_member_events(group_index, member_index);
         self.ends_before_poll.clear();
-        if let Some((commit, (interval, deadline))) = commit.zip(auto_commit) {
+        if let Some((commit, interval, deadline)) = auto_commit {
             let is_committed = result.is_ok() && deadline <= now && !lost_partitions && !self.storage.has_lost_power();
-            self.end_commit(
-                group_index,
-                &commit,
-                if is_committed { CommitOutcome::Committed } else { CommitOutcome::Unknown },
-            );
+            let outcome = if is_committed { CommitOutcome::Committed } else { CommitOutcome::Unknown };
+            self.end_commit(group_index, &commit, outcome);
             // The commit may also include the initial positions of partitions assigned during this poll.
             let new_commit = self.begin_commit(group_index, member_index, /* include unchanged */ true);
             self.end_commit(group_index, &new_commit, CommitOutcome::Unknown);
@@ -90,10 +97,9 @@ impl World {
 
     /// Clears the offsets that the member believes to be committed, since an auto-commit may have changed them.
     fn clear_cached_commits(&mut self, group_index: usize, member_index: usize) {
-        self.groups[group_index].members[member_index]
-            .assignment
-            .values_mut()
-            .for_each(|assigned| assigned.committed = None);
+        for assigned in self.groups[group_index].members[member_index].assignment.values_mut() {
+            assigned.committed = None;
+        }
     }
 
     /// Returns the state of each assigned partition that still exists and has a known position.
@@ -105,7 +111,8 @@ impl World {
             };
             let partition_id = (assigned.topic, *index);
             let Some(partition) = self.partition(topic, partition_id.0, partition_id.1) else { continue };
-            let (start, end) = (partition.log_start_offset().0, partition.log_end_offset().0);
+            let start = partition.log_start_offset().0;
+            let end = partition.log_end_offset().0;
             let topic_partition = TopicPartition { topic: topic.clone(), partition: *index };
             states.push(FetchState { topic_partition, partition_id, position: offset, start, end });
         }
@@ -116,14 +123,14 @@ impl World {
         let topic_partition = TopicPartition { topic: records.topic().to_owned(), partition: records.partition() };
         let assigned = self.assigned_partition(group_index, member_index, &topic_partition);
         let partition_id = (assigned.topic, topic_partition.partition);
-        let (id, owners) = (self.groups[group_index].members[member_index].id, &self.model.groups[group_index].owners);
-        let owner = owners.get(&partition_id).copied();
+        let id = self.groups[group_index].members[member_index].id;
+        let owner = self.model.groups[group_index].owners.get(&partition_id).copied();
         let is_corrupt = self.model.groups[group_index].is_corrupt;
         assert!(
             owner == Some(id) || is_corrupt,
             "{topic_partition} was read by member {id}, but is owned by {owner:?}"
         );
-        let (from, delivered) =
+        let PolledOffsets { from, delivered } =
             self.check_member_records(group_index, member_index, &topic_partition, assigned, records);
         let next = records.next_offset().0;
         self.check_member_visibility(group_index, member_index, &topic_partition, partition_id, from..next, &delivered);
@@ -132,15 +139,14 @@ impl World {
             self.groups[group_index].members[member_index]
         ));
         self.set_expected_position(group_index, member_index, &topic_partition, ExpectedPosition::Offset(next));
-        if let Some(assigned) = self.groups[group_index].members[member_index]
-            .assignment
-            .get_mut(&(topic_partition.topic, topic_partition.partition))
-        {
-            (assigned.consumed_since_seek, assigned.consumed_since_commit) = (true, true);
+        let member = &mut self.groups[group_index].members[member_index];
+        if let Some(assigned) = member.assignment.get_mut(&(topic_partition.topic, topic_partition.partition)) {
+            assigned.consumed_since_seek = true;
+            assigned.consumed_since_commit = true;
         }
     }
 
-    /// Checks the order and contents of polled records. Returns the fetch's start offset and the offset of each record.
+    /// Checks the order and contents of polled records, and returns their offsets.
     fn check_member_records(
         &mut self,
         group_index: usize,
@@ -148,32 +154,33 @@ impl World {
         topic_partition: &TopicPartition,
         assigned: AssignedPartition,
         records: &ConsumerRecords,
-    ) -> (u64, Vec<u64>) {
+    ) -> PolledOffsets {
         let partition_id = (assigned.topic, topic_partition.partition);
-        let start = self
-            .partition(&topic_partition.topic, partition_id.0, partition_id.1)
-            .map_or(0, |partition| partition.log_start_offset().0);
-        let first = records.records().next().map_or(0, |record| record.offset().0);
+        let start = match self.partition(&topic_partition.topic, partition_id.0, partition_id.1) {
+            Some(partition) => partition.log_start_offset().0,
+            None => 0,
+        };
+        let first = match records.records().next() {
+            Some(record) => record.offset().0,
+            None => 0,
+        };
+        let resets_to_earliest = self.groups[group_index].reset_policy == OffsetResetPolicy::Earliest;
         let from = match assigned.position {
-            ExpectedPosition::Offset(offset)
-                if self.groups[group_index].reset_policy == OffsetResetPolicy::Earliest && offset < start =>
-            {
-                start
-            }
+            ExpectedPosition::Offset(offset) if resets_to_earliest && offset < start => start,
             // After truncation, the consumer resets to the log start offset.
             ExpectedPosition::Offset(offset) if assigned.may_be_truncated && offset > first => start,
-            ExpectedPosition::Offset(offset) | ExpectedPosition::LogStart(offset) => {
-                offset.max(if assigned.position == ExpectedPosition::LogStart(offset) { start } else { 0 })
-            }
+            ExpectedPosition::Offset(offset) => offset,
+            ExpectedPosition::LogStart(offset) => offset.max(start),
             ExpectedPosition::Unknown => first,
         };
-        let (durable, may_use_append_time) =
-            (self.model.survives_power_loss(partition_id), self.model.may_use_append_time(partition_id.0));
+        let durable = self.model.survives_power_loss(partition_id);
+        let may_use_append_time = self.model.may_use_append_time(partition_id.0);
         let next = records.next_offset().0;
         let mut delivered = Vec::new();
         for record in records {
             let offset = record.offset().0;
-            let is_ordered = (from..next).contains(&offset) && delivered.last().is_none_or(|last| *last < offset);
+            let is_duplicate_or_earlier = delivered.last().is_some_and(|last| *last >= offset);
+            let is_ordered = (from..next).contains(&offset) && !is_duplicate_or_earlier;
             let member = &self.groups[group_index].members[member_index];
             assert!(is_ordered, "{member} got offset {offset} of {topic_partition} out of order, fetching from {from}");
             let serial = self.model.observe_read(partition_id, &record, durable, may_use_append_time);
@@ -181,7 +188,7 @@ impl World {
             delivered.push(offset);
             self.trace.count("records read in groups");
         }
-        (from, delivered)
+        PolledOffsets { from, delivered }
     }
 
     /// Checks that `delivered` holds exactly the records in `range` that the member should see.
@@ -195,7 +202,8 @@ impl World {
         delivered: &[u64],
     ) {
         let group = &self.groups[group_index];
-        let (client, isolation) = (group.members[member_index].to_string(), group.isolation);
+        let client = group.members[member_index].to_string();
+        let isolation = group.isolation;
         self.check_visibility(&client, isolation, (&topic_partition.topic, partition_id), range, delivered);
     }
 
@@ -223,14 +231,16 @@ impl World {
     /// must have either reset the position to the log start offset, or skipped only records that the member must not
     /// see.
     pub(super) fn check_member_skip(&mut self, group_index: usize, member_index: usize, state: &FetchState, next: u64) {
-        let (topic_partition, from) = (&state.topic_partition, state.position);
+        let topic_partition = &state.topic_partition;
+        let from = state.position;
         let assigned = self.assigned_partition(group_index, member_index, topic_partition);
         let was_reset = self.groups[group_index].reset_policy == OffsetResetPolicy::Earliest
             && (from < state.start || assigned.may_be_truncated);
         if was_reset && next != from {
             let target =
                 if next == state.start { ExpectedPosition::LogStart(next) } else { ExpectedPosition::Offset(next) };
-            return self.set_expected_position(group_index, member_index, topic_partition, target);
+            self.set_expected_position(group_index, member_index, topic_partition, target);
+            return;
         }
         assert!(
             from <= next,
@@ -379,12 +389,12 @@ impl World {
 
     /// Clears the state that describes records consumed before the seek.
     fn on_member_seek(&mut self, group_index: usize, member_index: usize, topic_partition: &TopicPartition) {
-        if let Some(assigned) = self.groups[group_index].members[member_index]
-            .assignment
-            .get_mut(&(topic_partition.topic.clone(), topic_partition.partition))
-        {
-            (assigned.may_be_truncated, assigned.consumed_since_seek, assigned.consumed_since_commit) =
-                (false, false, false);
+        let member = &mut self.groups[group_index].members[member_index];
+        let key = (topic_partition.topic.clone(), topic_partition.partition);
+        if let Some(assigned) = member.assignment.get_mut(&key) {
+            assigned.may_be_truncated = false;
+            assigned.consumed_since_seek = false;
+            assigned.consumed_since_commit = false;
         }
     }
 
@@ -411,7 +421,8 @@ impl World {
         };
         let Some(partition) = self.partition(&topic_partition.topic, partition_id.0, partition_id.1) else { return };
         if self.rng.one_in(2) {
-            return self.seek_member_to_beginning(group_index, member_index, &topic_partition);
+            self.seek_member_to_beginning(group_index, member_index, &topic_partition);
+            return;
         }
         let target = self.rng.between(partition.log_start_offset().0, partition.last_stable_offset().0);
         self.seek_member_to(group_index, member_index, &topic_partition, target);

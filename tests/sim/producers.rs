@@ -56,7 +56,7 @@ impl ProducerActor {
             linger: Duration::from_millis(rng.pick(&[0, 0, 5, 1_000])),
             batch_size,
             buffer_memory: rng.pick(&[4 * batch_size, 32 << 20]),
-            compression: rng.one_in(3).then(|| random_compression(rng)),
+            compression: if rng.one_in(3) { Some(random_compression(rng)) } else { None },
             producer: None,
             instance_number: 0,
             pending: Vec::new(),
@@ -67,9 +67,17 @@ impl ProducerActor {
 impl ProducerActor {
     /// Creates an actor with ordinary, non-random settings.
     pub(super) fn with_acks(id: usize, acks: Acks) -> Self {
-        let (linger, batch_size, buffer_memory) = (Duration::ZERO, 16 << 10, 32 << 20);
-        let (compression, producer, instance_number, pending) = (None, None, 0, Vec::new());
-        Self { id, acks, linger, batch_size, buffer_memory, compression, producer, instance_number, pending }
+        Self {
+            id,
+            acks,
+            linger: Duration::ZERO,
+            batch_size: 16 << 10,
+            buffer_memory: 32 << 20,
+            compression: None,
+            producer: None,
+            instance_number: 0,
+            pending: Vec::new(),
+        }
     }
 }
 
@@ -130,19 +138,21 @@ impl World {
     pub(super) fn random_record(&mut self, producer: usize) -> (SentRecord, Option<u32>, Option<i64>) {
         let value_len = self.rng.pick(&[0, 20, 60, 60, 150, 400]);
         let value_len = self.rng.below(value_len + 1) as usize;
-        let key = (!self.rng.one_in(if self.plan.compaction { 6 } else { 3 })).then(|| self.rng.below(6));
-        let key = key.map(|key| format!("key-{key}"));
+        let keyless_one_in = if self.plan.compaction { 6 } else { 3 };
+        let key = if self.rng.one_in(keyless_one_in) { None } else { Some(format!("key-{}", self.rng.below(6))) };
         let is_tombstone = key.is_some() && self.rng.one_in(6);
-        let partition = self.rng.one_in(8).then(|| u32::try_from(self.rng.below(3)).unwrap_or(0));
-        let timestamp = self.rng.one_in(6).then(|| self.clock.wall().0 - self.rng.below(90_000) as i64);
-        let timestamp_or_now = timestamp.map_or(self.clock.wall(), Timestamp);
+        let partition = if self.rng.one_in(8) { Some(u32::try_from(self.rng.below(3)).unwrap_or(0)) } else { None };
+        let timestamp =
+            if self.rng.one_in(6) { Some(self.clock.wall().0 - self.rng.below(90_000) as i64) } else { None };
+        let now = self.clock.wall();
+        let timestamp_or_now = timestamp.map_or(now, Timestamp);
         // `topic`, `partition` and `rejected` are placeholders until a producer accepts the record.
         let sent = SentRecord {
             producer,
             topic: TopicId([0; 16]),
             partition: 0,
             key,
-            value_len: (!is_tombstone).then_some(value_len),
+            value_len: if is_tombstone { None } else { Some(value_len) },
             timestamp: timestamp_or_now,
             sent_at: self.clock.monotonic(),
             offset: None,
@@ -174,8 +184,12 @@ impl World {
                     self.model.sent.push(sent);
                     return;
                 };
-                (sent.topic, sent.partition, sent.rejected) = (topic.id, delivery.partition(), false);
-                if let Some(key) = sent.key.as_ref().filter(|_| partition.is_none()) {
+                sent.topic = topic.id;
+                sent.partition = delivery.partition();
+                sent.rejected = false;
+                if partition.is_none()
+                    && let Some(key) = &sent.key
+                {
                     let count = u32::try_from(topic.partitions.len()).unwrap_or(0);
                     self.model.check_key_partition(topic.id, key, count, sent.partition);
                 }

@@ -48,7 +48,9 @@ impl ReaderActor {
     }
 
     pub(super) fn on_power_loss(&mut self) {
-        self.saved_positions.values_mut().for_each(|saved| saved.may_be_truncated |= !saved.durable);
+        for saved in self.saved_positions.values_mut() {
+            saved.may_be_truncated |= !saved.durable;
+        }
     }
 }
 
@@ -122,7 +124,10 @@ impl World {
     /// Returns the partition's current id, or `None` if it is not open.
     fn partition_id(&mut self, topic_partition: &TopicPartition) -> Option<PartitionId> {
         let topic = self.observe_topic(&topic_partition.topic)?;
-        (topic.partitions.len() > topic_partition.partition as usize).then_some((topic.id, topic_partition.partition))
+        if topic_partition.partition as usize >= topic.partitions.len() {
+            return None;
+        }
+        Some((topic.id, topic_partition.partition))
     }
 
     fn seek_reader_to(&mut self, index: usize, topic_partition: &TopicPartition, position: Position) {
@@ -140,7 +145,8 @@ impl World {
         let topic_partition = self.rng.pick(&assigned);
         let Some(partition_id) = self.partition_id(&topic_partition) else { return };
         let Some(partition) = self.partition(&topic_partition.topic, partition_id.0, partition_id.1) else { return };
-        let (start, high_watermark) = (partition.log_start_offset().0, partition.high_watermark().0);
+        let start = partition.log_start_offset().0;
+        let high_watermark = partition.high_watermark().0;
         match self.rng.below(4) {
             0 => self.reset_reader(index, &topic_partition, StartOffset::Earliest),
             1 => self.reset_reader(index, &topic_partition, StartOffset::Latest),
@@ -184,9 +190,10 @@ impl World {
         };
         self.readers[index].expected_offsets.insert(key, position.offset.0);
         if let (StartOffset::Time(timestamp), Some(partition_id)) = (target, self.partition_id(topic_partition)) {
-            let last_stable = self
-                .partition(&topic_partition.topic, partition_id.0, partition_id.1)
-                .map_or(0, |partition| partition.last_stable_offset().0);
+            let last_stable = match self.partition(&topic_partition.topic, partition_id.0, partition_id.1) {
+                Some(partition) => partition.last_stable_offset().0,
+                None => 0,
+            };
             self.check_timestamp_lookup(partition_id, timestamp, position.offset.0, last_stable);
         }
     }
@@ -264,14 +271,19 @@ impl World {
             let Some(partition) = self.partition(&topic_partition.topic, partition_id.0, partition_id.1) else {
                 continue;
             };
-            let (start, end) = (partition.log_start_offset().0, partition.log_end_offset().0);
+            let start = partition.log_start_offset().0;
+            let end = partition.log_end_offset().0;
             let high_watermark = partition.high_watermark().0;
             let expected = self.readers[index]
                 .expected_offsets
                 .get(&(topic_partition.topic.clone(), topic_partition.partition))
                 .copied();
-            let is_expected = expected.is_none_or(|expected| expected == position.offset.0);
-            assert!(is_expected, "reader {index} is at {position:?} in {topic_partition}, expected {expected:?}");
+            if let Some(expected_offset) = expected {
+                assert!(
+                    expected_offset == position.offset.0,
+                    "reader {index} is at {position:?} in {topic_partition}, expected {expected:?}"
+                );
+            }
             states.push(FetchState {
                 topic: topic_partition.topic,
                 partition_id,
@@ -285,19 +297,21 @@ impl World {
     }
 
     fn on_reader_records(&mut self, index: usize, states: &[FetchState], records: &ConsumerRecords) {
-        let (name, partition_index) = (records.topic(), records.partition());
+        let name = records.topic();
+        let partition_index = records.partition();
         let state = states.iter().find(|state| state.topic == name && state.partition_id.1 == partition_index);
         let (partition_id, from) = match state {
             Some(state) => (state.partition_id, state.position.offset.0),
             None => self.new_partition_start(name, partition_index),
         };
-        let (durable, may_use_append_time) =
-            (self.model.survives_power_loss(partition_id), self.model.may_use_append_time(partition_id.0));
+        let durable = self.model.survives_power_loss(partition_id);
+        let may_use_append_time = self.model.may_use_append_time(partition_id.0);
         let next = records.next_offset().0;
         let mut delivered = Vec::new();
         for record in records {
             let offset = record.offset().0;
-            let is_ordered = (from..next).contains(&offset) && delivered.last().is_none_or(|last| *last < offset);
+            let is_duplicate_or_earlier = delivered.last().is_some_and(|last| *last >= offset);
+            let is_ordered = (from..next).contains(&offset) && !is_duplicate_or_earlier;
             assert!(is_ordered, "reader {index} got offset {offset} of {name}-{partition_index} out of order");
             self.model.observe_read(partition_id, &record, durable, may_use_append_time);
             delivered.push(offset);
@@ -312,9 +326,8 @@ impl World {
         self.readers[index].expected_offsets.insert((name.to_owned(), partition_index), next);
         if self.rng.one_in(2) {
             let position = self.reader(index).position(name, partition_index).unwrap();
-            self.readers[index]
-                .saved_positions
-                .insert(partition_id, SavedPosition { position, durable, may_be_truncated: false });
+            let saved = SavedPosition { position, durable, may_be_truncated: false };
+            self.readers[index].saved_positions.insert(partition_id, saved);
         }
     }
 
@@ -326,7 +339,8 @@ impl World {
         range: Range<u64>,
         delivered: &[u64],
     ) {
-        let (client, isolation) = (format!("reader {index}"), self.readers[index].isolation);
+        let client = format!("reader {index}");
+        let isolation = self.readers[index].isolation;
         self.check_visibility(&client, isolation, (name, partition_id), range, delivered);
     }
 
@@ -360,12 +374,17 @@ impl World {
     /// Checks the partitions that returned no records. Their positions may have advanced past aborted records and
     /// transaction markers. `except` is the partition that did return records.
     fn check_reader_skips(&mut self, index: usize, states: &[FetchState], except: Option<(&str, u32)>) {
-        for state in states.iter().filter(|state| except != Some((&state.topic, state.partition_id.1))) {
-            let Ok(position) = self.reader(index).position(&state.topic, state.partition_id.1) else { continue };
-            if self.describe_topic(&state.topic).is_none_or(|topic| topic.id != state.partition_id.0) {
+        for state in states {
+            if except == Some((&state.topic, state.partition_id.1)) {
                 continue;
             }
-            let (from, next) = (state.position.offset.0, position.offset.0);
+            let Ok(position) = self.reader(index).position(&state.topic, state.partition_id.1) else { continue };
+            let topic_exists = self.describe_topic(&state.topic).is_some_and(|topic| topic.id == state.partition_id.0);
+            if !topic_exists {
+                continue;
+            }
+            let from = state.position.offset.0;
+            let next = position.offset.0;
             assert!(
                 from <= next,
                 "the position of reader {index} in {}-{} moved backwards",
@@ -470,9 +489,8 @@ impl World {
         let state = states
             .iter()
             .find(|state| state.topic == topic_partition.topic && state.partition_id.1 == topic_partition.partition);
-        let partition_id =
-            state.map_or_else(|| panic!("{topic_partition} is not assigned to the reader"), |state| state.partition_id);
-        self.model.observe_corruption(partition_id, &offsets);
+        let Some(state) = state else { panic!("{topic_partition} is not assigned to the reader") };
+        self.model.observe_corruption(state.partition_id, &offsets);
         self.trace.count("corrupt batch errors");
         self.seek_reader_to(index, &topic_partition, Offset(offsets.end).into());
     }
@@ -485,16 +503,27 @@ impl World {
 
     /// Polls until no records remain, then checks that every position is at the high watermark.
     pub(super) fn drain_reader(&mut self, index: usize) {
-        if self.readers[index].reader.is_none() && !self.open_reader(index) {
-            return;
+        if self.readers[index].reader.is_none() {
+            let is_open = self.open_reader(index);
+            if !is_open {
+                return;
+            }
         }
         self.reader(index).resume(taffrail::consumer::PartitionSelector::All).unwrap();
         let max_polls = 1_000 + 2 * self.model.sent.len();
-        let polls = (0..max_polls).take_while(|_| self.poll_reader(index)).count();
+        let mut polls = 0;
+        while polls < max_polls {
+            let should_poll_again = self.poll_reader(index);
+            if !should_poll_again {
+                break;
+            }
+            polls += 1;
+        }
         assert!(polls < max_polls, "reader {index} never reached the end of the log");
         for state in self.reader_fetch_states(index) {
             let offset = state.position.offset.0;
-            let (name, partition_index) = (&state.topic, state.partition_id.1);
+            let name = &state.topic;
+            let partition_index = state.partition_id.1;
             assert_eq!(
                 offset, state.high_watermark,
                 "reader {index} stopped before the end of {name}-{partition_index}"

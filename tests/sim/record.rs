@@ -122,6 +122,9 @@ impl SentRecord {
         if has_extra_header(serial) {
             expected.push((Some("of"), Some(&b"sim"[..])));
         }
-        (headers != expected).then(|| format!("its headers are {headers:?}"))
+        if headers != expected {
+            return Some(format!("its headers are {headers:?}"));
+        }
+        None
     }
 }

@@ -21,10 +21,16 @@ impl World {
     /// Stops the process in a random way and reopens the log.
     pub(super) fn restart(&mut self) {
         let mut kinds = vec![ShutdownKind::Close];
-        kinds.extend(self.plan.power_losses.then_some(ShutdownKind::PowerLoss));
-        kinds.extend(self.plan.kills.then_some(ShutdownKind::Kill));
+        if self.plan.power_losses {
+            kinds.push(ShutdownKind::PowerLoss);
+        }
+        if self.plan.kills {
+            kinds.push(ShutdownKind::Kill);
+        }
         match self.rng.pick(&kinds) {
-            ShutdownKind::Close => drop(self.close_log()),
+            ShutdownKind::Close => {
+                self.close_log();
+            }
             ShutdownKind::PowerLoss => self.lose_power(),
             ShutdownKind::Kill => self.kill(),
         }
@@ -128,20 +134,25 @@ impl World {
             attempt += 1;
         };
         self.storage.clear_faults();
-        (self.faults_active, self.scheduled_crash, self.partition_reopened) = (false, None, false);
+        self.faults_active = false;
+        self.scheduled_crash = None;
+        self.partition_reopened = false;
         for name in self.topic_names() {
             self.resolve_topic(name);
         }
         self.prune_saved_positions(&self.model.live_topic_ids());
         self.scan_all();
-        (0..self.groups.len()).for_each(|index| self.observe_group(index));
+        for index in 0..self.groups.len() {
+            self.observe_group(index);
+        }
     }
 
     /// Sometimes injects a fault into the next attempt to open the log. Injects none after four failed attempts, or in
     /// the final phase.
     fn inject_open_fault(&mut self, attempt: u64) {
         self.storage.clear_faults();
-        (self.faults_active, self.errors_allowed) = (false, false);
+        self.faults_active = false;
+        self.errors_allowed = false;
         if attempt > 3 || self.trace.step > self.plan.steps {
             return;
         }
@@ -149,7 +160,8 @@ impl World {
             self.inject_io_errors();
         } else if self.plan.power_losses && self.rng.one_in(6) {
             self.storage.crash_at(self.storage.operation_count() + self.rng.below(150));
-            (self.faults_active, self.errors_allowed) = (true, true);
+            self.faults_active = true;
+            self.errors_allowed = true;
         }
     }
 

@@ -60,10 +60,14 @@ impl World {
     }
 
     fn delete_records(&mut self, name: &str, partition_id: PartitionId, partition: &Partition) {
-        let (start, high_watermark) = (partition.log_start_offset().0, partition.high_watermark().0);
+        let start = partition.log_start_offset().0;
+        let high_watermark = partition.high_watermark().0;
         let offset = self.rng.between(start, high_watermark);
         let requested = if self.rng.one_in(6) { None } else { Some(Offset(offset)) };
-        let target = requested.map_or(high_watermark, |offset| offset.0);
+        let target = match requested {
+            Some(offset) => offset.0,
+            None => high_watermark,
+        };
         let pinned = self.min_pinned_offset(partition_id).filter(|pinned| *pinned < target);
         let result = partition.delete_records(requested);
         self.trace.log(format_args!("deletes records of {name}-{} below {target}: {result:?}", partition_id.1));
@@ -79,7 +83,8 @@ impl World {
                 return;
             }
             Err(Error::PolicyViolation(_)) => {
-                return assert!(self.model.is_compacted(partition_id.0), "policy violation on a non-compacted topic");
+                assert!(self.model.is_compacted(partition_id.0), "policy violation on a non-compacted topic");
+                return;
             }
             Err(error) => self.assert_error_allowed(&error, "failed to delete records"),
         }
@@ -88,16 +93,21 @@ impl World {
     }
 
     fn advance_log_start_offset(&mut self, name: &str, partition_id: PartitionId, partition: &Partition) {
-        let (start, high_watermark) = (partition.log_start_offset().0, partition.high_watermark().0);
+        let start = partition.log_start_offset().0;
+        let high_watermark = partition.high_watermark().0;
         let requested = self.rng.between(start, high_watermark);
-        let target = self.min_pinned_offset(partition_id).map_or(requested, |pinned| pinned.min(requested));
+        let target = match self.min_pinned_offset(partition_id) {
+            Some(pinned) => pinned.min(requested),
+            None => requested,
+        };
         let result = partition.advance_log_start_offset(Offset(requested));
         self.trace
             .log(format_args!("advances the log start offset of {name}-{} to {requested}: {result:?}", partition_id.1));
         match result {
             Ok(new_start) => assert_eq!(new_start.0, target.max(start), "wrong log start offset"),
             Err(Error::PolicyViolation(_)) => {
-                return assert!(self.model.is_compacted(partition_id.0), "policy violation on a non-compacted topic");
+                assert!(self.model.is_compacted(partition_id.0), "policy violation on a non-compacted topic");
+                return;
             }
             Err(error) => self.assert_error_allowed(&error, "failed to advance the log start offset"),
         }

@@ -84,23 +84,21 @@ impl World {
 
     /// Checks a partition against the model. Returns whether all of it was readable.
     pub(super) fn scan(&mut self, partition_id: PartitionId, partition: &Partition) -> bool {
-        let snapshot = self.read_and_check(partition_id, partition);
-        if snapshot.is_some() {
-            self.model.check_order(partition_id);
-            let (start, high_watermark, end) =
-                (partition.log_start_offset(), partition.high_watermark(), partition.log_end_offset());
-            let mut digest = DefaultHasher::new();
-            let records = &self.model.partition(partition_id).records;
-            for (offset, record) in records {
-                (offset, record.serial, record.durable).hash(&mut digest);
-            }
-            let digest = digest.finish();
-            self.trace.log(format_args!(
-                "  {}-{} has log start {start}, high watermark {high_watermark}, log end {end}, digest {digest:x}",
-                partition_id.0, partition_id.1
-            ));
+        let Some(snapshot) = self.read_and_check(partition_id, partition) else { return false };
+        self.model.check_order(partition_id);
+        let start = partition.log_start_offset();
+        let high_watermark = partition.high_watermark();
+        let end = partition.log_end_offset();
+        let mut hasher = DefaultHasher::new();
+        for (offset, record) in &self.model.partition(partition_id).records {
+            (offset, record.serial, record.durable).hash(&mut hasher);
         }
-        snapshot.is_some_and(|snapshot| snapshot.is_intact)
+        let digest = hasher.finish();
+        self.trace.log(format_args!(
+            "  {}-{} has log start {start}, high watermark {high_watermark}, log end {end}, digest {digest:x}",
+            partition_id.0, partition_id.1
+        ));
+        snapshot.is_intact
     }
 
     /// Reads and checks a partition up to its log end offset. Returns `None` if an injected fault interrupts the read.
@@ -109,15 +107,16 @@ impl World {
         partition_id: PartitionId,
         partition: &Partition,
     ) -> Option<PartitionSnapshot> {
-        let (start, end, high_watermark) =
-            (partition.log_start_offset().0, partition.log_end_offset().0, partition.high_watermark().0);
+        let start = partition.log_start_offset().0;
+        let end = partition.log_end_offset().0;
+        let high_watermark = partition.high_watermark().0;
         let last_stable_offset = partition.last_stable_offset().0;
-        let (entries, is_intact) = (Vec::new(), true);
-        let mut snapshot = PartitionSnapshot { start, high_watermark, last_stable_offset, entries, is_intact };
-        let succeeded =
-            self.scan_range(partition_id, partition, start..high_watermark, ReadLimit::HighWatermark, &mut snapshot)
-                && self.scan_range(partition_id, partition, high_watermark..end, ReadLimit::LogEnd, &mut snapshot);
-        if !succeeded {
+        let mut snapshot =
+            PartitionSnapshot { start, high_watermark, last_stable_offset, entries: Vec::new(), is_intact: true };
+        if !self.scan_range(partition_id, partition, start..high_watermark, ReadLimit::HighWatermark, &mut snapshot) {
+            return None;
+        }
+        if !self.scan_range(partition_id, partition, high_watermark..end, ReadLimit::LogEnd, &mut snapshot) {
             return None;
         }
         if snapshot.is_intact {
@@ -173,10 +172,8 @@ impl World {
                 self.scan_batch(partition_id, &batch, next, durable, snapshot);
             }
             // The read must advance even if compaction left a gap after the last batch.
-            let (is_stuck, log_offsets) = (
-                fetched.next_offset().0 <= next,
-                (partition.log_start_offset(), partition.high_watermark(), partition.log_end_offset()),
-            );
+            let is_stuck = fetched.next_offset().0 <= next;
+            let log_offsets = (partition.log_start_offset(), partition.high_watermark(), partition.log_end_offset());
             assert!(
                 !is_stuck,
                 "{partition_id:?}: read made no progress at offset {next} of {range:?}, {log_offsets:?}"
@@ -196,15 +193,24 @@ impl World {
         snapshot: &mut PartitionSnapshot,
     ) {
         let header = batch.header();
-        let (first, next) = (header.base_offset().0, header.next_offset().0);
+        let first = header.base_offset().0;
+        let next = header.next_offset().0;
         let has_no_gaps = self.model.is_compacted(partition_id.0) || u64::from(header.record_count()) == next - first;
         assert!(has_no_gaps, "{partition_id:?} has an offset gap in {header:?}");
-        let previous_end = snapshot.entries.last().map_or(snapshot.start, |(offset, _)| offset + 1);
+        let previous_end = match snapshot.entries.last() {
+            Some((offset, _)) => offset + 1,
+            None => snapshot.start,
+        };
         let is_contiguous =
             first <= previous_end.max(from) || self.model.is_compacted(partition_id.0) || !snapshot.is_intact;
         assert!(is_contiguous, "{partition_id:?} has an offset gap between {previous_end} and {header:?}");
-        let producer = header.producer_id().filter(|_| header.is_transactional());
-        if let (true, Some(producer), Some(epoch)) = (header.is_control(), producer, header.producer_epoch()) {
+        let producer = match (header.producer_id(), header.producer_epoch()) {
+            (Some(id), Some(epoch)) if header.is_transactional() => Some((id, epoch)),
+            _ => None,
+        };
+        if header.is_control()
+            && let Some((producer, epoch)) = producer
+        {
             let is_commit = match batch.control() {
                 Some(ControlRecord::Commit { .. }) => true,
                 Some(ControlRecord::Abort { .. }) => false,
@@ -218,7 +224,6 @@ impl World {
             return;
         }
         let may_use_append_time = self.model.may_use_append_time(partition_id.0);
-        let producer = producer.zip(header.producer_epoch());
         for record in batch.records().filter(|record| record.offset().0 >= from) {
             let serial = self.model.observe_read(partition_id, &record, durable, may_use_append_time);
             self.model.check_producer_identity(partition_id, serial, producer);
@@ -329,13 +334,19 @@ impl World {
         partition: &Partition,
         range: Range<u64>,
     ) -> Option<Vec<(u64, u64)>> {
-        let (start, end, entries) = (range.start, range.end, Vec::new());
-        let mut snapshot =
-            PartitionSnapshot { start, high_watermark: end, last_stable_offset: end, entries, is_intact: true };
+        let mut snapshot = PartitionSnapshot {
+            start: range.start,
+            high_watermark: range.end,
+            last_stable_offset: range.end,
+            entries: Vec::new(),
+            is_intact: true,
+        };
         let succeeded =
             self.scan_range(partition_id, partition, range.clone(), ReadLimit::HighWatermark, &mut snapshot);
-        (succeeded && snapshot.is_intact)
-            .then(|| snapshot.records().filter(|(offset, _)| range.contains(offset)).collect())
+        if !succeeded || !snapshot.is_intact {
+            return None;
+        }
+        Some(snapshot.records().filter(|(offset, _)| range.contains(offset)).collect())
     }
 }
 

@@ -78,16 +78,23 @@ impl TopicModel {
         }
         assert!(self.may_be_new || self.may_be_absent, "{name} has id {id}, expected {:?}", self.id);
         assert!(!self.deleted_ids.contains(&id), "{name}: deleted topic {id} reappeared");
-        self.deleted_ids.extend(self.id.replace(id));
-        (self.may_be_new, self.may_use_append_time) = (false, self.configs.iter().any(uses_append_time));
+        if let Some(previous_id) = self.id {
+            self.deleted_ids.insert(previous_id);
+        }
+        self.id = Some(id);
+        self.may_be_new = false;
+        self.may_use_append_time = self.configs.iter().any(uses_append_time);
         self.is_compacted = self.configs.iter().any(is_compacted);
         let min_retention = self.configs.iter().map(|config| config.partition.delete_retention).min();
         self.min_delete_retention = min_retention.unwrap_or_default();
     }
 
     pub(super) fn mark_deleted(&mut self) {
-        self.deleted_ids.extend(self.id.take());
-        (self.may_be_absent, self.may_be_new) = (true, false);
+        if let Some(id) = self.id.take() {
+            self.deleted_ids.insert(id);
+        }
+        self.may_be_absent = true;
+        self.may_be_new = false;
         self.configs.clear();
     }
 
@@ -110,7 +117,8 @@ impl TopicModel {
         self.observe(name, description);
         match description {
             Some(description) => {
-                (self.may_be_absent, self.may_be_new) = (false, false);
+                self.may_be_absent = false;
+                self.may_be_new = false;
                 self.set_config(&description.config);
             }
             None => self.mark_deleted(),

@@ -69,7 +69,7 @@ impl TxnProducerActor {
             timeout: Duration::from_millis(rng.pick(&[500, 5_000, 60_000, 60_000, 900_000])),
             batch_size,
             buffer_memory: rng.pick(&[8 * batch_size, 32 << 20]),
-            compression: rng.one_in(3).then(|| random_compression(rng)),
+            compression: if rng.one_in(3) { Some(random_compression(rng)) } else { None },
             instances: Vec::new(),
         }
     }
@@ -79,7 +79,8 @@ impl World {
     /// Performs a random action on a random transactional producer, or on a plain producer if the run has none.
     pub(super) fn step_txn_producer(&mut self) {
         if self.txn_producers.is_empty() {
-            return self.step_producer();
+            self.step_producer();
+            return;
         }
         let actor_index = self.rng.index(self.txn_producers.len());
         let count = self.txn_producers[actor_index].instances.len();
@@ -134,10 +135,14 @@ impl World {
             self.mark_fenced(actor_index, instance_index, is_open && has_power);
         }
         if let Ok(producer) = result {
-            let driver = TxnDriver::new(producer);
-            let (pending, fenced) = (Vec::new(), Fenced::No);
-            let newest =
-                ProducerInstance { driver, open_txn: None, in_doubt_txn: None, pending, fenced, begin_failures: 0 };
+            let newest = ProducerInstance {
+                driver: TxnDriver::new(producer),
+                open_txn: None,
+                in_doubt_txn: None,
+                pending: Vec::new(),
+                fenced: Fenced::No,
+                begin_failures: 0,
+            };
             self.txn_producers[actor_index].instances.push(newest);
             self.shrink_internal_segments("__transaction_state", 400);
         }
@@ -177,7 +182,8 @@ impl World {
 
     /// Begins a transaction and returns whether that succeeded.
     pub(super) fn begin_txn(&mut self, actor_index: usize, instance_index: usize) -> bool {
-        let (id, timeout) = (self.txn_producers[actor_index].transactional_id, self.txn_producers[actor_index].timeout);
+        let id = self.txn_producers[actor_index].transactional_id;
+        let timeout = self.txn_producers[actor_index].timeout;
         let now = self.clock.monotonic();
         let instance = &mut self.txn_producers[actor_index].instances[instance_index];
         let Response::Begin(result) = instance.driver.call(Request::Begin) else { panic!("expected a Begin response") };
@@ -245,9 +251,14 @@ impl World {
 
     /// Sends a record in the open transaction, to `target` or to a random topic.
     fn send_txn_record(&mut self, actor_index: usize, instance_index: usize, target: Option<(&'static str, u32)>) {
-        let name = target.map_or_else(|| self.random_topic_name(), |(name, _)| name);
+        let name = match target {
+            Some((name, _)) => name,
+            None => self.random_topic_name(),
+        };
         let (mut sent, mut partition, timestamp) = self.random_record(self.txn_producers[actor_index].actor_id);
-        partition = target.map_or(partition, |(_, partition)| Some(partition));
+        if let Some((_, target_partition)) = target {
+            partition = Some(target_partition);
+        }
         let description = self.observe_topic(name);
         let serial = self.model.sent.len() as u64;
         let txn_index = self.txn_producers[actor_index].instances[instance_index].open_txn.unwrap();
@@ -261,7 +272,9 @@ impl World {
         match result {
             Ok(delivery) => {
                 let topic = description.unwrap_or_else(|| panic!("nonexistent topic {name} accepted a record"));
-                (sent.topic, sent.partition, sent.rejected) = (topic.id, delivery.partition(), false);
+                sent.topic = topic.id;
+                sent.partition = delivery.partition();
+                sent.rejected = false;
                 self.trace.log(format_args!(
                     "{id}/{instance_index} sends {serial} to {name}-{}, {:?}, in transaction {txn_index}",
                     sent.partition, sent.key
@@ -432,13 +445,12 @@ impl World {
 
     /// Blocks on a random pending delivery, which flushes its batch.
     fn wait_for_txn_delivery(&mut self, actor_index: usize, instance_index: usize) {
-        let count = self.txn_producers[actor_index].instances[instance_index].pending.len();
-        if count == 0 {
+        let pending = &mut self.txn_producers[actor_index].instances[instance_index].pending;
+        if pending.is_empty() {
             return;
         }
-        let pending_index = self.rng.index(count);
-        let (serial, delivery) =
-            self.txn_producers[actor_index].instances[instance_index].pending.remove(pending_index);
+        let pending_index = self.rng.index(pending.len());
+        let (serial, delivery) = pending.remove(pending_index);
         let result = delivery.wait();
         self.on_delivery_result(Acks::All, serial, result, LogState::Open);
     }
@@ -501,7 +513,8 @@ impl World {
             let Some(topic) = self.observe_topic(name) else { continue };
             for index in (0..).take(topic.partitions.len()) {
                 let partition = self.partition(name, topic.id, index).unwrap();
-                let (last_stable, high_watermark) = (partition.last_stable_offset(), partition.high_watermark());
+                let last_stable = partition.last_stable_offset();
+                let high_watermark = partition.high_watermark();
                 assert_eq!(last_stable, high_watermark, "{name}-{index} has a hanging transaction");
             }
         }

@@ -48,18 +48,16 @@ pub(super) struct TransactionModel {
 
 impl TransactionModel {
     pub(super) fn new(identity: (ProducerId, ProducerEpoch), started_at: MonotonicTime, timeout: Duration) -> Self {
-        let (records, log_start_offsets) = (Vec::new(), BTreeMap::new());
-        let (state, has_failed, may_be_fenced, has_offsets) = (TxnState::Open, false, false, false);
         Self {
-            state,
+            state: TxnState::Open,
             identity,
-            records,
-            has_offsets,
-            has_failed,
+            records: Vec::new(),
+            has_offsets: false,
+            has_failed: false,
             started_at,
             timeout,
-            may_be_fenced,
-            log_start_offsets,
+            may_be_fenced: false,
+            log_start_offsets: BTreeMap::new(),
         }
     }
 

@@ -56,7 +56,13 @@ pub(super) struct World {
     /// Whether a partition has been reopened since the log was opened.
     pub(super) partition_reopened: bool,
     /// During a member's poll, the high watermark and last stable offset that each partition had before it.
-    pub(super) ends_before_poll: BTreeMap<PartitionId, [Offset; 2]>,
+    pub(super) ends_before_poll: BTreeMap<PartitionId, PartitionEnds>,
+}
+
+/// The offsets at which a partition ends for consumers, one for each isolation level.
+pub(super) struct PartitionEnds {
+    pub(super) high_watermark: Offset,
+    pub(super) last_stable_offset: Offset,
 }
 
 /// The kinds of simulation steps.
@@ -130,7 +136,8 @@ impl World {
     }
 
     fn step(&mut self) {
-        let (has_transactions, has_groups) = (self.plan.txn_producers > 0, self.plan.groups > 0);
+        let has_transactions = self.plan.txn_producers > 0;
+        let has_groups = self.plan.groups > 0;
         // Each action with its relative frequency.
         let actions = [
             (if has_transactions { 22 } else { 45 }, Action::Produce),
@@ -143,10 +150,12 @@ impl World {
             (4, Action::Retention),
             (1, Action::Scan),
         ];
-        let action = match (self.plan.one_fault_in, self.plan.one_restart_in) {
-            (faults, _) if faults > 0 && self.rng.one_in(faults) => Action::Fault,
-            (_, restarts) if self.rng.one_in(restarts) => Action::Restart,
-            _ => self.rng.weighted(&actions),
+        let action = if self.plan.one_fault_in > 0 && self.rng.one_in(self.plan.one_fault_in) {
+            Action::Fault
+        } else if self.rng.one_in(self.plan.one_restart_in) {
+            Action::Restart
+        } else {
+            self.rng.weighted(&actions)
         };
         match action {
             Action::Produce => self.step_producer(),
@@ -225,12 +234,15 @@ impl World {
     }
 
     /// Returns the high watermark and last stable offset of each open partition.
-    pub(super) fn partition_ends(&self) -> BTreeMap<PartitionId, [Offset; 2]> {
+    pub(super) fn partition_ends(&self) -> BTreeMap<PartitionId, PartitionEnds> {
         let mut ends = BTreeMap::new();
-        for (name, topic) in TOPIC_NAMES.iter().filter_map(|name| Some((name, self.describe_topic(name)?))) {
+        for name in TOPIC_NAMES {
+            let Some(topic) = self.describe_topic(name) else { continue };
             for index in (0..).take(topic.partitions.len()) {
                 if let Ok(partition) = self.log().partition(name, index) {
-                    ends.insert((topic.id, index), [partition.high_watermark(), partition.last_stable_offset()]);
+                    let high_watermark = partition.high_watermark();
+                    let last_stable_offset = partition.last_stable_offset();
+                    ends.insert((topic.id, index), PartitionEnds { high_watermark, last_stable_offset });
                 }
             }
         }

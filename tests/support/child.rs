@@ -40,7 +40,8 @@ pub(crate) fn command(test: &str, input: impl AsRef<OsStr>) -> Command {
 /// Starts a child and waits until it calls [`enter`]. The child's piped stdout contains only later output.
 pub(crate) fn spawn(command: &mut Command) -> Child {
     let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
-    let (mut output, mut byte) = (Vec::new(), [0]);
+    let mut output = Vec::new();
+    let mut byte = [0];
     while !output.ends_with(STARTED.as_bytes()) {
         let result = child.stdout.as_mut().unwrap().read_exact(&mut byte);
         assert!(result.is_ok(), "{command:?} did not run the test: {}", String::from_utf8_lossy(&output));

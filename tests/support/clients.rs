@@ -45,8 +45,8 @@ const CLIENT_NODE: u32 = 4;
 /// The nodes' session timeout and maximum replica lag. It is long so that nodes stay active and in sync when a test
 /// skips time.
 const NODE_TIMEOUT: Duration = Duration::from_secs(10 * 86_400);
-/// How long a leader holds a fetch while there are no new records. A long wait makes idle time cheap to simulate. This
-/// wait also exceeds the [`WAIT_PHASES`], so a test fails if new records do not wake a waiting fetch.
+/// The time for which a leader holds a fetch while there are no new records. A long wait makes idle time cheap to
+/// simulate. This wait also exceeds the [`WAIT_PHASES`], so a test fails if new records do not wake a waiting fetch.
 const MAX_FETCH_WAIT: Duration = Duration::from_secs(10);
 /// The longest time for which [`ClientFixture::advance`] runs the nodes, and the poll interval of
 /// [`ClientFixture::poll_for`].
@@ -116,7 +116,8 @@ impl ClientFixture {
     }
 
     fn in_cluster(cluster: Arc<TestCluster>) -> Self {
-        let (log, storage) = (cluster.log(CLIENT_NODE), cluster.storage(CLIENT_NODE));
+        let log = cluster.log(CLIENT_NODE);
+        let storage = cluster.storage(CLIENT_NODE);
         Self { log, clock: cluster.clock(), storage, cluster: Some(cluster) }
     }
 
@@ -137,7 +138,9 @@ impl ClientFixture {
     /// Kills and restarts every node.
     pub(crate) fn kill_and_reopen(self) -> Self {
         let Some(cluster) = self.cluster else { return Self::open(self.storage.kill(), self.clock) };
-        (0..=CLIENT_NODE).for_each(|id| cluster.restart(id));
+        for id in 0..=CLIENT_NODE {
+            cluster.restart(id);
+        }
         Self::in_cluster(cluster)
     }
 }

@@ -291,8 +291,10 @@ impl TestCluster {
         if lock(&self.world.running).contains_key(&id) {
             self.kill(id);
         }
+        // Discard the messages that arrived while the node was down.
         while lock(&self.world.network).receive(id, self.now()).is_some() {}
-        let (world, storage) = (Arc::clone(&self.world), self.storage(id));
+        let world = Arc::clone(&self.world);
+        let storage = self.storage(id);
         let process = Arc::new(Process { id, world, storage, is_terminated: false.into(), skew: Arc::default() });
         let builder = self.log_builder(id).clock(process.clone()).cluster(NodeId(id), config, Arc::clone(&process));
         let log = (self.options.customize)(id, builder.client_only(id == 0)).open()?;
@@ -450,7 +452,8 @@ impl RunningNode {
 
     fn terminate(self) {
         self.process.is_terminated.store(true, Ordering::Relaxed);
-        drop(self.log.close());
+        // The process is already terminated, so the close may fail.
+        let _ = self.log.close();
     }
 }
 

@@ -32,7 +32,8 @@ pub fn builder(storage: &MemoryStorage, clock: &Arc<ManualClock>, config: Partit
 
 /// Creates an empty partition on new in-memory storage, with the clock at 1000 ms.
 pub fn new_partition(config: PartitionConfig) -> (Partition, MemoryStorage, Arc<ManualClock>) {
-    let (storage, clock) = (MemoryStorage::new(3), Arc::new(ManualClock::at(Timestamp(1000))));
+    let storage = MemoryStorage::new(3);
+    let clock = Arc::new(ManualClock::at(Timestamp(1000)));
     let partition = builder(&storage, &clock, config).open().unwrap();
     (partition, storage, clock)
 }
@@ -58,7 +59,8 @@ pub fn append(partition: &Partition, batch: &mut BatchBuilder) -> Offset {
 
 /// Appends an encoded batch at the log end offset, in the current leader epoch. Returns its base offset.
 pub fn append_bytes(partition: &Partition, mut bytes: Vec<u8>) -> Offset {
-    let (end, epoch) = (partition.log_end_offset(), partition.leader_epoch());
+    let end = partition.log_end_offset();
+    let epoch = partition.leader_epoch();
     set_base_offset(&mut bytes, end);
     set_leader_epoch(&mut bytes, epoch);
     let appended = partition.append_as_follower(&bytes, LeaderEpoch(i32::MAX)).unwrap();
@@ -94,12 +96,14 @@ pub fn put_from_producer(
 
 /// Appends a transaction marker for the given producer.
 pub fn append_marker(partition: &Partition, id: i64, result: TransactionResult, timestamp_ms: i64) -> Offset {
-    let (producer_id, producer_epoch) = (ProducerId(id), ProducerEpoch(0));
-    let timestamp = Timestamp(timestamp_ms);
-    append_bytes(
-        partition,
-        marker_batch(&EndTxnMarker { result, producer_id, producer_epoch, coordinator_epoch: 1, timestamp }),
-    )
+    let marker = EndTxnMarker {
+        result,
+        producer_id: ProducerId(id),
+        producer_epoch: ProducerEpoch(0),
+        coordinator_epoch: 1,
+        timestamp: Timestamp(timestamp_ms),
+    };
+    append_bytes(partition, marker_batch(&marker))
 }
 
 /// Returns a clock reading whose wall time is `millis` since the Unix epoch.
@@ -143,10 +147,13 @@ pub fn read(partition: &Partition, isolation: IsolationLevel) -> Vec<FetchedReco
 pub fn read_from(partition: &Partition, from: Offset, isolation: IsolationLevel) -> Vec<FetchedRecord> {
     let options = ReadOptions::new().isolation_level(isolation);
     let text = |bytes: Option<&[u8]>| bytes.map(|bytes| String::from_utf8_lossy(bytes).into_owned());
-    let (mut records, mut next) = (Vec::new(), from);
+    let mut records = Vec::new();
+    let mut next = from;
     loop {
         let fetched = partition.try_read(next, options).unwrap();
-        records.extend(fetched.records().map(|r| (r.offset().0, text(r.key()), text(r.value()))));
+        for record in fetched.records() {
+            records.push((record.offset().0, text(record.key()), text(record.value())));
+        }
         if fetched.next_offset() <= next {
             return records;
         }

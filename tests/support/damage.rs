@@ -20,7 +20,8 @@ pub enum Damage {
 
 impl Damage {
     pub fn apply(self, storage: &MemoryStorage, path: impl AsRef<Path>) {
-        let (path, bytes) = (path.as_ref(), storage.contents(&path).unwrap().to_vec());
+        let path = path.as_ref();
+        let bytes = storage.contents(path).unwrap().to_vec();
         match self {
             Self::Delete => storage.remove(path).unwrap(),
             Self::Empty => storage.set_contents(path, &[]).unwrap(),

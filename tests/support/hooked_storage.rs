@@ -91,7 +91,10 @@ impl HookedStorage {
 
     fn run_hook(&self, point: HookPoint, path: &Path) -> io::Result<()> {
         let hook = self.hooks.lock().unwrap().get(&point).cloned();
-        hook.map_or(Ok(()), |hook| hook(path))
+        match hook {
+            Some(hook) => hook(path),
+            None => Ok(()),
+        }
     }
 
     fn wrap_file(&self, path: &Path, file: Arc<dyn StorageFile>) -> Arc<dyn StorageFile> {

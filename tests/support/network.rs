@@ -57,7 +57,11 @@ impl Network {
     /// Returns a frame that has arrived at `node`, and its sender.
     pub fn receive(&mut self, node: u32, now: MonotonicTime) -> Option<(u32, Frame)> {
         let first = self.inboxes.get_mut(&node)?.first_entry()?;
-        (first.key().0 <= now).then(|| first.remove())
+        let (arrival, _) = *first.key();
+        if arrival > now {
+            return None;
+        }
+        Some(first.remove())
     }
 
     pub fn next_arrival(&self, node: u32) -> Option<MonotonicTime> {

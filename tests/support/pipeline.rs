@@ -28,8 +28,10 @@ impl Pipeline {
         log.create_topic("input", config.clone().partitions(2)).unwrap();
         log.create_topic("copied", config.clone()).unwrap();
         log.create_topic("last", config.cleanup_policy(CleanupPolicy::Compact)).unwrap();
-        let [counter, copier] = ["counter", "copier"].map(|id| log.transactional_producer(id).open().unwrap());
-        let [input, audit] = ["copier", "audit"].map(|id| log.consumer(id).assign([("input", 0)]).open().unwrap());
+        let counter = log.transactional_producer("counter").open().unwrap();
+        let copier = log.transactional_producer("copier").open().unwrap();
+        let input = log.consumer("copier").assign([("input", 0)]).open().unwrap();
+        let audit = log.consumer("audit").assign([("input", 0)]).open().unwrap();
         Self { log: log.clone(), counter, copier, input, audit, count: 0 }
     }
 
@@ -76,10 +78,12 @@ pub(crate) fn check_restored(log: &Log) -> usize {
     for id in ["counter", "copier"] {
         log.transactional_producer(id).open().unwrap();
     }
-    let [copier, audit] = ["copier", "audit"].map(|group| {
+    let committed_offset = |group: &str| {
         let offsets = log.describe_group(group).map(|group| group.offsets).unwrap_or_default();
         offsets.first().map_or(Offset::ZERO, |offset| offset.committed.offset)
-    });
+    };
+    let copier = committed_offset("copier");
+    let audit = committed_offset("audit");
     assert!(copier.max(audit) <= end, "offsets {copier} and {audit} are ahead of {end}");
     let input = values_below(log, "input", 0, Offset::MAX);
     assert_eq!(input, numbers(0..input.len()));
@@ -96,7 +100,8 @@ pub(crate) fn numbers(range: std::ops::Range<usize>) -> Vec<String> {
 /// Returns the committed values below `end`.
 pub(crate) fn values_below(log: &Log, topic: &str, index: u32, end: Offset) -> Vec<String> {
     let partition = log.partition(topic, index).unwrap();
-    let (mut values, mut offset) = (Vec::new(), partition.log_start_offset());
+    let mut values = Vec::new();
+    let mut offset = partition.log_start_offset();
     while offset < partition.last_stable_offset() {
         let fetched = partition.read(offset, ReadOptions::new()).unwrap();
         let records = fetched.records().filter(|record| record.offset() < end);
@@ -108,7 +113,8 @@ pub(crate) fn values_below(log: &Log, topic: &str, index: u32, end: Offset) -> V
 
 /// Reads committed values, at least up to the current last stable offset.
 pub(crate) fn read_values(partition: &mut ReadOnlyPartition, max_bytes: usize) -> taffrail::Result<Vec<String>> {
-    let (mut values, end) = (Vec::new(), partition.status()?.last_stable_offset);
+    let mut values = Vec::new();
+    let end = partition.status()?.last_stable_offset;
     loop {
         let fetched = partition.read(ReadOptions::new().max_bytes(max_bytes))?;
         values.extend(fetched.records().map(|record| record.value_str().unwrap().to_owned()));

@@ -2,7 +2,8 @@
 
 /// Returns the digest of `bytes` in hexadecimal.
 pub(crate) fn hex(bytes: &[u8]) -> String {
-    let (constants, mut state) = (fractions::<64>(f64::cbrt), fractions::<8>(f64::sqrt));
+    let constants = fractions::<64>(f64::cbrt);
+    let mut state = fractions::<8>(f64::sqrt);
     let mut padded = bytes.to_vec();
     padded.push(0x80);
     padded.resize((padded.len() + 8).next_multiple_of(64) - 8, 0);
@@ -24,14 +25,16 @@ fn fractions<const N: usize>(root: fn(f64) -> f64) -> [u32; N] {
 fn compress(state: &mut [u32], block: &[u8; 64], constants: &[u32]) {
     let mut words: Vec<u32> = block.as_chunks::<4>().0.iter().map(|word| u32::from_be_bytes(*word)).collect();
     for index in 16..64 {
-        let (w15, w2) = (words[index - 15], words[index - 2]);
+        let w15 = words[index - 15];
+        let w2 = words[index - 2];
         let sigma0 = w15.rotate_right(7) ^ w15.rotate_right(18) ^ (w15 >> 3);
         let sigma1 = w2.rotate_right(17) ^ w2.rotate_right(19) ^ (w2 >> 10);
         words.push(words[index - 16].wrapping_add(sigma0).wrapping_add(words[index - 7]).wrapping_add(sigma1));
     }
     let mut work = state.to_vec();
     for (word, constant) in words.iter().zip(constants) {
-        let (a, e) = (work[0], work[4]);
+        let a = work[0];
+        let e = work[4];
         let sum1 = e.rotate_right(6) ^ e.rotate_right(11) ^ e.rotate_right(25);
         let choice = (e & work[5]) ^ (!e & work[6]);
         let temp1 = [work[7], sum1, choice, *constant, *word].into_iter().fold(0, u32::wrapping_add);

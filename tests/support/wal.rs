@@ -48,7 +48,8 @@ pub fn append(partition: &Partition, record_count: u64, value: &str) -> Offset {
 
 /// Appends a batch without waiting for it to become durable.
 pub fn append_unsynced(partition: &Partition, record_count: u64, value: &str) {
-    drop(partition.append(&mut batch(record_count, value)).unwrap());
+    // The handle is needed only to wait for the append.
+    let _ = partition.append(&mut batch(record_count, value)).unwrap();
 }
 
 /// Encodes a one-record batch as a leader would send it to a follower.
@@ -67,11 +68,13 @@ pub fn append_as_follower(partition: &Partition, bytes: &[u8]) -> Result<()> {
 /// Reads from `from` up to `limit`. Returns the offset and value of each record, and the next fetch offset.
 pub fn read_from(partition: &Partition, from: Offset, limit: ReadLimit) -> Result<(Vec<(u64, String)>, Offset)> {
     let options = ReadOptions::new().isolation_level(IsolationLevel::ReadUncommitted).up_to(limit);
-    let (mut records, mut offset) = (Vec::new(), from);
+    let mut records = Vec::new();
+    let mut offset = from;
     loop {
         let fetched = partition.try_read(offset, options)?;
-        let text = |value: Option<&str>| value.unwrap().to_owned();
-        records.extend(fetched.records().map(|record| (record.offset().0, text(record.value_str()))));
+        for record in fetched.records() {
+            records.push((record.offset().0, record.value_str().unwrap().to_owned()));
+        }
         if fetched.next_offset() == offset {
             return Ok((records, offset));
         }
