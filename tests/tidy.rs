@@ -88,7 +88,8 @@ impl Source {
 
 fn sources() -> Vec<Source> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    let (mut sources, mut pending) = (Vec::new(), vec![root.clone()]);
+    let mut sources = Vec::new();
+    let mut pending = vec![root.clone()];
     while let Some(path) = pending.pop() {
         if path.is_dir() {
             pending.extend(fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()));
@@ -133,7 +134,9 @@ fn is_identifier_char(c: char) -> bool {
 
 /// Returns every path of two or more segments in `code`. `a::{b, c}` yields `a::b` and `a::c`.
 fn paths(mut code: &str) -> Vec<Vec<&str>> {
-    let (mut paths, mut path, mut group_prefixes) = (Vec::new(), Vec::new(), Vec::new());
+    let mut paths = Vec::new();
+    let mut path = Vec::new();
+    let mut group_prefixes = Vec::new();
     while let Some(first) = code.chars().next() {
         let length = code.find(|c| !is_identifier_char(c)).unwrap_or(code.len());
         let (token, rest) = code.split_at(length.max(first.len_utf8()));
@@ -174,9 +177,15 @@ fn cyclic_imports(sources: &[Source]) -> Vec<String> {
         }
     }
     let is_reachable = |start: &String, goal: &String| {
-        let (mut seen, mut pending) = (BTreeSet::new(), vec![start]);
+        let mut seen = BTreeSet::new();
+        let mut pending = vec![start];
         while let Some(module) = pending.pop() {
-            pending.extend(edges.keys().filter(|(from, to)| from == module && seen.insert(to)).map(|(_, to)| to));
+            for (_, to) in edges.keys().filter(|(from, _)| from == module) {
+                let is_new = seen.insert(to);
+                if is_new {
+                    pending.push(to);
+                }
+            }
         }
         seen.contains(goal)
     };

@@ -18,11 +18,13 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// The follower is stopped while the leader appends `records` records of 1 KiB. The time to catch up includes the
 /// follower's registration.
 pub(crate) fn replica_lag(directory: &Path, records: u32) -> Result<Costs> {
-    let (config, network) = (ClusterConfig::new("growth", [LEADER]), InProcessNetwork::new());
+    let config = ClusterConfig::new("growth", [LEADER]);
+    let network = InProcessNetwork::new();
     let path = |id| directory.join(format!("node-{id}"));
     let open = |id| Log::builder(path(id)).cluster(id, config.clone(), network.join(id)).open();
     Log::format(path(LEADER), LEADER, &config)?;
-    let (leader, follower) = (open(LEADER)?, open(FOLLOWER)?);
+    let leader = open(LEADER)?;
+    let follower = open(FOLLOWER)?;
     leader.wait_for_nodes(2, TIMEOUT)?;
     leader.create_topic(TOPIC, TopicConfig::new().replication_factor(2).min_insync_replicas(1))?;
     follower.close()?;
@@ -37,7 +39,9 @@ pub(crate) fn replica_lag(directory: &Path, records: u32) -> Result<Costs> {
             // yet.
             evict(directory)?;
         }
-        let (end, follower, started) = (leader.partition(TOPIC, 0)?.log_end_offset(), open(FOLLOWER)?, Instant::now());
+        let end = leader.partition(TOPIC, 0)?.log_end_offset();
+        let follower = open(FOLLOWER)?;
+        let started = Instant::now();
         while !follower.partition(TOPIC, 0).is_ok_and(|replica| replica.log_end_offset() == end) {
             if started.elapsed() > TIMEOUT {
                 return Err("the follower did not catch up".into());

@@ -122,7 +122,8 @@ pub(crate) fn groups(directory: &Path, count: u32) -> Result<Costs> {
 /// the heartbeat interval.
 pub(crate) fn consumers(directory: &Path, count: u32) -> Result<Costs> {
     let (log, clock) = create(directory, 1)?;
-    let (step, mut consumers) = (HEARTBEAT_INTERVAL / count, Vec::new());
+    let step = HEARTBEAT_INTERVAL / count;
+    let mut consumers = Vec::new();
     for group in 0..count {
         consumers.push(join(&log, format!("group-{group}"))?);
         time_tick(&log, &clock, step)?;

@@ -45,7 +45,8 @@ const SWEEPS: &[(&str, u32, Measure)] = &[
 ];
 
 fn main() -> Result<()> {
-    let (mut size_count, mut selected) = (4, Vec::new());
+    let mut size_count = 4;
+    let mut selected = Vec::new();
     let mut arguments = std::env::args().skip(1);
     while let Some(argument) = arguments.next() {
         match argument.as_str() {
@@ -78,7 +79,8 @@ fn print_table(name: &str, sizes: &[u32], columns: &[Costs]) {
     }
     println!("   factor");
     for (row, (operation, _)) in columns[0].iter().enumerate() {
-        let (mut lowest, mut factor) = (f64::INFINITY, 1.0_f64);
+        let mut lowest = f64::INFINITY;
+        let mut factor = 1.0_f64;
         print!("  {operation:<44}");
         for seconds in columns.iter().map(|column| column[row].1) {
             print!("{:>11}", format_time(seconds));

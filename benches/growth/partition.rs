@@ -51,7 +51,8 @@ impl<'a> Fixture<'a> {
     }
 
     fn batch(&self) -> taffrail::Result<BatchBuilder> {
-        let (mut batch, end) = (BatchBuilder::new(), self.partition.log_end_offset());
+        let mut batch = BatchBuilder::new();
+        let end = self.partition.log_end_offset();
         batch.push(&Record::new(&[0; 64]).key(&end.0.to_be_bytes()).timestamp(timestamp_of(end)))?;
         Ok(batch)
     }
@@ -62,8 +63,10 @@ impl<'a> Fixture<'a> {
 
     /// Appends a record and a marker, and returns the record's offset.
     fn transaction(&mut self, result: TransactionResult) -> taffrail::Result<Offset> {
-        let (mut batch, offset) = (self.batch()?, self.partition.log_end_offset());
-        let (producer_id, producer_epoch) = (ProducerId(1), ProducerEpoch(0));
+        let mut batch = self.batch()?;
+        let offset = self.partition.log_end_offset();
+        let producer_id = ProducerId(1);
+        let producer_epoch = ProducerEpoch(0);
         batch.producer(producer_id, producer_epoch, self.sequence);
         batch.transactional(true);
         self.sequence.0 += 1;
@@ -236,7 +239,8 @@ pub(crate) fn unreplicated_transactions(directory: &Path, count: u32) -> Result<
 pub(crate) fn leader_epochs(directory: &Path, count: u32) -> Result<Costs> {
     let log = Fixture::new(directory, PartitionConfig::new())?;
     let append = |epoch: u32| {
-        let (mut batch, epoch) = (log.batch()?, LeaderEpoch(epoch.cast_signed()));
+        let mut batch = log.batch()?;
+        let epoch = LeaderEpoch(epoch.cast_signed());
         batch.base_offset(log.partition.log_end_offset());
         batch.leader_epoch(epoch);
         log.partition.append_as_follower(batch.encode()?, epoch).map(drop)

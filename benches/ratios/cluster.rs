@@ -39,7 +39,8 @@ struct Cluster {
 impl Cluster {
     /// Starts the nodes, creates the topic, and commits one record to each partition.
     fn start(directory: &Path, partitions: u32) -> Self {
-        let (config, network) = (ClusterConfig::new("ratios", [VOTER]), InProcessNetwork::new());
+        let config = ClusterConfig::new("ratios", [VOTER]);
+        let network = InProcessNetwork::new();
         let path = |id| directory.join(format!("node-{id}"));
         Log::format(path(VOTER), VOTER, &config).expect("failed to format the voter");
         let open = |id| Log::builder(path(id)).cluster(id, config.clone(), network.join(id)).open();
@@ -112,7 +113,8 @@ pub(crate) fn raw_round_trips(directory: &Path, records: usize) -> Workload {
     Box::new(move || {
         let [mut leader, mut follower] =
             paths.each_ref().map(|path| File::create_new(path).expect("failed to create the file"));
-        let ((request_sender, requests), (response_sender, responses)) = (mpsc::channel::<Vec<u8>>(), mpsc::channel());
+        let (request_sender, requests) = mpsc::channel::<Vec<u8>>();
+        let (response_sender, responses) = mpsc::channel();
         let thread = std::thread::spawn(move || {
             for block in requests {
                 follower.write_all(&block).expect("failed to write the file");
@@ -148,7 +150,8 @@ pub(crate) fn idle_summary(duration: Duration) -> String {
     }
     // Lets the followers learn the final high watermarks.
     std::thread::sleep(Duration::from_secs(1));
-    let (started, before) = (Instant::now(), cpu_seconds());
+    let started = Instant::now();
+    let before = cpu_seconds();
     std::thread::sleep(duration);
     let percent = 100.0 * (cpu_seconds() - before) / started.elapsed().as_secs_f64();
     cluster.assert_fully_replicated();

@@ -72,7 +72,8 @@ fn create_partition(path: &Path, records: usize) -> Partition {
 
 /// Reads and checksums a file of `bytes` bytes, writes every other block to a new file, and syncs it.
 pub(crate) fn baseline(directory: &Path, bytes: u64) -> Workload {
-    let (from, to) = (directory.join("raw-from"), directory.join("raw-to"));
+    let from = directory.join("raw-from");
+    let to = directory.join("raw-to");
     let blocks = usize::try_from(bytes).expect("value out of range").div_ceil(BLOCK_BYTES);
     let mut file = File::create_new(&from).expect("failed to create the file");
     for index in 0..blocks {

@@ -96,7 +96,9 @@ struct Scanner {
 impl Scanner {
     fn start(partition: &Partition, end: Offset, raw_path: &Path, background: Background) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
-        let (stopped, partition, raw_path) = (Arc::clone(&stop), partition.clone(), raw_path.to_owned());
+        let stopped = Arc::clone(&stop);
+        let partition = partition.clone();
+        let raw_path = raw_path.to_owned();
         let thread = match background {
             Background::Scan => Some(std::thread::spawn(move || scan(&partition, end, &stopped))),
             Background::RawScan => Some(std::thread::spawn(move || scan_raw(&raw_path, &stopped))),

@@ -45,7 +45,8 @@ fn run(path: &Path, partitions: u32, flushes: usize, records_per_flush: usize) -
         }
         producer.flush().expect("failed to flush the producer");
     }
-    let (written_before, started) = (written_bytes(), Instant::now());
+    let written_before = written_bytes();
+    let started = Instant::now();
     for flush in 0..flushes {
         for index in flush * records_per_flush..(flush + 1) * records_per_flush {
             let record = Record::new(source.next_record()).key(&keys[scatter(index, KEYS)]);
@@ -88,7 +89,9 @@ pub(crate) fn baseline(directory: &Path, files: usize, flushes: usize) -> Worklo
         fs::create_dir(&directory).expect("failed to create the directory");
         let create = |name: String| File::create_new(directory.join(name)).expect("failed to create the file");
         let mut handles: Vec<_> = (0..files).map(|index| (create(index.to_string()), Vec::new())).collect();
-        let (journal, mut position, mut entries) = (create("journal".to_owned()), 0, Vec::new());
+        let journal = create("journal".to_owned());
+        let mut position = 0;
+        let mut entries = Vec::new();
         journal.sync_all().expect("failed to sync the journal");
         let started = Instant::now();
         for flush in 0..flushes {

@@ -55,9 +55,11 @@ pub(crate) fn read(log: Log, records: usize, client: ClientKind) -> Workload {
                 let consumer = log.consumer(format!("{GROUP}-{rounds}")).subscribe([TOPIC]).open();
                 let mut consumer = consumer.expect("failed to open the consumer");
                 // The first poll joins the group and is not timed.
-                let (mut count, mut sum) = (0, 0);
+                let mut count = 0;
+                let mut sum = 0;
                 consume(&consumer.poll(Duration::from_secs(10)).expect("failed to poll"), &mut count, &mut sum);
-                let (untimed, started) = (count, Instant::now());
+                let untimed = count;
+                let started = Instant::now();
                 while count < records {
                     consume(&consumer.poll(Duration::from_secs(10)).expect("failed to poll"), &mut count, &mut sum);
                 }
@@ -69,7 +71,8 @@ pub(crate) fn read(log: Log, records: usize, client: ClientKind) -> Workload {
             }
             ClientKind::Reader => {
                 let mut reader = log.reader().topics([TOPIC]).open().expect("failed to open the reader");
-                let (mut count, mut sum) = (0, 0);
+                let mut count = 0;
+                let mut sum = 0;
                 let started = Instant::now();
                 while count < records {
                     consume(&reader.poll(Duration::from_secs(10)).expect("failed to poll"), &mut count, &mut sum);

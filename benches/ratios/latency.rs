@@ -44,9 +44,11 @@ fn measure(path: &Path, config: TopicConfig, seconds: u32) -> Vec<Duration> {
     log.create_topic(TOPIC, config).expect("failed to create the topic");
     let producer = log.producer().open().expect("failed to open the producer");
     let mut consumer = log.consumer("latency").subscribe([TOPIC]).open().expect("failed to open the consumer");
-    let (count, started) = (WARM_UP_RECORDS + seconds * RECORDS_PER_SECOND, Instant::now());
+    let count = WARM_UP_RECORDS + seconds * RECORDS_PER_SECOND;
+    let started = Instant::now();
     let send_time = |index| started + Duration::from_secs(1) * index / RECORDS_PER_SECOND;
-    let (mut received, mut latencies) = (0, Vec::new());
+    let mut received = 0;
+    let mut latencies = Vec::new();
     std::thread::scope(|scope| {
         scope.spawn(|| {
             for index in 0..count {

@@ -42,7 +42,8 @@ impl Row {
         let mut comparison = (self.prepare)();
         (comparison.subject)();
         (comparison.baseline)();
-        let (mut rounds, started) = (Vec::new(), Instant::now());
+        let mut rounds = Vec::new();
+        let started = Instant::now();
         for round in 0..arguments.full_or_quick(self.rounds.0, self.rounds.1) {
             let (subject, baseline) = if round % 2 == 0 {
                 let subject = (comparison.subject)();
@@ -112,6 +113,7 @@ impl Measurement {
 /// Returns the quantile at `fraction`, using linear interpolation.
 fn quantile(sorted: &[f64], fraction: f64) -> f64 {
     let rank = fraction * (sorted.len() - 1) as f64;
-    let (below, above) = (sorted[rank.floor() as usize], sorted[rank.ceil() as usize]);
+    let below = sorted[rank.floor() as usize];
+    let above = sorted[rank.ceil() as usize];
     below + (above - below) * rank.fract()
 }

@@ -141,7 +141,8 @@ pub(crate) fn time_concurrently<W: FnOnce() + Send>(threads: usize, prepare: imp
     let ready = Barrier::new(threads + 1);
     std::thread::scope(|scope| {
         for thread in 0..threads {
-            let (work, ready) = (prepare(thread), &ready);
+            let work = prepare(thread);
+            let ready = &ready;
             scope.spawn(move || {
                 ready.wait();
                 work();

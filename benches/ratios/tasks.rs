@@ -21,7 +21,8 @@ fn open_log(directory: &Path) -> Log {
 }
 
 fn start_service(directory: &Path) -> (Runtime, AsyncProducer, Log) {
-    let (runtime, log) = (Runtime::new().expect("failed to start the runtime"), open_log(directory));
+    let runtime = Runtime::new().expect("failed to start the runtime");
+    let log = open_log(directory);
     let producer = runtime.block_on(log.producer().open_async()).expect("failed to open the producer");
     (runtime, producer, log)
 }
@@ -46,7 +47,9 @@ async fn publish(producer: &AsyncProducer, tasks: usize, rounds: usize, mut on_f
 pub(crate) fn subject(directory: &Path, rounds: usize) -> Workload {
     let (runtime, producer, log) = start_service(directory);
     Box::new(move || {
-        let (_log, started) = (&log, Instant::now());
+        // Moves the log into the closure, so that it stays open.
+        let _log = &log;
+        let started = Instant::now();
         runtime.block_on(publish(&producer, TASKS, rounds, || {}));
         started.elapsed()
     })
@@ -57,7 +60,9 @@ pub(crate) fn baseline(directory: &Path, rounds: usize) -> Workload {
     let log = open_log(directory);
     let producer = log.producer().open().expect("failed to open the producer");
     Box::new(move || {
-        let (_log, started) = (&log, Instant::now());
+        // Moves the log into the closure, so that it stays open.
+        let _log = &log;
+        let started = Instant::now();
         for _ in 0..rounds {
             for _ in 0..TASKS {
                 producer.send(TOPIC, Record::new(&VALUE)).expect("failed to send a record");

@@ -67,7 +67,8 @@ pub(crate) fn plain(directory: &Path, count: usize) -> Workload {
     let mut source = RecordSource::new(RECORD_BYTES);
     Box::new(move || {
         let log = Log::open(&path).expect("failed to open the log");
-        drop(prepare(&log, Durability::Os));
+        let transactional_producer = prepare(&log, Durability::Os);
+        drop(transactional_producer);
         let producer = log.producer().open().expect("failed to open the producer");
         let started = Instant::now();
         for _ in 0..count {

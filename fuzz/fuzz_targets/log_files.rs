@@ -117,7 +117,8 @@ fuzz_target!(|data: &[u8]| {
             let partition = log
                 .partition(name, u32::try_from(index).expect("the value is within limits"))
                 .expect("the partition should be open");
-            drop(partition.try_read(Offset(0), ReadOptions::new()));
+            // The read may fail, but it must not panic.
+            let _ = partition.try_read(Offset(0), ReadOptions::new());
         }
     }
     log.close().expect("close failed");

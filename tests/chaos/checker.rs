@@ -85,7 +85,8 @@ struct FinalLog {
 
 /// Checks a history of (node id, event) pairs.
 pub(crate) fn check(history: &[(u32, Event)]) -> Report {
-    let (mut log, mut report) = (FinalLog::default(), Report::default());
+    let mut log = FinalLog::default();
+    let mut report = Report::default();
     for &(_, event) in history {
         if let Event::FinalRead { partition, offset, id, transaction } = event {
             let is_last = log.ids.range((partition, offset)..(partition + 1, 0)).next().is_none();
@@ -104,7 +105,9 @@ pub(crate) fn check(history: &[(u32, Event)]) -> Report {
 
 /// A record must follow the earlier records of its producer, and all records that were acknowledged before it was sent.
 fn check_producers(history: &[(u32, Event)], log: &FinalLog, report: &mut Report) {
-    let (mut sent, mut last_sent, mut last_acknowledged) = (BTreeSet::new(), BTreeMap::new(), BTreeMap::new());
+    let mut sent = BTreeSet::new();
+    let mut last_sent = BTreeMap::new();
+    let mut last_acknowledged = BTreeMap::new();
     for &(node, event) in history {
         match event {
             Event::Listening { .. } => last_sent.retain(|&(sender, _), _| sender != node),
@@ -131,11 +134,15 @@ fn check_producers(history: &[(u32, Event)], log: &FinalLog, report: &mut Report
 
 /// A record that is sent on an isolated node must not be acknowledged before that node is reconnected.
 fn check_isolation(history: &[(u32, Event)], report: &mut Report) {
-    let (mut isolated, mut sent_in_isolation) = (None, BTreeSet::new());
+    let mut isolated = None;
+    let mut sent_in_isolation = BTreeSet::new();
     for &(node, event) in history {
         match event {
             Event::Isolated { node } => isolated = Some(node),
-            Event::Reconnected => (isolated, sent_in_isolation) = (None, BTreeSet::new()),
+            Event::Reconnected => {
+                isolated = None;
+                sent_in_isolation = BTreeSet::new();
+            }
             Event::Sending { id, .. } if isolated == Some(node) => {
                 sent_in_isolation.insert(id);
             }
@@ -152,7 +159,8 @@ fn check_group(history: &[(u32, Event)], log: &FinalLog, report: &mut Report) {
     // Maps (node, partition) to the lowest offset that the node's member may read next, and whether the member has read
     // from the partition since it was assigned.
     let mut positions = BTreeMap::new();
-    let (mut committed, mut polled) = (BTreeMap::new(), BTreeSet::new());
+    let mut committed = BTreeMap::new();
+    let mut polled = BTreeSet::new();
     for &(node, event) in history {
         match event {
             Event::Listening { .. } => positions.retain(|&(member, _), _| member != node),
@@ -187,7 +195,8 @@ fn check_group(history: &[(u32, Event)], log: &FinalLog, report: &mut Report) {
 
 /// Each output partition must be a copy of its input partition, and consist of whole, committed transactions.
 fn check_pipeline(history: &[(u32, Event)], log: &FinalLog, report: &mut Report) {
-    let (mut may_be_committed, mut last_copied) = (BTreeSet::new(), BTreeMap::new());
+    let mut may_be_committed = BTreeSet::new();
+    let mut last_copied = BTreeMap::new();
     for &(_, event) in history {
         match event {
             Event::Committing { transaction, records } => {
@@ -224,7 +233,8 @@ fn track_highest_offset(offsets: &mut BTreeMap<u32, u64>, partition: u32, offset
 #[test]
 fn each_anomaly_is_detected() {
     let read = |partition, offset, id| Event::FinalRead { partition, offset, id, transaction: partition.into() };
-    let (output, transaction) = (PARTITIONS, PARTITIONS.into());
+    let output = PARTITIONS;
+    let transaction = PARTITIONS.into();
     let valid = [
         Event::Reconnected,
         Event::Sending { partition: 0, id: 1 },

@@ -158,7 +158,8 @@ impl Context {
             pending.retain(|&(id, ref delivery)| {
                 match delivery.try_wait() {
                     Some(Ok(metadata)) => {
-                        let (partition, offset) = (metadata.partition, metadata.offset.0);
+                        let partition = metadata.partition;
+                        let offset = metadata.offset.0;
                         self.recorder.record(Event::Acknowledged { partition, offset, id });
                     }
                     Some(Err(error)) => self.on_error("delivery", &error),
@@ -230,7 +231,8 @@ impl Context {
         records: &ConsumerRecords,
         should_commit: bool,
     ) -> Result<()> {
-        let (open, transaction) = (producer.begin()?, self.new_id());
+        let open = producer.begin()?;
+        let transaction = self.new_id();
         let mut deliveries = Vec::new();
         for (_, id, _) in decode(records) {
             let value = format!("{id} {transaction}");

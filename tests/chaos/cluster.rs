@@ -83,7 +83,8 @@ impl Cluster {
 
     /// Lets the consumers finish, reads all records and checks the history.
     pub(crate) fn finish(&mut self) -> Report {
-        let (mut clients, started) = (self.clients.take().unwrap(), Instant::now());
+        let mut clients = self.clients.take().unwrap();
+        let started = Instant::now();
         clients.stop_producer();
         for node in SERVERS {
             self.command(node, "stop-producer");
@@ -117,7 +118,8 @@ impl Cluster {
     pub(crate) fn spawn(&mut self, node: u32) {
         self.history.recorder().note(format_args!("starting node {node}"));
         self.started_processes += 1;
-        let (ports, started) = (NODES.map(|to| self.proxies[&(node, to)].port()), Instant::now());
+        let ports = NODES.map(|to| self.proxies[&(node, to)].port());
+        let started = Instant::now();
         let process = NodeProcess::spawn(self.root.path(), node, self.started_processes, &ports, &self.history);
         self.processes.insert(node, process);
         let mut listening_port = None;
@@ -191,7 +193,8 @@ impl Cluster {
 
     /// Waits until every input partition has acknowledged a new record from each of `nodes`.
     pub(crate) fn wait_for_writes(&mut self, nodes: &[u32]) {
-        let (mut sent, mut written) = (BTreeSet::new(), BTreeSet::new());
+        let mut sent = BTreeSet::new();
+        let mut written = BTreeSet::new();
         self.wait_for_event(&format!("nodes {nodes:?} can write to all partitions"), Instant::now(), |node, event| {
             match event {
                 Event::Sending { id, .. } if nodes.contains(&node) => sent.insert(id),
@@ -305,6 +308,7 @@ impl Drop for Cluster {
             self.root.disable_cleanup(true);
             self.print_diagnostics();
         }
-        drop(self.log.clone().close());
+        // A panic here would abort a test that is already failing.
+        let _ = self.log.clone().close();
     }
 }

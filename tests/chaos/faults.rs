@@ -74,7 +74,8 @@ pub(crate) struct Round {
 /// Returns an endless sequence of rounds, in cycles that each inject every fault once. A fault that has a target node
 /// hits the active controller in every other cycle, and is brief in every third.
 pub(crate) fn schedule(seed: u64) -> impl Iterator<Item = Round> {
-    let (mut rng, mut faults) = (Rng::with_seed(seed), Fault::ALL.to_vec());
+    let mut rng = Rng::with_seed(seed);
+    let mut faults = Fault::ALL.to_vec();
     if let Ok(name) = std::env::var("CHAOS_FAULT") {
         faults.retain(|fault| format!("{fault:?}") == name);
         assert!(!faults.is_empty(), "CHAOS_FAULT must be one of {:?}", Fault::ALL);
@@ -94,7 +95,9 @@ pub(crate) fn schedule(seed: u64) -> impl Iterator<Item = Round> {
 impl Round {
     /// Injects the fault, ends it, and waits until the cluster has recovered.
     pub(crate) fn run(&self, cluster: &mut Cluster) {
-        let (rng, controller, mut servers) = (&mut Rng::with_seed(self.seed), cluster.controller(), SERVERS);
+        let rng = &mut Rng::with_seed(self.seed);
+        let controller = cluster.controller();
+        let mut servers = SERVERS;
         rng.shuffle(&mut servers);
         let target = servers.into_iter().find(|node| (*node == controller) == self.targets_controller).unwrap();
         let broken = if rng.bool() { Link::Stalled } else { Link::Rejecting };
@@ -113,7 +116,8 @@ impl Round {
                 cluster.signal(target, Signal::CONT);
             }
             Fault::Isolate | Fault::BlockInbound | Fault::BlockOutbound => {
-                let (inbound, outbound) = (self.fault != Fault::BlockOutbound, self.fault != Fault::BlockInbound);
+                let inbound = self.fault != Fault::BlockOutbound;
+                let outbound = self.fault != Fault::BlockInbound;
                 cluster.set_links(broken, |from, to| (inbound && to == target) || (outbound && from == target));
                 cluster.history.recorder().record(Event::Isolated { node: target });
                 self.wait_during_fault(cluster, target, rng);
@@ -123,7 +127,8 @@ impl Round {
             Fault::FlipBit => self.corrupt_replica(cluster, target, rng),
             Fault::RollingRestart => restart_gracefully(cluster, servers),
             Fault::CutLink => {
-                let (peer, is_two_way) = (servers.into_iter().rfind(|node| *node != target).unwrap(), rng.bool());
+                let peer = servers.into_iter().rfind(|node| *node != target).unwrap();
+                let is_two_way = rng.bool();
                 cluster.set_links(broken, |from, to| {
                     (from, to) == (target, peer) || (is_two_way && (to, from) == (target, peer))
                 });
@@ -161,7 +166,8 @@ impl Round {
             cluster.kill(&[target]);
         }
         let (topic, partition) = loop {
-            let (topic, partition) = (rng.choice(TOPICS).unwrap(), rng.u32(..PARTITIONS));
+            let topic = rng.choice(TOPICS).unwrap();
+            let partition = rng.u32(..PARTITIONS);
             if flip_bit(cluster, target, &format!("{topic}-{partition}"), rng).is_some() {
                 break (topic, partition);
             }
@@ -188,9 +194,12 @@ fn flip_bit(cluster: &Cluster, node: u32, partition: &str, rng: &mut Rng) -> Opt
     let mut segments: Vec<_> = paths.filter(|path| path.extension().is_some_and(|suffix| suffix == "log")).collect();
     segments.sort();
     let path = rng.choice(segments)?;
-    let (file, bytes) = (File::options().write(true).open(&path).ok()?, fs::read(&path).ok()?);
+    let file = File::options().write(true).open(&path).ok()?;
+    let bytes = fs::read(&path).ok()?;
     // Exclude the zero-filled preallocation at the end of the file.
-    let (position, bit) = (rng.usize(..=bytes.iter().rposition(|byte| *byte != 0)?), rng.u8(..8));
+    let last_nonzero = bytes.iter().rposition(|byte| *byte != 0)?;
+    let position = rng.usize(..=last_nonzero);
+    let bit = rng.u8(..8);
     cluster.history.recorder().note(format_args!("flipping bit {bit} of byte {position} in {}", path.display()));
     file.write_all_at(&[bytes[position] ^ (1 << bit)], position as u64).unwrap();
     Some(())

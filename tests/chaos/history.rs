@@ -111,9 +111,11 @@ pub(crate) struct History {
 
 impl History {
     pub(crate) fn create(path: &Path, node: u32) -> Self {
-        let ((reader, writer), mut file) = (io::pipe().unwrap(), File::create(path).unwrap());
+        let (reader, writer) = io::pipe().unwrap();
+        let mut file = File::create(path).unwrap();
         let history = Self { recorder: Recorder { node, pipe: Arc::new(writer) }, entries: Arc::default() };
-        let (entries, started) = (Arc::clone(&history.entries), Instant::now());
+        let entries = Arc::clone(&history.entries);
+        let started = Instant::now();
         std::thread::spawn(move || {
             for line in BufReader::new(reader).lines().map(Result::unwrap) {
                 file.write_all(format!("{:.3} {line}\n", started.elapsed().as_secs_f64()).as_bytes()).unwrap();

@@ -56,9 +56,11 @@ use support::env_count;
 #[test]
 fn faults_lose_duplicate_and_reorder_nothing() {
     node::run_if_child(Acks::All);
-    let (rounds, seed) = (env_count("CHAOS_ROUNDS", 10), env_count("CHAOS_SEED", 0));
+    let rounds = env_count("CHAOS_ROUNDS", 10);
+    let seed = env_count("CHAOS_SEED", 0);
     println!("CHAOS_ROUNDS={rounds} CHAOS_SEED={seed}");
-    let (mut cluster, mut pauses) = (Cluster::start(Acks::All), Pauses::default());
+    let mut cluster = Cluster::start(Acks::All);
+    let mut pauses = Pauses::default();
     for (number, round) in (1..=rounds).zip(faults::schedule(seed)) {
         let started = Instant::now();
         cluster.history.recorder().note(format_args!("round {number}: {round:?}"));

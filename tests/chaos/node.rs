@@ -92,8 +92,9 @@ impl NodeProcess {
 
 impl Drop for NodeProcess {
     fn drop(&mut self) {
-        drop(self.0.kill());
-        drop(self.0.wait());
+        // The process may have exited already.
+        let _ = self.0.kill();
+        let _ = self.0.wait();
     }
 }
 
@@ -101,7 +102,8 @@ impl Drop for NodeProcess {
 pub(crate) fn run_if_child(acks: Acks) {
     let Some(input) = child::enter() else { return };
     let (node, process, ports): (u32, u64, Vec<u16>) = serde_json::from_str(&input).unwrap();
-    let (recorder, commands) = (Recorder::in_child(node), receive_commands());
+    let recorder = Recorder::in_child(node);
+    let commands = receive_commands();
     let panic_recorder = recorder.clone();
     std::panic::set_hook(Box::new(move |panic| {
         panic_recorder.note(panic);

@@ -36,7 +36,12 @@ impl Proxy {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let proxy = Self { port: listener.local_addr().unwrap().port(), shared: Arc::default() };
         let shared = Arc::clone(&proxy.shared);
-        thread::spawn(move || listener.incoming().flatten().for_each(|source| drop(shared.connect(source))));
+        thread::spawn(move || {
+            for source in listener.incoming().flatten() {
+                // A failure closes `source`, which is how the connecting node learns of it.
+                let _ = shared.connect(source);
+            }
+        });
         proxy
     }
 
@@ -62,8 +67,9 @@ impl Shared {
         for (from, to) in [(source.try_clone()?, destination.try_clone()?), (destination, source)] {
             let shared = Arc::clone(self);
             thread::spawn(move || {
-                drop(shared.forward(&from, &to));
-                drop(to.shutdown(Shutdown::Both));
+                // Errors are expected, because nodes are killed and links are cut.
+                let _ = shared.forward(&from, &to);
+                let _ = to.shutdown(Shutdown::Both);
             });
         }
         Ok(())

@@ -79,7 +79,9 @@ impl FaultyQuorum {
             Defect::CommitsBeforeSync => self.inner.on_synced(persist.seq),
             Defect::LeadsBeforeSync if persist.hard_state.is_some() => self.inner.on_synced(persist.seq),
             Defect::OmitsVote => persist.hard_state = None,
-            Defect::LosesEntries => drop(persist.entries.pop()),
+            Defect::LosesEntries => {
+                persist.entries.pop();
+            }
             Defect::ReordersEntries => swap_payloads(&mut persist.entries),
             Defect::TruncatesPayloads => {
                 persist.entries.iter_mut().for_each(|entry| entry.payload = entry.payload.slice(1..));
@@ -183,7 +185,8 @@ impl MetadataQuorum for FaultyQuorum {
         let mut status = self.inner.status();
         status.epoch.0 += self.epoch_skew + i32::from(self.defect == Defect::ReportsUnsyncedEpoch);
         if self.failed && self.defect == Defect::HidesStorageErrors {
-            (status.role, status.error) = (Role::Follower, None);
+            status.role = Role::Follower;
+            status.error = None;
         }
         status
     }

@@ -77,7 +77,8 @@ impl Replication for Broken {
     fn on_metadata(&mut self, metadata: &PartitionMetadata<'_>, log: &LogView<'_>, now: MonotonicTime) {
         self.active_nodes.clone_from(metadata.active_nodes);
         let without_epochs = self.active_nodes.keys().map(|id| (*id, 0)).collect();
-        let (mut metadata, mut log) = (*metadata, *log);
+        let mut metadata = *metadata;
+        let mut log = *log;
         match self.bug {
             Bug::IgnoresMinIsr => metadata.min_insync_replicas = 1,
             Bug::IgnoresNodeEpochs => metadata.active_nodes = &without_epochs,

@@ -72,7 +72,8 @@ fn suite_rejects_delivery_to_the_wrong_node() {
 #[test]
 fn in_process_queues_are_bounded() {
     let network = InProcessNetwork::new();
-    let (sender, receiver) = (network.join(NodeId(1)), network.join(NodeId(2)));
+    let sender = network.join(NodeId(1));
+    let receiver = network.join(NodeId(2));
     let mebibytes = |count| Frame::new(vec![vec![0; 1 << 20].into(); count]);
     // A queue holds at most 4,096 frames or 256 MiB, and a frame at most 128 MiB. Draining a queue frees its space.
     for _ in 0..2 {
@@ -85,7 +86,8 @@ fn in_process_queues_are_bounded() {
 #[test]
 fn disconnected_node_neither_sends_nor_receives() {
     let network = InProcessNetwork::new();
-    let (sender, receiver) = (network.join(NodeId(1)), network.join(NodeId(2)));
+    let sender = network.join(NodeId(1));
+    let receiver = network.join(NodeId(2));
     for node in [NodeId(1), NodeId(2)] {
         network.disconnect(node);
         assert_eq!(transfer(&sender, &receiver, &vec![0].into(), 1), 0);

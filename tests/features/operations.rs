@@ -17,7 +17,8 @@ fn send(log: &Log, value: &str) -> Offset {
 
 #[test]
 fn converted_log_grows_to_three_voters_and_survives_the_loss_of_its_disk() {
-    let (cluster, config) = (TestCluster::new(0), ClusterConfig::new("test", [NodeId(1)]));
+    let cluster = TestCluster::new(0);
+    let config = ClusterConfig::new("test", [NodeId(1)]);
     cluster.kill(0);
     let builder = || {
         Log::builder(DIRECTORY).storage(cluster.storage(1).shared()).clock(cluster.clock()).background_threads(false)
@@ -50,7 +51,8 @@ fn converted_log_grows_to_three_voters_and_survives_the_loss_of_its_disk() {
 fn new_controller_runs_the_unclean_election_and_reports_the_lost_offsets() {
     let cluster = TestCluster::builder(3).voters([1, 2, 3]).start();
     cluster.create_topic("t", TopicConfig::new().partitions(3).min_insync_replicas(1).unclean_leader_election(true));
-    let (log, controller) = (cluster.log(0), cluster.controller());
+    let log = cluster.log(0);
+    let controller = cluster.controller();
     let index = (0..3).find(|index| cluster.leader("t", *index) == controller).unwrap();
     let followers = cluster.followers("t", index);
     let fail_writes = move |operation: &Operation| {

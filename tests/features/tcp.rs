@@ -108,7 +108,8 @@ fn add_raw_peer(transport: &TcpTransport) -> TcpListener {
 
 /// Connects to `transport` as `RAW_PEER_ID`, and completes the handshake.
 fn connect_raw(transport: &TcpTransport, priority: u8) -> TcpStream {
-    let (mut socket, mut response) = (dial(transport), [0; 9]);
+    let mut socket = dial(transport);
+    let mut response = [0; 9];
     socket.write_all(&handshake(RAW_PEER_ID, priority)).unwrap();
     socket.read_exact(&mut response).unwrap();
     assert_eq!(response[8], 0, "{}", transport.status());
@@ -118,7 +119,8 @@ fn connect_raw(transport: &TcpTransport, priority: u8) -> TcpStream {
 /// Accepts the control connection and the bulk connection.
 fn accept_raw(listener: &TcpListener) -> [TcpStream; 2] {
     let mut sockets = [(); 2].map(|()| {
-        let (mut socket, mut request) = (listener.accept().unwrap().0, [0; 18]);
+        let mut socket = listener.accept().unwrap().0;
+        let mut request = [0; 18];
         socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         socket.read_exact(&mut request).unwrap();
         socket.write_all(ACCEPTED).unwrap();
@@ -170,7 +172,8 @@ fn peers_are_added_moved_and_removed_at_run_time() {
     first.set_peer(NodeId(1), moved.local_addr()).unwrap();
     assert_connected(&first, &moved);
 
-    let (_listener, socket) = (add_raw_peer(&first), connect_raw(&first, CONTROL));
+    let _listener = add_raw_peer(&first);
+    let socket = connect_raw(&first, CONTROL);
     first.remove_peer(NodeId(RAW_PEER_ID));
     assert_closed(&socket);
 }
@@ -213,7 +216,8 @@ fn invalid_settings_are_rejected() {
 #[test]
 fn half_a_frame_does_not_delay_other_connections() {
     let [first, second] = start(builder);
-    let (_listener, mut bulk) = (add_raw_peer(&first), connect_raw(&first, BULK));
+    let _listener = add_raw_peer(&first);
+    let mut bulk = connect_raw(&first, BULK);
     // A length prefix of 128 MiB, followed by only four bytes.
     bulk.write_all(b"\x08\0\0\0half").unwrap();
     assert_connected(&first, &second);
@@ -225,7 +229,8 @@ fn half_a_frame_does_not_delay_other_connections() {
 #[test]
 fn half_a_frame_times_out_and_is_discarded() {
     let [node] = start(|id| builder(id).connection_timeout(SHORT_TIMEOUT));
-    let (_listener, mut socket) = (add_raw_peer(&node), connect_raw(&node, CONTROL));
+    let _listener = add_raw_peer(&node);
+    let mut socket = connect_raw(&node, CONTROL);
     socket.write_all(b"\0\0\0\x08half").unwrap();
     expect_incoming_error(&node, RAW_PEER_ID, "the peer was silent for 300ms");
     assert_closed(&socket);
@@ -235,7 +240,8 @@ fn half_a_frame_times_out_and_is_discarded() {
 #[test]
 fn oversized_frame_closes_the_connection() {
     let [node] = start(builder);
-    let (_listener, mut socket) = (add_raw_peer(&node), connect_raw(&node, CONTROL));
+    let _listener = add_raw_peer(&node);
+    let mut socket = connect_raw(&node, CONTROL);
     socket.write_all(&u32::try_from(MAX_FRAME_BYTES + 1).unwrap().to_be_bytes()).unwrap();
     expect_incoming_error(&node, RAW_PEER_ID, "a frame of 134217729 bytes exceeds the limit");
     assert_closed(&socket);
@@ -333,7 +339,8 @@ fn connection_flood_is_bounded_and_does_not_lock_out_peers() {
     assert_connected(&first, &second);
 
     // A peer that completes its handshakes replaces only its own connection.
-    let (_listener, mut previous) = (add_raw_peer(&first), connect_raw(&first, CONTROL));
+    let _listener = add_raw_peer(&first);
+    let mut previous = connect_raw(&first, CONTROL);
     for _ in 0..100 {
         assert_closed(&std::mem::replace(&mut previous, connect_raw(&first, CONTROL)));
     }
@@ -343,7 +350,8 @@ fn connection_flood_is_bounded_and_does_not_lock_out_peers() {
 #[test]
 fn close_ends_recv_and_handshakes_and_frees_the_port() {
     let [node] = start(builder);
-    let (incoming, outgoing) = (dial(&node), add_raw_peer(&node).accept().unwrap().0);
+    let incoming = dial(&node);
+    let outgoing = add_raw_peer(&node).accept().unwrap().0;
     thread::scope(|scope| {
         scope.spawn(|| assert!(node.recv(Duration::MAX).is_none()));
         node.close();

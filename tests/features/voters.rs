@@ -81,7 +81,9 @@ fn pause_after_the_controller_fails_is_bounded() {
         let cluster = start(three_voters(3).seed(seed));
         let producer = cluster.log(0).producer().open().unwrap();
         write(&producer, "a");
-        let (old, epoch, failed_at) = (cluster.controller(), quorum(&cluster).epoch, cluster.now());
+        let old = cluster.controller();
+        let epoch = quorum(&cluster).epoch;
+        let failed_at = cluster.now();
         fail(&cluster, old);
         write(&producer, "b");
         // The election overlaps with the old controller's session timeout, so it does not add to the pause.
@@ -97,12 +99,14 @@ fn pause_after_the_controller_fails_is_bounded() {
 fn pause_is_bounded_if_the_controller_can_send_but_not_receive() {
     for seed in 0..8_u32 {
         let cluster = start(three_voters(3).seed(seed.into()));
-        let (producer, config) = (cluster.log(0).producer().open().unwrap(), cluster.config());
+        let producer = cluster.log(0).producer().open().unwrap();
+        let config = cluster.config();
         write(&producer, "a");
         // The controller checks once per election timeout whether it has heard from a majority. Each seed starts the
         // fault at a different point of that period.
         cluster.run_for(config.election_timeout * seed / 8);
-        let (old, failed_at) = (cluster.controller(), cluster.now());
+        let old = cluster.controller();
+        let failed_at = cluster.now();
         (0..=3).for_each(|node| cluster.block(node, old));
         write(&producer, "b");
         let pause = cluster.now().since(failed_at);
@@ -135,7 +139,8 @@ fn admin_calls_succeed_if_the_controller_fails_before_it_responds() {
         cluster.now().after(MINUTE)
     });
     for call in calls {
-        let (old, started_at) = (cluster.controller(), cluster.now());
+        let old = cluster.controller();
+        let started_at = cluster.now();
         call(&cluster.log(0)).unwrap();
         assert_ne!(cluster.controller(), old);
         assert!(cluster.now().since(started_at) < 5 * SECOND);
@@ -148,7 +153,8 @@ fn admin_calls_succeed_if_the_controller_fails_before_it_responds() {
 fn admin_calls_time_out_without_a_quorum_while_clients_continue() {
     let builder = three_voters(5).config(|config| config.api_timeout(5 * SECOND));
     let cluster = start(builder.customize(|id, builder| builder.client_only(id <= 3)));
-    let ([_, second, third], log) = (controller_and_followers(&cluster), cluster.log(0));
+    let [_, second, third] = controller_and_followers(&cluster);
+    let log = cluster.log(0);
     cluster.kill(second);
     cluster.kill(third);
     for result in [log.create_topic("u", TopicConfig::new()).map(drop), log.remove_voter(NodeId(third))] {
@@ -251,7 +257,8 @@ fn rolling_restart_shows_no_error_to_any_client() {
     let mut expected = Vec::new();
     // Runs `action` while records are in flight and a transaction is open.
     let mut under_load = |action: &dyn Fn()| {
-        let (value, started_at) = (expected.len().to_string(), cluster.now());
+        let value = expected.len().to_string();
+        let started_at = cluster.now();
         let transaction = transactional.begin().unwrap();
         transaction.send("output", Record::new(&value)).unwrap().wait().unwrap();
         let deliveries = [0, 1, 2].map(|index| producer.send("t", Record::new(&value).partition(index)).unwrap());
@@ -372,7 +379,8 @@ fn corrupt_metadata_log_is_moved_aside_and_kept_despite_a_power_loss() {
     let cluster = start(three_voters(3));
     cluster.stop(1);
     cluster.storage(1).flip_bit(METADATA_SEGMENT, 70, 0).unwrap();
-    let (backup, corrupt) = (cluster.storage(1).snapshot(), cluster.storage(1).contents(METADATA_SEGMENT).unwrap());
+    let backup = cluster.storage(1).snapshot();
+    let corrupt = cluster.storage(1).contents(METADATA_SEGMENT).unwrap();
     for step in 0.. {
         cluster.restore(1, backup.snapshot().kill());
         cluster.storage(1).crash_at(cluster.storage(1).operation_count() + step);
@@ -642,7 +650,8 @@ fn nodes_find_the_controller_after_all_initial_voters_were_replaced() {
 #[test]
 fn change_that_would_lose_the_majority_is_refused() {
     let cluster = start(three_voters(3));
-    let ([controller, running, down], log) = (controller_and_followers(&cluster), cluster.log(0));
+    let [controller, running, down] = controller_and_followers(&cluster);
+    let log = cluster.log(0);
     cluster.kill(down);
     cluster.run_for(10 * SECOND);
     assert!(quorum(&cluster).voters[down as usize - 1].lag > Some(0));
@@ -665,7 +674,8 @@ fn change_that_would_lose_the_majority_is_refused() {
 #[test]
 fn removal_is_refused_immediately_after_another_voter_fails() {
     let cluster = start(three_voters(3));
-    let ([_, running, down], log) = (controller_and_followers(&cluster), cluster.log(0));
+    let [_, running, down] = controller_and_followers(&cluster);
+    let log = cluster.log(0);
     cluster.kill(down);
     assert_refused(log.remove_voter(NodeId(running)), "majority");
     assert_eq!(ids(&quorum(&cluster).voters), [1, 2, 3]);

@@ -54,7 +54,9 @@ fn backups_under_transactional_load_restore_to_a_consistent_state() {
     let pipeline = Arc::new(Mutex::new(Pipeline::new(&log)));
     // The load is an exactly-once pipeline. Whenever the backup is about to read a segment, a storage hook randomly
     // compacts the log, runs one step of the pipeline, or does nothing.
-    let (hooked, load, mut random) = (HookedStorage::new(storage.shared()), Arc::clone(&pipeline), 1_u64);
+    let hooked = HookedStorage::new(storage.shared());
+    let load = Arc::clone(&pipeline);
+    let mut random = 1_u64;
     hooked.set_non_reentrant_hook(HookPoint::BeforeRead, move |path| {
         // A linear congruential generator.
         random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
@@ -192,7 +194,8 @@ fn verifier_accepts_only_complete_backups_and_never_modifies_them() {
 #[test]
 fn backup_never_overwrites_other_data() {
     let storage = MemoryStorage::new(1);
-    let [log, other] = ["data", "other"].map(|directory| source(builder(&storage, directory)));
+    let log = source(builder(&storage, "data"));
+    let other = source(builder(&storage, "other"));
     log.backup("backup").unwrap();
     assert!(matches!(other.backup("backup"), Err(Error::InconsistentClusterId { .. })));
     builder(&storage, "backup").open().unwrap().close().unwrap();

@@ -53,7 +53,8 @@ fn read(partition: &mut ReadOnlyPartition) -> Vec<String> {
 fn record_becomes_visible_once_it_is_committed() {
     for (durability, visible) in [(Durability::Sync, 30), (Durability::Os, 31)] {
         let writer = writer(TopicConfig::new().durability(durability));
-        let (partition, mut batch) = (writer.partition("t", 0), BatchBuilder::new());
+        let partition = writer.partition("t", 0);
+        let mut batch = BatchBuilder::new();
         batch.push(&Record::new("30")).unwrap();
         let appended = partition.append(&mut batch).unwrap();
         let mut reader = open(&writer).partition("t", 0).unwrap();
@@ -171,7 +172,8 @@ fn corrupt_and_missing_data_is_reported_with_its_offsets() {
 #[test]
 fn topics_groups_and_lag_match_the_writer_and_nothing_is_written() {
     let writer = writer(TopicConfig::new().partitions(2).retention(Retention::forever().age(Duration::from_secs(600))));
-    let (log, mut consumer) = (open(&writer), writer.log.consumer("g").subscribe(["t"]).open().unwrap());
+    let log = open(&writer);
+    let mut consumer = writer.log.consumer("g").subscribe(["t"]).open().unwrap();
     writer.join_and_drain(&mut consumer);
     for round in 1..=2 {
         append_numbers(&writer.log, "t", 30..35);
@@ -180,8 +182,9 @@ fn topics_groups_and_lag_match_the_writer_and_nothing_is_written() {
         // Panic if the read-only log writes anything.
         writer.storage.fail_when(|operation| operation.kind.is_mutating().then(|| panic!("{operation:?}")));
         assert_eq!(read(&mut open(&writer).partition("t", 0).unwrap())[..30], numbers(0..30));
-        let (groups, group, lag) =
-            (log.list_groups().unwrap(), log.describe_group("g").unwrap(), log.lag("g").unwrap());
+        let groups = log.list_groups().unwrap();
+        let group = log.describe_group("g").unwrap();
+        let lag = log.lag("g").unwrap();
         writer.storage.clear_faults();
         assert_eq!((groups, group), (writer.log.list_groups().unwrap(), writer.log.describe_group("g").unwrap()));
         if round == 1 {
@@ -218,7 +221,8 @@ fn cluster_node_shows_only_committed_records() {
     let leader = cluster.leader("t", 0);
     let mut batch = BatchBuilder::new();
     batch.push(&Record::new("uncommitted")).unwrap();
-    drop(cluster.log(leader).partition("t", 0).unwrap().append(&mut batch).unwrap());
+    // The append is not awaited, because the record stays uncommitted.
+    let _ = cluster.log(leader).partition("t", 0).unwrap().append(&mut batch).unwrap();
 
     let open = |id| Log::builder(DIRECTORY).storage(cluster.storage(id).shared()).open_read_only().unwrap();
     let mut reader = open(leader).partition("t", 0).unwrap();

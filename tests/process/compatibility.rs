@@ -92,7 +92,8 @@ fn open_transaction_is_aborted_by_the_next_producer() {
 #[test]
 fn fixture_becomes_the_first_node_of_a_cluster() {
     let convert = |builder: &dyn Fn() -> LogBuilder| {
-        let (id, cluster) = (NodeId(1), ClusterConfig::new("shop", [NodeId(1)]));
+        let id = NodeId(1);
+        let cluster = ClusterConfig::new("shop", [NodeId(1)]);
         builder().convert_to_cluster(id, &cluster).unwrap();
         let log = builder().cluster(id, cluster, InProcessNetwork::new().join(id)).open().unwrap();
         log.wait_for_nodes(1, Duration::MAX).unwrap();

@@ -102,7 +102,8 @@ fn forked_child_is_detected_and_cannot_release_lock() {
 
         let mut lock = Some(lock);
         let in_child = in_fork(|| {
-            drop(lock.take());
+            let inherited = lock.take();
+            drop(inherited);
             try_lock(&path, LockMode::Exclusive)
         });
         assert_eq!(in_child, BLOCKED, "dropping the lock in the child must not release it");

@@ -26,7 +26,8 @@ fn drop_in_child<T>(handle: T) -> T {
     // If the child hangs, so would a drop while the test unwinds.
     let mut handle = ManuallyDrop::new(Some(handle));
     in_fork(|| {
-        drop(handle.take());
+        let inherited = handle.take();
+        drop(inherited);
         0
     });
     handle.take().unwrap()
@@ -38,7 +39,8 @@ fn changes_heap<T>(handle: T) -> bool {
     let mut handle = Some(handle);
     let status = in_fork(|| {
         let before = heap::process_bytes();
-        drop(handle.take());
+        let inherited = handle.take();
+        drop(inherited);
         i32::from(heap::process_bytes() != before)
     });
     status != 0

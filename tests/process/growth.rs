@@ -22,7 +22,8 @@ fn peak_bytes<T>(work: impl FnOnce() -> T) -> usize {
 /// Asserts that an operation allocates about as much after a history of 1,000 items as after one of 10. `measure`
 /// builds a history of the given length, and returns the operation's peak heap usage in bytes.
 fn assert_independent_of_history(measure: impl Fn(u16) -> usize) {
-    let (short, long) = (measure(10), measure(1000));
+    let short = measure(10);
+    let long = measure(1000);
     assert!(long <= short + 1024, "{short} bytes grew to {long}");
 }
 
@@ -49,8 +50,11 @@ fn retention_check_does_not_copy_the_segment_list() {
 fn fetch_does_not_copy_the_transaction_index() {
     isolated(|| {
         assert_independent_of_history(|aborts| {
-            let (partition, producer_id, producer_epoch) = (open(), ProducerId(1), ProducerEpoch(0));
-            let (result, timestamp) = (TransactionResult::Aborted, Timestamp(1));
+            let partition = open();
+            let producer_id = ProducerId(1);
+            let producer_epoch = ProducerEpoch(0);
+            let result = TransactionResult::Aborted;
+            let timestamp = Timestamp(1);
             let marker = EndTxnMarker { result, producer_id, producer_epoch, coordinator_epoch: 0, timestamp };
             let mut last = partition.log_end_offset();
             for sequence in 0..aborts {
@@ -75,7 +79,7 @@ fn follower_append_does_not_copy_the_leader_epochs() {
             let partition = open();
             let append = |epoch: u16| {
                 let batch = wal::leader_batch(partition.log_end_offset().0, "value", epoch.into());
-                drop(partition.append_as_follower(&batch, LeaderEpoch(epoch.into())).unwrap());
+                let _append = partition.append_as_follower(&batch, LeaderEpoch(epoch.into())).unwrap();
             };
             (1..=epochs).for_each(append);
             // Take the minimum of several appends, because some of them also grow the buffers of `MemoryStorage`.

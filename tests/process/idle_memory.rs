@@ -58,7 +58,8 @@ fn make_idle(partition: &Partition, clock: &Arc<ManualClock>) {
 /// Writes at least `bytes` to a new partition in 16 KiB batches and closes it. Returns its heap usage while idle.
 fn create_partition(path: &Path, bytes: u64) -> usize {
     let clock = Arc::new(ManualClock::at(Timestamp(1)));
-    let (mut batch, value) = (BatchBuilder::new(), vec![b'x'; 20_000]);
+    let mut batch = BatchBuilder::new();
+    let value = vec![b'x'; 20_000];
     // Grow the batch buffer before the measurement starts.
     batch.push(&Record::new(&value)).unwrap();
     batch.clear();
@@ -96,7 +97,8 @@ fn copy_partition(from: &Path, to: &Path) {
 /// Returns a partition's heap usage after opening it, after one append, and once it is idle.
 fn measure_reopened(path: &Path) -> [usize; 3] {
     let clock = Arc::new(ManualClock::at(Timestamp(1_000_000)));
-    let (mut batch, value) = (BatchBuilder::new(), [b'y'; 1000]);
+    let mut batch = BatchBuilder::new();
+    let value = [b'y'; 1000];
     // Grow the batch buffer before the measurement starts.
     batch.push(&Record::new(&value)).unwrap();
     batch.clear();
@@ -151,7 +153,8 @@ fn open_all(paths: &[PathBuf]) -> OpenCost {
     let mut cost = OpenCost::default();
     for chunk in paths.chunks(MAX_OPEN_PARTITIONS) {
         let mut partitions = Vec::with_capacity(MAX_OPEN_PARTITIONS);
-        let (resident_before, started) = (resident_bytes(), Instant::now());
+        let resident_before = resident_bytes();
+        let started = Instant::now();
         heap::reset_thread();
         partitions.extend(chunk.iter().map(|path| open(path, &clock)));
         cost.time += started.elapsed();

@@ -61,7 +61,8 @@ fn journal_restores_segment_tails_after_sigkill() {
     let temp_dir = tempfile::tempdir().unwrap();
     let directory = temp_dir.path().join("data");
     let mut child = child::spawn(&mut child::command(&child::current_test(), &directory));
-    let (mut acknowledged, mut synced) = (0, std::collections::BTreeMap::new());
+    let mut acknowledged = 0;
+    let mut synced = std::collections::BTreeMap::new();
     for line in BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok) {
         if let Some((len, path)) = line.strip_prefix("synced ").and_then(|rest| rest.split_once(' ')) {
             synced.insert(PathBuf::from(path), len.parse::<u64>().unwrap());

@@ -88,7 +88,8 @@ type SentRecord = (String, String, (u64, u64));
 fn parse(line: &str) -> Option<SentRecord> {
     let line = line.strip_prefix("acknowledged ")?;
     let mut fields = line.split(' ');
-    let (topic, key) = (fields.next()?.to_owned(), fields.next()?.to_owned());
+    let topic = fields.next()?.to_owned();
+    let key = fields.next()?.to_owned();
     let (round, sequence) = fields.next()?.split_once(':')?;
     Some((topic, key, (round.parse().ok()?, sequence.parse().ok()?)))
 }

@@ -40,7 +40,8 @@ fn limit_open_files() {
 /// Samples the number of open descriptors during `run`, and returns the peak.
 fn peak_open_files(run: impl FnOnce() + Send) -> usize {
     std::thread::scope(|scope| {
-        let (thread, mut peak) = (scope.spawn(run), 0);
+        let thread = scope.spawn(run);
+        let mut peak = 0;
         while !thread.is_finished() {
             peak = peak.max(std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count));
             std::thread::sleep(Duration::from_millis(2));

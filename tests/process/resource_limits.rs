@@ -95,7 +95,8 @@ fn reads_copy_instead_of_mapping_once_the_address_space_budget_is_used() {
 #[test]
 fn mappings_that_readers_keep_alive_are_bounded() {
     isolated(|| {
-        let (directory, storage) = (tempfile::tempdir().unwrap(), mapped_storage());
+        let directory = tempfile::tempdir().unwrap();
+        let storage = mapped_storage();
         let path = directory.path().join("file");
         fs::write(&path, "v").unwrap();
         let reads: Vec<_> = (0..33_000).map(|_| storage.open(&path, 1 << 30).unwrap().read(0..1).unwrap()).collect();

@@ -12,7 +12,8 @@ use crate::support::wal;
 fn verification_uses_bounded_memory() {
     isolated(|| {
         let directory = tempfile::tempdir().unwrap();
-        let (value, mut peaks) = ("x".repeat(16 << 10), Vec::new());
+        let value = "x".repeat(16 << 10);
+        let mut peaks = Vec::new();
         // The first log has one segment of 4 MiB. The second has two of 16 MiB in each of two partitions.
         for (name, partitions, batches) in [("small", 1, 256), ("large", 2, 2048)] {
             let path = directory.path().join(name);

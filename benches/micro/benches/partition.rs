@@ -115,10 +115,13 @@ fn append(criterion: &mut Criterion) {
         "append",
         |_| 1,
         |bencher, case| {
-            let (values, mut batch, directory) = (case.values(), case.builder(), temp_dir());
+            let values = case.values();
+            let mut batch = case.builder();
+            let directory = temp_dir();
             let path = directory.path().join("append-0");
             bencher.iter_custom(|iterations| {
-                let (mut elapsed, mut remaining) = (Duration::ZERO, iterations);
+                let mut elapsed = Duration::ZERO;
+                let mut remaining = iterations;
                 while remaining > 0 {
                     let count = remaining.min((LOG_BYTES / case.batch_bytes()) as u64);
                     let partition = open(&path);
@@ -142,7 +145,9 @@ fn append(criterion: &mut Criterion) {
 fn fetch(criterion: &mut Criterion) {
     let batches = |case: &Case| FETCH_BYTES / case.batch_bytes();
     bench_cases(criterion, "fetch", batches, |bencher, case| {
-        let (values, mut batch, directory) = (case.values(), case.builder(), temp_dir());
+        let values = case.values();
+        let mut batch = case.builder();
+        let directory = temp_dir();
         let partition = open(&directory.path().join("fetch-0"));
         for _ in 0..batches(case) {
             fill(&mut batch, &values);
@@ -164,7 +169,9 @@ fn fetch(criterion: &mut Criterion) {
 /// Creates and closes a partition with `segments` segments of 1 MiB each.
 fn create_closed_partition(directory: &Path, segments: usize) -> PathBuf {
     let case = Case { record_bytes: 1024, batch_records: 100, codec: Compression::None };
-    let (values, mut batch, path) = (case.values(), case.builder(), directory.join("open-0"));
+    let values = case.values();
+    let mut batch = case.builder();
+    let path = directory.join("open-0");
     let partition = open(&path);
     for index in 0..segments {
         if index > 0 {

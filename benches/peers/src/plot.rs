@@ -46,7 +46,8 @@ fn write_summary(path: &Path, results: &[RowResult]) -> Result<()> {
         draw_text(&area, &format!("{tick}×"), (x_of(tick), bottom + 14), HPos::Center)?;
     }
     for (result, y) in results.iter().zip(bar_centers(12)) {
-        let (ratio, end) = (result.ratio(), x_of(result.ratio()));
+        let ratio = result.ratio();
+        let end = x_of(result.ratio());
         let color = if ratio < 1.0 { LOSS_COLOR } else { TAFFRAIL_COLOR };
         draw_text(&area, result.row.name, (20, y), HPos::Left)?;
         area.draw(&Rectangle::new([(AXIS_X.min(end), y - 8), (AXIS_X.max(end), y + 8)], color.filled()))?;

@@ -87,8 +87,10 @@ pub fn markdown(results: &[RowResult]) -> Result<String> {
     let mut text = format!("# taffrail and its peers\n\nMedians in records per second on {}.\n\n", machine());
     writeln!(text, "| Row | taffrail | Best peer | Its rate | Ratio |\n|---|--:|---|--:|--:|")?;
     for result in results {
-        let (name, peer) = (result.row.name, result.best_peer());
-        let (rate, peer_rate) = (format_rate(result.taffrail().rate()), format_rate(peer.rate()));
+        let name = result.row.name;
+        let peer = result.best_peer();
+        let rate = format_rate(result.taffrail().rate());
+        let peer_rate = format_rate(peer.rate());
         writeln!(text, "| {name} | {rate} | {} | {peer_rate} | {:.2} |", peer.library, result.ratio())?;
     }
     for result in results {

@@ -33,7 +33,9 @@ use workload::Settings;
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 fn main() -> Result<()> {
-    let (mut node_counts, mut rate, mut seconds) = (vec![1, 3], 20_000, [10, 20, 15]);
+    let mut node_counts = vec![1, 3];
+    let mut rate = 20_000;
+    let mut seconds = [10, 20, 15];
     let mut arguments = std::env::args().skip(1);
     while let Some(argument) = arguments.next() {
         let mut number = || {

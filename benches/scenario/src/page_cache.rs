@@ -18,7 +18,8 @@ pub(crate) fn evict(directory: &Path) -> Result<()> {
     use std::os::fd::AsRawFd as _;
 
     let directory = directory.canonicalize()?;
-    let (mut directories, mut segments) = (vec![directory.clone()], Vec::new());
+    let mut directories = vec![directory.clone()];
+    let mut segments = Vec::new();
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(directory)? {
             let path = entry?.path();
@@ -34,7 +35,8 @@ pub(crate) fn evict(directory: &Path) -> Result<()> {
     for line in fs::read_to_string("/proc/self/maps")?.lines().filter(|line| line.contains(&*prefix)) {
         let range = line.split_once(' ').and_then(|(range, _)| range.split_once('-'));
         let (start, end) = range.ok_or("cannot parse /proc/self/maps")?;
-        let (start, end) = (usize::from_str_radix(start, 16)?, usize::from_str_radix(end, 16)?);
+        let start = usize::from_str_radix(start, 16)?;
+        let end = usize::from_str_radix(end, 16)?;
         // SAFETY: `MADV_PAGEOUT` never changes the contents of memory, even if the range has been remapped since.
         unsafe { libc::madvise(std::ptr::without_provenance_mut(start), end - start, libc::MADV_PAGEOUT) };
     }

@@ -17,7 +17,7 @@ pub(crate) struct Report {
     pub(crate) lag: Vec<(Duration, [u64; GROUPS.len()])>,
 }
 
-/// How the stopped group caught up.
+/// Measurements of the stopped group while it caught up.
 pub(crate) struct CatchUp {
     pub(crate) stopped_at: Duration,
     pub(crate) resumed_at: Duration,
@@ -39,7 +39,8 @@ impl Report {
 
     pub(crate) fn print(&self) {
         let CatchUp { resumed_at, caught_up_at, backlog, events, disk_read_bytes, .. } = self.catch_up;
-        let (total, catch_up_time) = (self.settings.event_count(), caught_up_at.saturating_sub(resumed_at));
+        let total = self.settings.event_count();
+        let catch_up_time = caught_up_at.saturating_sub(resumed_at);
         println!("\n{}", self.title());
         println!("  published  {}", format_rate(total, self.publish_time));
         println!("  received   all of them by each of {} groups, once and in order per account", GROUPS.len());
@@ -53,7 +54,8 @@ impl Report {
 }
 
 fn format_rate(events: u64, time: Duration) -> String {
-    let (seconds, rate) = (time.as_secs_f64(), events as f64 / time.as_secs_f64());
+    let seconds = time.as_secs_f64();
+    let rate = events as f64 / time.as_secs_f64();
     format!("{events} events in {seconds:.1} s ({rate:.0} per second, {:.0} MB/s)", rate * EVENT_BYTES as f64 / 1e6)
 }
 

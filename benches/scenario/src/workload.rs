@@ -35,11 +35,11 @@ pub(crate) struct Settings {
     pub(crate) nodes: u32,
     /// Events per second.
     pub(crate) rate: u32,
-    /// How long all groups run before one of them stops.
+    /// The time for which all groups run before one of them stops.
     pub(crate) steady: Duration,
-    /// How long that group stays stopped.
+    /// The time for which that group stays stopped.
     pub(crate) stopped: Duration,
-    /// How long publishing continues after that group is due to restart.
+    /// The time for which publishing continues after that group is due to restart.
     pub(crate) resumed: Duration,
 }
 
@@ -135,7 +135,8 @@ pub(crate) fn run(directory: &Path, settings: Settings) -> Result<Report> {
             lag.push((progress.timeline.now(), std::array::from_fn(|group| progress.lag(group))));
             thread::sleep(SAMPLE_INTERVAL);
         }
-        let (publish_time, catch_up) = (join(publisher)?, join(stopping)?);
+        let publish_time = join(publisher)?;
+        let catch_up = join(stopping)?;
         let mut deliveries = Latencies::new();
         for thread in live {
             deliveries.add(&join(thread)?);
@@ -157,7 +158,8 @@ fn open_nodes(directory: &Path, count: u32) -> Result<Vec<Log>> {
     if count == 1 {
         return Ok(vec![Log::open(directory)?]);
     }
-    let (config, network) = (ClusterConfig::new("scenario", [NodeId(1)]), InProcessNetwork::new());
+    let config = ClusterConfig::new("scenario", [NodeId(1)]);
+    let network = InProcessNetwork::new();
     let path = |id| directory.join(format!("node-{id}"));
     Log::format(path(NodeId(1)), NodeId(1), &config)?;
     let open = |id| Log::builder(path(id)).cluster(id, config.clone(), network.join(id)).open();
@@ -169,26 +171,36 @@ fn open_nodes(directory: &Path, count: u32) -> Result<Vec<Log>> {
 /// Sends each event at its intended time, or as soon as possible afterwards. Returns the time at which the last event
 /// was acknowledged.
 fn publish(producer: Producer, progress: &Arc<Progress>) -> Result<Duration> {
-    let (mut random, mut value, mut sequences) = (fastrand::Rng::with_seed(1), [0; EVENT_BYTES], vec![0; ACCOUNTS]);
+    let mut random = fastrand::Rng::with_seed(1);
+    let mut value = [0; EVENT_BYTES];
+    let mut sequences = vec![0; ACCOUNTS];
     random.fill(&mut value);
     for index in (0..progress.settings.event_count()).take_while(|_| progress.is_running()) {
-        let (intended, account) = (Duration::from_secs(index) / progress.settings.rate, random.usize(..ACCOUNTS));
+        let intended = Duration::from_secs(index) / progress.settings.rate;
+        let account = random.usize(..ACCOUNTS);
         Event { intended, account, sequence: sequences[account] }.write(&mut value)?;
         sequences[account] += 1;
         progress.timeline.sleep_until(intended);
-        let (key, shared) = (format!("account-{account}"), Arc::clone(progress));
+        let key = format!("account-{account}");
+        let shared = Arc::clone(progress);
         producer.send_with_callback(TOPIC, Record::new(&value).key(&key), move |result| match result {
             Ok(_) => {
                 shared.acknowledgements.lock().expect("a callback panicked").record(&shared.timeline, intended);
                 shared.acknowledged.fetch_add(1, Relaxed);
             }
-            Err(error) => drop(shared.delivery_error.set(error)),
+            Err(error) => {
+                // Only the first error is reported.
+                let _ = shared.delivery_error.set(error);
+            }
         })?;
     }
     producer.flush()?;
     let finished = progress.timeline.now();
     producer.close()?;
-    progress.delivery_error.get().map_or(Ok(finished), |error| Err(error.clone().into()))
+    match progress.delivery_error.get() {
+        Some(error) => Err(error.clone().into()),
+        None => Ok(finished),
+    }
 }
 
 /// A consumer group with one member.
@@ -208,7 +220,8 @@ impl Group {
 
     /// Waits until the member has all partitions. The topic must be empty.
     fn join(log: &Log, index: usize) -> Result<Self> {
-        let (mut consumer, started) = (Self::subscribe(log, index)?, Instant::now());
+        let mut consumer = Self::subscribe(log, index)?;
+        let started = Instant::now();
         while consumer.assignment().len() < PARTITIONS as usize {
             if started.elapsed() > TIMEOUT {
                 return Err(format!("group {} did not get its partitions", GROUPS[index]).into());
@@ -220,7 +233,8 @@ impl Group {
 
     /// Polls while `condition` holds and events remain.
     fn read_while(&mut self, progress: &Progress, condition: impl Fn() -> bool) -> Result<()> {
-        let (consumed, name) = (&progress.consumed[self.index], GROUPS[self.index]);
+        let consumed = &progress.consumed[self.index];
+        let name = GROUPS[self.index];
         while consumed.load(Relaxed) < progress.settings.event_count() && progress.is_running() && condition() {
             if progress.timeline.now() > progress.settings.duration() + TIMEOUT {
                 return Err(format!("group {name} did not receive all events").into());
@@ -261,8 +275,9 @@ impl Group {
         page_cache::evict(directory)?;
 
         let resumed_at = timeline.begin(Phase::CatchingUp);
-        let (backlog, consumed_before, read_before) =
-            (progress.lag(STOPPING_GROUP), consumed(), page_cache::disk_read_bytes());
+        let backlog = progress.lag(STOPPING_GROUP);
+        let consumed_before = consumed();
+        let read_before = page_cache::disk_read_bytes();
         self.consumer = Self::subscribe(&self.log, STOPPING_GROUP)?;
         self.read_while(progress, || progress.lag(STOPPING_GROUP) > settings.events_in(CAUGHT_UP_LAG))?;
 

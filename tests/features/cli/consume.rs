@@ -15,7 +15,7 @@ fn populated_log(workspace: &Workspace, topic: &str) -> Log {
     for time in [10, 20, 30] {
         for partition in [0, 1] {
             let value = format!("{partition} at {time}");
-            drop(producer.send(topic, Record::new(&value).timestamp(Timestamp(time)).partition(partition)).unwrap());
+            producer.send(topic, Record::new(&value).timestamp(Timestamp(time)).partition(partition)).unwrap();
         }
     }
     producer.close().unwrap();
@@ -101,8 +101,10 @@ fn follows_concurrently_published_records_and_new_partitions() {
     let log = workspace.open();
     log.create_topic("flights", TopicConfig::new().partitions(3)).unwrap();
     let mut child = Running(workspace.command("consume data flights --follow -n 200").spawn().unwrap());
-    let (producer, mut lines) = (log.producer().open().unwrap(), child.lines());
-    let (mut published, mut followed) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::<_, Vec<_>>::new());
+    let producer = log.producer().open().unwrap();
+    let mut lines = child.lines();
+    let mut published = BTreeMap::<_, Vec<_>>::new();
+    let mut followed = BTreeMap::<_, Vec<_>>::new();
     for chunk in 0..10 {
         if chunk == 8 {
             log.add_partitions("flights", 4).unwrap();

@@ -40,7 +40,7 @@ impl Run {
     fn of(command: &mut Command, input: &[u8]) -> Self {
         let mut child = command.spawn().unwrap();
         // A command that fails may exit without reading its input.
-        drop(child.stdin.take().unwrap().write_all(input));
+        let _ = child.stdin.take().unwrap().write_all(input);
         Self::wait(child)
     }
 
@@ -81,7 +81,7 @@ impl Workspace {
         log.create_topic("orders", TopicConfig::new().retention(Retention::forever())).unwrap();
         let producer = log.producer().open().unwrap();
         for index in 0..count {
-            drop(producer.send("orders", Record::new(&format!("value {index}"))).unwrap());
+            producer.send("orders", Record::new(&format!("value {index}"))).unwrap();
             // With fewer than 100 records, each gets its own batch. Otherwise, flush only before the segment rolls.
             if count < 100 || index + 1 == count / 2 {
                 producer.flush().unwrap();
@@ -156,6 +156,9 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        drop(self.0.kill().and_then(|()| self.0.wait()));
+        if self.0.kill().is_ok() {
+            // Only reaps the process. Its exit status does not matter.
+            let _ = self.0.wait();
+        }
     }
 }

@@ -90,7 +90,8 @@ fn serves_although_nobody_reads_stderr() {
 fn client_that_never_reads_is_disconnected() {
     let workspace = Workspace::with_orders(1000);
     let (_server, address) = serve(&workspace, "--idle-timeout 200ms");
-    let (mut socket, requests) = (connect(&address), fetch_request("orders", 0, 0).frame().repeat(1000));
+    let mut socket = connect(&address);
+    let requests = fetch_request("orders", 0, 0).frame().repeat(1000);
     socket.set_write_timeout(Some(WATCHDOG)).unwrap();
     let error = std::iter::repeat_with(|| socket.write_all(&requests)).find_map(Result::err).unwrap();
     assert!(matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset), "{error}");
@@ -116,7 +117,8 @@ fn clients_cannot_take_the_descriptors_of_the_log() {
 fn fetched_records_do_not_stay_resident() {
     let workspace = Workspace::new();
     let (server, address) = serve(&workspace, "--auto-create-topics --durability os");
-    let (mut socket, mut builder) = (connect(&address), BatchBuilder::new());
+    let mut socket = connect(&address);
+    let mut builder = BatchBuilder::new();
     round_trip(&mut socket);
     let mapped_kib = || -> u64 {
         let maps = std::fs::read_to_string(format!("/proc/{}/smaps", server.0.id())).unwrap();
@@ -141,8 +143,8 @@ fn serves_tls_with_passwords() {
         std::fs::copy(file(name), workspace.path(name)).unwrap();
     }
     std::fs::write(workspace.path("users"), "ann:se:cret\n").unwrap();
-    let (_server, address) =
-        serve(&workspace, "--auto-create-topics --users users --tls-cert node-0.pem --tls-key node-0.key");
+    let options = "--auto-create-topics --users users --tls-cert node-0.pem --tls-key node-0.key";
+    let (_server, address) = serve(&workspace, options);
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(file("ca.pem")).unwrap()).unwrap();
     #[allow(deprecated, reason = "selects ring, as the library does")]
@@ -203,11 +205,13 @@ fn invalid_options_create_no_log() {
 
 #[test]
 fn errors_about_the_kind_of_directory_name_options() {
-    let (command, node) = ("serve data --listen 127.0.0.1:0", "--node-id 1 --peers 1=127.0.0.1:0");
+    let command = "serve data --listen 127.0.0.1:0";
+    let node = "--node-id 1 --peers 1=127.0.0.1:0";
     Workspace::with_orders(1).fails(&format!("{command} {node}"), "omit --node-id");
     Workspace::new().fails(&format!("{command} {node}"), "add --format");
     let workspace = Workspace::new();
-    drop(serve(&workspace, &format!("{node} --format")));
+    let (server, _address) = serve(&workspace, &format!("{node} --format"));
+    drop(server);
     workspace.fails(command, "add its --node-id and --peers");
 }
 

@@ -25,7 +25,8 @@ fn dropped_producer_futures_lose_no_accepted_record(fixture: &Fixture) {
     for_each_drop_point(|point| {
         // There is memory for only one batch, so a send to the other partition has to wait.
         let builder = fixture.log.producer().linger(HOUR).batch_size(200).buffer_memory(200);
-        let (topic, producer) = (fixture.create_topic(2), block_on(builder.open_async()).unwrap());
+        let topic = fixture.create_topic(2);
+        let producer = block_on(builder.open_async()).unwrap();
         let send = |value, partition| block_on(producer.send(&topic, Record::new(value).partition(partition))).unwrap();
 
         send("other partition", 1);
@@ -67,7 +68,7 @@ struct Session {
     read: Vec<u64>,
 }
 
-/// What a consumer has fetched when the future under test starts.
+/// The records that a consumer has fetched when the future under test starts.
 #[derive(Clone, Copy, Debug)]
 enum Start {
     Nothing,
@@ -152,7 +153,8 @@ fn dropped_close_commits_no_unread_offset(fixture: &Fixture) {
             let Session { consumer, group, read } = Session::new(fixture, &topic, start);
             let closed = run_until(point, consumer.close()).map(Result::unwrap);
             wait_until("the member leaves", || !fixture.has_members(&group));
-            let (committed, read) = (fixture.committed(&group, &topic), read.len() as u64);
+            let committed = fixture.committed(&group, &topic);
+            let read = read.len() as u64;
             assert!(committed == read || (closed.is_none() && committed < read), "{start:?}, {point:?}");
             closed.is_some()
         });
@@ -164,7 +166,8 @@ fn dropped_transaction_futures_keep_transactions_atomic(fixture: &Fixture) {
     let mut producer = block_on(fixture.log.transactional_producer("id").open_async()).unwrap();
     for commits in [true, false] {
         for_each_drop_point(|point| {
-            let (outputs, group) = ([fixture.create_topic(1), fixture.create_topic(1)], fixture.new_name());
+            let outputs = [fixture.create_topic(1), fixture.create_topic(1)];
+            let group = fixture.new_name();
             let mut consumer = block_on(fixture.log.consumer(&group).subscribe([&input]).open_async()).unwrap();
             block_on(consumer.recv()).unwrap();
 
@@ -194,19 +197,25 @@ fn dropped_transaction_futures_keep_transactions_atomic(fixture: &Fixture) {
     }
 }
 
+/// Drops the client that an open returned. Returns `false` if the open did not complete, and panics if it failed.
+fn drop_client<T>(opened: Option<taffrail::Result<T>>) -> bool {
+    let Some(result) = opened else { return false };
+    let client = result.unwrap();
+    drop(client);
+    true
+}
+
 fn dropped_open_leaves_the_log_usable(fixture: &Fixture) {
-    let (log, topic) = (&fixture.log, fixture.topic_with_records(1));
+    let log = &fixture.log;
+    let topic = fixture.topic_with_records(1);
     for_each_drop_point(|point| {
         on_executor(|| {
-            let opened = [
-                run_until(point, log.producer().open_async()).map(|result| drop(result.unwrap())),
-                run_until(point, log.transactional_producer(fixture.new_name()).open_async())
-                    .map(|result| drop(result.unwrap())),
-                run_until(point, log.consumer("g").subscribe([&topic]).open_async())
-                    .map(|result| drop(result.unwrap())),
-                run_until(point, log.reader().topics([&topic]).open_async()).map(|result| drop(result.unwrap())),
-            ];
-            opened.iter().all(Option::is_some)
+            let producer_opened = drop_client(run_until(point, log.producer().open_async()));
+            let transactional_opened =
+                drop_client(run_until(point, log.transactional_producer(fixture.new_name()).open_async()));
+            let consumer_opened = drop_client(run_until(point, log.consumer("g").subscribe([&topic]).open_async()));
+            let reader_opened = drop_client(run_until(point, log.reader().topics([&topic]).open_async()));
+            producer_opened && transactional_opened && consumer_opened && reader_opened
         })
     });
     assert_eq!(fixture.values(&topic), ["0"]);

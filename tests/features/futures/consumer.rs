@@ -27,7 +27,8 @@ fn next<S: Stream + Send + Unpin>(stream: &mut S) -> impl Future<Output = Option
 }
 
 fn stream_waits_for_records_and_ends_when_the_log_closes(fixture: &Fixture) {
-    let (log, topic) = (&fixture.log, fixture.create_topic(2));
+    let log = &fixture.log;
+    let topic = fixture.create_topic(2);
     let mut reader = block_on(log.reader().topics([&topic]).open_async()).unwrap();
     assert!(poll_once(next(&mut reader)).is_none());
     log.producer().open().unwrap().send(&topic, Record::new("a").partition(1)).unwrap().wait().unwrap();
@@ -60,7 +61,8 @@ fn seek_discards_the_error_of_an_abandoned_poll(fixture: &Fixture) {
     let topic = fixture.topic_with_records(5);
     let mut reader = block_on(fixture.log.reader().topics([&topic]).open_async()).unwrap();
     for _ in 0..20 {
-        let (beyond, within) = (topic.clone(), topic.clone());
+        let beyond = topic.clone();
+        let within = topic.clone();
         block_on(reader.call(move |reader| reader.seek(&beyond, 0, Offset(99)))).unwrap();
         // Start a poll at the out-of-range offset, and drop its future. The poll continues in the background, so its
         // error usually arrives after the drop. The next seek must discard that error.
@@ -101,7 +103,8 @@ impl RebalanceListener for CommitOnRevoke {
 }
 
 fn rebalance_commits_only_returned_records(fixture: &Fixture) {
-    let (topic, other) = (fixture.topic_with_records(5), fixture.create_topic(1));
+    let topic = fixture.topic_with_records(5);
+    let other = fixture.create_topic(1);
     let builder = fixture.log.consumer("g").subscribe([&topic]).rebalance_listener(CommitOnRevoke);
     let mut consumer = block_on(builder.open_async()).unwrap();
     block_on(consumer.recv()).unwrap();
@@ -115,7 +118,8 @@ fn rebalance_commits_only_returned_records(fixture: &Fixture) {
 #[test]
 fn fetched_records_are_withheld_once_another_member_owns_them() {
     let fixture = Fixture::standalone();
-    let (log, topic) = (&fixture.log, fixture.topic_with_records(5));
+    let log = &fixture.log;
+    let topic = fixture.topic_with_records(5);
     let slow = log.consumer("g").subscribe([&topic]).max_poll_interval(Duration::from_millis(500));
     let mut slow = block_on(slow.open_async()).unwrap();
     block_on(slow.recv()).unwrap();

@@ -56,7 +56,9 @@ impl Observer {
                 observer.check(&(point, path));
                 if point == HookPoint::BeforeSync && !IS_EXECUTOR.get() {
                     observer.started_syncs.fetch_add(1, Ordering::SeqCst);
-                    drop(observer.sync_gate.read());
+                    // Blocks while a test stalls the syncs.
+                    let guard = observer.sync_gate.read();
+                    drop(guard);
                 }
                 Ok(())
             });
@@ -130,7 +132,8 @@ impl Fixture {
 
     /// Creates a topic with one partition and `count` records.
     pub(super) fn topic_with_records(&self, count: u64) -> String {
-        let (topic, producer) = (self.create_topic(1), self.log.producer().open().unwrap());
+        let topic = self.create_topic(1);
+        let producer = self.log.producer().open().unwrap();
         for index in 0..count {
             producer.send(&topic, Record::new(&index.to_string())).unwrap();
         }
@@ -142,7 +145,8 @@ impl Fixture {
     pub(super) fn values(&self, topic: &str) -> Vec<String> {
         let end = self.log.producer().open().unwrap().send(topic, Record::new(END).partition(0)).unwrap();
         let end = end.wait().unwrap().offset;
-        let (mut reader, mut values) = (self.log.reader().partitions([(topic, 0)]).open().unwrap(), Vec::new());
+        let mut reader = self.log.reader().partitions([(topic, 0)]).open().unwrap();
+        let mut values = Vec::new();
         loop {
             let records = reader.poll(WATCHDOG).unwrap();
             assert!(!records.is_empty(), "a transaction is still open");

@@ -35,7 +35,8 @@ fn futures_work_on_the_real_file_system() {
 #[test]
 fn fixture_detects_a_blocking_call_on_the_executor() {
     let fixture = Fixture::on_disk();
-    let (topic, producer) = (fixture.create_topic(1), fixture.log.producer().linger(HOUR).open().unwrap());
+    let topic = fixture.create_topic(1);
+    let producer = fixture.log.producer().linger(HOUR).open().unwrap();
     producer.send(&topic, Record::new("a")).unwrap().wait().unwrap();
     block_on(async { fixture.log.partition(&topic, 0).unwrap().roll().unwrap() });
     assert!(fixture.take_violations().iter().any(|operation| operation.contains("Create")));
@@ -44,14 +45,18 @@ fn fixture_detects_a_blocking_call_on_the_executor() {
 fn tokio_tasks_send_and_consume_in_order(fixture: &Fixture) {
     const TASKS: usize = 200;
     const RECORDS_PER_TASK: usize = 3;
-    let (log, topic, group) = (fixture.log.clone(), fixture.create_topic(3), fixture.new_name());
+    let log = fixture.log.clone();
+    let topic = fixture.create_topic(3);
+    let group = fixture.new_name();
     let service = async move {
         let producer = log.producer().batch_size(200).open_async().await.unwrap();
         let publish = |task: usize| {
-            let (producer, topic) = (producer.clone(), topic.clone());
+            let producer = producer.clone();
+            let topic = topic.clone();
             tokio::spawn(async move {
                 for index in 0..RECORDS_PER_TASK {
-                    let (key, value) = (task.to_string(), index.to_string());
+                    let key = task.to_string();
+                    let value = index.to_string();
                     producer.send(&topic, Record::new(&value).key(&key)).await.unwrap().await.unwrap();
                 }
             })
@@ -78,7 +83,8 @@ fn tokio_tasks_send_and_consume_in_order(fixture: &Fixture) {
 }
 
 fn send_waits_for_memory_and_keeps_order(fixture: &Fixture) {
-    let (topic, values) = (fixture.create_topic(1), (0..500).map(|index| index.to_string()).collect::<Vec<_>>());
+    let topic = fixture.create_topic(1);
+    let values = (0..500).map(|index| index.to_string()).collect::<Vec<_>>();
     block_on(async {
         let producer = fixture.log.producer().batch_size(100).buffer_memory(800).open_async().await.unwrap();
         let mut deliveries = Vec::new();
@@ -118,7 +124,9 @@ fn lingering_batches_are_flushed_to_free_memory(fixture: &Fixture) {
 /// While their syncs are stalled, background threads hold the producer's send lock, the partition's writer lock and the
 /// coordinators' locks. A future or a destructor that needed one of these locks would hang the test.
 fn futures_do_not_block_while_the_disk_is_stalled(fixture: &Fixture) {
-    let (log, topic, input) = (&fixture.log, fixture.create_topic(1), fixture.topic_with_records(2));
+    let log = &fixture.log;
+    let topic = fixture.create_topic(1);
+    let input = fixture.topic_with_records(2);
     let producer = block_on(log.producer().batch_size(100).open_async()).unwrap();
     let mut transactional = block_on(log.transactional_producer(fixture.new_name()).open_async()).unwrap();
     let transaction = block_on(transactional.begin()).unwrap();
@@ -127,7 +135,8 @@ fn futures_do_not_block_while_the_disk_is_stalled(fixture: &Fixture) {
     let joining = log.consumer(fixture.new_name()).subscribe([&input]).auto_commit(Duration::ZERO);
     let mut joining = block_on(joining.open_async()).unwrap();
 
-    let (stall, syncs_before) = (fixture.stall_syncs(), fixture.started_syncs());
+    let stall = fixture.stall_syncs();
+    let syncs_before = fixture.started_syncs();
     let mut first = producer.try_send(&topic, Record::new("a")).unwrap();
     assert!(poll_once(&mut first).is_none());
     wait_until("a sync stalls", || fixture.started_syncs() > syncs_before);
@@ -136,11 +145,12 @@ fn futures_do_not_block_while_the_disk_is_stalled(fixture: &Fixture) {
         poll_once(transaction.send(&input, Record::new(&[b'a'; 1000]))).unwrap().unwrap();
     }
     assert!(poll_once(producer.flush()).is_none());
-    drop(poll_once(transaction.commit()));
-    drop(poll_once(member.commit()));
-    drop(poll_once(joining.poll()));
-    drop(poll_once(log.producer().open_async()));
-    drop(poll_once(log.transactional_producer(fixture.new_name()).open_async()));
+    // These futures must not block. Their results do not matter.
+    let _ = poll_once(transaction.commit());
+    let _ = poll_once(member.commit());
+    let _ = poll_once(joining.poll());
+    let _ = poll_once(log.producer().open_async());
+    let _ = poll_once(log.transactional_producer(fixture.new_name()).open_async());
     let mut last = producer.try_send(&topic, Record::new("a")).unwrap();
     assert!(poll_once(&mut last).is_none());
     on_executor(|| drop((producer, transactional, member, joining)));
@@ -160,7 +170,8 @@ fn check_send_timeout(fixture: &Fixture) {
     for policy in [BufferFullPolicy::Fail, BufferFullPolicy::Block(Duration::from_millis(5))] {
         let builder = fixture.log.producer().batch_size(100).buffer_memory(100).buffer_full_policy(policy);
         let producer = block_on(builder.open_async()).unwrap();
-        let (stall, syncs_before) = (fixture.stall_syncs(), fixture.started_syncs());
+        let stall = fixture.stall_syncs();
+        let syncs_before = fixture.started_syncs();
         assert!(poll_once(producer.try_send(&topic, Record::new("a")).unwrap()).is_none());
         wait_until("a sync stalls", || fixture.started_syncs() > syncs_before);
         // An append may succeed during the stall, but one that rolls the segment has to wait for the stalled sync. From
@@ -193,7 +204,9 @@ fn aborted_batches_never_join_the_next_transaction(fixture: &Fixture) {
 }
 
 fn transactions_copy_a_topic_exactly_once(fixture: &Fixture) {
-    let (input, output, name) = (fixture.topic_with_records(6), fixture.create_topic(1), fixture.new_name());
+    let input = fixture.topic_with_records(6);
+    let output = fixture.create_topic(1);
+    let name = fixture.new_name();
     block_on(async {
         let mut consumer = fixture.log.consumer(&name).subscribe([&input]).open_async().await.unwrap();
         let mut producer = fixture.log.transactional_producer(&name).open_async().await.unwrap();
@@ -215,7 +228,8 @@ fn transactions_copy_a_topic_exactly_once(fixture: &Fixture) {
 }
 
 fn closing_the_log_completes_every_future(fixture: &Fixture) {
-    let (log, topic) = (&fixture.log, fixture.create_topic(1));
+    let log = &fixture.log;
+    let topic = fixture.create_topic(1);
     let producer = block_on(log.producer().linger(HOUR).open_async()).unwrap();
     let mut transactional = block_on(log.transactional_producer("id").open_async()).unwrap();
     let delivery = producer.try_send(&topic, Record::new("a")).unwrap();
@@ -229,7 +243,8 @@ fn closing_the_log_completes_every_future(fixture: &Fixture) {
 }
 
 fn send_follows_topic_changes(fixture: &Fixture) {
-    let (log, topic) = (&fixture.log, fixture.create_topic(1));
+    let log = &fixture.log;
+    let topic = fixture.create_topic(1);
     let producer = block_on(log.producer().linger(HOUR).open_async()).unwrap();
     let lost = producer.try_send(&topic, Record::new("a")).unwrap();
     log.delete_topic(&topic).unwrap();

@@ -35,7 +35,8 @@ fn topics_are_created_automatically_only_if_enabled() {
 #[test]
 fn topics_are_created_grown_and_deleted() {
     let broker = Broker::new();
-    let (mut client, retention) = (broker.connect(), ("retention.ms", "5000"));
+    let mut client = broker.connect();
+    let retention = ("retention.ms", "5000");
     for (name, partitions, setting, validate_only, expected) in [
         ("new", 2, retention, true, 0),
         ("orders", 1, retention, true, 36),
@@ -68,7 +69,9 @@ fn request_with_many_topics_reports_each_in_order() {
         let request = names.iter().fold(request.i32(100), |request, name| add_topic(request.string(name)));
         let results = client.call(&request.i32(30_000).raw(suffix)).skip(4).array(|topic| {
             let result = (topic.string(), topic.i16());
-            drop(has_message.then(|| topic.string()));
+            if has_message {
+                let _message = topic.string();
+            }
             result
         });
         assert!(results.iter().map(|(name, _)| name).eq(&names));
@@ -85,7 +88,8 @@ fn request_with_many_topics_reports_each_in_order() {
 #[test]
 fn deletion_by_id_spares_a_newer_topic_with_the_same_name() {
     let cluster = Cluster::start(1);
-    let (controller, mut client) = (&cluster.logs[0], cluster.connect(1));
+    let controller = &cluster.logs[0];
+    let mut client = cluster.connect(1);
     cluster.logs[1].create_topic("orders", TopicConfig::new().replication_factor(1)).unwrap();
     let old_id = cluster.logs[1].describe_topic("orders").unwrap().id;
     cluster.network.disconnect(NodeId(1));
@@ -107,7 +111,8 @@ fn concurrent_changes_to_a_topic_all_take_effect() {
         |name, value| Request::new(44, 0).i32(1).i8(2).string("orders").i32(1).string(name).i8(0).string(value).i8(0);
     let grow = Request::new(37, 0).i32(1).string("orders").i32(2).i32(-1).i32(0).i8(0);
     let requests = [set("retention.ms", "-1"), set("max.message.bytes", "99999"), grow];
-    let (mut clients, mut responses) = ([1, 1, 2].map(|node| cluster.connect(node)), [None, None, None]);
+    let mut clients = [1, 1, 2].map(|node| cluster.connect(node));
+    let mut responses = [None, None, None];
     clients.iter_mut().zip(&requests).for_each(|(client, request)| client.send(request));
     // A request advances only while it is polled, so polling them in turn interleaves their steps.
     wait_until("all requests have finished", || {

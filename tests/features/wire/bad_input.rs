@@ -90,7 +90,8 @@ fn large_compressed_batch_is_accepted_up_to_the_topics_limit() {
 fn client_that_never_reads_is_throttled_and_then_disconnected() {
     let broker = Broker::new();
     for request in [fetch_request("orders", 0, 0), produce_request(None, 1, "orders", &batch("a"))] {
-        let (mut client, frames) = (broker.connect(), request.frame().repeat(100_000));
+        let mut client = broker.connect();
+        let frames = request.frame().repeat(100_000);
         assert!(client.write(&frames).unwrap() < 20_000);
         assert_eq!(client.write(&frames).unwrap(), 0);
         produce(&mut broker.connect(), "orders", &batch("a")).unwrap();

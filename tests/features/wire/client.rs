@@ -137,7 +137,8 @@ pub(crate) struct Client {
 
 impl Client {
     pub(crate) fn connect(server: &Server) -> Self {
-        let (connection, flag) = (server.accept("192.0.2.1").unwrap(), Arc::new(WakeFlag::default()));
+        let connection = server.accept("192.0.2.1").unwrap();
+        let flag = Arc::new(WakeFlag::default());
         Self { connection, waker: Arc::clone(&flag).into(), flag, received: Response(Bytes::new()) }
     }
 

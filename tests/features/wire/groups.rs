@@ -28,7 +28,9 @@ fn join_request(member_id: &str) -> Request {
 /// Returns the generation and the member id.
 fn joined(mut response: Response) -> (i32, String) {
     assert_eq!(response.i16(), 0);
-    let (generation, protocol, _leader) = (response.i32(), response.string(), response.string());
+    let generation = response.i32();
+    let protocol = response.string();
+    let _leader = response.string();
     assert_eq!(protocol, "range");
     (generation, response.string())
 }
@@ -60,14 +62,16 @@ fn commit_request((generation, member_id): &(i32, String), offset: i64) -> Reque
 /// Returns the committed offset and the partition's error code.
 fn fetch_offset(client: &mut Client) -> (i64, i16) {
     let mut response = client.call(&Request::new(9, 1).string("g").partition("orders", 0));
-    let (offset, _metadata) = (response.partition().i64(), response.string());
+    let offset = response.partition().i64();
+    let _metadata = response.string();
     (offset, response.i16())
 }
 
 #[test]
 fn a_join_is_delayed_until_the_other_members_rejoin() {
     let broker = Broker::new();
-    let (mut first, mut second) = (connect(&broker), connect(&broker));
+    let mut first = connect(&broker);
+    let mut second = connect(&broker);
     let member = join_alone(&broker, &mut first);
     let group = broker.log.describe_group("g").unwrap();
     assert!(matches!(group.protocol, GroupProtocol::Classic { .. }));
@@ -107,7 +111,8 @@ fn an_embedded_consumer_takes_over_a_classic_group_once_it_is_empty() {
     let group = broker.log.describe_group("g").unwrap();
     assert_eq!((group.state, group.offsets[0].committed.offset), (GroupState::Empty, Offset(5)));
     assert_eq!(connect(&broker).call(&member_request(12, &member)).i16(), 25);
-    drop(poll(&broker));
+    // Only the effect on the group matters.
+    let _ = poll(&broker);
     assert_eq!(broker.log.describe_group("g").unwrap().protocol, GroupProtocol::Consumer);
 }
 
@@ -147,7 +152,8 @@ fn a_negative_offset_in_a_transaction_takes_effect_only_if_it_commits() {
     client.call(&commit_request(&(-1, String::new()), 5));
     for (commits, expected) in [(0, 5), (1, -1)] {
         let mut response = client.call(&Request::new(22, 0).string("id").i32(60_000));
-        let (id, epoch) = (response.skip(6).i64(), response.i16());
+        let id = response.skip(6).i64();
+        let epoch = response.i16();
         let producer = |api_key| Request::new(api_key, 0).string("id").i64(id).i16(epoch);
         assert_eq!(client.call(&producer(25).string("g")).skip(4).i16(), 0);
         let commit = Request::new(28, 0).string("id").string("g").i64(id).i16(epoch).partition("orders", 0);
@@ -224,7 +230,8 @@ fn transactional_offsets_need_an_open_transaction() {
     let broker = Broker::new();
     let mut client = connect(&broker);
     let mut response = client.call(&Request::new(22, 0).string("id").i32(60_000));
-    let (id, epoch) = (response.skip(6).i64(), response.i16());
+    let id = response.skip(6).i64();
+    let epoch = response.i16();
     let producer = |api_key| Request::new(api_key, 0).string("id").i64(id).i16(epoch);
     let commit =
         Request::new(28, 0).string("id").string("g").i64(id).i16(epoch).partition("orders", 0).i64(3).string("");
@@ -246,7 +253,8 @@ fn every_group_request_is_authorized() {
     let deny = |access: &Access<'_>| matches!(access.resource, Resource::Topic(_) | Resource::TransactionalId(_));
     let broker = Broker::with(|server| server.authorizer(deny));
     broker.log.consumer("g").subscribe(["orders"]).open().unwrap().poll(Duration::ZERO).unwrap();
-    let (mut client, member) = (broker.connect(), (1, "m".to_owned()));
+    let mut client = broker.connect();
+    let member = (1, "m".to_owned());
     let group = |api_key| Request::new(api_key, 0).string("g");
     for request in [
         join_request(""),

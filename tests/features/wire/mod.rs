@@ -140,7 +140,8 @@ struct Fetched {
 
 impl Fetched {
     fn parse(mut response: Response) -> Self {
-        let (error, last_stable_offset) = (response.skip(4).partition().i16(), response.skip(8).i64());
+        let error = response.skip(4).partition().i16();
+        let last_stable_offset = response.skip(8).i64();
         let aborted = response.array(|entry| entry.skip(8).i64());
         Self { error, last_stable_offset, aborted, values: values(response.bytes()) }
     }

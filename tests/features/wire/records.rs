@@ -123,7 +123,8 @@ fn retried_batch_is_stored_once() {
     let mut client = broker.connect();
     let mut response = client.call(&Request::new(22, 0).nullable(None).i32(-1));
     assert_eq!(response.skip(4).i16(), 0);
-    let (id, epoch) = (ProducerId(response.i64()), ProducerEpoch(response.i16()));
+    let id = ProducerId(response.i64());
+    let epoch = ProducerEpoch(response.i16());
     let results = [0, 1, 0, 5].map(|sequence| {
         let mut builder = BatchBuilder::new();
         builder.producer(id, epoch, Sequence(sequence));

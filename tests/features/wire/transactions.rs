@@ -76,7 +76,8 @@ fn run_older_protocol(producer: Producer, coordinator: &mut Client, leader: &mut
     assert_eq!(producer.produce(leader, 1, "committed"), Ok(2));
     assert_eq!(fetch(leader, "orders", 0).last_stable_offset, 2);
     assert_eq!([(); 2].map(|()| retry(|| producer.end(coordinator, true))), [0, 0]);
-    let (first, second) = (fetch(leader, "orders", 0), fetch(leader, "orders", 2));
+    let first = fetch(leader, "orders", 0);
+    let second = fetch(leader, "orders", 2);
     assert_eq!((first.aborted, first.values[0].as_str()), (vec![0], "aborted"));
     assert_eq!(second, Fetched { last_stable_offset: 4, values: vec!["committed".to_owned()], ..Fetched::default() });
 }
@@ -163,7 +164,8 @@ impl Cluster {
     fn init_producer(&self) -> (i32, Producer) {
         let mut response = self.connect(1).call(&Request::new(10, 1).string("id").i8(1));
         assert_eq!((response.skip(4).i16(), response.string()), (0, String::new()));
-        let (coordinator, mut producer) = (response.i32(), Err(0));
+        let coordinator = response.i32();
+        let mut producer = Err(0);
         wait_until("the coordinator has loaded", || {
             producer = Producer::init(&mut self.connect(coordinator));
             producer.is_ok()
@@ -192,7 +194,8 @@ fn clients_find_leaders_and_coordinators_in_a_cluster() {
     let cluster = Cluster::start(1);
     assert_eq!(metadata(&mut cluster.connect(2), None).brokers, [0, 1, 2].map(|id| (id, format!("node-{id}"), 9092)));
     let (coordinator, producer) = cluster.init_producer();
-    let (leader, follower) = ((coordinator + 1) % 3, (coordinator + 2) % 3);
+    let leader = (coordinator + 1) % 3;
+    let follower = (coordinator + 2) % 3;
     assert_eq!(Producer::init(&mut cluster.connect(leader)).unwrap_err(), 16);
 
     // Give the partition another leader than the coordinator, so that verification and markers cross the network.

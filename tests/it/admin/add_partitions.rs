@@ -53,7 +53,9 @@ fn produce(log: &Log, thread: u64, stop: &AtomicBool) -> BTreeMap<String, u64> {
 /// Reads until all records have arrived. `total` returns the number of records sent, or `None` while the producers are
 /// still running.
 fn read(mut reader: Reader, total: impl Fn() -> Option<u64>) -> Received {
-    let (mut received, mut count, started) = (Received::new(), 0, Instant::now());
+    let mut received = Received::new();
+    let mut count = 0;
+    let started = Instant::now();
     while total().is_none_or(|total| count < total) {
         let records = reader.poll(Duration::from_millis(50)).unwrap();
         count += records.records().count() as u64;
@@ -77,7 +79,8 @@ fn partitions_can_be_added_under_load() {
     let temp_dir = tempfile::tempdir().unwrap();
     let log = Log::open(temp_dir.path()).unwrap();
     log.create_topic("orders", TopicConfig::new().partitions(INITIAL_PARTITIONS)).unwrap();
-    let (stop, total) = (AtomicBool::new(false), std::sync::OnceLock::new());
+    let stop = AtomicBool::new(false);
+    let total = std::sync::OnceLock::new();
     let (sent, received) = std::thread::scope(|scope| {
         let readers: Vec<_> = (0..2)
             .map(|_| {
@@ -88,7 +91,8 @@ fn partitions_can_be_added_under_load() {
             .collect();
         let producers: Vec<_> = (0..THREADS)
             .map(|thread| {
-                let (log, stop) = (&log, &stop);
+                let log = &log;
+                let stop = &stop;
                 scope.spawn(move || produce(log, thread, stop))
             })
             .collect();

@@ -44,7 +44,8 @@ fn close_waits_for_in_flight_admin_calls() {
         let storage = MemoryStorage::new(round);
         let clock = Arc::new(ManualClock::at(Timestamp(0)));
         let log = open(&storage, &clock, /* use_background_threads */ round % 2 == 0);
-        let (other_handle, started) = (log.clone(), AtomicBool::new(false));
+        let other_handle = log.clone();
+        let started = AtomicBool::new(false);
         let created = std::thread::scope(|scope| {
             let creator = scope.spawn(|| {
                 let create = |index: u64| other_handle.create_topic(&format!("t{index}"), TopicConfig::new()).is_ok();
@@ -117,7 +118,8 @@ fn concurrent_add_partitions_calls_are_serialized() {
         log.create_topic(&name, TopicConfig::new()).unwrap();
         let mut steps: Vec<_> = std::thread::scope(|scope| {
             let add = |total| {
-                let (log, name) = (log.clone(), name.clone());
+                let log = log.clone();
+                let name = name.clone();
                 scope.spawn(move || {
                     log.add_partitions(&name, total).ok().map(|added| (added.previous_count, added.new_count))
                 })

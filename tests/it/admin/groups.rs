@@ -137,7 +137,8 @@ fn resets_offsets_to_each_target(mode: Mode) {
     let result = fixture.log.reset_group_offsets("g", PartitionSelector::All, OffsetResetTarget::Earliest);
     assert!(matches!(result, Err(Error::GroupNotEmpty { .. })), "{result:?}");
     let results = [PartitionSelector::Topic("nothing"), PartitionSelector::Partition("orders", 2)].map(|selector| {
-        drop(fixture.log.delete_group("h"));
+        // The group may not exist.
+        let _ = fixture.log.delete_group("h");
         fixture.log.reset_group_offsets("h", selector, OffsetResetTarget::Earliest)
     });
     assert!(matches!(&results[0], Err(Error::UnknownTopic { .. })), "{results:?}");

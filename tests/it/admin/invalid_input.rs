@@ -55,8 +55,10 @@ fn setup(mode: Mode) -> (ClientFixture, Log) {
 fn snapshot_files(fixture: &ClientFixture) -> Vec<Tree> {
     fixture.settle();
     let mut trees: Vec<_> = fixture.storages().iter().map(snapshot_storage).collect();
-    for tree in trees.iter_mut().filter(|_| fixture.is_remote()) {
-        tree.retain(|path, _| !path.to_string_lossy().ends_with("-checkpoint"));
+    if fixture.is_remote() {
+        for tree in &mut trees {
+            tree.retain(|path, _| !path.to_string_lossy().ends_with("-checkpoint"));
+        }
     }
     trees
 }
@@ -225,7 +227,8 @@ fn rejects_unknown_topics_and_partitions(mode: Mode) {
 fn rejects_oversized_records(mode: Mode) {
     let (fixture, log) = setup(mode);
     log.create_topic("small", TopicConfig::new().max_message_bytes(1_000)).unwrap();
-    let (value, end) = (vec![b'v'; 70_000], fixture.partition("small", 0).log_end_offset());
+    let value = vec![b'v'; 70_000];
+    let end = fixture.partition("small", 0).log_end_offset();
     let producer = log.producer().buffer_memory(64 << 10).open().unwrap();
     let error = assert_rejected(&fixture, |_| producer.send("orders", Record::new(&value)));
     assert!(matches!(error, Error::RecordTooLarge { size: 70_000.., limit: 65_536, .. }), "{error}");
@@ -330,7 +333,8 @@ fn handles_reject_use_after_close(mode: Mode) {
     let (fixture, log) = setup(mode);
     let producer = log.producer().linger(Duration::from_secs(3600)).open().unwrap();
     let mut reader = log.reader().topics(["orders"]).open().unwrap();
-    let (delivery, other) = (producer.send("orders", Record::new("v").partition(1)).unwrap(), log.clone());
+    let delivery = producer.send("orders", Record::new("v").partition(1)).unwrap();
+    let other = log.clone();
     log.close().unwrap();
     let before = snapshot_storage(&fixture.storage);
     assert_eq!(delivery.try_wait().unwrap().unwrap().offset, Offset(0));

@@ -123,7 +123,9 @@ fn apply_to_model(model: &Model, command: &Command, id: Option<TopicId>) -> Mode
             };
             model.insert(name.clone(), topic);
         }
-        Command::Delete { name } => drop(model.remove(name)),
+        Command::Delete { name } => {
+            model.remove(name);
+        }
         Command::AddPartitions { name, count } => change(name, &|topic| topic.partitions += count),
         Command::Configure { name, retention_bytes } => change(name, &|topic| topic.retention_bytes = *retention_bytes),
         Command::Append { name, values } => change(name, &|topic| topic.values.extend(values.iter().cloned())),
@@ -248,7 +250,8 @@ fn crash_at_each_operation(
         expected = apply_to_model(&expected, &command, id);
         planned.push(command);
     }
-    let (operations, stride) = (baseline.operation_count(), env_count("TAFFRAIL_CRASH_STRIDE", 3));
+    let operations = baseline.operation_count();
+    let stride = env_count("TAFFRAIL_CRASH_STRIDE", 3);
     for operation in (seed % stride..operations).step_by(usize::try_from(stride).unwrap()) {
         let crashed = base.snapshot();
         crashed.crash_at(operation);
@@ -283,7 +286,8 @@ fn reduced_seeds(divisor: u64) -> std::ops::Range<u64> {
 fn admin_commands_survive_power_loss() {
     for seed in reduced_seeds(100) {
         let mut generator = CommandGenerator::seeded(seed);
-        let (mut storage, mut model) = (MemoryStorage::new(seed), Model::new());
+        let mut storage = MemoryStorage::new(seed);
+        let mut model = Model::new();
         for _ in 0..3 {
             (storage, model) = crash_at_each_operation(&storage, &model, &mut generator, 5, seed);
         }
@@ -324,8 +328,10 @@ fn metadata_snapshot_size(storage: &MemoryStorage) -> Option<usize> {
 #[test]
 fn metadata_snapshots_survive_power_loss() {
     let mut generator = CommandGenerator::seeded(99);
-    let (mut storage, mut model) = (MemoryStorage::new(99), Model::new());
-    let (mut commands, mut snapshots) = (0, 0);
+    let mut storage = MemoryStorage::new(99);
+    let mut model = Model::new();
+    let mut commands = 0;
+    let mut snapshots = 0;
     while commands < 2_500 || snapshots < 3 {
         let log = open(&storage).unwrap();
         let mut storage_before = storage.snapshot();

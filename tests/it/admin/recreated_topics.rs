@@ -136,7 +136,8 @@ fn deletion_by_crashed_process_is_made_durable() {
             let _ = log.delete_topic("orders");
             restarted.crash_at(restarted.operation_count() + crash_point % 40);
             let _ = log.create_topic("orders", config());
-            drop(open(&restarted.crash(seed), &clock));
+            let recovered = open(&restarted.crash(seed), &clock);
+            drop(recovered);
         }
     }
 }

@@ -27,7 +27,8 @@ fn send(log: &Log, topic: &str, partition: u32, record_count: u64) {
 
 #[test]
 fn stats_report_sizes_and_appends_since_open() {
-    let (storage, clock) = (MemoryStorage::new(1), Arc::new(ManualClock::at(Timestamp(0))));
+    let storage = MemoryStorage::new(1);
+    let clock = Arc::new(ManualClock::at(Timestamp(0)));
     let log = open(&storage, &clock);
     let empty = log.stats().unwrap();
     assert_eq!((empty.topics, empty.partitions, empty.bytes, empty.appended_records), (0, 0, 0, 0));
@@ -68,7 +69,8 @@ fn stats_report_sizes_and_appends_since_open() {
 
 #[test]
 fn append_counters_include_deleted_records() {
-    let (storage, clock) = (MemoryStorage::new(1), Arc::new(ManualClock::at(Timestamp(0))));
+    let storage = MemoryStorage::new(1);
+    let clock = Arc::new(ManualClock::at(Timestamp(0)));
     let log = open(&storage, &clock);
     let config = TopicConfig::new().segment_bytes(200).retention(Retention::forever().age(Duration::from_secs(10)));
     log.create_topic("orders", config).unwrap();
@@ -93,7 +95,8 @@ fn append_counters_include_deleted_records() {
 
 #[test]
 fn counters_survive_topic_deletion() {
-    let (storage, clock) = (MemoryStorage::new(1), Arc::new(ManualClock::at(Timestamp(0))));
+    let storage = MemoryStorage::new(1);
+    let clock = Arc::new(ManualClock::at(Timestamp(0)));
     let log = open(&storage, &clock);
     for (topic, partitions) in [("orders", 2), ("refunds", 1)] {
         log.create_topic(topic, TopicConfig::new().partitions(partitions)).unwrap();
@@ -115,7 +118,8 @@ fn counters_survive_topic_deletion() {
 
 #[test]
 fn produce_rate_requires_a_lag_monitor() {
-    let (storage, clock) = (MemoryStorage::new(1), Arc::new(ManualClock::at(Timestamp(0))));
+    let storage = MemoryStorage::new(1);
+    let clock = Arc::new(ManualClock::at(Timestamp(0)));
     let log = open(&storage, &clock);
     log.create_topic("orders", TopicConfig::new().partitions(2)).unwrap();
     let monitor = log.monitor().start().unwrap();

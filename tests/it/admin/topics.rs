@@ -90,7 +90,8 @@ fn log_works_without_background_threads() {
     let mut reader = log.reader().topics(["orders"]).open().unwrap();
     let mut batch = BatchBuilder::new();
     batch.push(&Record::new("not awaited")).unwrap();
-    drop(log.partition("orders", 1).unwrap().append(&mut batch).unwrap());
+    // The append is deliberately not awaited.
+    let _ = log.partition("orders", 1).unwrap().append(&mut batch).unwrap();
     let records = reader.poll(Duration::from_secs(10)).unwrap();
     assert_eq!(records.records().next().unwrap().value_str(), Some("not awaited"));
     log.close().unwrap();
@@ -103,7 +104,7 @@ fn reader_receives_produced_records_in_order(mode: Mode) {
     let producer = log.producer().open().unwrap();
     let metadata = producer.send("orders", Record::new("first").key("k")).unwrap().wait().unwrap();
     for index in 0..1000 {
-        drop(producer.send("orders", Record::new(&format!("{index}")).key("k")).unwrap());
+        producer.send("orders", Record::new(&format!("{index}")).key("k")).unwrap();
     }
     producer.flush().unwrap();
     let mut reader = log.reader().topics(["orders"]).open().unwrap();

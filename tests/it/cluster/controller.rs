@@ -120,7 +120,8 @@ fn interrupted_format_can_be_repeated() {
 
 #[test]
 fn cluster_id_can_be_corrected_until_the_node_has_joined() {
-    let (cluster, mistyped) = (TestCluster::new(1), || ClusterConfig::new("other", [NodeId(0)]));
+    let cluster = TestCluster::new(1);
+    let mistyped = || ClusterConfig::new("other", [NodeId(0)]);
     cluster.try_restart(2, mistyped()).unwrap();
     cluster.log(2).wait_for_nodes(1, MINUTE).unwrap_err();
     cluster.restart(2);
@@ -157,7 +158,8 @@ fn standalone_directory_cannot_join_a_cluster() {
 #[test]
 fn cluster_runs_on_background_threads_and_is_freed_on_close() {
     let clock: Arc<dyn Clock> = Arc::new(SystemClock);
-    let (network, disks) = (InProcessNetwork::new(), [0, 1, 2].map(MemoryStorage::new));
+    let network = InProcessNetwork::new();
+    let disks = [0, 1, 2].map(MemoryStorage::new);
     builder(&disks[0]).format(NodeId(0), &config()).unwrap();
     let logs = [2, 1, 0].map(|id| {
         let builder = builder(&disks[id as usize]).background_threads(true).clock(Arc::clone(&clock));
@@ -180,7 +182,8 @@ fn leaders_move_on_failure_and_return_by_preferred_election() {
     let under_replicated = || cluster.log(0).describe_cluster().unwrap().under_replicated.len();
     let initial = leaders();
     assert!((1..=3).all(|id| initial.contains(&id)));
-    let (failed, successor) = (initial[0], cluster.followers("t", 0)[0]);
+    let failed = initial[0];
+    let successor = cluster.followers("t", 0)[0];
 
     cluster.kill(failed);
     cluster.run_for(MINUTE);
@@ -219,7 +222,8 @@ fn replicas_are_spread_over_racks() {
 #[test]
 fn clean_restart_waits_for_neither_session_nor_heartbeat() {
     let cluster = cluster_with_record(3, TopicConfig::new());
-    let (leader, start) = (cluster.leader("t", 0), cluster.now());
+    let leader = cluster.leader("t", 0);
+    let start = cluster.now();
     cluster.stop(leader);
     assert_ne!(cluster.leader("t", 0), leader);
     rejoin(&cluster, leader);
@@ -264,7 +268,8 @@ fn topics_are_administered_from_any_node() {
 #[test]
 fn replication_continues_while_the_controller_is_down() {
     let cluster = cluster_with_record(3, TopicConfig::new());
-    let (state, start) = (cluster.state("t", 0), cluster.now());
+    let state = cluster.state("t", 0);
+    let start = cluster.now();
     cluster.power_loss(0);
     assert!(matches!(cluster.log(1).describe_topic("u"), Err(Error::UnknownTopic { .. })));
     assert!(cluster.now().since(start) < 5 * SECOND);
@@ -510,7 +515,8 @@ fn replica_that_lost_data_is_not_elected_and_is_repaired() {
 
 #[test]
 fn replica_that_fails_to_open_does_not_affect_its_topic() {
-    let (cluster, obstacle) = (TestCluster::new(3), Path::new("/log/t-0"));
+    let cluster = TestCluster::new(3);
+    let obstacle = Path::new("/log/t-0");
     cluster.storage(1).set_contents(obstacle, b"not a directory").unwrap();
     cluster.create_topic("t", TopicConfig::new().partitions(2));
     append_and_commit(&cluster, "a");

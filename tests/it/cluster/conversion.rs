@@ -204,12 +204,14 @@ fn directory_from_another_cluster_with_the_same_cluster_id_is_rejected() {
 /// Durably copies `t-0`, replacing the files of the same names.
 fn copy_partition(from: &MemoryStorage, to: &MemoryStorage) {
     let directory = Path::new(DIRECTORY).join("t-0");
-    drop(to.create_directory(&directory));
+    // The directory and its files may already exist.
+    let _ = to.create_directory(&directory);
     for path in from.paths().into_iter().filter(|path| path.parent() == Some(&directory)) {
-        drop(to.create(&path, 0));
+        let _ = to.create(&path, 0);
         to.set_contents(&path, &from.contents(&path).unwrap()).unwrap();
     }
-    to.sync_directory(&directory).and(to.sync_directory(Path::new(DIRECTORY))).unwrap();
+    to.sync_directory(&directory).unwrap();
+    to.sync_directory(Path::new(DIRECTORY)).unwrap();
 }
 
 /// Counts the `-stray` directories in `storage` whose first segment equals that of `t-0` in `original`. A node adds the
@@ -245,7 +247,8 @@ fn foreign_partition_is_moved_to_a_stray_directory_despite_a_power_loss() {
 
 #[test]
 fn replica_overwritten_by_a_foreign_partition_is_restored() {
-    let (foreign, cluster) = (standalone(), TestCluster::new(2));
+    let foreign = standalone();
+    let cluster = TestCluster::new(2);
     cluster.create_topic("t", TopicConfig::new().min_insync_replicas(2));
     send(&cluster.log(0), "kept");
     for copies in 1..=2 {

@@ -291,7 +291,8 @@ fn idle_leader_is_replaced_once_a_read_fails() {
     BrokenDisk::Dead.apply(&fixture.cluster.storage(leader));
     let mut reader = fixture.cluster.log(0).reader().topics([TOPIC]).open().unwrap();
     reader.seek(TOPIC, 0, Offset::ZERO).unwrap();
-    drop(reader.poll(SECOND));
+    // The poll only has to make the leader read from its dead disk, and may fail.
+    let _ = reader.poll(SECOND);
     fixture.cluster.run_for(SECOND);
     assert_ne!(fixture.leader(), leader);
     fixture.assert_readable();
@@ -349,7 +350,7 @@ fn transactions_and_offset_commits_continue_when_a_coordinator_cannot_write() {
 
             let started = cluster.now();
             let transaction = producer.begin().unwrap();
-            drop(transaction.send(TOPIC, Record::new("a")).unwrap());
+            transaction.send(TOPIC, Record::new("a")).unwrap();
             transaction.commit().unwrap();
             consumer.commit_offsets([((TOPIC, 0), Offset(1))]).unwrap();
             assert!(cluster.now().since(started) <= MAX_PAUSE, "{internal_topic} with {fault:?}");

@@ -208,7 +208,8 @@ fn start_offsets_and_reset_policies_work_on_every_node() {
 fn truncation_is_detected_on_every_node_even_without_the_controller() {
     let cluster = cluster_with_topic(3, 1);
     append(&cluster, 0, 2);
-    let (old_leader, survivors) = (cluster.leader("t", 0), cluster.followers("t", 0));
+    let old_leader = cluster.leader("t", 0);
+    let survivors = cluster.followers("t", 0);
     cluster.kill(old_leader);
     cluster.wait_for_new_leader("t", 0, old_leader);
     append(&cluster, 0, 5);
@@ -255,7 +256,8 @@ fn replaced_leader_neither_rejects_newer_offsets_nor_returns_its_stale_end_offse
 fn new_leader_with_a_lagging_high_watermark_does_not_move_readers_back() {
     let cluster = TestCluster::builder(3).config(|config| config.api_timeout(LONG / 4)).start();
     cluster.create_topic("t", TopicConfig::new().replication_factor(3));
-    let (old_leader, followers) = (cluster.leader("t", 0), cluster.followers("t", 0));
+    let old_leader = cluster.leader("t", 0);
+    let followers = cluster.followers("t", 0);
     let partition = |node| cluster.log(node).partition("t", 0).unwrap();
     let mut batch = BatchBuilder::new();
     batch.push(&Record::new("value")).unwrap();

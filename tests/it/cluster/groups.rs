@@ -46,7 +46,8 @@ fn start_with(builder: TestClusterBuilder) -> (TestCluster, [u32; 3]) {
     // A commit by an unrelated group creates the offsets topic.
     commit(&mut cluster.log(0).consumer("other").assign([(TOPIC, 0)]).open().unwrap(), 0).unwrap();
     cluster.run_for(SECOND);
-    let (leader, followers) = (cluster.leader(OFFSETS, 0), cluster.followers(OFFSETS, 0));
+    let leader = cluster.leader(OFFSETS, 0);
+    let followers = cluster.followers(OFFSETS, 0);
     (cluster, [leader, followers[0], followers[1]])
 }
 
@@ -148,7 +149,8 @@ fn commit_needs_enough_in_sync_replicas() {
     cluster.run_until("the ISR shrinks", || cluster.isr(OFFSETS, 0) == [coordinator]);
     cluster.run_for(SECOND);
     let partition = cluster.log(coordinator).partition(OFFSETS, 0).unwrap();
-    let (mut consumer, end) = (manual_consumer(&cluster, 0), partition.log_end_offset());
+    let mut consumer = manual_consumer(&cluster, 0);
+    let end = partition.log_end_offset();
     let error = commit(&mut consumer, 7).unwrap_err();
     assert!(matches!(error, Error::NotEnoughReplicas { in_sync: 1, required: 2, .. }), "{error}");
     assert_eq!(partition.log_end_offset(), end);
@@ -159,7 +161,8 @@ fn commit_needs_enough_in_sync_replicas() {
 #[test]
 fn members_and_offsets_survive_coordinator_failover() {
     let (cluster, [coordinator, successor, _]) = start();
-    let (mut first, mut second) = (join(subscriber(&cluster, 0)), join(subscriber(&cluster, successor)));
+    let mut first = join(subscriber(&cluster, 0));
+    let mut second = join(subscriber(&cluster, successor));
     poll_until_balanced(&cluster, &mut [&mut first, &mut second]);
     commit(&mut first, 7).unwrap();
     let before = cluster.log(0).describe_group(GROUP).unwrap();
@@ -246,7 +249,8 @@ fn poll_respects_its_timeout_while_the_coordinator_is_unreachable() {
     poll_repeatedly(&mut member);
 
     // A consumer's first poll is an exception: it waits for the committed offsets until that request times out.
-    let (mut consumer, start) = (manual_consumer(&cluster, node), cluster.now());
+    let mut consumer = manual_consumer(&cluster, node);
+    let start = cluster.now();
     assert!(consumer.poll(Duration::ZERO).unwrap().is_empty());
     assert!(cluster.now().since(start) <= 5 * SECOND + MOMENT);
     poll_repeatedly(&mut consumer);
@@ -278,7 +282,8 @@ fn commits_apply_in_order_across_retries_and_failover() {
         let (cluster, [coordinator, ..]) = start_with(TestCluster::builder(3).seed(seed));
         cluster.set_faults(Faults::LOSSY);
         let mut consumer = if seed % 2 == 0 { manual_consumer(&cluster, 0) } else { join(subscriber(&cluster, 0)) };
-        let (mut results, mut latest) = (Vec::new(), None);
+        let mut results = Vec::new();
+        let mut latest = None;
         for offset in 1..=60 {
             results.push(commit_async(&mut consumer, offset));
             cluster.run_for(MOMENT / 10);
@@ -301,7 +306,8 @@ fn commits_apply_in_order_across_retries_and_failover() {
 fn commits_queued_behind_an_in_flight_commit_are_merged() {
     let (cluster, [coordinator, ..]) = start();
     let partition = cluster.log(coordinator).partition(OFFSETS, 0).unwrap();
-    let (mut consumer, end) = (manual_consumer(&cluster, 0), partition.log_end_offset());
+    let mut consumer = manual_consumer(&cluster, 0);
+    let end = partition.log_end_offset();
     let results: Vec<_> = (1..=50).map(|offset| commit_async(&mut consumer, offset)).collect();
     consumer.poll(SECOND).unwrap();
     assert!(results.iter().all(|result| result.try_recv().unwrap().is_ok()));
@@ -447,7 +453,8 @@ fn groups_work_while_the_controller_is_down() {
 
 #[test]
 fn groups_run_on_background_threads_and_are_freed_on_close() {
-    let (clock, network): (Arc<dyn Clock>, _) = (Arc::new(SystemClock), InProcessNetwork::new());
+    let clock: Arc<dyn Clock> = Arc::new(SystemClock);
+    let network = InProcessNetwork::new();
     let config = ClusterConfig::new("test", [NodeId(0)]).offsets_topic_partitions(2);
     let logs = [2, 1, 0].map(|id| {
         let storage = MemoryStorage::new(id.into());

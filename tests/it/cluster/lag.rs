@@ -28,7 +28,11 @@ fn commit(cluster: &TestCluster, partition: u32, offset: u64) {
 /// Starts a lag monitor, and returns it with a receiver for its alerts.
 fn monitor(log: &Log) -> (LagMonitor, Receiver<LagAlert>) {
     let (sender, alerts) = channel();
-    (log.monitor().on_alert(move |alert| drop(sender.send(alert.clone()))).start().unwrap(), alerts)
+    let builder = log.monitor().on_alert(move |alert| {
+        // The test may have dropped the receiver.
+        let _ = sender.send(alert.clone());
+    });
+    (builder.start().unwrap(), alerts)
 }
 
 /// Returns a configuration in which each 900-byte record fills a segment, and retention deletes every segment that is
@@ -177,13 +181,16 @@ fn exceeded_hold_is_reported_once_to_running_monitors_on_every_node() {
 
 #[test]
 fn consumer_and_monitor_run_on_background_threads_and_are_freed() {
-    let (clock, timeout): (Arc<dyn Clock>, _) = (Arc::new(SystemClock), 60 * SECOND);
+    let clock: Arc<dyn Clock> = Arc::new(SystemClock);
+    let timeout = 60 * SECOND;
     let config = ClusterConfig::new("test", [NodeId(0)]).offsets_topic_partitions(1);
-    let (network, storage) = (InProcessNetwork::new(), MemoryStorage::new(1));
+    let network = InProcessNetwork::new();
+    let storage = MemoryStorage::new(1);
     let builder = |id| Log::builder(format!("/{id}")).storage(storage.shared()).clock(Arc::clone(&clock));
     builder(0).format(NodeId(0), &config).unwrap();
     let open = |id| builder(id).cluster(NodeId(id), config.clone(), network.join(NodeId(id))).client_only(id == 1);
-    let [leader, client] = [0, 1].map(|id| open(id).open().unwrap());
+    let leader = open(0).open().unwrap();
+    let client = open(1).open().unwrap();
     client.wait_for_nodes(1, timeout).unwrap();
     client.create_topic("t", TopicConfig::new()).unwrap();
     let (monitor, alerts) = monitor(&client);

@@ -27,7 +27,8 @@ fn start() -> (TestCluster, [u32; 3]) {
     let cluster = TestCluster::new(3);
     cluster.create_topic(TOPIC, TopicConfig::new().replication_factor(3));
     cluster.run_for(SECOND);
-    let (leader, followers) = (cluster.leader(TOPIC, 0), cluster.followers(TOPIC, 0));
+    let leader = cluster.leader(TOPIC, 0);
+    let followers = cluster.followers(TOPIC, 0);
     (cluster, [leader, followers[0], followers[1]])
 }
 
@@ -249,7 +250,8 @@ fn unknown_outcome_is_not_retried_without_idempotence() {
     let producer = unbatched(&cluster, 0).idempotent(false).open().unwrap();
     produce(&producer, "a");
     cluster.block(leader, 0);
-    let (unknown, queued) = (send(&producer, "b"), send(&producer, "c"));
+    let unknown = send(&producer, "b");
+    let queued = send(&producer, "c");
     assert_eq!(replica_values(&cluster, [successor]), ["ab"]);
     cluster.kill(leader);
     assert!(matches!(unknown.wait(), Err(Error::DeliveryUnknown { .. })));
@@ -283,7 +285,8 @@ fn retry_is_not_duplicated_after_the_leader_forgets_its_sequence_number() {
     let producer = unbatched(&cluster, client).open().unwrap();
     produce(&producer, "a");
     cluster.block(leader, client);
-    let (forgotten, remembered) = (send(&producer, "b"), send(&producer, "c"));
+    let forgotten = send(&producer, "b");
+    let remembered = send(&producer, "c");
     cluster.run_for(SECOND);
     // A producer snapshot has only the last batch of each producer, so the restarted leader forgets "b".
     cluster.stop(leader);
@@ -323,7 +326,8 @@ fn delivery_times_out_without_a_leader() {
     cluster.create_topic(TOPIC, TopicConfig::new());
     cluster.kill(1);
     cluster.run_until("the partition is offline", || cluster.state(TOPIC, 0).leader.is_none());
-    let (producer, sent_at) = (unbatched(&cluster, 0).open().unwrap(), cluster.now());
+    let producer = unbatched(&cluster, 0).open().unwrap();
+    let sent_at = cluster.now();
     for delivery in send_each(&producer, "abcdefg") {
         assert!(matches!(expect_timeout(delivery), (false, Error::LeaderNotAvailable { .. })));
     }
@@ -392,7 +396,8 @@ fn topic_deletion_fails_pending_batches() {
 #[test]
 fn send_follows_topic_changes_made_on_another_node() {
     let cluster = TestCluster::new(2);
-    let (admin, producer) = (cluster.log(0), cluster.log(1).producer().open().unwrap());
+    let admin = cluster.log(0);
+    let producer = cluster.log(1).producer().open().unwrap();
     assert!(matches!(producer.send(TOPIC, Record::new("a")), Err(Error::UnknownTopic { .. })));
     cluster.pause(1);
     admin.create_topic(TOPIC, TopicConfig::new()).unwrap();
@@ -409,7 +414,8 @@ fn send_follows_topic_changes_made_on_another_node() {
 fn compressed_batches_survive_a_failover() {
     let (cluster, [leader, successor, _]) = start();
     let builder = cluster.log(successor).producer().compression(taffrail::types::Compression::Lz4);
-    let (producer, values) = (builder.batch_size(500).open().unwrap(), "abc".repeat(200));
+    let producer = builder.batch_size(500).open().unwrap();
+    let values = "abc".repeat(200);
     produce(&producer, &values);
     cluster.kill(leader);
     produce(&producer, &values);
@@ -478,10 +484,8 @@ fn abort_fails_queued_batches_and_commit_waits_for_them() {
 
 /// Starts three nodes with background threads, and creates three partitions.
 fn start_threaded(clock: &Arc<dyn Clock>) -> [Log; 3] {
-    let (network, config) = (
-        InProcessNetwork::new(),
-        ClusterConfig::new("test", [NodeId(0)]).offsets_topic_partitions(1).transaction_topic_partitions(1),
-    );
+    let network = InProcessNetwork::new();
+    let config = ClusterConfig::new("test", [NodeId(0)]).offsets_topic_partitions(1).transaction_topic_partitions(1);
     let logs = [0, 1, 2].map(NodeId).map(|id| {
         let storage = MemoryStorage::new(id.0.into());
         let builder = || Log::builder("/log").storage(storage.shared()).clock(Arc::clone(clock));
@@ -509,7 +513,9 @@ fn threads_share_a_producer_while_a_leader_stops() {
         offsets
     };
     std::thread::scope(|scope| {
-        let (run, third, producer) = (&run, &third, &producer);
+        let run = &run;
+        let third = &third;
+        let producer = &producer;
         let threads = [0, 1, 2].map(|partition| {
             let flushing = scope.spawn(move || run(partition, &|| producer.flush().unwrap()));
             [flushing, scope.spawn(move || run(partition, &|| third.clone().close().unwrap()))]
@@ -527,7 +533,8 @@ fn stalled_producer_does_not_keep_another_from_finishing_at_close() {
     let (cluster, [leader, client, third]) = start();
     cluster.create_topic("other", TopicConfig::new().partitions(3));
     let partition = (0..3).find(|index| cluster.leader("other", *index) == third).unwrap();
-    let [stalled, healthy] = [(); 2].map(|()| cluster.log(client).producer().linger(Duration::MAX).open().unwrap());
+    let stalled = cluster.log(client).producer().linger(Duration::MAX).open().unwrap();
+    let healthy = cluster.log(client).producer().linger(Duration::MAX).open().unwrap();
     cluster.block(client, leader);
     let lost = send(&stalled, "a");
     let delivery = healthy.send("other", Record::new("b").partition(partition)).unwrap();
@@ -560,7 +567,8 @@ fn clients_survive_a_failover_with_unlimited_timeouts_and_a_one_record_buffer() 
     let cluster = TestCluster::builder(3).config(unlimited).start();
     cluster.create_topic(TOPIC, TopicConfig::new().max_message_bytes(6 << 20));
     // The record exceeds the usual size limits of produce requests and fetch responses.
-    let (log, value) = (cluster.log(0), "v".repeat(5 << 20));
+    let log = cluster.log(0);
+    let value = "v".repeat(5 << 20);
     let builder = log.transactional_producer("id").delivery_timeout(Duration::MAX).buffer_memory(6 << 20);
     let mut producer = builder.buffer_full_policy(BufferFullPolicy::Block(Duration::MAX)).open().unwrap();
     let mut consumer = log.consumer("group").subscribe([TOPIC]).open().unwrap();

@@ -81,7 +81,8 @@ fn assert_rejected<T: std::fmt::Debug>(result: Result<T>, expected: &str) {
 #[test]
 fn old_replicas_are_deleted_only_after_the_new_ones_are_in_sync() {
     let cluster = cluster_with_records(4, 2);
-    let (values, old) = (cluster.values(1, "t", 0), cluster.log(1).partition("t", 0).unwrap());
+    let values = cluster.values(1, "t", 0);
+    let old = cluster.log(1).partition("t", 0).unwrap();
     cluster.block(4, 1);
     cluster.log(2).reassign(&plan(&[4, 3])).unwrap();
     assert!(matches!(cluster.log(3).wait_for_reassignments(5 * SECOND), Err(Error::TimedOut)));
@@ -170,7 +171,8 @@ fn failed_replica_that_is_moved_away_and_back_before_it_is_reported_rejoins_the_
 fn directory_whose_creation_was_interrupted_is_deleted_after_a_move() {
     let cluster = cluster_with_records(3, 2);
     cluster.kill(3);
-    let (storage, directory) = (cluster.storage(3), Path::new(DIRECTORY).join("t-0"));
+    let storage = cluster.storage(3);
+    let directory = Path::new(DIRECTORY).join("t-0");
     storage.create_directory(&directory).unwrap();
     for name in ["partition.metadata.tmp", "00000000000000000000.index"] {
         storage.set_contents(directory.join(name), &[0; 8]).unwrap();
@@ -278,7 +280,8 @@ fn deleting_a_topic_ends_its_reassignment() {
 #[test]
 fn invalid_requests_change_nothing() {
     let cluster = cluster_with_records(3, 3);
-    let (log, before) = (cluster.log(1), cluster.state("t", 0));
+    let log = cluster.log(1);
+    let before = cluster.state("t", 0);
     assert_rejected(log.reassign(&plan(&[])), "last replica");
     assert_rejected(log.set_replication_factor("t", 0), "last replica");
     assert_rejected(log.reassign(&plan(&[1])), "min_insync_replicas");

@@ -42,7 +42,8 @@ fn start(config: TopicConfig) -> (TestCluster, [u32; 3]) {
     drop(producer);
     cluster.run_for(SECOND);
     assert_eq!(cluster.storage(1).contents(segment_path(4)).unwrap().len(), 4 * BATCH_BYTES);
-    let (leader, followers) = (cluster.leader("t", 0), cluster.followers("t", 0));
+    let leader = cluster.leader("t", 0);
+    let followers = cluster.followers("t", 0);
     (cluster, [leader, followers[0], followers[1]])
 }
 
@@ -58,7 +59,8 @@ fn corrupt(cluster: &TestCluster, node: u32, offset: u8) {
 
 /// Reads from the start until nothing more arrives.
 fn consume(cluster: &TestCluster, node: u32) -> taffrail::Result<Vec<String>> {
-    let (mut reader, mut values) = (cluster.log(node).reader().topics(["t"]).open()?, Vec::new());
+    let mut reader = cluster.log(node).reader().topics(["t"]).open()?;
+    let mut values = Vec::new();
     loop {
         let records = reader.poll(3 * SECOND)?;
         if records.is_empty() {
@@ -157,7 +159,8 @@ fn loss_on_the_only_eligible_leader_does_not_spread() {
         for path in &files_in(&storage, &lost) {
             storage.remove(path).unwrap();
         }
-        drop(storage.remove_directory(lost.as_ref()));
+        // The directory may not exist.
+        let _ = storage.remove_directory(lost.as_ref());
         cluster.restart(leader);
         cluster.run_for(3 * SECOND);
         for node in [second, third] {

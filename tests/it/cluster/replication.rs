@@ -24,7 +24,7 @@ const TOPIC: &str = "orders";
 const SECOND: Duration = Duration::from_secs(1);
 /// Enough for a few round trips, and much less than the time for which a leader lets an empty fetch wait.
 const MOMENT: Duration = Duration::from_millis(50);
-/// How long a follower can lag before it is removed from the ISR (Kafka's `replica.lag.time.max.ms`).
+/// The time for which a follower can lag before it is removed from the ISR (Kafka's `replica.lag.time.max.ms`).
 const MAX_LAG: Duration = Duration::from_secs(4);
 
 fn topic() -> TopicConfig {
@@ -36,7 +36,8 @@ fn start(config: TopicConfig) -> (TestCluster, [u32; 3]) {
     let cluster = TestCluster::builder(3).config(|config| config.max_replica_lag(MAX_LAG)).start();
     cluster.create_topic(TOPIC, config);
     cluster.run_for(MOMENT);
-    let (leader, followers) = (cluster.leader(TOPIC, 0), cluster.followers(TOPIC, 0));
+    let leader = cluster.leader(TOPIC, 0);
+    let followers = cluster.followers(TOPIC, 0);
     (cluster, [leader, followers[0], followers[1]])
 }
 
@@ -54,7 +55,8 @@ fn append(cluster: &TestCluster, node: u32, values: &[&str]) {
 /// Appends the values, and returns the time that it took to commit them.
 #[track_caller]
 fn commit(cluster: &TestCluster, node: u32, values: &[&str]) -> Duration {
-    let (leader, started) = (replica(cluster, node), cluster.now());
+    let leader = replica(cluster, node);
+    let started = cluster.now();
     append(cluster, node, values);
     cluster.run_until("the records are committed", || leader.high_watermark() == leader.log_end_offset());
     cluster.now().since(started)
@@ -325,7 +327,8 @@ fn followers_compact_and_keep_tombstones_for_an_absent_replica() {
     let mut batch = BatchBuilder::new();
     batch.push(&Record::tombstone("k").timestamp(Timestamp(1))).unwrap();
     batch.push(&Record::new("c").key("other").timestamp(Timestamp(1))).unwrap();
-    drop(replica(&cluster, leader).append(&mut batch).unwrap());
+    // The append is deliberately not awaited.
+    let _ = replica(&cluster, leader).append(&mut batch).unwrap();
     for node in [leader, follower] {
         assert_compacts_to(node, &["2 k -", "3 other c"]);
     }

@@ -11,7 +11,7 @@ use crate::support::cluster::TestCluster;
 use crate::support::damage::files_in;
 
 const FILE: &str = "/log/t-0/partition.metadata";
-/// What the file is replaced with. `None` deletes it.
+/// The contents that replace the file. `None` deletes it.
 const CONTENTS: [Option<&[u8]>; 4] = [Some(b"version: 0\ntopic_id: "), Some(b""), Some(&[0xff; 5000]), None];
 
 /// Creates the topic `t` with one record.

@@ -93,7 +93,9 @@ impl Fixture {
     #[track_caller]
     fn committed(&self, topic: &str, index: u32) -> Vec<String> {
         assert!(self.is_stable(topic, index), "a transaction is open in {topic}-{index}");
-        let (log, mut offset, mut values) = (self.leader_log(topic, index), Offset(0), Vec::new());
+        let log = self.leader_log(topic, index);
+        let mut offset = Offset(0);
+        let mut values = Vec::new();
         while offset < log.log_end_offset() {
             let fetched =
                 log.try_read(offset, ReadOptions::new().isolation_level(IsolationLevel::ReadCommitted)).unwrap();
@@ -123,7 +125,9 @@ impl Fixture {
             coordinator_epoch,
             timestamp: self.cluster.clock().wall(),
         };
-        drop(self.leader_log(TOPIC, self.remote_partition).append_marker(&marker, TransactionVersion::V2).unwrap());
+        let leader_log = self.leader_log(TOPIC, self.remote_partition);
+        // The append is deliberately not awaited.
+        let _ = leader_log.append_marker(&marker, TransactionVersion::V2).unwrap();
     }
 
     fn replace_coordinator(&self) {
@@ -144,7 +148,8 @@ fn producers_on_every_node_commit_and_abort() {
     for node in 0..=3 {
         let mut producer = open(&fixture.cluster, node);
         begin(&mut producer, "aborted").abort().unwrap();
-        drop(begin(&mut producer, "dropped"));
+        let transaction = begin(&mut producer, "dropped");
+        drop(transaction);
         begin(&mut producer, &node.to_string()).commit().unwrap();
     }
     fixture.assert_committed(&["0", "1", "2", "3"]);
@@ -388,7 +393,8 @@ fn dropping_a_transaction_does_not_wait_for_the_coordinator() {
 #[test]
 fn closing_the_log_finishes_the_abort_of_a_dropped_transaction() {
     let (fixture, mut producer) = start();
-    drop(begin(&mut producer, "a"));
+    let transaction = begin(&mut producer, "a");
+    drop(transaction);
     fixture.cluster.stop(0);
     fixture.assert_committed(&[]);
 }
@@ -412,7 +418,8 @@ fn late_offset_commit_leaves_no_hanging_transaction() {
 #[test]
 fn consume_transform_produce_is_exactly_once_over_a_lossy_network() {
     let (fixture, mut producer) = start();
-    let (cluster, log) = (&fixture.cluster, fixture.cluster.log(0));
+    let cluster = &fixture.cluster;
+    let log = fixture.cluster.log(0);
     cluster.create_topic("input", TopicConfig::new().replication_factor(3));
     cluster.set_faults(Faults::LOSSY);
     let source = log.producer().open().unwrap();

@@ -133,7 +133,8 @@ fn election_times_out_without_a_controller() {
 
 /// Returns the values that a read-committed consumer gets.
 fn read_committed(cluster: &TestCluster) -> Vec<String> {
-    let (mut reader, mut values) = (cluster.log(0).reader().topics(["t"]).open().unwrap(), Vec::new());
+    let mut reader = cluster.log(0).reader().topics(["t"]).open().unwrap();
+    let mut values = Vec::new();
     while let Some(records) = Some(reader.poll(10 * SECOND).unwrap()).filter(|records| !records.is_empty()) {
         values.extend(records.iter().map(|record| record.value_str().unwrap().to_owned()));
     }
@@ -144,7 +145,8 @@ fn read_committed(cluster: &TestCluster) -> Vec<String> {
 fn lost_markers_are_written_again_and_running_transactions_continue() {
     let cluster = TestCluster::new(3);
     cluster.create_topic("t", TopicConfig::new().replication_factor(2));
-    let (leader, follower) = (cluster.leader("t", 0), cluster.followers("t", 0)[0]);
+    let leader = cluster.leader("t", 0);
+    let follower = cluster.followers("t", 0)[0];
     let mut producers =
         ["committed", "aborted", "running"].map(|id| (id, cluster.log(0).transactional_producer(id).open().unwrap()));
     // Raise the coordinator epoch by restarting the nodes. The markers of the `earlier` transactions record that epoch
@@ -178,7 +180,8 @@ fn transaction_that_the_coordinator_lost_is_aborted() {
     let cluster = TestCluster::builder(2).config(|config| config.transaction_topic_partitions(1)).start();
     cluster.create_topic("t", TopicConfig::new().replication_factor(1));
     // The data nodes are 1 and 2, so subtracting one id from 3 gives the other.
-    let (leader, other) = (cluster.leader("t", 0), 3 - cluster.leader("t", 0));
+    let leader = cluster.leader("t", 0);
+    let other = 3 - cluster.leader("t", 0);
     let mut producer = cluster.log(0).transactional_producer("id").open().unwrap();
     cluster.stop(other);
     let transaction = producer.begin().unwrap();

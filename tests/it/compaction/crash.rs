@@ -65,7 +65,8 @@ struct Fixture {
 }
 
 fn setup(durability: Durability) -> Fixture {
-    let (storage, clock) = (MemoryStorage::new(3), Arc::new(ManualClock::at(Timestamp(1000))));
+    let storage = MemoryStorage::new(3);
+    let clock = Arc::new(ManualClock::at(Timestamp(1000)));
     let partition = builder(&storage, &clock, initial_config(durability)).open().unwrap();
     fill(&partition);
     partition.sync().unwrap();
@@ -117,7 +118,8 @@ fn segment_swap_is_atomic() {
                     0 => fixture.storage.fail_from(first_operation + crash_point, Fault::Io),
                     _ => fixture.storage.crash_at(first_operation + crash_point),
                 }
-                drop(fixture.partition.compact_all(at_millis(1000)));
+                // The injected fault may make the compaction fail.
+                let _ = fixture.partition.compact_all(at_millis(1000));
                 drop(fixture.partition);
                 let survivor = if seed == 0 { fixture.storage.kill() } else { fixture.storage.crash(seed) };
                 let context = format!("{durability:?}, operation {crash_point}, seed {seed}");
@@ -161,7 +163,8 @@ fn crash_during_recovery(
             continue;
         }
         storage.crash_at(storage.operation_count() + 3 + (seed * 7 + round * 5) % 40);
-        drop(builder(&storage, clock, small_segment_config(durability)).open());
+        // The crash may interrupt the recovery.
+        let _ = builder(&storage, clock, small_segment_config(durability)).open();
         storage = storage.crash(seed);
     }
     storage
@@ -173,7 +176,8 @@ fn crash_during_recovery(
 fn segment_split_is_atomic() {
     let long_value = "v".repeat(150);
     let prepare = || {
-        let (storage, clock) = (MemoryStorage::new(3), Arc::new(ManualClock::at(Timestamp(1000))));
+        let storage = MemoryStorage::new(3);
+        let clock = Arc::new(ManualClock::at(Timestamp(1000)));
         // The cleaner's key-to-offset map has four slots of 24 bytes and holds three keys, so the first round ends
         // before the aborted record and retains that record.
         let cleaner = CleanerConfig::new().dedupe_buffer_size(24 * 4);
@@ -210,7 +214,8 @@ fn segment_split_is_atomic() {
         (report.segments_before, report.segments_after, report.stop_reason),
         (1, 4, CompactionStopReason::MapFull)
     );
-    let (after, visible) = (batches(&reference), read(&reference, IsolationLevel::ReadCommitted));
+    let after = batches(&reference);
+    let visible = read(&reference, IsolationLevel::ReadCommitted);
     let uncommitted = read(&reference, IsolationLevel::ReadUncommitted);
     assert!(uncommitted.len() == visible.len() + 1, "the aborted record should remain: {uncommitted:?}");
     let renames = storage.history().into_iter().filter(|operation| operation.kind == OperationKind::Rename);
@@ -218,7 +223,8 @@ fn segment_split_is_atomic() {
     for crash_point in first_operation..=storage.operation_count() {
         let (partition, storage, clock) = prepare();
         storage.crash_at(crash_point);
-        drop(run_round(&partition));
+        // The crash may interrupt the round.
+        let _ = run_round(&partition);
         for seed in 0..env_count("TAFFRAIL_CRASH_SEEDS", 40).max(10) {
             let survivor = storage.crash(seed);
             // Recovery must accept the offset gaps that compaction left, even if the cleanup policy no longer includes
@@ -241,7 +247,8 @@ fn segment_split_is_atomic() {
 fn record_is_removed_only_after_replacement_is_synced() {
     for seed in 0..env_count("TAFFRAIL_SEEDS", 200).min(50) {
         for is_transactional in [false, true] {
-            let (storage, clock) = (MemoryStorage::new(seed), Arc::new(ManualClock::at(Timestamp(1000))));
+            let storage = MemoryStorage::new(seed);
+            let clock = Arc::new(ManualClock::at(Timestamp(1000)));
             // The two segments are too large to merge, so each is swapped separately.
             let config = config().durability(Durability::Os).segment_bytes(400);
             let partition = builder(&storage, &clock, config.clone()).open().unwrap();

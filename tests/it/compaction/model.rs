@@ -180,11 +180,11 @@ fn open(
 
 impl Model {
     fn new(offset_map_bytes: usize) -> Self {
-        let (storage, clock) = (MemoryStorage::new(5), Arc::new(ManualClock::at(Timestamp(1000))));
-        let (config, min_delete_retention) = (base_config(), DELETE_RETENTION_MS.into());
+        let storage = MemoryStorage::new(5);
+        let clock = Arc::new(ManualClock::at(Timestamp(1000)));
+        let config = base_config();
+        let min_delete_retention = DELETE_RETENTION_MS.into();
         let partition = open(&storage, &clock, offset_map_bytes, &config);
-        let (records, events, sequences) = Default::default();
-        let value = 0;
         Self {
             storage,
             clock,
@@ -192,10 +192,10 @@ impl Model {
             offset_map_bytes,
             config,
             min_delete_retention,
-            records,
-            events,
-            sequences,
-            value,
+            records: BTreeMap::new(),
+            events: BTreeMap::new(),
+            sequences: BTreeMap::new(),
+            value: 0,
         }
     }
 
@@ -360,7 +360,8 @@ impl Model {
     /// Returns the aborted data batches, the batches that have no marker yet ("undecided"), and the marker offset of
     /// each batch that has one. Batches are identified by base offset.
     fn transaction_states(&self) -> (BTreeSet<u64>, BTreeSet<u64>, BTreeMap<u64, u64>) {
-        let (mut aborted, mut markers) = (BTreeSet::new(), BTreeMap::new());
+        let mut aborted = BTreeSet::new();
+        let mut markers = BTreeMap::new();
         let mut open: BTreeMap<i64, Vec<u64>> = BTreeMap::new();
         for (offset, event) in &self.events {
             match event {
@@ -505,7 +506,9 @@ proptest! {
         };
         // Reaching the fixed point takes three passes: remove the data, remove its empty batch, and set the marker's
         // delete horizon.
-        (0..3).for_each(|_| drop(compact(&model)));
+        for _ in 0..3 {
+            compact(&model);
+        }
         let fixed_point = compact(&model);
         prop_assert_eq!(compact(&model), fixed_point);
     }

@@ -35,7 +35,8 @@ fn base_config(durability: Durability) -> PartitionConfig {
 /// Creates a partition with a transaction's data in the first segment, its marker in the second, and the recovery point
 /// between them. The producer has expired, so compaction may remove all of its batches.
 fn setup(durability: Durability, outcome: TransactionResult) -> (Partition, MemoryStorage, Arc<ManualClock>) {
-    let (storage, clock) = (MemoryStorage::new(3), Arc::new(ManualClock::at(Timestamp(1000))));
+    let storage = MemoryStorage::new(3);
+    let clock = Arc::new(ManualClock::at(Timestamp(1000)));
     let partition = builder(&storage, &clock, base_config(durability)).open().unwrap();
     let long_value = "x".repeat(220);
     put(&partition, &[(Some("x"), Some(&long_value), 1)]);
@@ -56,7 +57,10 @@ fn setup(durability: Durability, outcome: TransactionResult) -> (Partition, Memo
 
 /// Runs enough rounds to remove the data, set the marker's delete horizon and remove the marker.
 fn compact(partition: &Partition) {
-    (8000..8004).for_each(|millis| drop(partition.compact_all(at_millis(millis))));
+    for millis in 8000..8004 {
+        // The callers check the state of the partition, whether or not a round succeeds.
+        let _ = partition.compact_all(at_millis(millis));
+    }
 }
 
 fn assert_no_open_transaction(partition: &Partition, context: &str) {

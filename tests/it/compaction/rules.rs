@@ -281,8 +281,10 @@ fn codecs_and_unchanged_batches_are_preserved() {
     let after = batches(&partition);
     for (before, after) in before.chunks(2).zip(after.chunks(2)) {
         assert_eq!(before[1], after[1]);
-        let (old, new) = (parse_batches(&before[0]), parse_batches(&after[0]));
-        let (old, new) = (old.iter().next().unwrap(), new.iter().next().unwrap());
+        let old_batches = parse_batches(&before[0]);
+        let new_batches = parse_batches(&after[0]);
+        let old = old_batches.iter().next().unwrap();
+        let new = new_batches.iter().next().unwrap();
         assert_eq!(new.header().compression(), old.header().compression());
         assert_eq!((old.records().len(), new.records().len()), (5, 3));
     }
@@ -305,7 +307,8 @@ fn segments_are_merged_and_small_offset_map_gives_the_same_result() {
     assert_eq!((report.records_kept, report.records_dropped, report.keys), (50, 150, 50));
     assert_eq!((reference.stats().segments, batch_layout(&reference)[0]), (2, (150, 150, 1)));
 
-    let (storage, clock) = (MemoryStorage::new(3), Arc::new(ManualClock::at(Timestamp(1000))));
+    let storage = MemoryStorage::new(3);
+    let clock = Arc::new(ManualClock::at(Timestamp(1000)));
     let small_map = CleanerConfig::new().dedupe_buffer_size(12 * MAP_SLOT_BYTES);
     let partition = builder(&storage, &clock, config()).cleaner(small_map).open().unwrap();
     fill(&partition);
@@ -330,7 +333,8 @@ fn segments_are_merged_and_small_offset_map_gives_the_same_result() {
 /// A round ends in the middle of a batch if the batch has more distinct keys than the offset map can hold.
 #[test]
 fn round_can_end_mid_batch() {
-    let (storage, clock) = (MemoryStorage::new(3), Arc::new(ManualClock::at(Timestamp(1000))));
+    let storage = MemoryStorage::new(3);
+    let clock = Arc::new(ManualClock::at(Timestamp(1000)));
     let small_map = CleanerConfig::new().dedupe_buffer_size(4 * MAP_SLOT_BYTES);
     let partition = builder(&storage, &clock, config().delete_retention(HUNDRED_MS)).cleaner(small_map).open().unwrap();
     let keys = ["a", "b", "c", "d", "e", "f", "a", "b", "c", "d", "e", "f"];
@@ -350,7 +354,8 @@ fn round_can_end_mid_batch() {
 /// must not start.
 #[test]
 fn delete_horizon_is_set_once_the_whole_batch_is_cleaned() {
-    let (storage, clock) = (MemoryStorage::new(3), Arc::new(ManualClock::at(Timestamp(1000))));
+    let storage = MemoryStorage::new(3);
+    let clock = Arc::new(ManualClock::at(Timestamp(1000)));
     let small_map = CleanerConfig::new().dedupe_buffer_size(4 * MAP_SLOT_BYTES);
     let config = config().delete_retention(HUNDRED_MS).min_cleanable_dirty_ratio(Ratio::new(0.0));
     let partition = builder(&storage, &clock, config).cleaner(small_map).open().unwrap();
@@ -739,7 +744,8 @@ fn compaction_survives_io_error_at_every_operation() {
         let result = partition.compact_all(clock.now());
         let count = storage.operation_count() - first_operation;
         storage.clear_faults();
-        let (actual, expected) = (record_lines(&partition), ["6 k0 v", "7 k1 v"]);
+        let actual = record_lines(&partition);
+        let expected = ["6 k0 v", "7 k1 v"];
         assert_eq!(actual[actual.len() - 2..], expected, "{fault:?}: {result:?}");
         if result.is_err() {
             partition.reopen().unwrap();

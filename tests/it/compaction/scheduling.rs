@@ -67,7 +67,8 @@ fn dirtiest_partition_is_compacted_first() {
     let log = fixture.builder().open().unwrap();
     log.create_topic("a", compacted_topic(2)).unwrap();
     log.create_topic("b", TopicConfig::new()).unwrap();
-    let [first, second] = [0, 1].map(|index| log.partition("a", index).unwrap());
+    let first = log.partition("a", 0).unwrap();
+    let second = log.partition("a", 1).unwrap();
     fill(&first, 5, 50);
     log.compact("a", 0).unwrap();
     fill(&first, 5, 10);
@@ -176,7 +177,8 @@ fn failed_eligibility_check_is_reported_as_uncleanable() {
     for partition in &partitions {
         fill(partition, 50, 10);
     }
-    ["a"; 2].iter().zip([0, 1]).for_each(|(topic, index)| drop(log.compact(topic, index).unwrap()));
+    log.compact("a", 0).unwrap();
+    log.compact("a", 1).unwrap();
     for partition in &partitions {
         fill(partition, 1, 1);
     }
@@ -201,7 +203,8 @@ fn unknown_cleaner_checkpoint_version_is_ignored() {
     log.close().unwrap();
     let path = std::path::Path::new("data/cleaner-offset-checkpoint");
     let storage = fixture.storage.shared();
-    drop(storage.remove(path));
+    // The file may not exist.
+    let _ = storage.remove(path);
     let file = storage.create(path, 0).unwrap();
     file.write(0, &[std::io::IoSlice::new(b"1\n1\na 0 30 extra field\n")]).unwrap();
     let log = fixture.builder().open().unwrap();
@@ -271,7 +274,8 @@ fn range_compacted_by_kafka_is_preserved() {
     // Kafka compacted the fixture up to offset 167. Pinning an offset keeps the records at or after it from being
     // compacted, so this pin confines compaction to the same range.
     let pin = partition.pin(Offset(167)).unwrap();
-    let (before, layout) = (read(&partition, IsolationLevel::ReadCommitted), batch_layout(&partition));
+    let before = read(&partition, IsolationLevel::ReadCommitted);
+    let layout = batch_layout(&partition);
     // This time is before every delete horizon in the fixture.
     let report = partition.compact_all(at_millis(1_600_000_000_000)).unwrap();
     assert_eq!((report.stop_reason.clone(), report.records_dropped), (CompactionStopReason::Complete, 0), "{report}");

@@ -33,24 +33,27 @@ fn last_async_commit_wins_across_epoch_changes() {
     // test.
     let churn_threads: Vec<_> = (0..2)
         .map(|_| {
-            let (log, shutdown) = (log.clone(), Arc::clone(&shutdown));
+            let log = log.clone();
+            let shutdown = Arc::clone(&shutdown);
             std::thread::spawn(move || {
                 while !shutdown.load(Ordering::SeqCst) {
                     let mut other = log.consumer("g").subscribe(["t", "none"]).open().unwrap();
                     // The poll may fail, because the committed offsets can be beyond the log end offset.
-                    drop(other.poll(Duration::from_millis(10)));
+                    let _ = other.poll(Duration::from_millis(10));
                 }
             })
         })
         .collect();
     let mut consumer = log.consumer("g").subscribe(["t"]).max_bytes(100).open().unwrap();
-    let (mut offset, mut checked) = (0, 0);
+    let mut offset = 0;
+    let mut checked = 0;
     while checked < env_count("TAFFRAIL_SEEDS", 20) * 10 {
         consumer.pause(PartitionSelector::All).unwrap();
-        drop(consumer.try_poll());
+        // These polls only take part in rebalances, so their results do not matter.
+        let _ = consumer.try_poll();
         let assignment = consumer.assignment();
         if assignment.is_empty() {
-            drop(consumer.poll(Duration::from_millis(1)));
+            let _ = consumer.poll(Duration::from_millis(1));
             continue;
         }
         let successes = Arc::new(Mutex::new(Vec::new()));

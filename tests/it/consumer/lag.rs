@@ -60,10 +60,10 @@ fn stopped_group_reports_lag_and_keeps_held_records(mode: Mode) {
     assert_eq!(log.stats().unwrap().groups, Some(if fixture.is_remote() { 0 } else { 2 }));
 
     let (alert_tx, alerts) = mpsc::channel();
-    let monitor = log
-        .monitor()
-        .margin(RetentionMargin::Duration(DAY / 2))
-        .on_alert(move |alert| drop(alert_tx.send(alert.clone())));
+    let monitor = log.monitor().margin(RetentionMargin::Duration(DAY / 2)).on_alert(move |alert| {
+        // The test may have dropped the receiver.
+        let _ = alert_tx.send(alert.clone());
+    });
     let monitor = monitor.start().unwrap();
     fixture.clock.advance(3 * DAY);
     for _ in 0..3 {
@@ -98,8 +98,10 @@ fn monitor_runs_in_background() {
     produce(&log, 5, Timestamp(now.0 - NEARLY_EXPIRED_AGE_MS));
     consume(&log, "billing", 2);
     let (alert_tx, alerts) = mpsc::channel();
-    let monitor =
-        log.monitor().interval(Duration::from_millis(20)).on_alert(move |alert| drop(alert_tx.send(alert.clone())));
+    let monitor = log.monitor().interval(Duration::from_millis(20)).on_alert(move |alert| {
+        // The test may have dropped the receiver.
+        let _ = alert_tx.send(alert.clone());
+    });
     let monitor = monitor.start().unwrap();
     let alert = alerts.recv_timeout(Duration::from_secs(30)).unwrap();
     let LagAlert::NearRetentionLimit { group, lag, time_to_deletion, .. } = &alert else { panic!("{alert:?}") };
@@ -197,7 +199,8 @@ fn time_lag_is_known_after_any_amount_of_aborted_records(mode: Mode) {
     // an aborted record instead.
     for (size, expected_ms) in [(10, 3_000), (900_000, 4_000)] {
         let fixture = ClientFixture::new(mode);
-        let (log, start) = (&fixture.log, fixture.now().0);
+        let log = &fixture.log;
+        let start = fixture.now().0;
         log.create_topic("orders", TopicConfig::new().segment_bytes(1 << 20)).unwrap();
         let mut producer = log.transactional_producer("id").open().unwrap();
         let transaction = producer.begin().unwrap();
@@ -213,7 +216,8 @@ fn time_lag_is_known_after_any_amount_of_aborted_records(mode: Mode) {
         fixture.settle();
         log.reset_group_offsets("billing", "orders", taffrail::admin::OffsetResetTarget::Earliest).unwrap();
         let expected = || Duration::from_millis(expected_ms + fixture.now().0.abs_diff(start));
-        let (minimum, time) = (expected(), log.lag("billing").unwrap().total.time.unwrap());
+        let minimum = expected();
+        let time = log.lag("billing").unwrap().total.time.unwrap();
         assert!((minimum..=expected()).contains(&time), "{time:?}");
     }
 }

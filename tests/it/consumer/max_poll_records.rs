@@ -133,7 +133,8 @@ fn auto_commit_covers_only_returned_records(mode: Mode) {
 
 fn transaction_covers_only_returned_records(mode: Mode) {
     let fixture = setup(mode, 1);
-    let (mut consumer, mut producer) = (member(&fixture), fixture.log.transactional_producer("p").open().unwrap());
+    let mut consumer = member(&fixture);
+    let mut producer = fixture.log.transactional_producer("p").open().unwrap();
     for (expected, commits) in [(0..3, true), (3..6, false)] {
         expect_poll(&fixture, &mut consumer, expected);
         let transaction = producer.begin().unwrap();

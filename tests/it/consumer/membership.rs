@@ -60,7 +60,8 @@ fn remaining_member_takes_over_after_close_or_drop(mode: Mode) {
         let before = assigned_names(&first);
         assert_eq!((before.len(), fixture.join_and_drain(&mut second).len()), (6, 0));
         fixture.poll_for(&mut [&mut first, &mut second], 15);
-        let (retained, moved) = (assigned_names(&first), assigned_names(&second));
+        let retained = assigned_names(&first);
+        let moved = assigned_names(&second);
         assert_eq!((retained.len(), moved.len()), (3, 3));
         assert!(retained.iter().all(|name| before.contains(name)));
         // Each new record is read once, by the owner of its partition.
@@ -93,7 +94,8 @@ fn stalled_member_is_removed_and_rejoins_with_new_id(mode: Mode) {
     fixture.join_and_drain(&mut stalled);
     fixture.join_and_drain(&mut other);
     fixture.poll_for(&mut [&mut stalled, &mut other], 15);
-    let (owned, id) = (assigned_names(&stalled), stalled.member_id());
+    let owned = assigned_names(&stalled);
+    let id = stalled.member_id();
     assert_eq!((owned.len(), assigned_names(&other).len()), (1, 1));
     (0..2).for_each(|partition| fixture.send("orders", partition, 2));
     assert_eq!(fixture.drain(&mut stalled).len(), 2);

@@ -267,7 +267,8 @@ fn open_with_auto_advancing_clock(storage: &MemoryStorage) -> (Log, Arc<AutoAdva
 #[test]
 fn blocked_poll_keeps_membership_alive() {
     let (log, _) = open_with_auto_advancing_clock(&MemoryStorage::new(1));
-    let (listener, interval) = (RecordingListener::default(), Duration::from_millis(20));
+    let listener = RecordingListener::default();
+    let interval = Duration::from_millis(20);
     let builder = log.consumer("g").subscribe(["orders"]).max_poll_interval(interval);
     let mut consumer = builder.rebalance_listener(listener.clone()).open().unwrap();
     consumer.poll(4 * interval).unwrap();
@@ -277,7 +278,8 @@ fn blocked_poll_keeps_membership_alive() {
 /// Records from earlier polls count as processed, so they are committed while the next poll blocks.
 #[test]
 fn blocked_poll_auto_commits() {
-    let (storage, interval) = (MemoryStorage::new(1), Duration::from_millis(15));
+    let storage = MemoryStorage::new(1);
+    let interval = Duration::from_millis(15);
     let (log, clock) = open_with_auto_advancing_clock(&storage);
     log.producer().open().unwrap().send("orders", Record::new("v")).unwrap().wait().unwrap();
     let mut consumer = log.consumer("g").subscribe(["orders"]).auto_commit(interval).open().unwrap();
@@ -286,7 +288,8 @@ fn blocked_poll_auto_commits() {
     assert_eq!(committed_offset(&consumer, "orders", 0), None);
 
     let committed_at = Arc::new(OnceLock::new());
-    let (hook_committed_at, hook_clock) = (Arc::clone(&committed_at), Arc::clone(&clock));
+    let hook_committed_at = Arc::clone(&committed_at);
+    let hook_clock = Arc::clone(&clock);
     // This hook injects no fault. It only records when the commit is written.
     storage.fail_when(move |operation| {
         let is_segment_write = operation.kind == OperationKind::Write && operation.path.extension()? == "log";

@@ -30,7 +30,7 @@ const MEMBER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of records that are produced but not yet processed.
 const MAX_BACKLOG: u64 = 5_000;
 
-/// How long processing may stall before the test fails. This is much longer than any rebalance should take.
+/// The test fails if processing stalls for this long, which is much longer than any rebalance should take.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 struct SharedState {
@@ -50,7 +50,7 @@ struct SharedState {
 
 /// The state of a worker that other threads can access.
 struct Member {
-    /// How the worker should exit, or `None` while it should keep running.
+    /// The way in which the worker should exit, or `None` while it should keep running.
     exit: Mutex<Option<ExitMode>>,
 }
 
@@ -70,14 +70,16 @@ impl SharedState {
     /// Waits until `condition` holds for the number of processed records. Dumps the group state and panics if
     /// processing stalls.
     fn wait_until(&self, log: &Log, condition: impl Fn(u64) -> bool) {
-        let (mut last, mut since) = (0, Instant::now());
+        let mut last = 0;
+        let mut since = Instant::now();
         loop {
             let distinct_processed = self.distinct_processed.load(Ordering::SeqCst);
             if condition(distinct_processed) {
                 return;
             }
             if distinct_processed != last {
-                (last, since) = (distinct_processed, Instant::now());
+                last = distinct_processed;
+                since = Instant::now();
             }
             if since.elapsed() > STALL_TIMEOUT {
                 let remaining = self.times_processed.iter().filter(|count| count.load(Ordering::SeqCst) == 0).count();
@@ -248,7 +250,9 @@ impl WorkerPool {
         let worker_id = self.spawned;
         self.spawned += 1;
         let member = Arc::new(Member { exit: Mutex::new(None) });
-        let (log, shared, thread_member) = (self.log.clone(), Arc::clone(&self.shared), Arc::clone(&member));
+        let log = self.log.clone();
+        let shared = Arc::clone(&self.shared);
+        let thread_member = Arc::clone(&member);
         let thread = std::thread::spawn(move || run_worker(&log, &shared, worker_id, &thread_member).unwrap());
         self.threads.push((member, thread));
     }
@@ -282,7 +286,8 @@ fn all_records_are_processed_under_member_churn() {
     (0..WORKERS).for_each(|_| pool.spawn());
     let producer = log.producer().open().unwrap();
     let mut exit_modes = [ExitMode::Hang, ExitMode::Drop, ExitMode::Close].into_iter().cycle();
-    let (mut sequences, mut next_change) = (BTreeMap::<u64, u64>::new(), 0);
+    let mut sequences = BTreeMap::<u64, u64>::new();
+    let mut next_change = 0;
     for record_id in 0..records {
         let key = record_id * record_id % KEYS;
         let sequence = sequences.entry(key).or_default();

@@ -122,7 +122,8 @@ fn range_assignor_copartitions_topics(mode: Mode) {
     let indexes = |consumer: &taffrail::Consumer| -> Vec<_> {
         consumer.assignment().iter().map(|assigned| assigned.partition).collect()
     };
-    let (first_indexes, second_indexes) = (indexes(&first), indexes(&second));
+    let first_indexes = indexes(&first);
+    let second_indexes = indexes(&second);
     assert_eq!((first_indexes.len(), second_indexes.len()), (2, 2));
     assert!(
         first_indexes[0] == first_indexes[1]
@@ -223,7 +224,8 @@ fn latest_reads_new_partitions_from_beginning_after_takeover(mode: Mode) {
     let fixture = ClientFixture::with_topic(mode, "orders", 2);
     (0..2).for_each(|partition| fixture.send("orders", partition, 1));
     let latest = || fixture.member("orders").start_offset(StartOffset::Latest).open().unwrap();
-    let (mut first, mut second) = (latest(), latest());
+    let mut first = latest();
+    let mut second = latest();
     fixture.join_and_drain(&mut first);
     fixture.join_and_drain(&mut second);
     fixture.poll_for(&mut [&mut first, &mut second], 15);

@@ -164,7 +164,7 @@ fn transactional_offset_commits_do_not_fill_the_quota() {
         let log = open(&disk, SMALL_QUOTA, policy);
         let writer = log.producer().linger(DAY).delivery_timeout(2 * DAY).open().unwrap();
         for _ in 0..149 {
-            drop(writer.send("user", Record::new("v")).unwrap());
+            writer.send("user", Record::new("v")).unwrap();
         }
         writer.flush().unwrap();
         let mut consumer = log.consumer("g").subscribe(["user"]).max_poll_records(1).open().unwrap();
@@ -322,7 +322,8 @@ fn small_update_frees_the_space_of_a_large_record() {
     append(&log, "state", &"x".repeat(1_000_000));
     send_until_full(&log, "user");
     append(&log, "state", "small");
-    drop(send(&log, "user", 1));
+    // The disk may still be full.
+    let _ = send(&log, "user", 1);
     disk.maintain(&log);
     send(&log, "user", 10).unwrap();
 }

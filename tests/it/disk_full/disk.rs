@@ -104,8 +104,12 @@ fn allocated_bytes(path: &Path) -> u64 {
 
 /// Sends `count` large records one at a time, and stops at the first error.
 pub(super) fn send(log: &Log, topic: &str, count: usize) -> Result<()> {
-    let (producer, value) = (log.producer().open()?, vec![b'x'; RECORD_BYTES]);
-    (0..count).try_for_each(|_| producer.send(topic, Record::new(&value).key("k"))?.wait().map(drop))
+    let producer = log.producer().open()?;
+    let value = vec![b'x'; RECORD_BYTES];
+    for _ in 0..count {
+        producer.send(topic, Record::new(&value).key("k"))?.wait()?;
+    }
+    Ok(())
 }
 
 #[track_caller]

@@ -65,7 +65,8 @@ fn writes_resume_after_each_kind_of_deletion(disk: &Disk) {
         &|| apply_retention(Retention::forever().age(Duration::from_secs(1))),
         &|| _ = log.delete_topic("t").and_then(|()| log.create_topic("t", topic())).unwrap(),
     ];
-    let (producer, value) = (log.producer().open().unwrap(), vec![1; RECORD_BYTES]);
+    let producer = log.producer().open().unwrap();
+    let value = vec![1; RECORD_BYTES];
     let send_one = || producer.send("t", Record::new(&value))?.wait();
     // Neither this idle reader nor the partition handle may keep deleted files open.
     let mut reader = log.reader().topics(["t"]).open().unwrap();
@@ -222,7 +223,9 @@ fn small_partitions_take_little_space_on_a_mounted_disk() {
 #[test]
 #[ignore = "needs the mounts of `.ci/run disk_full`"]
 fn log_is_read_and_backed_up_on_a_read_only_mount() {
-    let (disk, view, backup) = (Disk::mounted(32), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let disk = Disk::mounted(32);
+    let view = tempfile::tempdir().unwrap();
+    let backup = tempfile::tempdir().unwrap();
     let log = disk.open();
     log.create_topic("t", topic()).unwrap();
     send(&log, "t", 3).unwrap();

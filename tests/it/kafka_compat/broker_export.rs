@@ -113,11 +113,15 @@ fn partition_states(storage: &MemoryStorage) -> Vec<(Vec<i32>, Vec<i32>, i32, i3
     let ints = |bytes: &[u8]| bytes.as_chunks().0.iter().map(|int| i32::from_be_bytes(*int)).collect::<Vec<_>>();
     let parse = |record: Vec<u8>| {
         let mut rest = &record[20..];
-        let [replicas, isr, _, _] = [(); 4].map(|()| {
+        let mut next_array = || {
             let (array, after) = rest[1..].split_at(4 * usize::from(rest[0] - 1));
             rest = after;
             ints(array)
-        });
+        };
+        let replicas = next_array();
+        let isr = next_array();
+        let _removing_replicas = next_array();
+        let _adding_replicas = next_array();
         (replicas, isr, ints(rest)[0], ints(rest)[1])
     };
     metadata_records(storage, 3).into_iter().map(parse).collect()
@@ -126,11 +130,14 @@ fn partition_states(storage: &MemoryStorage) -> Vec<(Vec<i32>, Vec<i32>, i32, i3
 fn settings(storage: &MemoryStorage, topic: &str) -> BTreeMap<String, String> {
     let parse = |record: Vec<u8>| {
         let mut rest = &record[1..];
-        let [resource, name, value] = [(); 3].map(|()| {
+        let mut next_string = || {
             let (text, after) = rest[1..].split_at(usize::from(rest[0] - 1));
             rest = after;
             String::from_utf8(text.to_vec()).unwrap()
-        });
+        };
+        let resource = next_string();
+        let name = next_string();
+        let value = next_string();
         (resource == topic).then_some((name, value))
     };
     metadata_records(storage, 4).into_iter().filter_map(parse).collect()
@@ -205,7 +212,9 @@ fn kafka_continues_above_all_leader_and_coordinator_epochs() {
         let partition = log.partition("t", 0).unwrap();
         partition.begin_leader_epoch(LeaderEpoch(leader_epoch)).unwrap();
         append_as(&log, 5, /* is_transactional */ true);
-        let (producer_id, producer_epoch, result) = (ProducerId(5), ProducerEpoch(1), TransactionResult::Committed);
+        let producer_id = ProducerId(5);
+        let producer_epoch = ProducerEpoch(1);
+        let result = TransactionResult::Committed;
         let marker = EndTxnMarker { result, producer_id, producer_epoch, coordinator_epoch, timestamp: NOW };
         partition.append_marker(&marker, TransactionVersion::V2).unwrap().wait().unwrap();
         log.close().unwrap();
@@ -244,7 +253,9 @@ fn transaction_whose_marker_was_lost_is_left_out() {
     append_as(&log, 5, /* is_transactional */ true);
     append_numbers(&log, "t", 1..2);
     // This marker ends a later transaction, so the marker of the one in epoch 0 must have been lost.
-    let (producer_id, producer_epoch, result) = (ProducerId(5), ProducerEpoch(2), TransactionResult::Aborted);
+    let producer_id = ProducerId(5);
+    let producer_epoch = ProducerEpoch(2);
+    let result = TransactionResult::Aborted;
     let marker = EndTxnMarker { result, producer_id, producer_epoch, coordinator_epoch: 0, timestamp: NOW };
     log.partition("t", 0).unwrap().append_marker(&marker, TransactionVersion::V2).unwrap().wait().unwrap();
     log.close().unwrap();
@@ -272,13 +283,15 @@ fn pipeline_is_consistent_wherever_it_stopped() {
     let log = builder(&storage, DIRECTORY).storage(hooked.shared()).open().unwrap();
     let mut pipeline = Pipeline::new(&log);
     pipeline.step();
-    let (states, source) = (Arc::new(Mutex::new(Vec::new())), storage.clone());
+    let states = Arc::new(Mutex::new(Vec::new()));
+    let source = storage.clone();
     let captured = Arc::clone(&states);
     hooked.set_non_reentrant_hook(HookPoint::BeforeSync, move |_| captured.lock().unwrap().push(source.snapshot()));
     pipeline.step();
     hooked.clear_hooks();
 
-    let (mut counts, mut has_aborted) = (Vec::new(), false);
+    let mut counts = Vec::new();
+    let mut has_aborted = false;
     for state in states.lock().unwrap().iter() {
         let recovered = check_restored(&builder(&state.snapshot(), DIRECTORY).open().unwrap());
         let report = export(state);
@@ -420,15 +433,18 @@ fn interrupted_export_cannot_start_and_can_be_repeated() {
     append_numbers(&log, "t", 0..10);
     log.close().unwrap();
     format_broker(&source);
-    let (formatted, complete) = (files(&source, BROKER), source.snapshot());
+    let formatted = files(&source, BROKER);
+    let complete = source.snapshot();
     let first = complete.operation_count();
     try_export(&complete, &ExportOptions::new()).unwrap();
-    let (operations, expected) = (complete.operation_count() - first, files(&complete, BROKER));
+    let operations = complete.operation_count() - first;
+    let expected = files(&complete, BROKER);
 
     for operation in 0..operations {
         let storage = source.snapshot();
         storage.crash_at(storage.operation_count() + operation);
-        drop(try_export(&storage, &ExportOptions::new()));
+        // The crash interrupts the export.
+        let _ = try_export(&storage, &ExportOptions::new());
         let storage = storage.crash(operation);
         let found = files(&storage, BROKER);
         if found != expected {
@@ -462,7 +478,8 @@ fn only_a_closed_node_with_all_records_is_accepted() {
     assert_eq!(log_dir_problem(&voter_disk(&cluster)), LogDirProblem::NodeNotExportable);
     let epoch = cluster.state("t", 0).leader_epoch;
     for id in [3, 1] {
-        drop(cluster.log(id).close());
+        // The node is killed next, whether or not it closes without an error.
+        let _ = cluster.log(id).close();
         cluster.kill(id);
     }
 

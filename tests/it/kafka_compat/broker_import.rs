@@ -42,7 +42,8 @@ fn extract() -> tempfile::TempDir {
 
 /// Returns a storage with the broker's files in `root`, except for the paths that contain one of `omitted`.
 fn load(root: &str, omitted: &[&str]) -> MemoryStorage {
-    let (storage, root) = (MemoryStorage::new(1), Path::new(root));
+    let storage = MemoryStorage::new(1);
+    let root = Path::new(root);
     storage.create_directory(root).unwrap();
     storage.sync_directory(Path::new(".")).unwrap();
     for (path, file) in
@@ -178,7 +179,8 @@ fn append_setting(storage: &MemoryStorage, topic: &str, name: &str, value: &str)
 #[test]
 fn open_suggests_import_and_broker_directory_is_never_modified() {
     let directory = extract();
-    let (source, target) = (directory.path().join("broker"), directory.path().join("data"));
+    let source = directory.path().join("broker");
+    let target = directory.path().join("data");
     let before = snapshot_directory(&source);
     let message = Log::open(&source).unwrap_err().to_string();
     assert!(message.contains("belongs to a Kafka broker") && message.contains("import_from_kafka"), "{message}");

@@ -369,7 +369,8 @@ fn non_partition_directory_is_left_intact() {
 #[test]
 fn additional_partitions_of_existing_topic_are_imported() {
     let temp_dir = tempfile::tempdir().unwrap();
-    let (from, to) = (temp_dir.path().join("from"), temp_dir.path().join("to"));
+    let from = temp_dir.path().join("from");
+    let to = temp_dir.path().join("to");
     create_log(&from);
     std::fs::create_dir(&to).unwrap();
     std::fs::rename(from.join("orders-0"), to.join("orders-0")).unwrap();
@@ -393,7 +394,8 @@ fn additional_partitions_of_existing_topic_are_imported() {
 #[test]
 fn import_rejects_mixed_topic_ids() {
     let temp_dir = tempfile::tempdir().unwrap();
-    let (from, to) = (temp_dir.path().join("from"), temp_dir.path().join("to"));
+    let from = temp_dir.path().join("from");
+    let to = temp_dir.path().join("to");
     create_log(&from);
     std::fs::create_dir(&to).unwrap();
     std::fs::rename(from.join("orders-0"), to.join("mixed-0")).unwrap();

@@ -127,7 +127,8 @@ fn open_preserves_snapshots_and_partition_metadata() {
         files.into_iter().map(|(name, bytes)| (name, sorted(&bytes))).collect()
     };
     assert_eq!(normalize(metadata_files(&path)), normalize(expected));
-    drop(Partition::open(&path, config()).unwrap());
+    let reopened = Partition::open(&path, config()).unwrap();
+    drop(reopened);
     assert!(
         !metadata_files(&path).iter().any(|(name, _)| *name == snapshot_name(354)),
         "a stale snapshot without a matching segment must be deleted"

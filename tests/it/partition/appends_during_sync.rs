@@ -25,7 +25,8 @@ fn records_appended_during_a_deletion_are_kept() {
         (0..3).for_each(|_| append(&partition));
 
         let (sender, appended) = mpsc::channel();
-        let (mut pending, observed) = (Some(partition.clone()), memory.clone());
+        let mut pending = Some(partition.clone());
+        let observed = memory.clone();
         storage.set_non_reentrant_hook(HookPoint::BeforeSync, move |path| {
             if let Some(partition) = pending.take_if(|_| path.to_string_lossy().contains(file)) {
                 let operations = observed.operation_count();

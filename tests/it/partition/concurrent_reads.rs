@@ -111,7 +111,9 @@ impl Workload {
             self.partition.append(&mut builder).unwrap().wait().unwrap();
             match round % 50 {
                 0 => wait_until("the readers keep up", || self.records.load(Ordering::Relaxed) >= round),
-                11 => drop(self.partition.maintain(SystemClock.now()).unwrap()),
+                11 => {
+                    self.partition.maintain(SystemClock.now()).unwrap();
+                }
                 23 => self.partition.roll().unwrap(),
                 37 => {
                     generation += 1;

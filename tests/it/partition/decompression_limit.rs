@@ -62,7 +62,8 @@ fn changed_limit_applies_immediately() {
 /// A follower must accept every batch that its leader accepted.
 #[test]
 fn follower_append_ignores_limit() {
-    let (leader, follower) = (open(2000), open(1000));
+    let leader = open(2000);
+    let follower = open(1000);
     let mut builder = batch_of_size(1500);
     let bytes = builder.encode().unwrap().to_vec();
     let _ = leader.append(&mut builder).unwrap();

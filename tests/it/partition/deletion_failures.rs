@@ -60,7 +60,8 @@ fn failed_rename_after_deletion_is_retried() {
             let before = segment_file_count(&storage);
             fail_renames(&storage);
             assert!(deletion(&partition) > 0, "deletion {index}");
-            let (start, segments) = (partition.log_start_offset(), partition.stats().segments);
+            let start = partition.log_start_offset();
+            let segments = partition.stats().segments;
             assert!(start > Offset(0) && segments < before, "deletion {index}");
             storage.clear_faults();
             if reopened {

@@ -136,8 +136,10 @@ fn interrupt_everywhere(
     let (storage, partition, first) = start();
     storage.record_history();
     operation(&partition).unwrap();
-    let (history, final_end) = (storage.history(), partition.log_end_offset());
-    let (seeds, stride) = (0..env_count("TAFFRAIL_CRASH_SEEDS", 2), env_count("TAFFRAIL_CRASH_STRIDE", 3));
+    let history = storage.history();
+    let final_end = partition.log_end_offset();
+    let seeds = 0..env_count("TAFFRAIL_CRASH_SEEDS", 2);
+    let stride = env_count("TAFFRAIL_CRASH_STRIDE", 3);
     for seed in seeds.clone() {
         assert_eq!(recover(&storage.crash(seed), "after completion"), final_end);
     }
@@ -145,14 +147,16 @@ fn interrupt_everywhere(
         let context = &format!("{interrupted:?}");
         let (storage, partition, _) = start();
         storage.crash_at(step);
-        drop(operation(&partition));
+        // The injected fault may make the operation fail.
+        let _ = operation(&partition);
         for seed in seeds.clone() {
             recover(&storage.crash(step * 100 + seed), &format!("power loss {seed} at {context}"));
         }
 
         let (storage, partition, _) = start();
         storage.fail_at(step, if step % 2 == 0 { Fault::Io } else { Fault::SyncFailure });
-        drop(operation(&partition));
+        // The injected fault may make the operation fail.
+        let _ = operation(&partition);
         storage.clear_faults();
         partition.reopen().unwrap();
         check(&partition, &format!("reopened after an error at {context}"));
@@ -164,7 +168,8 @@ fn interrupt_everywhere(
         }
         let (storage, partition, _) = start();
         storage.kill_at(step);
-        drop(operation(&partition));
+        // The injected fault may make the operation fail.
+        let _ = operation(&partition);
         let killed = storage.kill();
         recover(&killed.snapshot(), &format!("killed at {context}"));
         // A `.log.swap` file means that recovery has to complete the replacement of a batch. In that case, also
@@ -251,7 +256,8 @@ fn reset_survives_a_crash_at_every_operation() {
             &config(),
             |partition| partition.reset_to(Offset(target)),
             |partition, context| {
-                let (start, end) = (partition.log_start_offset().0, partition.log_end_offset().0);
+                let start = partition.log_start_offset().0;
+                let end = partition.log_end_offset().0;
                 assert!((start, end) == (target, target) || start == 3, "{context}: the log is {start}..{end}");
                 assert_eq!(read_all(partition).unwrap(), records(start..end), "{context}");
             },
@@ -339,14 +345,17 @@ fn readers_never_miss_a_remaining_record() {
         let storage = HookedStorage::new(Arc::new(FileStorage::new()));
         let partition = Partition::builder(directory.path()).storage(storage.shared()).open().unwrap();
         fill(&partition);
-        let (reads, is_reading) = (Arc::new(AtomicUsize::new(0)), Arc::new(Mutex::new(())));
+        let reads = Arc::new(AtomicUsize::new(0));
+        let is_reading = Arc::new(Mutex::new(()));
         for point in [HookPoint::BeforeCreate, HookPoint::BeforeSync, HookPoint::AfterSync] {
-            let (reader, reads, is_reading) = (partition.clone(), Arc::clone(&reads), Arc::clone(&is_reading));
+            let reader = partition.clone();
+            let reads = Arc::clone(&reads);
+            let is_reading = Arc::clone(&is_reading);
             storage.set_hook(point, move |path| {
                 // Do not read during operations on an index, because the writer creates an index under a lock that a
                 // read may need.
                 let is_index = path.to_string_lossy().contains("index");
-                if let Some(_guard) = is_reading.try_lock().ok().filter(|_| !is_index) {
+                if !is_index && let Ok(_guard) = is_reading.try_lock() {
                     let (found, _) = read_from(&reader, Offset(0), ReadLimit::HighWatermark).unwrap();
                     assert!(found.starts_with(&records(0..target)), "{found:?}");
                     reads.fetch_add(1, Ordering::Relaxed);
@@ -442,7 +451,8 @@ fn removed_records_are_never_acknowledged_or_committed() {
     for mode in [HighWatermarkMode::Automatic, HighWatermarkMode::Manual] {
         let storage = MemoryStorage::new(1);
         let partition = open(&storage, config().high_watermark_mode(mode));
-        let (kept, split) = (partition.append(&mut batch(0..3)).unwrap(), partition.append(&mut batch(3..10)).unwrap());
+        let kept = partition.append(&mut batch(0..3)).unwrap();
+        let split = partition.append(&mut batch(3..10)).unwrap();
         assert_eq!(partition.truncate_to(Offset(7), TruncateMode::UncommittedOnly).unwrap(), Offset(7));
         kept.wait().unwrap();
         assert!(matches!(split.wait(), Err(Error::LogChanged { .. })));

@@ -33,7 +33,7 @@ struct Race {
     point: HookPoint,
     /// Which occurrence of that operation triggers the truncation, counting from 0.
     occurrence: usize,
-    /// How long the `BeforeLink` hook waits for the truncation. The truncation is expected to stay blocked.
+    /// The time for which the `BeforeLink` hook waits for the truncation. The truncation is expected to stay blocked.
     timeout: Duration,
 }
 
@@ -53,7 +53,10 @@ impl Race {
             append(&source, 1, &record_value("old", offset));
         }
         let expected = read_all(&source).unwrap();
-        let (other, copy, point, timeout) = (source.clone(), self.copy.clone(), self.point, self.timeout);
+        let other = source.clone();
+        let copy = self.copy.clone();
+        let point = self.point;
+        let timeout = self.timeout;
         let mut remaining = self.occurrence + 1;
         let running = Arc::new(Mutex::new(Vec::new()));
         let threads = Arc::clone(&running);
@@ -106,10 +109,12 @@ impl Race {
 /// Runs the race on both in-memory and file storage.
 fn run_race(point: HookPoint, occurrence: usize, timeout: Duration, target: u64, append_again: fn(&Partition)) {
     let memory = MemoryStorage::new(1);
-    let (directory, copy) = (PathBuf::from("data/wal-0"), PathBuf::from(EXPORT_PATH));
+    let directory = PathBuf::from("data/wal-0");
+    let copy = PathBuf::from(EXPORT_PATH);
     Race { storage: memory.shared(), directory, copy, point, occurrence, timeout }.run(target, append_again);
     let temporary = tempfile::tempdir().unwrap();
-    let (directory, copy) = (temporary.path().join("wal-0"), temporary.path().join("copy-0"));
+    let directory = temporary.path().join("wal-0");
+    let copy = temporary.path().join("copy-0");
     Race { storage: Arc::new(FileStorage::new()), directory, copy, point, occurrence, timeout }
         .run(target, append_again);
 }
@@ -160,7 +165,8 @@ fn interrupted_export_cannot_be_opened() {
         partition.export(EXPORT_PATH).unwrap();
         storage.operation_count() - before
     };
-    let (mut rejected, mut complete) = (0, 0);
+    let mut rejected = 0;
+    let mut complete = 0;
     for crash_point in 0..operations + 2 {
         for seed in 0..12 {
             let (storage, partition) = setup(seed);
@@ -225,7 +231,8 @@ fn failed_export_cannot_be_opened_or_overwritten() {
 #[test]
 fn export_excludes_abort_after_its_end_offset() {
     let append_marker = |partition: &Partition, result| {
-        let (producer_id, producer_epoch) = (ProducerId(7), ProducerEpoch(0));
+        let producer_id = ProducerId(7);
+        let producer_epoch = ProducerEpoch(0);
         let marker =
             EndTxnMarker { result, producer_id, producer_epoch, coordinator_epoch: 0, timestamp: Timestamp(1) };
         let mut bytes = marker_batch(&marker);

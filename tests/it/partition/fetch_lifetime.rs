@@ -23,7 +23,8 @@ fn append(partition: &Partition, value: &str, count: usize) {
 }
 
 fn check_fetched_data_outlives_close(new_storage: impl Fn() -> Arc<dyn Storage>, path: &Path) {
-    let (storage, second_storage) = (new_storage(), new_storage());
+    let storage = new_storage();
+    let second_storage = new_storage();
     let partition = open(&storage, path);
     append(&partition, "a", 60);
     partition.close().unwrap();

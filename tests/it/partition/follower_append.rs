@@ -52,7 +52,8 @@ fn rejected_batch_does_not_disable_gap_detection() {
     let first = storage.paths().into_iter().find(|path| path.extension().is_some_and(|e| e == "log"));
     let first = first.unwrap();
     let bytes = storage.contents(&first).unwrap();
-    let (mut position, mut last) = (0, 0);
+    let mut position = 0;
+    let mut last = 0;
     while position < bytes.len() {
         last = position;
         position += usize::try_from(BatchHeader::parse(&bytes[position..]).unwrap().size()).unwrap();
@@ -131,7 +132,8 @@ fn read_does_not_skip_gap_above_high_watermark() {
 fn read_does_not_skip_gap_before_unsynced_records() {
     let partition = open(&MemoryStorage::new(1), config());
     append(&partition, 8, &"v".repeat(100));
-    drop(partition.append_as_follower(&leader_batch(14, &"x".repeat(1_400), 0), LeaderEpoch(0)).unwrap());
+    // The append is not awaited, so the batch stays unsynced.
+    let _ = partition.append_as_follower(&leader_batch(14, &"x".repeat(1_400), 0), LeaderEpoch(0)).unwrap();
     for from in [0, 8] {
         let fetched = partition.read(Offset(from), ReadOptions::new()).unwrap();
         assert_eq!((fetched.next_offset(), partition.high_watermark()), (Offset(8), Offset(8)));

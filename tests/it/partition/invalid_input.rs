@@ -33,7 +33,9 @@ fn batch(records: &[Record<'_>]) -> BatchBuilder {
 
 /// Asserts that `batch` is rejected without side effects and that a valid batch is still accepted. Returns the error.
 fn assert_rejected(partition: &Partition, batch: &mut BatchBuilder) -> Error {
-    let (end, bytes, records) = (partition.log_end_offset(), partition.stats().bytes, batch.len());
+    let end = partition.log_end_offset();
+    let bytes = partition.stats().bytes;
+    let records = batch.len();
     let error = partition.append(batch).unwrap_err();
     assert_eq!(
         (partition.log_end_offset(), partition.stats().bytes),

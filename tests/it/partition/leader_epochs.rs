@@ -83,7 +83,8 @@ fn truncate_from_start_moves_first_epoch() {
 
 #[test]
 fn follower_finds_divergence_point() {
-    let (leader, mut follower) = (epochs(&[(1, 0), (3, 10)]), epochs(&[(1, 0), (2, 10)]));
+    let leader = epochs(&[(1, 0), (3, 10)]);
+    let mut follower = epochs(&[(1, 0), (2, 10)]);
     let diverged = leader.end_offset_for(LeaderEpoch(2), Offset(12));
     assert_eq!(diverged, Some((LeaderEpoch(1), Offset(10))));
     let follower_end = follower.end_offset_for(LeaderEpoch(1), Offset(15));
@@ -150,7 +151,8 @@ impl Model {
 proptest! {
     #[test]
     fn epoch_cache_matches_model(steps in prop::collection::vec((0_u8..6, 0_i32..8, 0_u64..40), 0..40)) {
-        let (mut epochs, mut model) = (LeaderEpochCache::new(), Model::default());
+        let mut epochs = LeaderEpochCache::new();
+        let mut model = Model::default();
         for (kind, epoch, offset) in steps {
             let before = epochs.clone();
             let changed = match kind {

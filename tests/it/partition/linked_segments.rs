@@ -35,7 +35,8 @@ fn letters(partition: &Partition) -> String {
 #[test]
 fn export_resolves_symlinked_segments() {
     let temp_dir = tempfile::tempdir().unwrap();
-    let (path, target_directory) = (temp_dir.path().join("wal-0"), temp_dir.path().join("far"));
+    let path = temp_dir.path().join("wal-0");
+    let target_directory = temp_dir.path().join("far");
     fs::create_dir(&target_directory).unwrap();
     let partition = open(&path);
     append(&partition, "a", 20);

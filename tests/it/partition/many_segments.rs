@@ -62,7 +62,9 @@ fn timestamp_lookup_finds_records_appended_after_a_truncation() {
 fn compaction_lists_the_directory_once() {
     let storage = MemoryStorage::new(1);
     let partition = partition_with_segments(&storage, 20, CleanupPolicy::Compact);
-    let operations = operations_of(&storage, || drop(partition.compact_all(wal::far_future()).unwrap()));
+    let operations = operations_of(&storage, || {
+        partition.compact_all(wal::far_future()).unwrap();
+    });
     let is_new_log = |operation: &&Operation| {
         operation.kind == OperationKind::Create && operation.path.to_string_lossy().ends_with(".log.cleaned")
     };
@@ -92,7 +94,8 @@ fn failed_index_read_does_not_hide_a_segment_from_later_lookups() {
         let is_time_index = operation.path.extension().is_some_and(|extension| extension == "timeindex");
         (is_time_index && operation.kind == OperationKind::Read).then_some(Fault::Io)
     });
-    drop(partition.offset_for_timestamp(Timestamp(900)));
+    // This lookup may fail, but must not affect the next one.
+    let _ = partition.offset_for_timestamp(Timestamp(900));
     storage.clear_faults();
     assert_eq!(partition.offset_for_timestamp(Timestamp(900)).unwrap().map(|found| found.offset), Some(Offset(0)));
 }

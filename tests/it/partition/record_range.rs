@@ -56,7 +56,8 @@ fn get_returns_each_value_before_and_after_reopening() {
             assert_eq!((record.offset(), record.value_str()), (Offset(offset), Some(&*value(offset))));
         }
     };
-    let (partition, mut batch) = (open(), BatchBuilder::new());
+    let partition = open();
+    let mut batch = BatchBuilder::new();
     for offset in 0..3000 {
         batch.push(&Record::new(&value(offset))).unwrap();
         if offset % 3 != 1 {
@@ -119,7 +120,8 @@ fn gaps_markers_and_aborted_records_are_skipped() {
 #[test]
 fn range_fails_only_if_its_own_records_are_truncated() {
     let partition = thirty_records(&MemoryStorage::new(1));
-    let (mut below, mut across) = (partition.range(..Offset(20)), partition.range(..Offset(21)));
+    let mut below = partition.range(..Offset(20));
+    let mut across = partition.range(..Offset(21));
     assert_eq!(offsets([below.next(), across.next()].into_iter().flatten()), [0, 0]);
     partition.truncate_to(Offset(20), TruncateMode::Force).unwrap();
     append(&partition, 5, "new");
@@ -130,7 +132,8 @@ fn range_fails_only_if_its_own_records_are_truncated() {
 #[test]
 fn range_reports_records_that_are_deleted_before_it_reads_them() {
     let partition = thirty_records(&MemoryStorage::new(1));
-    let (mut forwards, mut backwards) = (partition.range(..), partition.range(..).rev());
+    let mut forwards = partition.range(..);
+    let mut backwards = partition.range(..).rev();
     assert_eq!(offsets([forwards.next(), backwards.next()].into_iter().flatten()), [0, 29]);
     append(&partition, 1, "later");
     partition.advance_log_start_offset(Offset(27)).unwrap();

@@ -519,7 +519,8 @@ fn appends_after_failed_operation_are_durable() {
                     append(&partition, 1, "a");
                     append(&partition, 1, "b");
                     partition.sync().unwrap();
-                    let (expected, end) = (read_all(&partition), partition.log_end_offset());
+                    let expected = read_all(&partition);
+                    let end = partition.log_end_offset();
                     for storage in [storage.snapshot(), storage.crash(fault_point)] {
                         let partition = try_open(&storage, DIRECTORY, config())
                             .unwrap_or_else(|error| panic!("{context}: {error}"));

@@ -21,7 +21,8 @@ thread_local! {
 fn append(partition: &Partition) {
     let mut batch = BatchBuilder::new();
     batch.push(&Record::new("v")).unwrap();
-    drop(partition.append(&mut batch).unwrap());
+    // The append is deliberately not awaited.
+    let _ = partition.append(&mut batch).unwrap();
 }
 
 /// Opens a partition with a hook that runs before each sync. While `REMAINING_TRUNCATIONS` is non-zero, the hook has
@@ -34,7 +35,9 @@ fn open_with_racing_truncations(durability: Durability) -> (Partition, MemorySto
     storage.set_hook(HookPoint::BeforeSync, move |_| {
         let remaining = REMAINING_TRUNCATIONS.take();
         let partition = hook_slot.lock().unwrap().clone();
-        if let Some(partition) = partition.filter(|_| remaining > 0) {
+        if remaining > 0
+            && let Some(partition) = partition
+        {
             let truncate = move || {
                 append(&partition);
                 append(&partition);

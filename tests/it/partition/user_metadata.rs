@@ -71,7 +71,7 @@ fn replacement_survives_a_crash_at_every_operation() {
             // loss.
             let (storage, partition, at) = start();
             storage.fail_at(at, Fault::Io);
-            drop(partition.set_user_metadata(b"new"));
+            let _ = partition.set_user_metadata(b"new");
             let found = value(&partition);
             assert_eq!(value(&open(&storage.crash(seed), config())), found, "step {step}");
         }

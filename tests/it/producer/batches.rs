@@ -90,7 +90,9 @@ fn batch_size_limit_is_exact(mode: Mode) {
     {
         let fixture = Fixture::unsynced(mode, 1);
         let producer = fixture.builder().batch_size(bytes).linger(HOUR).open().unwrap();
-        (0..6).for_each(|_| drop(producer.send("orders", Record::new(&value)).unwrap()));
+        for _ in 0..6 {
+            producer.send("orders", Record::new(&value)).unwrap();
+        }
         if bytes == three_records {
             assert_eq!(fixture.record_counts(), [6], "a full batch should be appended immediately");
         }

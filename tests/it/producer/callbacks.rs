@@ -31,7 +31,8 @@ fn in_memory(storage: &MemoryStorage) -> LogBuilder {
 fn standalone_and_in_cluster(test: fn(Log)) {
     let directory = tempfile::tempdir().unwrap();
     test(open(Log::builder(directory.path())));
-    let (storage, id) = (MemoryStorage::new(1), NodeId(1));
+    let storage = MemoryStorage::new(1);
+    let id = NodeId(1);
     let cluster = ClusterConfig::new("test", [id]).session_timeout(WATCHDOG);
     in_memory(&storage).format(id, &cluster).unwrap();
     test(open(in_memory(&storage).cluster(id, cluster, InProcessNetwork::new().join(id))));
@@ -63,7 +64,8 @@ fn callbacks_run_in_order_before_flush_returns() {
 fn callback_can_send_and_flush_and_its_panic_affects_nothing_else() {
     standalone_and_in_cluster(|log| {
         let (producer, (sender, results)) = (log.producer().linger(HOUR).open().unwrap(), channel());
-        let (clone, report) = (producer.clone(), report_to(&sender));
+        let clone = producer.clone();
+        let report = report_to(&sender);
         producer.send_with_callback("t", Record::new("a"), |_| panic!("a bug in the callback")).unwrap();
         let send_again = move |_| {
             assert_eq!(std::thread::current().name(), Some("taffrail-send"));
@@ -81,7 +83,8 @@ fn callback_can_send_and_flush_and_its_panic_affects_nothing_else() {
 fn callbacks_run_after_the_producer_or_the_log_is_closed() {
     standalone_and_in_cluster(|log| {
         let (sender, results) = channel();
-        let [dropped, kept] = [(); 2].map(|()| log.producer().linger(HOUR).open().unwrap());
+        let dropped = log.producer().linger(HOUR).open().unwrap();
+        let kept = log.producer().linger(HOUR).open().unwrap();
         dropped.send_with_callback("t", Record::new("a"), report_to(&sender)).unwrap();
         kept.send_with_callback("t", Record::new("b"), report_to(&sender)).unwrap();
         drop(dropped);
@@ -236,7 +239,8 @@ fn callback_closes_the_log_while_a_lag_alert_flushes_its_producer() {
     let on_alert = move |_: &_| {
         if let Some((barrier, producer)) = once.take() {
             barrier.wait();
-            drop(producer.flush());
+            // The flush only has to return, with any result.
+            let _ = producer.flush();
         }
     };
     let _monitor = log.monitor().on_alert(on_alert).start().unwrap();

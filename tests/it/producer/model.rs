@@ -149,7 +149,8 @@ fn open(storage: &MemoryStorage, clock: &Arc<ManualClock>, durability: Durabilit
 
 impl Model {
     fn new(seed: u64, durability: Durability) -> Self {
-        let (storage, clock) = (MemoryStorage::new(seed), Arc::new(ManualClock::at(Timestamp(1_000_000))));
+        let storage = MemoryStorage::new(seed);
+        let clock = Arc::new(ManualClock::at(Timestamp(1_000_000)));
         let partition = open(&storage, &clock, durability).unwrap();
         Self {
             rng: Rng(seed),
@@ -218,35 +219,42 @@ impl Model {
         match request {
             Request::Data { epoch, first_sequence, transactional, values, .. } => {
                 let last = add_to_sequence(*first_sequence, values.len() as u64 - 1);
+                let is_same_epoch = *epoch == state.epoch;
                 let duplicate = state.recent_batches.iter().find(|(f, l, ..)| (f, l) == (first_sequence, &last));
-                if let Some((_, _, base, must_detect)) = duplicate.filter(|_| *epoch == state.epoch) {
+                if is_same_epoch && let Some((_, _, base, must_detect)) = duplicate {
                     return Expected::Duplicate { base: *base, must_detect: *must_detect };
                 }
-                let expected = match state.recent_batches.last().filter(|_| *epoch == state.epoch) {
-                    Some((_, last, ..)) => add_to_sequence(*last, 1),
-                    None => 0,
+                let expected = match state.recent_batches.last() {
+                    Some((_, last, ..)) if is_same_epoch => add_to_sequence(*last, 1),
+                    _ => 0,
                 };
-                match () {
-                    () if *epoch < state.epoch => Expected::ProducerFenced,
-                    () if *first_sequence != expected => Expected::OutOfOrder { expected },
-                    () if state.in_transaction && (!transactional || *epoch > state.epoch) => {
-                        Expected::InvalidTransactionState
-                    }
-                    () => Expected::New,
+                if *epoch < state.epoch {
+                    Expected::ProducerFenced
+                } else if *first_sequence != expected {
+                    Expected::OutOfOrder { expected }
+                } else if state.in_transaction && (!transactional || *epoch > state.epoch) {
+                    Expected::InvalidTransactionState
+                } else {
+                    Expected::New
                 }
             }
-            Request::Marker { epoch, coordinator_epoch, version, is_abort, .. } => match () {
-                () if *epoch < state.epoch => Expected::ProducerFenced,
-                () if *coordinator_epoch < state.coordinator_epoch => Expected::CoordinatorFenced,
-                // A power loss removed the open transaction's marker, and the request is a retried commit of a later
-                // transaction.
-                () if state.in_transaction && !is_abort && *epoch > state.epoch + 1 => {
+            Request::Marker { epoch, coordinator_epoch, version, is_abort, .. } => {
+                if *epoch < state.epoch {
+                    Expected::ProducerFenced
+                } else if *coordinator_epoch < state.coordinator_epoch {
+                    Expected::CoordinatorFenced
+                } else if state.in_transaction && !is_abort && *epoch > state.epoch + 1 {
+                    // A power loss removed the open transaction's marker, and the request is a retried commit of a
+                    // later transaction.
                     Expected::InvalidTransactionState
+                } else if *version == TransactionVersion::V1 || *epoch > state.epoch {
+                    Expected::New
+                } else if state.in_transaction {
+                    Expected::ProducerFenced
+                } else {
+                    Expected::DuplicateMarker
                 }
-                () if *version == TransactionVersion::V1 || *epoch > state.epoch => Expected::New,
-                () if state.in_transaction => Expected::ProducerFenced,
-                () => Expected::DuplicateMarker,
-            },
+            }
         }
     }
 
@@ -449,7 +457,8 @@ impl Model {
                 self.on_reload();
             }
             4 => {
-                let (storage, durable_offset) = (self.storage.kill(), self.partition.high_watermark().0);
+                let storage = self.storage.kill();
+                let durable_offset = self.partition.high_watermark().0;
                 self.recover(storage, durable_offset);
             }
             5 => {

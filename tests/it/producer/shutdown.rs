@@ -14,7 +14,8 @@ local_and_remote!(dropping_delivery_does_not_cancel_send, close_waits_until_dura
 fn dropping_delivery_does_not_cancel_send(mode: Mode) {
     let fixture = Fixture::unsynced(mode, 1);
     let producer = fixture.lingering_producer();
-    drop(producer.send("orders", Record::new("a")).unwrap());
+    let delivery = producer.send("orders", Record::new("a")).unwrap();
+    drop(delivery);
     drop(producer);
     assert_eq!(fixture.values(0), ["a"]);
 }

@@ -73,7 +73,8 @@ fn assert_producer_state(partition: &Partition, context: &str) {
 
 #[test]
 fn producer_expiry_ignores_record_timestamps() {
-    let (storage, clock) = (MemoryStorage::new(1), Arc::new(ManualClock::at(NOW)));
+    let storage = MemoryStorage::new(1);
+    let clock = Arc::new(ManualClock::at(NOW));
     let partition = open_at(&storage, &clock);
     send(&partition, 7, 0).unwrap();
     clock.advance(23 * HOUR);

@@ -32,12 +32,14 @@ fn adding_partitions_keeps_open_batches(mode: Mode) {
         let mut keys = (0..100).map(|index: u32| index.to_string());
         keys.find(|key| (default_partition(key, 8) != default_partition(key, 10)) == moves).unwrap()
     };
-    let [key, stable_key] = [true, false].map(find);
+    let key = find(/* moves */ true);
+    let stable_key = find(/* moves */ false);
     let send = |key: &str| producer.send("orders", Record::new("a").key(key)).unwrap();
     let before = [send(&key), send(&stable_key)];
     fixture.log.add_partitions("orders", 10).unwrap();
     let after = [send(&key), send(&stable_key)];
-    let [before, after] = [before, after].map(|deliveries| deliveries.map(|delivery| delivery.wait().unwrap()));
+    let before = before.map(|delivery| delivery.wait().unwrap());
+    let after = after.map(|delivery| delivery.wait().unwrap());
     assert_eq!([before[0].partition, after[0].partition], [default_partition(&key, 8), default_partition(&key, 10)]);
     assert_eq!(after[1].offset.0, before[1].offset.0 + 1, "both records should be in the same batch");
     let result = producer.send("orders", Record::new("a").partition(9)).unwrap().wait();

@@ -159,7 +159,8 @@ fn explicitly_assigned_partition_fails_until_recreated(mode: Mode) {
         assert!(matches!(poll_once(&fixture, &mut reader), Err(Error::UnknownTopic { .. })));
     }
     for _ in 0..2 {
-        let (mut consumed, mut missing) = (0, 0);
+        let mut consumed = 0;
+        let mut missing = 0;
         for _ in 0..2 {
             match poll_once(&fixture, &mut reader) {
                 Ok(records) => consumed += records.map_or(0, |(_, _, offsets)| offsets.len()),

@@ -184,7 +184,8 @@ fn check_compressed(letter: char, compression: Compression) {
     let mut builder = BatchBuilder::new().compression(compression);
     builder.leader_epoch(LeaderEpoch(0));
     for record in &expected {
-        let (key, value) = (record.key.as_ref().unwrap(), record.value.as_ref().unwrap());
+        let key = record.key.as_ref().unwrap();
+        let value = record.value.as_ref().unwrap();
         builder.push(&Record::new(value).key(key).timestamp(Timestamp(record.timestamp))).unwrap();
     }
     let bytes = builder.encode().unwrap();
@@ -285,7 +286,8 @@ fn vector_j_has_transactional_data() {
 /// and the Java client does too.
 fn reencodes_identically(builder: &mut BatchBuilder, vector: &TestVector) -> bool {
     for record in read_records(single_batch(&parse(&vector.bytes))) {
-        let (key, value) = (record.key.unwrap(), record.value.unwrap());
+        let key = record.key.unwrap();
+        let value = record.value.unwrap();
         builder.push(&Record::new(&value).key(&key).timestamp(Timestamp(record.timestamp))).unwrap();
     }
     vector.matches_java_client && builder.encode().unwrap() == vector.bytes

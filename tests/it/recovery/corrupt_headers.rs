@@ -49,7 +49,8 @@ fn first_batch_size(storage: &MemoryStorage) -> u64 {
 
 /// Reads the whole log. Returns the offsets read and the ranges reported as corrupt.
 fn read_skipping_corruption(partition: &Partition, options: ReadOptions) -> (Vec<u64>, Vec<(u64, u64)>) {
-    let (mut read, mut lost) = (Vec::new(), Vec::new());
+    let mut read = Vec::new();
+    let mut lost = Vec::new();
     let mut offset = partition.log_start_offset();
     while offset < partition.log_end_offset() {
         match partition.read(offset, options) {

@@ -79,7 +79,8 @@ fn options() -> ReadOptions {
 
 /// Reads the whole log, seeking past corrupt ranges. Returns the offsets read and the ranges skipped.
 fn read_skipping_corruption(partition: &Partition) -> (Vec<u64>, Vec<std::ops::Range<u64>>) {
-    let (mut read, mut skipped) = (Vec::new(), Vec::new());
+    let mut read = Vec::new();
+    let mut skipped = Vec::new();
     let mut offset = partition.log_start_offset();
     while offset < partition.log_end_offset() {
         match partition.try_read(offset, options()) {
@@ -252,11 +253,8 @@ fn corrupt_indexes_are_rebuilt() {
                     let found = partition.offset_for_timestamp(Timestamp(timestamp)).unwrap();
                     // The record at offset n has the timestamp 1001 + n.
                     let first = u64::try_from((timestamp - 1_001).max(0)).unwrap();
-                    assert_eq!(
-                        found.map(|found| found.offset.0),
-                        Some(first).filter(|_| timestamp < 2_000),
-                        "{case} {path}"
-                    );
+                    let expected = if timestamp < 2_000 { Some(first) } else { None };
+                    assert_eq!(found.map(|found| found.offset.0), expected, "{case} {path}");
                 }
             }
         }
@@ -273,7 +271,8 @@ fn missing_segment_is_reported() {
         shared.remove(std::path::Path::new(&segments[1].0)).unwrap();
         open(&missing).unwrap()
     };
-    let (first, next) = (segments[1].1[0].1.base_offset().0, segments[2].1[0].1.base_offset().0);
+    let first = segments[1].1[0].1.base_offset().0;
+    let next = segments[2].1[0].1.base_offset().0;
     let (read, skipped) = read_skipping_corruption(&partition);
     assert_eq!(skipped, [first..next]);
     assert!(read.iter().all(|offset| !(first..next).contains(offset)));

@@ -129,7 +129,8 @@ fn retried_open_of_new_or_cleanly_closed_partition_removes_sync_failed_file() {
             }
             let failing_operation = storage.operation_count() + failing_operation;
             storage.fail_at(failing_operation, Fault::Io);
-            drop(wal::try_open(&storage, DIRECTORY, os_config()));
+            // The injected fault may make opening fail. If it succeeds, the partition is dropped immediately.
+            let _ = wal::try_open(&storage, DIRECTORY, os_config());
             if storage.operation_count() <= failing_operation {
                 break;
             }

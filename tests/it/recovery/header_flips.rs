@@ -198,8 +198,9 @@ impl Case<'_> {
             self.check_read("an exported partition", 0, read_live(&copy, 0));
         }
         // The keys that are not compacted yet are unique, so a compaction has nothing to remove.
-        drop(partition.roll());
-        drop(log.compact("t", 0));
+        // The flipped bit may make either call fail.
+        let _ = partition.roll();
+        let _ = log.compact("t", 0);
         self.check_read("a compacted log", 0, read_live(&partition, 0));
     }
 

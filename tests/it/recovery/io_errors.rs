@@ -128,7 +128,8 @@ impl Workload {
             self.oracle.min_log_start = partition.log_start_offset().0;
         }
         self.oracle.check(&partition);
-        drop(partition.close());
+        // An injected fault may make closing fail.
+        let _ = partition.close();
         let partition = self.open();
         self.oracle.check(&partition);
     }

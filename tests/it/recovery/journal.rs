@@ -65,7 +65,8 @@ fn append(partition: &Partition, value: &str) -> Result<()> {
 }
 
 fn records(partition: &Partition) -> Result<BTreeMap<Offset, String>> {
-    let (mut records, mut next) = (BTreeMap::new(), partition.log_start_offset());
+    let mut records = BTreeMap::new();
+    let mut next = partition.log_start_offset();
     while next < partition.high_watermark() {
         let fetched = partition.read(next, ReadOptions::default())?;
         records.extend(fetched.records().map(|record| (record.offset(), record.value_str().unwrap().to_owned())));
@@ -90,7 +91,8 @@ impl Model {
         for (index, allowed) in (0..).zip(&mut self.allowed) {
             // The values grow with each round, so that a stale journal entry does not line up with the batches that
             // replaced its data.
-            let (partition, value) = (log.partition("t", index)?, format!("{index}:{0:>1$}", self.rounds, self.rounds));
+            let partition = log.partition("t", index)?;
+            let value = format!("{index}:{0:>1$}", self.rounds, self.rounds);
             let offset = partition.log_end_offset();
             allowed.insert(offset, value.clone());
             append(&partition, &value)?;
@@ -116,13 +118,15 @@ impl Model {
 
     /// Appends a batch of three records to a partition, lets the journal commit it, and truncates its last record.
     fn truncate_inside_batch(&mut self, log: &Log, index: usize) -> Result<()> {
-        let (partition, mut batch) = (log.partition("t", index.try_into().unwrap())?, BatchBuilder::new());
+        let partition = log.partition("t", index.try_into().unwrap())?;
+        let mut batch = BatchBuilder::new();
         let start = partition.log_end_offset();
         for (offset, value) in (start.0..).zip(["first", "second", "third"]) {
             self.allowed[index].insert(Offset(offset), value.to_owned());
             batch.push(&Record::new(value).key("key"))?;
         }
-        drop(partition.append(&mut batch)?);
+        // The append is deliberately not awaited.
+        let _ = partition.append(&mut batch)?;
         self.round(log)?;
         self.required[index].extend([start, start + 1]);
         self.truncate(log, index, start + 2)
@@ -161,7 +165,8 @@ impl Model {
 
     #[track_caller]
     fn check_partition(&self, partition: &Partition, context: &str) {
-        let (index, found) = (partition.name().partition as usize, records(partition).unwrap());
+        let index = partition.name().partition as usize;
+        let found = records(partition).unwrap();
         let lost: Vec<_> = self.required[index].iter().filter(|offset| !found.contains_key(offset)).collect();
         assert!(lost.is_empty(), "{context}: partition {index} lost {lost:?}");
         let is_allowed = |(offset, value)| self.allowed[index].get(offset) == Some(value);
@@ -192,7 +197,8 @@ fn journal_files(storage: &MemoryStorage) -> usize {
 
 /// Opens a log, creates the topic `t` and runs `rounds` rounds.
 fn start(builder: LogBuilder, rounds: usize) -> (Log, Model) {
-    let (log, mut model) = (builder.open().unwrap(), Model::default());
+    let log = builder.open().unwrap();
+    let mut model = Model::default();
     log.create_topic("t", config()).unwrap();
     model.rounds(&log, rounds).unwrap();
     (log, model)
@@ -257,7 +263,7 @@ fn at_every_operation(inject: impl Fn(&MemoryStorage, u64), check: impl Fn(&Memo
         let (log, mut model) = start(builder(&storage), 0);
         inject(&storage, operation.number);
         // The model reflects how far the workload got.
-        drop(run_workload(log, &mut model));
+        let _ = run_workload(log, &mut model);
         check(&storage, &model, operation.number);
     }
 }
@@ -331,7 +337,8 @@ fn corrupt_tail_is_not_copied_to_the_journal() {
 
 #[test]
 fn few_partitions_and_large_tails_bypass_the_journal() {
-    let (small, large) = ("x".to_owned(), "x".repeat(65 << 10));
+    let small = "x".to_owned();
+    let large = "x".repeat(65 << 10);
     let enabled = JournalConfig::new();
     for (journal, count, value) in [(enabled, 3, &small), (enabled, 4, &large), (enabled.max_bytes(0), 4, &small)] {
         let storage = MemoryStorage::new(1);
@@ -374,7 +381,8 @@ fn journal_is_bounded_and_removed_on_close() {
 
 #[test]
 fn recovery_point_stays_below_records_that_are_only_in_the_journal() {
-    let (storage, clock) = (MemoryStorage::new(1), Arc::new(ManualClock::at(Timestamp(1_000_000))));
+    let storage = MemoryStorage::new(1);
+    let clock = Arc::new(ManualClock::at(Timestamp(1_000_000)));
     let (log, _) = start(builder(&storage).clock(clock.clone()), 2);
     clock.advance(std::time::Duration::from_secs(600));
     log.tick();
@@ -492,7 +500,8 @@ fn journal_of_a_newer_version_is_kept_and_reported() {
 #[test]
 fn replay_on_a_full_disk_uses_the_reserve_or_waits_for_space() {
     for reserve_bytes in [256 << 10, 0] {
-        let (storage, clock) = (MemoryStorage::new(1), Arc::new(ManualClock::at(Timestamp(1_000_000))));
+        let storage = MemoryStorage::new(1);
+        let clock = Arc::new(ManualClock::at(Timestamp(1_000_000)));
         let (_log, model) = start(builder(&storage).disk_reserve_bytes(reserve_bytes), 2);
         let storage = lose_unsynced_records(&storage);
         storage.set_capacity(Some(storage.used_bytes()));
@@ -715,15 +724,18 @@ fn partition_that_is_opened_without_its_log_replays_its_entries() {
 #[test]
 fn journal_is_kept_while_a_partition_is_on_an_unmounted_disk() {
     let directory = tempfile::tempdir().unwrap();
-    let (journal, link) = (directory.path().join("journal-0.taffrail"), directory.path().join("elsewhere-0"));
+    let journal = directory.path().join("journal-0.taffrail");
+    let link = directory.path().join("elsewhere-0");
     Log::open(&directory).unwrap().close().unwrap();
     std::fs::write(&journal, []).unwrap();
     std::os::unix::fs::symlink("unmounted", &link).unwrap();
-    drop(Log::open(&directory));
+    // The journal must be kept whether or not the log opens.
+    let _ = Log::open(&directory);
     assert!(journal.exists());
 
     std::fs::remove_file(link).unwrap();
-    drop(Log::open(&directory).unwrap());
+    let log = Log::open(&directory).unwrap();
+    drop(log);
     assert!(!journal.exists());
 }
 
@@ -739,7 +751,8 @@ fn concurrent_commits_and_checkpoints_keep_acknowledged_records() {
         let produce = || {
             let mut acknowledged = Vec::new();
             let mut send = |index| -> Result<()> {
-                let (partition, mut batch) = (log.partition("t", index)?, BatchBuilder::new());
+                let partition = log.partition("t", index)?;
+                let mut batch = BatchBuilder::new();
                 batch.push(&Record::new("value"))?;
                 let appended = partition.append(&mut batch)?;
                 let offset = appended.offsets.start;

@@ -87,7 +87,8 @@ fn assert_locates_corruption(error: &Error, path: &str, position: u64) {
 /// Corrupts every `step`th byte of `path` in turn. Returns how many opens succeeded and how many were rejected.
 fn corrupt_each_byte(storage: &MemoryStorage, path: &str, step: usize, expected: &Topics) -> (u64, u64) {
     let end = storage.contents(path).unwrap().len() as u64;
-    let (mut opened, mut rejected) = (0, 0);
+    let mut opened = 0;
+    let mut rejected = 0;
     for position in (0..end).step_by(step) {
         let (corrupted, result) = open_corrupted(storage, path, position);
         match result {

@@ -61,7 +61,8 @@ fn rejects_directory_in_place_of_existing_file() {
     partition.append(&mut batch).unwrap().wait().unwrap();
     partition.close().unwrap();
     for name in ["recovery-point-offset-checkpoint", "leader-epoch-checkpoint", "history.taffrail"] {
-        let (file, backup) = (path.join(name), temp_dir.path().join("aside"));
+        let file = path.join(name);
+        let backup = temp_dir.path().join("aside");
         fs::rename(&file, &backup).unwrap();
         fs::create_dir(&file).unwrap();
         assert_open_fails(&path, &file);
@@ -89,7 +90,8 @@ fn rejects_overlong_paths_and_symlink_loops() {
     assert_open_fails(&long, &long);
     let long = temp_dir.path().join("x/".repeat(3_000)).join("wal-0");
     assert_open_fails(&long, temp_dir.path());
-    let (first_link, second_link) = (temp_dir.path().join("one"), temp_dir.path().join("other"));
+    let first_link = temp_dir.path().join("one");
+    let second_link = temp_dir.path().join("other");
     std::os::unix::fs::symlink(&first_link, &second_link).unwrap();
     std::os::unix::fs::symlink(&second_link, &first_link).unwrap();
     assert_open_fails(&first_link.join("wal-0"), &first_link);

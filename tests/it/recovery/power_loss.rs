@@ -148,7 +148,8 @@ fn crash_during_recovery(
         for seed in 0..seed_count {
             let copy = survivor.snapshot();
             copy.crash_at(crash_point);
-            drop(open(&copy, Durability::Sync));
+            // The crash interrupts the recovery.
+            let _ = open(&copy, Durability::Sync);
             let crashed_twice = copy.crash(seed);
             let context = format!("{context}, then at operation {crash_point} of the recovery (seed {seed})");
             let partition = open(&crashed_twice, Durability::Sync).unwrap_or_else(|error| panic!("{context}: {error}"));

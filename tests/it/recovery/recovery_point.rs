@@ -63,7 +63,8 @@ fn tear(storage: &MemoryStorage, batch: std::ops::Range<usize>) {
 }
 
 fn check_torn_batch_below_old_recovery_point(durability: Durability) {
-    let (storage, clock) = (MemoryStorage::new(1), Arc::new(ManualClock::at(Timestamp(1_000_000))));
+    let storage = MemoryStorage::new(1);
+    let clock = Arc::new(ManualClock::at(Timestamp(1_000_000)));
     let partition = open(&storage, durability, &clock);
     let old = "an old record ".repeat(20);
     let size = append(&partition, &old);

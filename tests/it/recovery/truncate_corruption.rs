@@ -33,7 +33,8 @@ fn setup() -> (MemoryStorage, Partition, PathBuf, Vec<u64>) {
     let is_log = |path: &PathBuf| path.extension().is_some_and(|extension| extension == "log");
     let path = storage.paths().into_iter().filter(is_log).nth(1).unwrap();
     let bytes = storage.contents(&path).unwrap();
-    let (mut position, mut positions) = (0, Vec::new());
+    let mut position = 0;
+    let mut positions = Vec::new();
     while let Ok(header) = BatchHeader::parse(bytes.get(position..).unwrap_or_default()) {
         positions.push(position as u64);
         position += usize::try_from(header.size()).unwrap();

@@ -119,7 +119,8 @@ fn broken_symlink_fails_open_only_for_segments() {
     open(&temp_dir.path().join("new-0")).unwrap().close().unwrap();
 
     let log = path.join("00000000000000000000.log");
-    let (target, unmounted) = (temp_dir.path().join("far.log"), temp_dir.path().join("away.log"));
+    let target = temp_dir.path().join("far.log");
+    let unmounted = temp_dir.path().join("away.log");
     fs::rename(&log, &target).unwrap();
     symlink(&target, &log).unwrap();
     assert_eq!(open(&path).unwrap().log_end_offset(), Offset(20));

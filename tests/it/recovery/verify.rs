@@ -76,7 +76,8 @@ fn config(topic: &str) -> TopicConfig {
 }
 
 fn append(partition: &Partition, mut batch: BatchBuilder, key: u64) {
-    let (value, key) = (format!("value {}", partition.log_end_offset()), key.to_string());
+    let value = format!("value {}", partition.log_end_offset());
+    let key = key.to_string();
     batch.push(&Record::new(&value).key(&key).timestamp(NOW)).unwrap();
     partition.append(&mut batch).unwrap().wait().unwrap();
 }
@@ -97,7 +98,8 @@ fn small_log() -> (MemoryStorage, Log) {
     });
     append_keys(&orders, &[0, 1, 2]);
     orders.roll().unwrap();
-    let (producer_id, producer_epoch) = (ProducerId(1 << 40), ProducerEpoch(0));
+    let producer_id = ProducerId(1 << 40);
+    let producer_epoch = ProducerEpoch(0);
     let mut batch = BatchBuilder::new();
     batch.producer(producer_id, producer_epoch, Sequence(0));
     batch.transactional(true);
@@ -128,7 +130,8 @@ fn closed_log() -> MemoryStorage {
 
 /// Returns the readable records by offset, and the offsets that the partition reports as unreadable.
 fn read(partition: &Partition, isolation: IsolationLevel) -> (BTreeMap<u64, String>, BTreeSet<u64>) {
-    let (mut records, mut offset) = (BTreeMap::new(), partition.log_start_offset());
+    let mut records = BTreeMap::new();
+    let mut offset = partition.log_start_offset();
     let mut lost: BTreeSet<_> =
         partition.recovery().lost_offsets.iter().flat_map(|lost| lost.start.0..lost.end.0).collect();
     while offset < partition.log_end_offset() {
@@ -154,7 +157,8 @@ fn records(log: &Log, topic: &str) -> (BTreeMap<u64, String>, BTreeSet<u64>) {
 
 /// Returns the offset and byte range of each batch.
 fn batches(bytes: &[u8]) -> Vec<(u64, std::ops::Range<usize>)> {
-    let (mut batches, mut start) = (Vec::new(), 0);
+    let mut batches = Vec::new();
+    let mut start = 0;
     while let Ok(header) = BatchHeader::parse(&bytes[start..]) {
         let end = start + usize::try_from(header.size()).unwrap();
         batches.push((header.base_offset().0, start..end));
@@ -168,12 +172,14 @@ fn batches(bytes: &[u8]) -> Vec<(u64, std::ops::Range<usize>)> {
 fn check_damage(intact: &MemoryStorage, expected: &[BTreeMap<u64, String>], path: &Path, damage: Damage) {
     let storage = intact.snapshot();
     damage.apply(&storage, path);
-    let (old, new) = (intact.contents(path).unwrap(), storage.contents(path).unwrap_or_default());
+    let old = intact.contents(path).unwrap();
+    let new = storage.contents(path).unwrap_or_default();
     let changed = batches(&old).into_iter().filter(|(_, bytes)| new.get(bytes.clone()) != old.get(bytes.clone()));
     let changed: BTreeSet<_> = changed.map(|(offset, _)| offset).collect();
 
     let before = snapshot_storage(&storage);
-    let (found, plan) = (problems(&storage), verifier(&storage, "data").repair(RepairMode::DryRun).unwrap());
+    let found = problems(&storage);
+    let plan = verifier(&storage, "data").repair(RepairMode::DryRun).unwrap();
     assert!(snapshot_storage(&storage) == before, "a file was modified");
     assert_eq!((&plan.repaired, &plan.remaining), (&found, &Vec::new()));
     let unrepaired = builder(&storage.snapshot()).corruption_policy(CorruptionPolicy::Tolerate).open();
@@ -217,7 +223,8 @@ fn check_damage(intact: &MemoryStorage, expected: &[BTreeMap<u64, String>], path
 fn check_every_file(intact: &MemoryStorage, is_selected: fn(&Path) -> bool) {
     assert_eq!(problems(intact), []);
     let log = builder(&intact.snapshot()).open().unwrap();
-    let (expected, mut failures) = (TOPICS.map(|topic| records(&log, topic).0), Vec::new());
+    let expected = TOPICS.map(|topic| records(&log, topic).0);
+    let mut failures = Vec::new();
     for path in files_in(intact, "data").iter().filter(|path| is_selected(path)) {
         for damage in DAMAGES {
             let check = std::panic::AssertUnwindSafe(|| check_damage(intact, &expected, path, damage));
@@ -340,9 +347,11 @@ fn interrupted_repair_can_be_repeated() {
     for operation in (0..counted.operation_count()).step_by(3) {
         let storage = damaged.snapshot();
         storage.crash_at(operation);
-        drop(verifier(&storage, "data").repair(RepairMode::Write));
+        // The crash interrupts the repair.
+        let _ = verifier(&storage, "data").repair(RepairMode::Write);
         let storage = storage.crash(operation);
-        drop(builder(&storage).open());
+        // The partly repaired log may fail to open.
+        let _ = builder(&storage).open();
         assert_eq!(repair(&storage).remaining, [], "operation {operation}");
         let log = builder(&storage).open().unwrap();
         assert_eq!(
@@ -378,7 +387,9 @@ fn concurrent_changes_are_not_reported_as_problems() {
     // Change the log before the verifier's first read, then before its second read, and so on.
     for moment in 0.. {
         let (storage, log) = small_log();
-        let (hooked, writer, mut reads) = (HookedStorage::new(storage.shared()), log.clone(), 0..);
+        let hooked = HookedStorage::new(storage.shared());
+        let writer = log.clone();
+        let mut reads = 0..;
         hooked.set_non_reentrant_hook(HookPoint::BeforeRead, move |_| {
             if reads.next() == Some(moment) {
                 let [orders, state] = TOPICS.map(|topic| writer.partition(topic, 0).unwrap());

@@ -212,7 +212,8 @@ fn cross_directory_rename_is_atomic_and_needs_both_syncs() {
     storage.sync_directory(Path::new("/one")).unwrap();
     assert_eq!(crash_outcomes(&storage, locations), expected);
     storage.set_contents("/one/x", b"").unwrap();
-    drop(create(&storage, "/one/it"));
+    let created = create(&storage, "/one/it");
+    drop(created);
     storage.sync_directory(Path::new("/one")).unwrap();
     assert_eq!(
         crash_outcomes(&storage, locations),
@@ -252,7 +253,9 @@ fn lost_directory_loses_its_files() {
 
 #[test]
 fn later_sync_does_not_repair_failed_sync() {
-    let (mut lost, mut kept, mut torn) = (0, 0, 0);
+    let mut lost = 0;
+    let mut kept = 0;
+    let mut torn = 0;
     for seed in seeds() {
         let storage = MemoryStorage::new(seed);
         let file = create_log_file(&storage);
@@ -409,10 +412,12 @@ fn crashes_are_deterministic() {
         storage.fail_at(4, Fault::SyncFailure);
         let _ = file.sync();
         write(&file, 0, &[3; 2_000]);
-        drop(create(&storage, "/other"));
+        let other = create(&storage, "/other");
+        drop(other);
         storage
     };
-    let (first, second) = (run(5), run(5));
+    let first = run(5);
+    let second = run(5);
     let mut distinct = BTreeSet::new();
     for seed in 0..50 {
         let recovered = dump(&first.crash(seed));
@@ -438,11 +443,13 @@ proptest! {
         let storage = MemoryStorage::new(seed);
         let file = create_log_file(&storage);
         let mut durable = Vec::new();
-        let (mut shortest, mut longest) = (0, 0);
+        let mut shortest = 0;
+        let mut longest = 0;
         // The position, length and fill byte of each change since the last sync.
         let mut unsynced: Vec<(usize, usize, u8)> = Vec::new();
         for (index, (kind, position, count)) in steps.into_iter().enumerate() {
-            let (len, byte) = (file.len().unwrap(), u8::try_from(index + 1).unwrap());
+            let len = file.len().unwrap();
+            let byte = u8::try_from(index + 1).unwrap();
             match kind {
                 0 | 1 => {
                     let position = position.min(len);
@@ -461,7 +468,8 @@ proptest! {
                 _ => {
                     file.sync().unwrap();
                     durable = file.read(0..u64::MAX).unwrap().to_vec();
-                    (shortest, longest) = (len, len);
+                    shortest = len;
+                    longest = len;
                     unsynced.clear();
                 }
             }

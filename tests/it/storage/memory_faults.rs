@@ -168,7 +168,8 @@ fn fault_predicate_selects_by_kind_and_path() {
         let is_index = operation.path.extension().is_some_and(|extension| extension == "index");
         (is_index && operation.kind == OperationKind::Write && operation.range.end > 8).then_some(Fault::NoSpace)
     });
-    let (log, index) = (create(&storage, "0.log"), create(&storage, "0.index"));
+    let log = create(&storage, "0.log");
+    let index = create(&storage, "0.index");
     write(&log, 0, &[0; 100]).unwrap();
     write(&index, 0, &[0; 8]).unwrap();
     assert_eq!(error_kind(write(&index, 8, &[0; 8])), Some(ErrorKind::StorageFull));
@@ -183,10 +184,11 @@ fn locks_conflict_until_released() {
     assert_eq!(error_kind(lock(&storage, LockMode::Exclusive)), Some(ErrorKind::WouldBlock));
     assert_eq!(error_kind(lock(&storage, LockMode::Shared)), Some(ErrorKind::WouldBlock));
     drop(exclusive);
-    let (first, second) = (lock(&storage, LockMode::Shared), lock(&storage, LockMode::Shared));
-    drop(first.unwrap());
+    let first = lock(&storage, LockMode::Shared).unwrap();
+    let second = lock(&storage, LockMode::Shared).unwrap();
+    drop(first);
     assert_eq!(error_kind(lock(&storage, LockMode::Exclusive)), Some(ErrorKind::WouldBlock));
-    drop(second.unwrap());
+    drop(second);
     let exclusive = lock(&storage, LockMode::Exclusive).unwrap();
     let restarted = storage.kill();
     let new_lock = lock(&restarted, LockMode::Exclusive).unwrap();
@@ -242,7 +244,8 @@ fn reads_stop_at_end_of_file() {
 #[test]
 fn handles_follow_renames() {
     let storage = MemoryStorage::new(1);
-    let (first, second) = (create(&storage, "/a"), storage.open(Path::new("/a"), 0).unwrap());
+    let first = create(&storage, "/a");
+    let second = storage.open(Path::new("/a"), 0).unwrap();
     write(&first, 0, b"it").unwrap();
     first.rename(Path::new("/b")).unwrap();
     second.rename(Path::new("/c")).unwrap();
@@ -259,7 +262,8 @@ fn handles_follow_renames() {
     assert_eq!(storage.contents("/d").unwrap(), "it");
     let unlinked = storage.open(Path::new("/d"), 0).unwrap();
     storage.remove(Path::new("/d")).unwrap();
-    drop(create(&storage, "/d"));
+    let replacement = create(&storage, "/d");
+    drop(replacement);
     assert_eq!(
         error_kind(unlinked.rename(Path::new("/e"))),
         Some(ErrorKind::NotFound),

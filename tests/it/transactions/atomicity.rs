@@ -461,7 +461,8 @@ fn lost_marker_is_rewritten_once_the_coordinator_has_loaded() {
         let reads_state = |operation: &Operation| {
             operation.kind == OperationKind::Read && operation.path.to_string_lossy().contains("__transaction_state")
         };
-        let (trial, storage) = (fixture.storage.snapshot(), fixture.storage.snapshot());
+        let trial = fixture.storage.snapshot();
+        let storage = fixture.storage.snapshot();
         trial.record_history();
         let trial = ClientFixture::open(trial, Arc::clone(&fixture.clock));
         let load = trial.storage.history().into_iter().rfind(reads_state).unwrap().number;
@@ -566,7 +567,8 @@ fn producer_ids_found_in_partitions_are_not_allocated() {
 #[test]
 fn imported_open_transaction_is_kept_until_topic_is_configured() {
     let directory = tempfile::tempdir().unwrap();
-    let (from, to) = (directory.path().join("from"), directory.path().join("to"));
+    let from = directory.path().join("from");
+    let to = directory.path().join("to");
     let open = |path: &Path| Log::builder(path).background_threads(false).open().unwrap();
     {
         let log = open(&from);
@@ -577,7 +579,8 @@ fn imported_open_transaction_is_kept_until_topic_is_configured() {
         std::mem::forget(transaction);
         log.close().unwrap();
         let log = open(&to);
-        drop(log.transactional_producer("ours").open().unwrap());
+        let producer = log.transactional_producer("ours").open().unwrap();
+        drop(producer);
         log.close().unwrap();
     }
     std::fs::create_dir(to.join("orders-0")).unwrap();
@@ -697,7 +700,9 @@ fn transactions_are_atomic_across_power_loss() {
             });
             let result = sent.and_then(|()| if should_commit { transaction.commit() } else { transaction.abort() });
             match (result, should_commit) {
-                (Ok(()), true) => drop(committed.insert(value)),
+                (Ok(()), true) => {
+                    committed.insert(value);
+                }
                 (Err(_), true) => in_doubt = Some(value),
                 (_, false) => {}
             }
@@ -710,7 +715,8 @@ fn transactions_are_atomic_across_power_loss() {
         let fixture = fixture.crash_and_reopen(seed);
         let new_producer = open_producer(&fixture);
         tick_for(&fixture, Duration::from_secs(1));
-        let (orders, invoices) = (committed_values(&fixture, "orders"), committed_values(&fixture, "invoices"));
+        let orders = committed_values(&fixture, "orders");
+        let invoices = committed_values(&fixture, "invoices");
         assert_eq!(orders, invoices, "seed {seed}: a transaction is partially visible");
         let mut with_in_doubt = committed.clone();
         with_in_doubt.extend(in_doubt);

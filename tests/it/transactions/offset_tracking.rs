@@ -79,7 +79,8 @@ fn aborted_or_dropped_offsets_are_resent(mode: Mode) {
     let transaction = producer.begin().unwrap();
     transaction.send_offsets(consumer.transaction_offsets()).unwrap();
     transaction.abort().unwrap();
-    drop(consumer.transaction_offsets());
+    let unsent_offsets = consumer.transaction_offsets();
+    drop(unsent_offsets);
     assert_eq!(commit_in_transaction(&fixture, &mut producer, &mut consumer), 2);
     seek_all(&mut consumer, 2);
     let transaction = producer.begin().unwrap();

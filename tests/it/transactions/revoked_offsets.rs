@@ -39,7 +39,7 @@ fn process(fixture: &ClientFixture, consumer: &mut Consumer, transaction: &Trans
         let records = fixture.poll(consumer).unwrap();
         for record in &records {
             let output = format!("{}-{}", records.partition(), record.offset());
-            drop(transaction.send("results", Record::new(&output)).unwrap());
+            transaction.send("results", Record::new(&output)).unwrap();
             processed += 1;
         }
     }
@@ -122,7 +122,8 @@ fn revocation_fails_only_current_transaction(mode: Mode) {
         assert_eq!(process(&fixture, &mut first, &transaction, 2), 2);
         first.pause(PartitionSelector::All).unwrap();
         // Taking the offsets without sending them to a transaction must not count as committing them.
-        drop(first.transaction_offsets());
+        let unsent_offsets = first.transaction_offsets();
+        drop(unsent_offsets);
         let mut second =
             add_second_member(&fixture, &mut first, |first| assert!(first.poll(Duration::ZERO).unwrap().is_empty()));
         let revoked = u32::from(first.assignment()[0].partition == 0);

@@ -124,7 +124,8 @@ fn transaction_v1_state_transitions() {
     assert_eq!(append_marker(&partition, Aborted, 1, 4, V1).unwrap(), (104, 105));
     assert_eq!(txn_index_entries(&storage).len(), 1, "an empty transaction must not be indexed");
     let fenced = append_data(&partition, 0, 2, 2, /* transactional */ true);
-    let (epoch, current) = (ProducerEpoch(0), ProducerEpoch(1));
+    let epoch = ProducerEpoch(0);
+    let current = ProducerEpoch(1);
     assert!(
         matches!(fenced, Err(Error::ProducerFenced { producer_id: PRODUCER_ID, epoch: e, current: c })
             if (e, c) == (epoch, current)),
@@ -242,7 +243,8 @@ fn corrupt_transaction_index_exposes_no_aborted_records() {
         partition.append(&mut batch).unwrap().wait().unwrap();
     };
     let end_transaction = |partition: &Partition, id: i64, epoch: i16, result: TransactionResult| {
-        let (producer_id, producer_epoch) = (ProducerId(id), ProducerEpoch(epoch));
+        let producer_id = ProducerId(id);
+        let producer_epoch = ProducerEpoch(epoch);
         let marker =
             EndTxnMarker { result, producer_id, producer_epoch, coordinator_epoch: 3, timestamp: Timestamp(6) };
         partition.append_marker(&marker, V2).unwrap().wait().unwrap();
@@ -322,7 +324,8 @@ fn fetched_abort_marker_hides_records_without_index() {
 
 /// Returns the offsets of the records visible to read-committed readers, starting at `from`.
 fn committed_record_offsets(partition: &Partition, from: u64) -> Vec<u64> {
-    let (mut offset, mut visible) = (Offset(from), Vec::new());
+    let mut offset = Offset(from);
+    let mut visible = Vec::new();
     while offset < partition.last_stable_offset() {
         let fetched = partition.try_read(offset, ReadOptions::new()).unwrap();
         visible.extend(fetched.records().map(|record| record.offset().0));
@@ -399,7 +402,8 @@ fn rebuilt_transaction_index_survives_power_loss() {
         partition.advance_high_watermark(partition.log_end_offset()).unwrap();
         // The partition must still be open, because closing it would sync its files.
         let storage = storage.crash(seed);
-        drop(storage.shared().remove(std::path::Path::new(&format!("{DIRECTORY}/aborted.taffrail"))));
+        // The file may not exist after the crash.
+        let _ = storage.shared().remove(std::path::Path::new(&format!("{DIRECTORY}/aborted.taffrail")));
         let partition = open(&storage);
         partition.advance_high_watermark(partition.log_end_offset()).unwrap();
         assert_eq!(committed_record_offsets(&partition, 0), [0_u64; 0], "seed {seed}");
@@ -427,7 +431,8 @@ fn failed_abort_append_has_no_effect() {
             epoch = 1;
         }
         append_data(&partition, epoch, 0, 0, /* transactional */ true).unwrap();
-        let (end, indexed) = (partition.log_end_offset(), txn_index_entries(&storage).len());
+        let end = partition.log_end_offset();
+        let indexed = txn_index_entries(&storage).len();
         let index_fault = move |operation: &Operation| {
             let is_index = operation.path.extension().is_some_and(|extension| extension == "txnindex");
             (is_index && operation.kind == kind).then_some(fault)

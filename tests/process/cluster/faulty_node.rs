@@ -54,7 +54,8 @@ impl Transport for FaultyTransport {
 
 /// Starts three nodes with the topic `t`, injects `fault`, and calls `test` with a healthy node and the faulty one.
 fn with_fault(fault: Fault, test: impl FnOnce(&Log, &Log)) {
-    let (root, network) = (tempfile::tempdir().unwrap(), InProcessNetwork::new());
+    let root = tempfile::tempdir().unwrap();
+    let network = InProcessNetwork::new();
     let builder = |id| Log::builder(root.path().join(format!("node-{id}")));
     builder(VOTER).format(VOTER, &cluster_config()).unwrap();
     let [first, _second] =
@@ -100,7 +101,8 @@ fn heap_is_bounded_while_a_peer_is_slow_or_down() {
         for fault in [Fault::Slow, Fault::Down] {
             with_fault(fault, |healthy, _| {
                 let producer = healthy.producer().buffer_memory(4 << 20).open().unwrap();
-                let (value, before) = ("v".repeat(256 << 10), heap::process_bytes());
+                let value = "v".repeat(256 << 10);
+                let before = heap::process_bytes();
                 // The records total 128 MiB.
                 for index in 0..512 {
                     producer.send("t", Record::new(&value).partition(index % PARTITIONS)).unwrap();

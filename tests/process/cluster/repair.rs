@@ -64,7 +64,8 @@ fn replicas_whose_files_are_removed_while_in_use_are_copied_again() {
 
 #[test]
 fn replicas_restore_real_files_under_load() {
-    let (root, network) = (tempfile::tempdir().unwrap(), InProcessNetwork::new());
+    let root = tempfile::tempdir().unwrap();
+    let network = InProcessNetwork::new();
     let directory = |id: NodeId| root.path().join(format!("node-{id}"));
     let first_segment = |id, index: u32| directory(id).join(format!("input-{index}/{:020}.log", 0));
     let open = |id| Log::builder(directory(id)).cluster(id, cluster_config(), network.join(id)).open().unwrap();

@@ -20,7 +20,8 @@ fn open_client(network: &InProcessNetwork, id: NodeId) -> Log {
 /// Calls `test` with a client-only node, while the node [`VOTER`], which is the controller and holds all replicas, is
 /// stuck in a segment roll.
 fn with_stalled_voter(max_replica_lag: Duration, test: impl FnOnce(&InProcessNetwork, &Log)) {
-    let (storage, network) = (HookedStorage::new(MemoryStorage::new(1).shared()), InProcessNetwork::new());
+    let storage = HookedStorage::new(MemoryStorage::new(1).shared());
+    let network = InProcessNetwork::new();
     let config = cluster_config().max_replica_lag(max_replica_lag);
     let builder = || Log::builder("/log").storage(storage.shared());
     builder().format(VOTER, &config).unwrap();
@@ -28,10 +29,12 @@ fn with_stalled_voter(max_replica_lag: Duration, test: impl FnOnce(&InProcessNet
     let client = open_client(&network, NodeId(2));
     client.wait_for_nodes(2, WATCHDOG).unwrap();
     client.create_topic("t", TopicConfig::new().segment_bytes(4096)).unwrap();
-    let (producer, value) = (client.producer().open().unwrap(), "v".repeat(3000));
+    let producer = client.producer().open().unwrap();
+    let value = "v".repeat(3000);
     producer.send("t", Record::new(&value)).unwrap().wait().unwrap();
 
-    let ((report_stall, stalled), (resume, resumed)) = (unbounded(), unbounded::<()>());
+    let (report_stall, stalled) = unbounded();
+    let (resume, resumed) = unbounded::<()>();
     storage.set_hook(HookPoint::BeforeCreate, move |path| {
         if path.ends_with("t-0/00000000000000000001.log") {
             report_stall.send(()).unwrap();

@@ -25,7 +25,8 @@ const COPY_JOBS: [&str; 3] = ["copy-0", "copy-1", "copy-2"];
 fn concurrent_clients_survive_failover_and_restart() {
     isolated(|| {
         let threads_before = thread_count();
-        let (root, network) = (tempfile::tempdir().unwrap(), InProcessNetwork::new());
+        let root = tempfile::tempdir().unwrap();
+        let network = InProcessNetwork::new();
         let builder = |id| Log::builder(root.path().join(format!("node-{id}")));
         let open = |id| builder(id).cluster(id, cluster_config(), network.join(id)).open().unwrap();
         builder(VOTER).format(VOTER, &cluster_config()).unwrap();
@@ -39,7 +40,8 @@ fn concurrent_clients_survive_failover_and_restart() {
 
         let writers = Writers::start(&[&first, &second], "input");
         let copiers = [(&first, COPY_JOBS[0]), (&second, COPY_JOBS[1]), (&second, COPY_JOBS[2])].map(|(log, name)| {
-            let (log, commits) = (log.clone(), Arc::new(AtomicU32::new(0)));
+            let log = log.clone();
+            let commits = Arc::new(AtomicU32::new(0));
             (Arc::clone(&commits), std::thread::spawn(move || copy(&log, name, &commits)))
         });
         let wait_for_progress = || {
@@ -139,7 +141,10 @@ fn start_interrupted_clients(log: &Log) -> [JoinHandle<()>; 3] {
     ];
     clients.map(|client| {
         let log = log.clone();
-        std::thread::spawn(move || drop(client(&log)))
+        std::thread::spawn(move || {
+            // Every client ends with an error.
+            let _ = client(&log);
+        })
     })
 }
 

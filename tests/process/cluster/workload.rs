@@ -63,7 +63,8 @@ impl Writers {
         let producers = producers.flat_map(|producer| std::iter::repeat_n(producer, 2));
         let threads = producers.enumerate().map(|(writer, producer)| {
             let acknowledged = Arc::new(AtomicU32::new(0));
-            let (stop, count) = (Arc::clone(&stop), Arc::clone(&acknowledged));
+            let stop = Arc::clone(&stop);
+            let count = Arc::clone(&acknowledged);
             let thread = std::thread::spawn(move || {
                 while !stop.load(Ordering::Relaxed) {
                     let first = count.load(Ordering::Relaxed);
@@ -117,7 +118,8 @@ pub(super) fn join(thread: JoinHandle<()>) {
 /// Asserts that each partition has every writer's records once and in order. `counts` is from [`Writers::finish`].
 pub(super) fn assert_exactly_once(log: &Log, topic: &str, counts: &[u32]) {
     let mut reader = log.reader().topics([topic]).isolation_level(IsolationLevel::ReadCommitted).open().unwrap();
-    let (mut next, mut ended) = (vec![vec![0; counts.len()]; PARTITIONS as usize], 0);
+    let mut next = vec![vec![0; counts.len()]; PARTITIONS as usize];
+    let mut ended = 0;
     while ended < PARTITIONS {
         let records = reader.poll(WATCHDOG).unwrap();
         assert!(!records.is_empty(), "{topic} ends at {next:?} instead of {counts:?}");

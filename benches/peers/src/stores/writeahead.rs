@@ -38,7 +38,8 @@ impl Store for WriteAheadStore {
     fn open(directory: &Path, row: &Row) -> Result<Self> {
         let mut wal = WriteAhead::with_options(WriteAheadOptions { log_dir: directory.into(), ..Default::default() });
         wal.start()?;
-        let (handle, is_durable) = (wal.writer()?, row.is_durable());
+        let handle = wal.writer()?;
+        let is_durable = row.is_durable();
         Ok(Self { handle, wal: Arc::new(wal), is_durable, pending: Vec::new(), positions: Vec::new() })
     }
 

@@ -91,15 +91,20 @@ impl LogStore {
         }
         let mut end = first;
         while entries.peek().is_some() {
-            let (mut batch, base_offset, mut bytes) = (BatchBuilder::new(), end, 0);
+            let mut batch = BatchBuilder::new();
+            let base_offset = end;
+            let mut bytes = 0;
             while let Some(entry) = entries.next_if(|_| bytes < TARGET_BATCH_BYTES) {
                 let value = serde_json::to_vec(&entry)?;
                 batch.push(&Record::new(&value))?;
-                (end, bytes) = (end + 1, bytes + value.len());
+                end += 1;
+                bytes += value.len();
             }
-            drop(self.partition.append_at(base_offset, &mut batch)?);
+            // There is no need to wait for each append, because the sync below covers all of them.
+            let _ = self.partition.append_at(base_offset, &mut batch)?;
         }
-        Ok(self.partition.sync_to(end).map(drop)?)
+        self.partition.sync_to(end)?;
+        Ok(())
     }
 
     fn log_state(&self) -> AnyResult<LogState<Types>> {
