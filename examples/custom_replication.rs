@@ -7,22 +7,20 @@
 //! Kafka's protocol stops waiting for a replica that is down. This one keeps waiting, so it trades availability for a
 //! fixed number of copies. The example runs it on three nodes in one process, and stops one of them to show the effect.
 
-#[path = "shared/program.rs"]
-pub(crate) mod program;
-
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use taffrail::clock::MonotonicTime;
 use taffrail::config::ClusterConfig;
-use taffrail::consumer::StartOffset;
 use taffrail::replication::{Fetch, FetchDecision, IsrChange, IsrOutcome, LeaderOutput, LogView, PartitionMetadata};
 use taffrail::transport::InProcessNetwork;
 use taffrail::types::{NodeId, PartitionState};
 use taffrail::{Acks, Log, Offset, Reader, Record, Replication, TopicConfig};
 
-use program::AppResult;
+type AppResult<T> = Result<T, Box<dyn std::error::Error>>;
+
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The leader's side of the protocol. Followers use the trait's provided methods.
 #[derive(Debug, Default)]
@@ -44,8 +42,20 @@ impl AllReplicas {
         if self.state.leader == Some(replica) {
             return Some(log.durable_offset);
         }
-        let fetch = self.fetches.get(&replica).filter(|fetch| fetch.node_epoch == node_epoch)?;
+        let fetch = self.fetches.get(&replica)?;
+        if fetch.node_epoch != node_epoch {
+            return None;
+        }
         Some(fetch.position.durable_offset)
+    }
+
+    /// Returns the offset below which records are durable on every replica, or `None` if a replica's is unknown.
+    fn replicated_offset(&self, log: &LogView<'_>) -> Option<Offset> {
+        let mut offsets = Vec::new();
+        for replica in &self.state.replicas {
+            offsets.push(self.durable_offset(*replica, log)?);
+        }
+        offsets.into_iter().min()
     }
 }
 
@@ -75,9 +85,7 @@ impl Replication for AllReplicas {
 
     fn poll(&mut self, log: &LogView<'_>, now: MonotonicTime) -> LeaderOutput {
         let PartitionState { ref replicas, ref isr, leader_epoch, partition_epoch, .. } = self.state;
-        // `None` is less than any offset, so nothing is committed while any replica's offset is unknown.
-        let Some(replicated_offset) = replicas.iter().map(|replica| self.durable_offset(*replica, log)).min().flatten()
-        else {
+        let Some(replicated_offset) = self.replicated_offset(log) else {
             return LeaderOutput::default();
         };
         let mut output = LeaderOutput { high_watermark: replicated_offset, ..LeaderOutput::default() };
@@ -96,17 +104,12 @@ impl Replication for AllReplicas {
     }
 }
 
-pub(crate) const USAGE: &str = "\
-usage: custom_replication
-
-Runs three nodes with a protocol that commits a record only when every replica has it.";
-
-const TIMEOUT: Duration = Duration::from_secs(30);
-
 fn main() -> ExitCode {
-    program::run(USAGE, std::env::args().skip(1), |arguments| {
-        if arguments.is_empty() { run() } else { Err("unexpected arguments; see --help".into()) }
-    })
+    if let Err(error) = run() {
+        eprintln!("error: {error}");
+        return ExitCode::FAILURE;
+    }
+    ExitCode::SUCCESS
 }
 
 pub(crate) fn run() -> AppResult<()> {
@@ -121,13 +124,15 @@ pub(crate) fn run() -> AppResult<()> {
             .open()
     };
     Log::format(directory(1), NodeId(1), &cluster)?;
-    let (first, second, third) = (start(1)?, start(2)?, start(3)?);
+    let first = start(1)?;
+    let second = start(2)?;
+    let third = start(3)?;
     first.wait_for_nodes(3, TIMEOUT)?;
     first.create_topic("orders", TopicConfig::new().partitions(1).replication_factor(3))?;
 
     // The producer does not wait for commits, and the reader sees only committed records.
     let producer = first.producer().acks(Acks::Leader).open()?;
-    let mut reader = first.reader().topics(["orders"]).start_offset(StartOffset::Earliest).open()?;
+    let mut reader = first.reader().topics(["orders"]).open()?;
 
     producer.send("orders", Record::new("placed"))?.wait()?;
     expect(&mut reader, "three nodes up", Some("placed"))?;
@@ -149,8 +154,12 @@ pub(crate) fn run() -> AppResult<()> {
 
 /// Waits for the next committed record, prints it, and fails unless it is the expected one.
 fn expect(reader: &mut Reader, situation: &str, expected: Option<&str>) -> AppResult<()> {
-    let records = reader.poll(if expected.is_some() { TIMEOUT } else { Duration::from_millis(500) })?;
+    let timeout = if expected.is_some() { TIMEOUT } else { Duration::from_millis(500) };
+    let records = reader.poll(timeout)?;
     let value = records.iter().next().and_then(|record| record.value_str());
     println!("{situation}: read {}", value.unwrap_or("nothing"));
-    if value == expected { Ok(()) } else { Err(format!("expected {expected:?}, but read {value:?}").into()) }
+    if value != expected {
+        return Err(format!("{situation}: expected to read {}", expected.unwrap_or("nothing")).into());
+    }
+    Ok(())
 }

@@ -5,46 +5,81 @@
 //! cargo run --features wire --example kafka_server 127.0.0.1:9092    # then try: kcat -b 127.0.0.1:9092 -t orders
 //! ```
 
-#[path = "shared/kafka_server.rs"]
-mod demo;
+use std::io::{Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::{self, Thread};
+use std::time::Duration;
 
-use std::io::Read;
-use std::net::{TcpListener, TcpStream};
-use std::thread;
-
-use demo::{AppResult, block_on};
+use taffrail::bytes::{BufMut, Bytes};
+use taffrail::record::Batches;
 use taffrail::wire::Server;
 use taffrail::{Log, Record, TopicConfig};
 
-fn main() -> AppResult<()> {
-    let argument = std::env::args().nth(1);
-    let listener = TcpListener::bind(argument.as_deref().unwrap_or("127.0.0.1:0"))?;
-    let (address, directory) = (listener.local_addr()?, tempfile::tempdir()?);
-    let log = Log::builder(&directory).advertised_address(address.ip().to_string(), address.port()).open()?;
+type AppResult<T> = Result<T, Box<dyn std::error::Error>>;
+
+const TOPIC: &str = "orders";
+const ORDERS: [&str; 3] = ["placed", "paid", "shipped"];
+
+fn main() -> ExitCode {
+    let address = std::env::args().nth(1);
+    if let Err(error) = run(address.as_deref()) {
+        eprintln!("error: {error}");
+        return ExitCode::FAILURE;
+    }
+    ExitCode::SUCCESS
+}
+
+fn run(requested_address: Option<&str>) -> AppResult<()> {
+    let listener = TcpListener::bind(requested_address.unwrap_or("127.0.0.1:0"))?;
+    let address = listener.local_addr()?;
+    let directory = tempfile::tempdir()?;
+    let log = Log::builder(directory.path()).advertised_address(address.ip().to_string(), address.port()).open()?;
 
     // The application uses the log directly.
-    log.create_topic("orders", TopicConfig::new())?;
+    log.create_topic(TOPIC, TopicConfig::new())?;
     let producer = log.producer().open()?;
-    for value in ["placed", "paid", "shipped"] {
-        producer.send("orders", Record::new(value))?.wait()?;
+    for value in ORDERS {
+        producer.send(TOPIC, Record::new(value))?.wait()?;
     }
 
     // Kafka clients use it through the listener.
     let server = Server::builder(&log).build()?;
-    let acceptor = thread::spawn(move || {
-        for socket in listener.incoming().flatten() {
-            let server = server.clone();
-            thread::spawn(move || serve(&server, &socket).inspect_err(|error| eprintln!("disconnected: {error}")));
-        }
-    });
     println!("listening on {address}");
-    if argument.is_some() {
-        acceptor.join().map_err(|_| "the listener's thread panicked")?;
+    if requested_address.is_some() {
+        accept_clients(&server, &listener);
     }
-    let values = demo::fetch(address, "orders")?;
+    thread::spawn(move || accept_clients(&server, &listener));
+
+    let values = fetch(address)?;
     log.close()?;
+    if values != ORDERS {
+        return Err(format!("fetched {values:?}, expected {ORDERS:?}").into());
+    }
     println!("a Kafka fetch request returned {values:?}");
     Ok(())
+}
+
+/// Serves each client on its own thread, until the process exits.
+fn accept_clients(server: &Server, listener: &TcpListener) -> ! {
+    loop {
+        let socket = match listener.accept() {
+            Ok((socket, _)) => socket,
+            Err(error) => {
+                eprintln!("cannot accept a client: {error}");
+                thread::sleep(Duration::from_millis(100));
+                continue;
+            }
+        };
+        let server = server.clone();
+        thread::spawn(move || {
+            if let Err(error) = serve(&server, &socket) {
+                eprintln!("disconnected: {error}");
+            }
+        });
+    }
 }
 
 /// Moves bytes between a socket and its connection, until the client leaves.
@@ -55,7 +90,8 @@ fn serve(server: &Server, mut socket: &TcpStream) -> AppResult<()> {
         // Preparing the buffer for a large request shortens the timeout, so do that first.
         block_on(|context| connection.poll_input(context).map_ok(|_| ()))?;
         socket.set_read_timeout(Some(connection.timeout()))?;
-        match block_on(|context| connection.poll_input(context).map_ok(|buffer| socket.read(buffer)))?? {
+        let read_result = block_on(|context| connection.poll_input(context).map_ok(|buffer| socket.read(buffer)))?;
+        match read_result? {
             0 => return Ok(()),
             count => connection.advance_input(count),
         }
@@ -64,4 +100,57 @@ fn serve(server: &Server, mut socket: &TcpStream) -> AppResult<()> {
             output.write_to(socket)?;
         }
     }
+}
+
+/// Calls `poll` until it is ready: after each wake-up, and once a second so that the connection can time out.
+fn block_on<T>(mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>) -> T {
+    let waker = Waker::from(Arc::new(ThreadWaker(thread::current())));
+    loop {
+        match poll(&mut Context::from_waker(&waker)) {
+            Poll::Ready(value) => return value,
+            Poll::Pending => thread::park_timeout(Duration::from_secs(1)),
+        }
+    }
+}
+
+struct ThreadWaker(Thread);
+
+impl Wake for ThreadWaker {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
+    }
+}
+
+/// Stands in for a Kafka client: sends a `Fetch` request for the start of partition 0, and returns the values.
+fn fetch(address: SocketAddr) -> AppResult<Vec<String>> {
+    let mut request = Vec::new();
+    request.put_i16(1); // API key
+    request.put_i16(4); // API version
+    request.put_i32(0); // correlation id
+    request.put_i16(0); // length of the client id
+    request.put_i32(-1); // replica id
+    request.put_i32(0); // maximum wait
+    request.put_i32(1); // minimum bytes
+    request.put_i32(1 << 20); // maximum bytes
+    request.put_i8(1); // read_committed
+    request.put_i32(1); // number of topics
+    request.put_i16(TOPIC.len().try_into()?);
+    request.put_slice(TOPIC.as_bytes());
+    request.put_i32(1); // number of partitions
+    request.put_i32(0); // partition
+    request.put_i64(0); // offset
+    request.put_i32(1 << 20); // maximum bytes of the partition
+
+    let mut socket = TcpStream::connect(address)?;
+    socket.write_all(&i32::try_from(request.len())?.to_be_bytes())?;
+    socket.write_all(&request)?;
+    socket.shutdown(Shutdown::Write)?;
+    let mut response = Vec::new();
+    socket.read_to_end(&mut response)?;
+
+    // Apart from the topic's name, 52 bytes precede the batches.
+    let bytes = response.get(52 + TOPIC.len()..).ok_or("the response is too short")?;
+    let batches = Batches::parse(Bytes::copy_from_slice(bytes), 1 << 20)?;
+    let records = batches.iter().flat_map(|batch| batch.records());
+    Ok(records.map(|record| record.value_str().unwrap_or_default().to_owned()).collect())
 }

@@ -11,99 +11,131 @@
 //! tcp_node format 1 data/node-1 localhost:7401,localhost:7402,localhost:7403    # only the first time
 //! tcp_node run    1 data/node-1 localhost:7401,localhost:7402,localhost:7403
 //! ```
+//!
+//! The addresses are those of the nodes 1, 2 and so on. Except on loopback, `run` also needs the `tls` feature, and as
+//! its last argument a directory that contains `ca.pem`, `node-ID.pem` and `node-ID.key`.
 
-#[path = "shared/tcp_node.rs"]
-mod demo;
-#[path = "shared/program.rs"]
-mod program;
-
-use std::io::{self, Write};
-use std::process::ExitCode;
+use std::collections::BTreeMap;
+use std::io::{self, BufRead, BufReader, Write};
+use std::net::TcpListener;
+use std::process::{Child, Command, ExitCode, Stdio};
 use std::sync::Arc;
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use program::AppResult;
 use taffrail::config::ClusterConfig;
 use taffrail::transport::TcpTransport;
 use taffrail::types::NodeId;
 use taffrail::{Log, Producer, Record, TopicConfig};
 
-const USAGE: &str = "\
-usage: tcp_node                                   demonstrate three nodes on loopback
-       tcp_node format ID DIR ADDRESSES           prepare DIR, once, when the cluster is created
-       tcp_node run ID DIR ADDRESSES [TLS_DIR]    run a node until its standard input ends
-
-ADDRESSES lists the host:port of the nodes 1, 2 and so on, separated by commas.
-TLS_DIR contains ca.pem, node-ID.pem and node-ID.key. It needs the tls feature, and is optional only on loopback.";
+type AppResult<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 const TOPIC: &str = "messages";
-const JOIN_TIMEOUT: Duration = Duration::from_secs(120);
 
 fn main() -> ExitCode {
-    program::run(USAGE, std::env::args().skip(1), |arguments| match arguments.as_slice() {
-        [] => demo::run(),
-        [command, id, directory, addresses, rest @ ..] => {
-            let id = NodeId(id.parse().map_err(|_| format!("invalid node id {id:?}"))?);
-            let nodes: Vec<_> = (1..).map(NodeId).zip(addresses.split(',')).collect();
-            match (command.as_str(), rest) {
-                ("format", []) => Ok(Log::format(directory, id, &cluster_config(&nodes))?),
-                ("run", [] | [_]) => run_node(id, directory, &nodes, listen(id, &nodes, rest.first())?),
-                _ => Err("unexpected arguments; see --help".into()),
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
+    if let Err(error) = run(&arguments) {
+        eprintln!("error: {error}");
+        return ExitCode::FAILURE;
+    }
+    ExitCode::SUCCESS
+}
+
+fn run(arguments: &[&str]) -> AppResult<()> {
+    match *arguments {
+        [] => demonstrate(),
+        ["format", id, directory, addresses] => Node::parse(id, directory, addresses)?.format(),
+        ["run", id, directory, addresses] => Node::parse(id, directory, addresses)?.run(None),
+        ["run", id, directory, addresses, tls_dir] => Node::parse(id, directory, addresses)?.run(Some(tls_dir)),
+        _ => Err("expected `format ID DIR ADDRESSES`, `run ID DIR ADDRESSES [TLS_DIR]` or no arguments".into()),
+    }
+}
+
+struct Node<'a> {
+    id: NodeId,
+    directory: &'a str,
+    /// The address of every node, including this one.
+    addresses: BTreeMap<NodeId, &'a str>,
+}
+
+impl<'a> Node<'a> {
+    fn parse(id: &str, directory: &'a str, addresses: &'a str) -> AppResult<Self> {
+        let id = id.parse().map_err(|_| format!("invalid node id {id:?}"))?;
+        let addresses = (1..).map(NodeId).zip(addresses.split(',')).collect();
+        Ok(Self { id: NodeId(id), directory, addresses })
+    }
+
+    /// Every node is a voter. The timeouts are shorter than the defaults, for a quick failover.
+    fn cluster_config(&self) -> ClusterConfig {
+        ClusterConfig::new("example", self.addresses.keys().copied())
+            .heartbeat_interval(Duration::from_millis(200))
+            .session_timeout(Duration::from_secs(2))
+            .election_timeout(Duration::from_millis(500))
+            .shutdown_timeout(Duration::from_secs(1))
+    }
+
+    fn format(&self) -> AppResult<()> {
+        Log::format(self.directory, self.id, &self.cluster_config())?;
+        Ok(())
+    }
+
+    /// Runs the node until its standard input ends.
+    fn run(&self, tls_dir: Option<&str>) -> AppResult<()> {
+        let id = self.id;
+        let transport = Arc::new(self.listen(tls_dir)?);
+        let log = Log::builder(self.directory).cluster(id, self.cluster_config(), Arc::clone(&transport)).open()?;
+        wait_for_nodes(&log, &transport, 1)?;
+        // The topic does not exist when the cluster first starts.
+        if log.partition_states(TOPIC).is_err() {
+            // The topic gets three replicas only if the other nodes have joined.
+            wait_for_nodes(&log, &transport, self.addresses.len())?;
+            log.ensure_topic(TOPIC, TopicConfig::new())?;
+        }
+        println!("node {id} is ready on {}", transport.local_addr());
+
+        let producer = log.producer().open()?;
+        let publisher = thread::spawn(move || publish_input(&producer));
+        let mut reader = log.reader().topics([TOPIC]).open()?;
+        while !publisher.is_finished() {
+            for record in &reader.poll(Duration::from_millis(100))? {
+                println!("node {id} read {:?}", record.value_str().unwrap_or_default());
             }
         }
-        _ => Err("missing arguments; see --help".into()),
-    })
-}
-
-/// Every node is a voter. The timeouts are shorter than the defaults, for a quick failover.
-fn cluster_config(nodes: &[(NodeId, &str)]) -> ClusterConfig {
-    ClusterConfig::new("example", nodes.iter().map(|(id, _)| *id))
-        .heartbeat_interval(Duration::from_millis(200))
-        .session_timeout(Duration::from_secs(2))
-        .election_timeout(Duration::from_millis(500))
-        .shutdown_timeout(Duration::from_secs(1))
-}
-
-fn listen(id: NodeId, nodes: &[(NodeId, &str)], tls_dir: Option<&String>) -> AppResult<TcpTransport> {
-    let (_, address) = nodes.iter().find(|(node, _)| *node == id).ok_or(format!("node {id} has no address"))?;
-    let builder = TcpTransport::builder(id).peers(nodes.iter().copied());
-    match tls_dir {
-        None => Ok(builder.bind(address)?),
-        #[cfg(feature = "tls")]
-        Some(dir) => {
-            let paths = [format!("{dir}/ca.pem"), format!("{dir}/node-{id}.pem"), format!("{dir}/node-{id}.key")];
-            let [ca, certificate, key] =
-                paths.map(|path| std::fs::read(&path).map_err(|error| format!("cannot read {path}: {error}")));
-            Ok(builder.tls(taffrail::transport::TlsConfig::from_pem(ca?, certificate?, key?)?).bind(address)?)
-        }
-        #[cfg(not(feature = "tls"))]
-        Some(_) => Err("TLS_DIR needs a build with --features raft,tls".into()),
+        publisher.join().map_err(|_| "the publishing thread panicked")??;
+        log.close()?;
+        Ok(())
     }
-}
 
-fn run_node(id: NodeId, directory: &str, nodes: &[(NodeId, &str)], transport: TcpTransport) -> AppResult<()> {
-    let transport = Arc::new(transport);
-    let log = Log::builder(directory).cluster(id, cluster_config(nodes), Arc::clone(&transport)).open()?;
-    let wait_for = |count| log.wait_for_nodes(count, JOIN_TIMEOUT).inspect_err(|_| eprintln!("{}", transport.status()));
-    wait_for(1)?;
-    // The topic does not exist when the cluster first starts.
-    if log.partition_states(TOPIC).is_err() {
-        // The topic gets three replicas only if the other nodes have joined.
-        wait_for(nodes.len())?;
-        log.ensure_topic(TOPIC, TopicConfig::new())?;
-    }
-    writeln!(io::stdout(), "node {id} is ready on {}", transport.local_addr())?;
-
-    let (producer, mut reader) = (log.producer().open()?, log.reader().topics([TOPIC]).open()?);
-    let publisher = thread::spawn(move || publish_input(&producer));
-    while !publisher.is_finished() {
-        for record in &reader.poll(Duration::from_millis(100))? {
-            writeln!(io::stdout(), "node {id} read {:?}", record.value_str().unwrap_or_default())?;
+    fn listen(&self, tls_dir: Option<&str>) -> AppResult<TcpTransport> {
+        let id = self.id;
+        let address = self.addresses.get(&id).ok_or_else(|| format!("node {id} has no address"))?;
+        let builder = TcpTransport::builder(id).peers(self.addresses.clone());
+        match tls_dir {
+            None => Ok(builder.bind(address)?),
+            #[cfg(feature = "tls")]
+            Some(dir) => {
+                let read = |path: String| std::fs::read(&path).map_err(|error| format!("cannot read {path}: {error}"));
+                let ca = read(format!("{dir}/ca.pem"))?;
+                let certificate = read(format!("{dir}/node-{id}.pem"))?;
+                let key = read(format!("{dir}/node-{id}.key"))?;
+                let tls = taffrail::transport::TlsConfig::from_pem(ca, certificate, key)?;
+                Ok(builder.tls(tls).bind(address)?)
+            }
+            #[cfg(not(feature = "tls"))]
+            Some(_) => Err("TLS_DIR needs a build with --features raft,tls".into()),
         }
     }
-    publisher.join().map_err(|_| "the publishing thread panicked")??;
-    Ok(log.close()?)
+}
+
+fn wait_for_nodes(log: &Log, transport: &TcpTransport, count: usize) -> taffrail::Result<()> {
+    let result = log.wait_for_nodes(count, Duration::from_secs(120));
+    if result.is_err() {
+        // The status shows which connections are failing, and why.
+        eprintln!("{}", transport.status());
+    }
+    result
 }
 
 fn publish_input(producer: &Producer) -> AppResult<()> {
@@ -111,4 +143,127 @@ fn publish_input(producer: &Producer) -> AppResult<()> {
         producer.send(TOPIC, Record::new(&line?))?.wait()?;
     }
     Ok(())
+}
+
+// The rest of this file is the demonstration. A real node does not need it.
+
+/// Starts three nodes as child processes, then kills and restarts one of them.
+fn demonstrate() -> AppResult<()> {
+    let root = tempfile::tempdir()?;
+    let addresses = free_addresses()?;
+    let deadline = Instant::now() + Duration::from_secs(30);
+    let start = |action: &str, id: &str| {
+        let mut command = Command::new(std::env::current_exe()?);
+        command.arg(action).arg(id).arg(root.path().join(id)).arg(&addresses);
+        Process::start(command, deadline)
+    };
+    for id in ["1", "2", "3"] {
+        start("format", id)?.finish()?;
+    }
+
+    let first = start("run", "1")?;
+    let second = start("run", "2")?;
+    let third = start("run", "3")?;
+    first.publish("placed")?;
+    for node in [&first, &second, &third] {
+        node.expect_output(&["is ready", "placed"])?;
+    }
+
+    drop(first);
+    println!("killed node 1");
+    second.publish("paid")?;
+    for node in [&second, &third] {
+        node.expect_output(&["paid"])?;
+    }
+
+    let first = start("run", "1")?;
+    first.expect_output(&["is ready", "placed", "paid"])?;
+    for node in [first, second, third] {
+        node.finish()?;
+    }
+    println!("3 processes read every record in order, although one was killed and restarted");
+    Ok(())
+}
+
+/// Returns three unused loopback addresses, separated by commas.
+fn free_addresses() -> io::Result<String> {
+    let mut listeners = Vec::new();
+    let mut addresses = Vec::new();
+    for _ in 0..3 {
+        let listener = TcpListener::bind("127.0.0.1:0")?;
+        addresses.push(listener.local_addr()?.to_string());
+        listeners.push(listener); // Keep the port in use, so that the next one differs.
+    }
+    Ok(addresses.join(","))
+}
+
+/// A child process, which is killed on drop.
+struct Process {
+    child: Child,
+    lines: Receiver<String>,
+    deadline: Instant,
+}
+
+impl Process {
+    fn start(mut command: Command, deadline: Instant) -> AppResult<Self> {
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+        let output = BufReader::new(child.stdout.take().ok_or("the node has no output")?);
+        // Reading a pipe cannot time out, so a thread forwards the lines to a channel.
+        let (sender, lines) = mpsc::channel();
+        thread::spawn(move || -> AppResult<()> {
+            for line in output.lines() {
+                sender.send(line?)?;
+            }
+            Ok(())
+        });
+        Ok(Self { child, lines, deadline })
+    }
+
+    fn publish(&self, value: &str) -> AppResult<()> {
+        let mut input = self.child.stdin.as_ref().ok_or("the node has no input")?;
+        writeln!(input, "{value}").map_err(|error| format!("cannot write to a node: {error}"))?;
+        Ok(())
+    }
+
+    /// Prints the next lines of output, each of which must contain the corresponding text.
+    fn expect_output(&self, texts: &[&str]) -> AppResult<()> {
+        for text in texts {
+            let line = self.next_line()?.ok_or("a node exited early")?;
+            if !line.contains(text) {
+                return Err(format!("expected {text:?}, but {line}").into());
+            }
+            println!("{line}");
+        }
+        Ok(())
+    }
+
+    /// Closes the input, and waits for the process to succeed without further output.
+    fn finish(mut self) -> AppResult<()> {
+        self.child.stdin = None;
+        if let Some(line) = self.next_line()? {
+            return Err(format!("unexpected output: {line}").into());
+        }
+        let status = self.child.wait()?;
+        if !status.success() {
+            return Err(format!("a node failed with {status}").into());
+        }
+        Ok(())
+    }
+
+    /// Returns `None` if the process has exited.
+    fn next_line(&self) -> AppResult<Option<String>> {
+        let timeout = self.deadline.saturating_duration_since(Instant::now());
+        match self.lines.recv_timeout(timeout) {
+            Ok(line) => Ok(Some(line)),
+            Err(RecvTimeoutError::Disconnected) => Ok(None),
+            Err(RecvTimeoutError::Timeout) => Err("timed out waiting for a node".into()),
+        }
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
 }

@@ -3,13 +3,11 @@
 //! ```text
 //! cargo run --release --features async,serde --example tokio_service
 //! ```
-
-#[path = "shared/program.rs"]
-mod program;
+//!
+//! To replace `DEFAULT_CONFIG`, pass the path of a TOML file.
 
 use std::process::ExitCode;
 
-use program::AppResult;
 use taffrail::config::Settings;
 use taffrail::consumer::AsyncConsumer;
 use taffrail::producer::AsyncProducer;
@@ -17,7 +15,7 @@ use taffrail::{Log, Record, TopicConfig};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-const USAGE: &str = "usage: tokio_service [CONFIG.toml]\n\nPublishes and consumes orders in a temporary directory.";
+type AppResult<T> = Result<T, Box<dyn std::error::Error>>;
 
 /// The keys of the tables are Kafka's property names.
 const DEFAULT_CONFIG: &str = r#"
@@ -39,47 +37,82 @@ struct Config {
     consumer: Settings,
 }
 
+impl Config {
+    fn load(path: Option<&str>) -> AppResult<Self> {
+        let text = match path {
+            Some(path) => std::fs::read_to_string(path).map_err(|error| format!("cannot read {path}: {error}"))?,
+            None => DEFAULT_CONFIG.to_owned(),
+        };
+        toml::from_str(&text).map_err(|error| format!("invalid configuration: {}", error.message()).into())
+    }
+
+    fn total_orders(&self) -> u64 {
+        self.publishers * self.orders_per_publisher
+    }
+}
+
 fn main() -> ExitCode {
-    program::run(USAGE, std::env::args().skip(1), |arguments| {
-        let text = arguments.first().map(std::fs::read_to_string).transpose()?;
-        let config: Config = toml::from_str(text.as_deref().unwrap_or(DEFAULT_CONFIG))?;
+    let config_path = std::env::args().nth(1);
+    if let Err(error) = run(config_path.as_deref()) {
+        eprintln!("error: {error}");
+        return ExitCode::FAILURE;
+    }
+    ExitCode::SUCCESS
+}
 
-        // Open, administer and close the log outside the runtime, because those calls block.
-        let directory = tempfile::tempdir()?;
-        let log = Log::open(directory.path())?;
-        log.ensure_topic("orders", config.topic.clone())?;
-        let processed = tokio::runtime::Runtime::new()?.block_on(serve(&log, &config))?;
-        let committed: u64 = log.describe_group("billing")?.offsets.iter().map(|entry| entry.committed.offset.0).sum();
-        log.close()?;
+fn run(config_path: Option<&str>) -> AppResult<()> {
+    let config = Config::load(config_path)?;
 
-        let published = config.publishers * config.orders_per_publisher;
-        println!("published {published}, processed {processed}, committed {committed}");
-        Ok(if [processed, committed] == [published; 2] { ExitCode::SUCCESS } else { ExitCode::FAILURE })
-    })
+    // Open, administer and close the log outside the runtime, because those calls block.
+    let directory = tempfile::tempdir()?;
+    let log = Log::open(directory.path())?;
+    log.ensure_topic("orders", config.topic.clone())?;
+    let runtime = tokio::runtime::Runtime::new()?;
+    let processed = runtime.block_on(serve(&log, &config))?;
+    let group = log.describe_group("billing")?;
+    log.close()?;
+
+    let published = config.total_orders();
+    let committed: u64 = group.offsets.iter().map(|entry| entry.committed.offset.0).sum();
+    println!("published {published}, processed {processed}, committed {committed}");
+    if processed != published || committed != published {
+        return Err("not every order was processed and committed once".into());
+    }
+    Ok(())
 }
 
 /// Runs the service, and returns the number of orders that it processed.
 async fn serve(log: &Log, config: &Config) -> AppResult<u64> {
-    let (shutdown, processed) = (watch::Sender::new(false), watch::Sender::new(0));
+    let shutdown = watch::Sender::new(false);
+    let processed = watch::Sender::new(0);
     let mut consumers = JoinSet::new();
     for _ in 0..config.consumers.get() {
         let consumer = log.consumer("billing").set_all(&config.consumer)?.subscribe(["orders"]).open_async().await?;
         consumers.spawn(consume(consumer, shutdown.subscribe(), processed.clone()));
     }
+
     let producer = log.producer().set_all(&config.producer)?.open_async().await?;
-    let publishers: JoinSet<_> =
-        (0..config.publishers).map(|id| publish(producer.clone(), id, config.orders_per_publisher)).collect();
-    publishers.join_all().await.into_iter().collect::<taffrail::Result<()>>()?;
+    let mut publishers = JoinSet::new();
+    for customer in 0..config.publishers {
+        publishers.spawn(publish(producer.clone(), customer, config.orders_per_publisher));
+    }
+    for result in publishers.join_all().await {
+        result?;
+    }
     producer.close().await?;
 
     // A real service would wait for a signal here.
-    let (mut progress, total) = (processed.subscribe(), config.publishers * config.orders_per_publisher);
+    let mut progress = processed.subscribe();
     tokio::select! {
-        reached = progress.wait_for(|count| *count >= total) => drop(reached?),
+        reached = progress.wait_for(|count| *count >= config.total_orders()) => {
+            reached?;
+        }
         Some(failed) = consumers.join_next() => failed??,
     }
     shutdown.send_replace(true);
-    consumers.join_all().await.into_iter().collect::<taffrail::Result<()>>()?;
+    for result in consumers.join_all().await {
+        result?;
+    }
     Ok(*processed.borrow())
 }
 
@@ -88,7 +121,9 @@ async fn publish(producer: AsyncProducer, customer: u64, orders: u64) -> taffrai
     let key = format!("customer-{customer}");
     for order in 0..orders {
         let value = format!("{{\"order\":{order}}}");
-        producer.send("orders", Record::new(&value).key(&key)).await?.await?;
+        // `send` waits for buffer space, and its result waits for the acknowledgement.
+        let delivery = producer.send("orders", Record::new(&value).key(&key)).await?;
+        delivery.await?;
     }
     Ok(())
 }

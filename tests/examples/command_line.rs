@@ -1,110 +1,65 @@
-//! Tests the quickstart in a child process: stdout, stderr and exit status.
+//! Runs the examples that take an input file in a child process, and tests their errors and exit status.
 
 use std::fs;
-use std::io::Read as _;
-use std::path::{Path, PathBuf};
-use std::process::{Child, ExitCode, Stdio};
-use std::time::SystemTime;
+use std::process::{ExitCode, Stdio};
 
-use crate::programs::quickstart;
+use crate::programs::{latest_state, quickstart};
 use crate::support::child;
+
+pub(crate) const FLIGHTS_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/data/flights.jsonl");
 
 /// The entry point of the child process. Does nothing when run as a normal test.
 #[test]
 fn child_main() {
-    let Some(input) = child::enter() else { return };
-    let code = quickstart::program::run(quickstart::USAGE, input.lines().map(str::to_owned), quickstart::try_main);
+    let Some(example) = child::enter() else { return };
+    let code = match example.as_str() {
+        "latest_state" => latest_state::main(),
+        "quickstart" => quickstart::main(),
+        other => panic!("unknown example {other}"),
+    };
     std::process::exit(i32::from(code != ExitCode::SUCCESS));
 }
 
-fn spawn(arguments: &[&str]) -> Child {
-    child::spawn(child::command("command_line::child_main", arguments.join("\n")).stderr(Stdio::piped()))
+struct Output {
+    code: Option<i32>,
+    stdout: String,
+    stderr: String,
 }
 
-/// Runs the quickstart and returns its exit code, stdout and stderr.
-fn run(arguments: &[&str]) -> (Option<i32>, String, String) {
-    let output = spawn(arguments).wait_with_output().unwrap();
-    let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
-    (output.status.code(), text(output.stdout), text(output.stderr))
-}
-
-fn path_str(path: &Path) -> &str {
-    path.to_str().unwrap()
-}
-
-#[test]
-fn help_prints_usage_and_succeeds() {
-    for arguments in [&["--help"][..], &["--data", "d", "--help"]] {
-        let (code, stdout, stderr) = run(arguments);
-        assert_eq!((code, stderr.as_str()), (Some(0), ""));
-        assert!(stdout.starts_with("usage: quickstart ") && stdout.ends_with('\n'), "{stdout:?}");
-        assert!((3..20).contains(&stdout.lines().count()), "{stdout}");
+fn run(example: &str, path: &str) -> Output {
+    // The example reads the first argument of the process. To the test harness, it is a filter that matches no test.
+    let mut command = child::command(path, example);
+    command.arg("command_line::child_main").stderr(Stdio::piped());
+    let output = child::spawn(&mut command).wait_with_output().unwrap();
+    Output {
+        code: output.status.code(),
+        stdout: String::from_utf8(output.stdout).unwrap(),
+        stderr: String::from_utf8(output.stderr).unwrap(),
     }
+}
+
+/// Runs an example on a file, asserts that it succeeds, and returns the last line that it prints.
+pub(crate) fn last_line(example: &str, path: &str) -> String {
+    let output = run(example, path);
+    assert_eq!((output.code, output.stderr.as_str()), (Some(0), ""));
+    output.stdout.lines().last().unwrap().to_owned()
 }
 
 /// Guards against printing errors with their `Debug` representation.
 #[test]
 fn errors_print_one_line_and_fail() {
     let temp_dir = tempfile::tempdir().unwrap();
-    let missing = temp_dir.path().join("none-0");
-    for (arguments, expected) in [(&["--day", "1"][..], "unknown flag --day"), (&[path_str(&missing)], "cannot read")] {
-        let (code, stdout, stderr) = run(arguments);
-        assert_eq!((code, stdout.as_str()), (Some(1), ""), "{stderr}");
-        assert!(stderr.starts_with("error: ") && stderr.contains(expected), "{stderr}");
-        assert!(stderr.lines().count() == 1 && !stderr.contains(['{', '}']), "{stderr}");
-    }
-}
+    let missing = temp_dir.path().join("missing.jsonl");
+    let malformed = temp_dir.path().join("malformed.jsonl");
+    let flight = r#"{"tail":"N1","scheduled":"2013-01-01T05:15:00-05:00"}"#;
+    fs::write(&malformed, format!("{flight}\n\nnot JSON\n")).unwrap();
 
-/// Returns every path under `directory` with its modification time.
-fn snapshot_tree(directory: &Path) -> Vec<(PathBuf, SystemTime)> {
-    let mut entries = Vec::new();
-    for entry in fs::read_dir(directory).unwrap() {
-        let path = entry.unwrap().path();
-        if path.is_dir() {
-            entries.extend(snapshot_tree(&path));
+    for example in ["quickstart", "latest_state"] {
+        for (path, expected) in [(&missing, "cannot read"), (&malformed, "malformed.jsonl, line 3: ")] {
+            let Output { code, stdout, stderr } = run(example, path.to_str().unwrap());
+            assert_eq!((code, stdout.as_str()), (Some(1), ""), "{example}: {stderr}");
+            assert!(stderr.starts_with("error: ") && stderr.contains(expected), "{example}: {stderr}");
+            assert!(stderr.lines().count() == 1 && !stderr.contains(['{', '}']), "{example}: {stderr}");
         }
-        entries.push((path.clone(), path.metadata().and_then(|metadata| metadata.modified()).unwrap()));
     }
-    entries.sort();
-    entries
-}
-
-/// Guards against creating a log in a directory of unrelated files.
-#[test]
-fn non_log_directory_is_not_modified() {
-    for file in ["notes.txt", "backup-2024/notes.log"] {
-        let temp_dir = tempfile::tempdir().unwrap();
-        let directory = temp_dir.path().join("place-0");
-        let path = directory.join(file);
-        fs::create_dir_all(path.parent().unwrap()).unwrap();
-        fs::write(&path, "").unwrap();
-        let before = snapshot_tree(temp_dir.path());
-        let (code, _, stderr) = run(&["--data", path_str(&directory)]);
-        assert!(code == Some(1) && stderr.contains("is neither empty nor a log directory"), "{file}: {stderr}");
-        assert_eq!(snapshot_tree(temp_dir.path()), before, "{file}");
-    }
-}
-
-#[test]
-fn quickstart_creates_log_in_empty_directory() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let flights = temp_dir.path().join("flights.jsonl");
-    fs::write(&flights, r#"{"tail":"N1","scheduled":"2013-01-01T05:15:00-05:00"}"#).unwrap();
-    let directory = temp_dir.path().join("log");
-    fs::create_dir(&directory).unwrap();
-    for _ in 0..2 {
-        let (code, _, stderr) = run(&[path_str(&flights), "--data", path_str(&directory)]);
-        assert_eq!((code, stderr.as_str()), (Some(0), ""));
-    }
-    assert_eq!(crate::quickstart::stored_records(&directory.join("node-1")), 2);
-}
-
-/// Simulates `quickstart | head`.
-#[test]
-fn broken_pipe_is_not_an_error() {
-    let mut child = spawn(&[]);
-    drop(child.stdout.take());
-    let mut stderr = String::new();
-    child.stderr.take().unwrap().read_to_string(&mut stderr).unwrap();
-    assert_eq!((child.wait().unwrap().code(), stderr.as_str()), (Some(0), ""));
 }

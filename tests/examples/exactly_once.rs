@@ -1,28 +1,73 @@
-//! Runs the `exactly_once` example, killing its processor `TAFFRAIL_LOG_KILLS` times (default 3).
+//! Tests the `exactly_once` example with aborted transactions, killing its processor `TAFFRAIL_LOG_KILLS` times
+//! (default 3).
 
 use std::path::Path;
 use std::process::Stdio;
+use std::time::Duration;
 
-use crate::programs::exactly_once::exactly_once;
+use taffrail::producer::TransactionalProducer;
+use taffrail::types::IsolationLevel;
+use taffrail::{Consumer, Log, Record};
+
+use crate::programs::exactly_once::{process, process_batch, publish, read_results, run_and_kill};
 use crate::support::{child, env_count};
 
-const FLIGHTS_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/data/flights.jsonl");
+/// One in this many transactions is preceded by an aborted one.
+const ABORT_EVERY: usize = 7;
 
 #[test]
 fn flights_are_counted_exactly_once_across_kills() {
     if let Some(directory) = child::enter() {
-        exactly_once::run_processor(Path::new(&directory)).unwrap();
+        process_with_aborts(Path::new(&directory), usize::MAX);
         return;
     }
     let temp_dir = tempfile::tempdir().unwrap();
-    let child_command = |directory: &Path| {
-        let mut command = child::command(&child::current_test(), directory);
-        command.stdout(Stdio::null());
-        command
-    };
-    let rounds = env_count("TAFFRAIL_LOG_KILLS", 3);
-    let summary = exactly_once::run(Path::new(FLIGHTS_PATH), &temp_dir.path().join("log"), rounds, &child_command);
-    let summary = summary.unwrap();
-    assert_eq!((summary.flights, summary.carriers), (6099, 15), "{summary}");
-    assert!(summary.written > summary.committed, "expected some aborted results: {summary}");
+    let directory = temp_dir.path();
+    let expected = publish(directory).unwrap();
+
+    // This ensures some aborted transactions, however early the children are killed.
+    process_with_aborts(directory, 2 * ABORT_EVERY);
+    let mut processor = child::command(&child::current_test(), directory);
+    processor.stdout(Stdio::null());
+    let mut random = fastrand::Rng::with_seed(1);
+    for _ in 0..env_count("TAFFRAIL_LOG_KILLS", 3) {
+        run_and_kill(&mut processor, Duration::from_micros(random.u64(0..250_000))).unwrap();
+    }
+    process(directory).unwrap();
+
+    let log = Log::open(directory).unwrap();
+    let (totals, committed) = read_results(&log, IsolationLevel::ReadCommitted).unwrap();
+    let (_, written) = read_results(&log, IsolationLevel::ReadUncommitted).unwrap();
+    assert_eq!(totals, expected);
+    let flights: u64 = totals.values().map(|total| total.flights).sum();
+    assert_eq!((flights, totals.len()), (6099, 15));
+    assert!(written > committed, "expected some aborted results, but all {written} were committed");
+}
+
+/// Like the example's `process`, but also aborts transactions, and stops after `max_batches`.
+fn process_with_aborts(directory: &Path, max_batches: usize) {
+    let log = Log::open(directory).unwrap();
+    let mut producer = log.transactional_producer("count-delays-1").open().unwrap();
+    let mut consumer = log.consumer("count-delays").subscribe(["flights"]).max_bytes(2048).open().unwrap();
+    for batch in 0..max_batches {
+        let records = consumer.poll(Duration::ZERO).unwrap();
+        if records.is_empty() {
+            break;
+        }
+        if batch % ABORT_EVERY == 0 {
+            write_aborted_transaction(&mut producer, &mut consumer);
+        }
+        process_batch(&mut producer, &mut consumer, &records).unwrap();
+    }
+    consumer.close().unwrap();
+    log.close().unwrap();
+}
+
+/// Sends a wrong result and the offsets, then aborts. The abort must discard both.
+fn write_aborted_transaction(producer: &mut TransactionalProducer, consumer: &mut Consumer) {
+    let transaction = producer.begin().unwrap();
+    let value = r#"{"flights":1000000,"minutes":1000000}"#;
+    transaction.send("delays", Record::new(value).key("aborted")).unwrap().wait().unwrap();
+    transaction.send_offsets(consumer.transaction_offsets()).unwrap();
+    transaction.abort().unwrap();
 }

@@ -7,5 +7,8 @@ mod support;
 mod command_line;
 mod custom_replication;
 mod exactly_once;
+mod fan_out;
+mod latest_state;
 mod programs;
 mod quickstart;
+mod worker_pool;

@@ -1,11 +1,15 @@
 //! The example programs, compiled as modules.
-#![expect(dead_code, reason = "the examples' `main` functions are not called")]
-#![allow(clippy::duplicate_mod, reason = "each example includes the shared modules that it needs")]
-#![allow(clippy::module_inception, reason = "some examples have a module of the same name")]
+#![expect(dead_code, reason = "some of the examples' `main` functions are not called")]
 
 #[path = "../../examples/custom_replication.rs"]
 pub(crate) mod custom_replication;
 #[path = "../../examples/exactly_once.rs"]
 pub(crate) mod exactly_once;
+#[path = "../../examples/fan_out.rs"]
+pub(crate) mod fan_out;
+#[path = "../../examples/latest_state.rs"]
+pub(crate) mod latest_state;
 #[path = "../../examples/quickstart.rs"]
 pub(crate) mod quickstart;
+#[path = "../../examples/worker_pool.rs"]
+pub(crate) mod worker_pool;

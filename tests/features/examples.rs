@@ -2,7 +2,8 @@
 
 use std::process::ExitCode;
 
-#[expect(dead_code, reason = "the example's `main` function is not called")]
+use crate::support::child;
+
 #[path = "../../examples/cluster.rs"]
 mod cluster;
 
@@ -18,9 +19,12 @@ mod three_nodes {
 
 #[test]
 fn cluster_example_loses_and_duplicates_nothing() {
-    let mut output = Vec::new();
-    let code = cluster::run(tempfile::tempdir().unwrap().path(), &mut output).unwrap();
-    let output = String::from_utf8(output).unwrap();
-    assert!(output.ends_with("\nacknowledged 100000, lost 0, duplicated 0\n"), "{output}");
-    assert_eq!(code, ExitCode::SUCCESS);
+    if child::enter().is_some() {
+        let failed = cluster::main() != ExitCode::SUCCESS;
+        std::process::exit(i32::from(failed));
+    }
+    let output = child::spawn(&mut child::command(&child::current_test(), "")).wait_with_output().unwrap();
+    let stdout = String::from_utf8(output.stdout).unwrap();
+    assert!(stdout.ends_with("\nacknowledged 100000, lost 0, duplicated 0\n"), "{stdout}");
+    assert!(output.status.success());
 }

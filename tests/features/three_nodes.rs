@@ -2,14 +2,17 @@ use std::time::Duration;
 use taffrail::{Log, Record, TopicConfig, config::ClusterConfig, transport::InProcessNetwork, types::NodeId};
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let (root, network) = (tempfile::tempdir()?, InProcessNetwork::new());
+    let root = tempfile::tempdir()?;
+    let network = InProcessNetwork::new();
     let cluster = ClusterConfig::new("shop", [NodeId(1), NodeId(2), NodeId(3)]);
     let start = |id: NodeId| {
         let directory = root.path().join(id.to_string());
         Log::format(&directory, id, &cluster)?; // Only when the cluster is created.
         Log::builder(directory).cluster(id, cluster.clone(), network.join(id)).open()
     };
-    let (first, second, _third) = (start(NodeId(1))?, start(NodeId(2))?, start(NodeId(3))?);
+    let first = start(NodeId(1))?;
+    let second = start(NodeId(2))?;
+    let _third = start(NodeId(3))?;
     second.wait_for_nodes(3, Duration::from_secs(30))?;
     second.create_topic("orders", TopicConfig::new().replication_factor(3))?;
 

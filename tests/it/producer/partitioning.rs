@@ -1,8 +1,5 @@
 //! Tests how many keys change partition when a topic grows, using real aircraft tail numbers.
 
-#[path = "../../../examples/shared/flights.rs"]
-mod flights;
-
 use std::collections::BTreeSet;
 use std::path::Path;
 
@@ -22,8 +19,13 @@ fn partition_for(key: &str, partitions: u32) -> u32 {
 #[test]
 fn adding_partitions_moves_documented_number_of_keys() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/data/flights.jsonl");
-    let flights = flights::read(&path).unwrap();
-    let aircraft: BTreeSet<String> = flights.into_iter().filter_map(|flight| flight.tail_number).collect();
+    let mut aircraft = BTreeSet::new();
+    for line in std::fs::read_to_string(path).unwrap().lines() {
+        let flight: serde_json::Value = serde_json::from_str(line).unwrap();
+        if let Some(tail) = flight["tail"].as_str() {
+            aircraft.insert(tail.to_owned());
+        }
+    }
     assert_eq!(aircraft.len(), 2048);
     let moved =
         |new_count| aircraft.iter().filter(|tail| partition_for(tail, 8) != partition_for(tail, new_count)).count();
