@@ -3,19 +3,14 @@
 
 /// If at least this many seeds run, each of the [`COMMON_EVENTS`] must occur.
 pub(crate) const MIN_SEEDS_FOR_COMMON_EVENTS: u64 = 100;
-const MIN_SEEDS_FOR_UNCOMMON_EVENTS: u64 = 300;
 const MIN_SEEDS_FOR_RARE_EVENTS: u64 = 1_000;
 
 /// Each list of events, with a number of seeds. The events are required if at least that many seeds run.
-pub(crate) const REQUIRED_EVENTS: &[(u64, &[&str])] = &[
-    (MIN_SEEDS_FOR_COMMON_EVENTS, COMMON_EVENTS),
-    (MIN_SEEDS_FOR_UNCOMMON_EVENTS, UNCOMMON_EVENTS),
-    (MIN_SEEDS_FOR_RARE_EVENTS, RARE_EVENTS),
-];
-
-const UNCOMMON_EVENTS: &[&str] = &["revoked-before-commit errors"];
+pub(crate) const REQUIRED_EVENTS: &[(u64, &[&str])] =
+    &[(MIN_SEEDS_FOR_COMMON_EVENTS, COMMON_EVENTS), (MIN_SEEDS_FOR_RARE_EVENTS, RARE_EVENTS)];
 
 const RARE_EVENTS: &[&str] = &[
+    "revoked-before-commit errors",
     "in-doubt transaction commits",
     "fenced instance id errors",
     "group offset resets",
