@@ -127,15 +127,7 @@ impl<'a> IntegrityCheck<'a> {
             let Some(segment) = state.segments.iter().find(|segment| segment.base_offset() == offsets.start) else {
                 continue;
             };
-            let reader = segment.reader();
-            let first_missing = reader.valid_end_offset(offsets.end)?.max(state.log_start);
-            tracker.add(&CorruptRange {
-                path: reader.path(),
-                position: reader.size(),
-                offsets: first_missing..offsets.end,
-                reason: Corruption::Missing,
-                was_durable: true,
-            });
+            tracker.add(&missing_range(segment, state.log_start, offsets.end)?);
         }
         state.replay_from = tracker.findings().replay_from;
         state.durable_end = self.durable_end;
@@ -144,6 +136,34 @@ impl<'a> IntegrityCheck<'a> {
             state.holes_possible_from = if self.unsynced_writes_survived { Offset::MAX } else { self.durable_end };
         }
         state.report.may_have_lost_tail = self.is_active_segment_missing;
+        Ok(())
+    }
+
+    /// Reports the sealed segments that end too early, among those whose size the manifest does not know. Call this
+    /// after the segments are verified.
+    ///
+    /// `has_had_gaps` is `false` if the log has never been compacted, and has no other offset gaps either.
+    pub(super) fn check_segment_ends(&self, state: &RecoveryState, has_had_gaps: bool) -> Result<()> {
+        let first_base = match self.manifest.contiguous_from() {
+            Some(base) => base,
+            // Reads accept gaps as soon as compaction is enabled, so they would not notice the loss later.
+            None if !has_had_gaps && !state.contiguous => Offset::ZERO,
+            None => return Ok(()),
+        };
+        let known_ranges = self.dir.corruption.findings().ranges;
+        for (segment, next) in state.segments.iter().zip(state.segments.iter().skip(1)) {
+            let base = segment.base_offset();
+            let end = next.base_offset();
+            let is_known = known_ranges.iter().any(|range| range.segment() == Some(base) && range.offsets.end >= end);
+            if base < first_base || is_known || segment.reader().end_offset_before(Offset::MAX)? >= end {
+                continue;
+            }
+            let range = missing_range(segment, state.log_start, end)?;
+            if !range.offsets.is_empty() {
+                let was_durable = range.offsets.start < state.holes_possible_from;
+                self.dir.corruption.add(&CorruptRange { was_durable, ..range });
+            }
+        }
         Ok(())
     }
 
@@ -214,6 +234,19 @@ impl<'a> IntegrityCheck<'a> {
             writer.record_segments(sizes_of(&state.segments), state.log_start, synced_offset, clean_manifest);
         }
     }
+}
+
+/// Returns the range between the last valid batch of a sealed segment and `end`, where the segment should end.
+fn missing_range(segment: &Segment, log_start: Offset, end: Offset) -> Result<CorruptRange> {
+    let reader = segment.reader();
+    let first_missing = reader.valid_end_offset(end)?.max(log_start);
+    Ok(CorruptRange {
+        path: reader.path(),
+        position: reader.size(),
+        offsets: first_missing..end,
+        reason: Corruption::Missing,
+        was_durable: true,
+    })
 }
 
 /// Creates an empty file for each of the `incomplete` segments that has none, and adds it to `files`.

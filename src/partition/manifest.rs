@@ -10,6 +10,7 @@
 //!           4  count of segments; for each: 8 base offset, 8 size (0 if the segment is active or being replaced)
 //!           8  log start offset, which stands in for a lost checkpoint
 //!           8  lowest base offset of the segments that were written entirely in this boot
+//!           1  1 if the last listed segment and all later ones end where the next one begins, or 0 if that is unknown
 //! ```
 //!
 //! The first frame is overwritten after each sync. The whole file is overwritten when the list of segments changes, and
@@ -19,6 +20,10 @@
 //! recovery report deliberately removed data as lost. Segments are therefore *retracted* before they are truncated or
 //! replaced: the file is rewritten to stop expecting their data, and synced. Segments below the checkpointed log start
 //! offset need no retraction.
+//!
+//! An outdated file has no sizes for the newest segments, and in a compacted log a short segment looks like an offset
+//! gap. Such a gap is therefore only created after a retraction, which clears the last byte. While that byte is set, a
+//! gap after one of these segments is lost data, for example because an older copy of the file has replaced it.
 
 use std::io::{self, IoSlice};
 use std::ops::Range;
@@ -57,6 +62,8 @@ pub(crate) struct Manifest {
     pub(super) log_start: Offset,
     /// The segments below this offset existed before the last reboot.
     boot_start: Offset,
+    /// Whether the last of `segments`, and every later segment, ends at the base offset of the next one.
+    has_contiguous_tail: bool,
 }
 
 /// Returns the name and content of the manifest for a copy of a partition. `segments` holds the base offset and size of
@@ -66,7 +73,7 @@ pub(crate) fn manifest_for_copy(
     log_start: Offset,
     synced_offset: Offset,
 ) -> (&'static str, Vec<u8>) {
-    let manifest = Manifest { log_start, ..Manifest::new(segments, synced_offset) };
+    let manifest = Manifest { log_start, has_contiguous_tail: true, ..Manifest::new(segments, synced_offset) };
     (FILE_NAME, manifest.encode(0).concat())
 }
 
@@ -111,6 +118,12 @@ impl Manifest {
         self.segments.last().map(|(base, _)| *base)
     }
 
+    /// Returns the base offset from which every sealed segment must end at the base offset of the next one, even if the
+    /// log has offset gaps elsewhere. Returns `None` if there is no such guarantee.
+    pub(super) fn contiguous_from(&self) -> Option<Offset> {
+        if self.has_contiguous_tail { self.active_base_offset() } else { None }
+    }
+
     /// Returns the offset ranges of the sealed segments that are absent from `files` or too short. Considers only the
     /// segments that end within `expected`. `files` holds base offsets and sizes in ascending order.
     pub(crate) fn incomplete_segments(&self, files: &[(Offset, u64)], expected: Range<Offset>) -> Vec<Range<Offset>> {
@@ -143,6 +156,7 @@ impl Manifest {
         // An older file ends here, or continues with zeros.
         manifest.log_start = read_offset(&mut reader).unwrap_or_default();
         manifest.boot_start = read_offset(&mut reader).unwrap_or_default();
+        manifest.has_contiguous_tail = reader.u8("the contiguous tail flag") == Ok(1);
         Ok(manifest)
     }
 
@@ -161,6 +175,7 @@ impl Manifest {
         }
         bytes.extend(self.log_start.0.to_be_bytes());
         bytes.extend(self.boot_start.0.to_be_bytes());
+        bytes.push(u8::from(self.has_contiguous_tail));
         let padded_len = min_size.saturating_sub(FIRST_FRAME_BYTES + framed::HEADER_BYTES);
         if bytes.len() < padded_len {
             bytes.resize(padded_len, 0);
@@ -209,7 +224,7 @@ impl ManifestWriter {
     ) {
         let mut synced_offset = self.synced_offset.lock();
         *synced_offset = synced.max(*synced_offset);
-        let manifest = Manifest { log_start, ..self.new_manifest(segments, *synced_offset) };
+        let manifest = Manifest { log_start, has_contiguous_tail: true, ..self.new_manifest(segments, *synced_offset) };
         if stored == Some(&manifest) {
             return;
         }
@@ -218,7 +233,7 @@ impl ManifestWriter {
         }
     }
 
-    /// Rewrites and syncs the file before data is removed on purpose. The new file lists only `segments`. Those that
+    /// Rewrites and syncs the file before data is removed or skipped on purpose. The new file lists only `segments`. Those that
     /// are also in `replaced` get size 0, so that recovery accepts any size for them. Removes the file if it cannot be
     /// written.
     pub(super) fn retract(
@@ -252,6 +267,7 @@ impl ManifestWriter {
     /// That segment still counts as grown afterwards, so that an interrupted replacement is resumed.
     pub(super) fn expect_merge(&self, base: Offset, len: u64, is_replaced: impl Fn(Offset) -> bool) -> Result<()> {
         let mut manifest = Manifest::read(&*self.storage, &self.directory)?;
+        manifest.has_contiguous_tail = false;
         manifest.segments.retain(|(other, _)| !is_replaced(*other));
         if let Some((_, size)) = manifest.segments.iter_mut().find(|(other, _)| *other == base) {
             *size = len.min(1);

@@ -139,6 +139,8 @@ impl LogLoader<'_> {
 
         integrity.prepare(&mut state)?;
         let verified_from = self.verify_segments(&mut state)?;
+        let has_had_gaps = state.flags.has_gaps || checkpoints.cleaned_offset.is_some();
+        integrity.check_segment_ends(&state, has_had_gaps)?;
         if self.has_fatal_data_loss(&state) {
             return Err(self.data_loss_error(&state));
         }

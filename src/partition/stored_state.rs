@@ -72,6 +72,8 @@ pub(super) struct StoredState {
     pub(super) is_imported: bool,
     /// Whether the log is known to have no offset gaps between batches.
     pub(super) contiguous: bool,
+    /// The sealed segments from this base offset on have no offset gap at their end, even if the log is not contiguous.
+    pub(super) contiguous_from: Option<Offset>,
     pub(super) topic_id: Option<TopicId>,
     pub(super) epochs: LeaderEpochCache,
     /// The corruption and data loss that were recorded earlier and are still unresolved.
@@ -139,6 +141,7 @@ impl StoredState {
         let mut state = Self {
             segments: BTreeMap::new(),
             contiguous,
+            contiguous_from: if merges.is_empty() { manifest.contiguous_from() } else { None },
             merges,
             // A broker syncs its indexes.
             boot_start: if is_imported { Offset::ZERO } else { boot_start.unwrap_or(Offset::MAX) },

@@ -125,7 +125,8 @@ impl<'a> Scan<'a> {
             let path = verifier.path.join(format!("{:020}.log", base.0));
             scan.next_offset = base;
             let valid_bytes = scan.scan_segment(&path, is_incomplete, &bounds, on_bytes)?;
-            if let Some(end) = scan.missing_end(is_incomplete, &bounds) {
+            let must_reach_next = is_incomplete || state.contiguous_from.is_some_and(|first| base >= first);
+            if let Some(end) = scan.missing_end(must_reach_next, &bounds) {
                 scan.report_unreadable(ProblemKind::Records, &path, valid_bytes, end, Corruption::Missing.to_string());
             }
         }
@@ -133,8 +134,8 @@ impl<'a> Scan<'a> {
     }
 
     /// Returns the offset at which the scanned segment should end, if it ends earlier.
-    fn missing_end(&self, is_incomplete: bool, bounds: &ReadBounds<'_>) -> Option<Offset> {
-        let may_have_gap = bounds.next_base_offset.is_some() && !bounds.contiguous && !is_incomplete;
+    fn missing_end(&self, must_reach_next: bool, bounds: &ReadBounds<'_>) -> Option<Offset> {
+        let may_have_gap = bounds.next_base_offset.is_some() && !bounds.contiguous && !must_reach_next;
         let end = bounds.next_base_offset.unwrap_or(self.state.durable_end);
         if self.next_offset < end && !may_have_gap { Some(end) } else { None }
     }

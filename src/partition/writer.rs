@@ -498,6 +498,8 @@ impl Writer {
     /// Rolls like [`Self::roll`] and returns `true`, unless the active segment must be synced first. In that case
     /// returns `false`, and the caller must call [`Flusher::sync_for_roll`](super::flusher::Flusher) and try again.
     pub(super) fn try_roll(&mut self, base: Offset) -> Result<bool> {
+        // Appends notice a removed file only after a delay, and nothing would notice it once it is sealed.
+        self.log.active_mut().check_exists()?;
         if self.active_size() == 0 || self.roll_state == RollState::Synced || !self.roll_requires_sync() {
             self.roll(base)?;
             return Ok(true);
@@ -544,8 +546,10 @@ impl Writer {
             self.retract_from(self.log.active().base_offset())?;
             self.log.delete_empty_active()?;
         } else {
-            // Appends notice a removed file only after a delay, and nothing would notice it once it is sealed.
-            self.log.active_mut().check_exists()?;
+            if base > self.published.log_end() {
+                // Recovery must not take the gap at the end of the segment for lost records.
+                self.retract_from(base)?;
+            }
             self.log.active_mut().seal()?;
             if is_synced {
                 self.mark_all_synced();

@@ -48,3 +48,13 @@ pub(crate) fn copy_tree(from: &Path, to: &Path) {
         }
     }
 }
+
+/// Overwrites the files below `directory` with those of `copy`, and keeps the files that `copy` lacks.
+pub(crate) fn copy_over(copy: &MemoryStorage, storage: &MemoryStorage, directory: &str) {
+    for path in copy.paths() {
+        let is_selected = Path::new("/").join(&path).starts_with(directory);
+        if is_selected && let Some(bytes) = copy.contents(&path) {
+            storage.set_contents(&path, &bytes).unwrap();
+        }
+    }
+}

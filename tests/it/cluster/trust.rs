@@ -14,6 +14,7 @@ use taffrail::storage::{MemoryStorage, Storage};
 use taffrail::{BatchBuilder, Offset, Record, TopicConfig};
 
 use crate::support::cluster::{TestCluster, active_nodes};
+use crate::support::trees::copy_over;
 
 const SECOND: Duration = Duration::from_secs(1);
 /// Longer than the session timeout.
@@ -147,15 +148,32 @@ fn snapshot_that_is_copied_over_a_cleanly_stopped_node_erases_nothing() {
     cluster.run_for(OUTAGE);
     cluster.stop(3);
     // The snapshot has no clean-shutdown file, so the newer one stays.
-    let storage = cluster.storage(3);
-    for path in snapshot.paths() {
-        if let Some(bytes) = snapshot.contents(&path) {
-            storage.set_contents(&path, &bytes).unwrap();
-        }
-    }
+    copy_over(&snapshot, &cluster.storage(3), "/log");
     cluster.run_for(OUTAGE);
     start_nodes(&cluster, &[3, 1, 2]);
     assert_nothing_lost(&cluster, &values(0..200));
+}
+
+#[test]
+fn snapshot_that_is_copied_over_newer_segments_leaves_no_gap() {
+    for policy in [CleanupPolicy::Compact, CleanupPolicy::Delete] {
+        for directory in ["/log", "/log/t-0"] {
+            for stopped in [&[1][..], &[1, 2, 3]] {
+                let cluster = start(TopicConfig::new().cleanup_policy(policy).segment_bytes(1_000));
+                send(&cluster, 0..20);
+                cluster.run_for(OUTAGE);
+                let snapshot = cluster.storage(1).snapshot();
+                send(&cluster, 20..60);
+                cluster.run_for(OUTAGE);
+                for &node in stopped {
+                    cluster.kill(node);
+                }
+                copy_over(&snapshot, &cluster.storage(1), directory);
+                start_nodes(&cluster, stopped);
+                assert_nothing_lost(&cluster, &values(0..60));
+            }
+        }
+    }
 }
 
 #[test]

@@ -12,6 +12,7 @@ mod io_errors;
 mod journal;
 mod metadata_corruption;
 mod missing_files;
+mod mixed_files;
 mod page_cache;
 mod path_conflicts;
 mod power_loss;

@@ -1,0 +1,106 @@
+//! An older copy of a compacted partition is copied over its directory. The segment that was active in the copy is then
+//! too short, which must not pass for an offset gap that compaction has left.
+
+use std::ops::Range;
+
+use taffrail::clock::{Clock, SystemClock};
+use taffrail::config::{CleanupPolicy, CorruptionPolicy};
+use taffrail::storage::MemoryStorage;
+use taffrail::verify::Verifier;
+use taffrail::{Error, Log, LogBuilder, Offset, Record, TopicConfig};
+
+use crate::support::damage::Damage;
+use crate::support::trees::copy_over;
+use crate::support::wal;
+
+fn builder(storage: &MemoryStorage) -> LogBuilder {
+    Log::builder("data").storage(storage.shared()).background_threads(false).seed(1)
+}
+
+/// Opens a log with a compacted topic.
+fn create(storage: &MemoryStorage) -> Log {
+    let log = builder(storage).open().unwrap();
+    log.create_topic("t", TopicConfig::new().cleanup_policy(CleanupPolicy::Compact)).unwrap();
+    log
+}
+
+/// Sends a record for each key.
+fn send(log: &Log, keys: Range<u32>) {
+    let producer = log.producer().idempotent(false).open().unwrap();
+    for key in keys {
+        let key = key.to_string();
+        producer.send("t", Record::new("value").key(&key)).unwrap().wait().unwrap();
+    }
+}
+
+fn roll(log: &Log) {
+    log.partition("t", 0).unwrap().roll().unwrap();
+}
+
+fn compact(log: &Log) {
+    log.partition("t", 0).unwrap().compact_all(SystemClock.now()).unwrap();
+}
+
+/// Checks that every way to read the log reports the loss of `lost`, before and after the log is opened.
+#[track_caller]
+fn assert_loss_is_reported(storage: &MemoryStorage, lost: Range<u64>) {
+    let lost = Offset(lost.start)..Offset(lost.end);
+    for _ in 0..2 {
+        let report = Verifier::new("data").storage(storage.shared()).verify().unwrap();
+        let offsets = format!("offsets {}..{}", lost.start, lost.end);
+        assert!(report.problems.iter().any(|problem| problem.to_string().contains(&offsets)), "{report:?}");
+        let read_only = builder(&storage.snapshot()).open_read_only().unwrap();
+        read_only.backup("backup").unwrap_err();
+
+        let log = builder(storage).corruption_policy(CorruptionPolicy::Tolerate).open().unwrap();
+        let error = wal::offsets(&log.partition("t", 0).unwrap()).unwrap_err();
+        assert!(matches!(&error, Error::Corrupt { offsets, .. } if *offsets == lost), "{error:?}");
+        assert_eq!(log.recovery_problems().len(), 1);
+        log.close().unwrap();
+    }
+}
+
+#[test]
+fn segment_from_an_older_copy_is_reported_as_too_short() {
+    for directory in ["/data", "/data/t-0"] {
+        for compacts_before_copy in [false, true] {
+            for compacts_after_copy in [false, true] {
+                let storage = MemoryStorage::new(1);
+                let log = create(&storage);
+                send(&log, 0..2);
+                send(&log, 0..2);
+                roll(&log);
+                if compacts_before_copy {
+                    compact(&log);
+                }
+                send(&log, 4..6);
+                log.close().unwrap();
+                let copy = storage.snapshot();
+
+                let log = builder(&storage).open().unwrap();
+                send(&log, 6..9);
+                roll(&log);
+                if compacts_after_copy {
+                    compact(&log);
+                }
+                send(&log, 9..11);
+                log.close().unwrap();
+                copy_over(&copy, &storage, directory);
+                assert_loss_is_reported(&storage, 6..9);
+            }
+        }
+    }
+}
+
+#[test]
+fn short_segment_is_reported_without_the_segment_list_if_the_log_was_never_compacted() {
+    let storage = MemoryStorage::new(1);
+    let log = create(&storage);
+    send(&log, 0..4);
+    roll(&log);
+    send(&log, 4..6);
+    log.close().unwrap();
+    Damage::Halve.apply(&storage, "data/t-0/00000000000000000000.log");
+    Damage::Delete.apply(&storage, "data/t-0/segments.taffrail");
+    assert_loss_is_reported(&storage, 2..4);
+}
