@@ -30,6 +30,8 @@ pub(super) struct IntegrityCheck<'a> {
     synced_end: Offset,
     /// The offset ranges of the sealed segments that are missing or too short.
     incomplete: Vec<Range<Offset>>,
+    /// The result of [`Manifest::unknown_segments`].
+    unknown_segments: Vec<Offset>,
     is_active_segment_missing: bool,
 }
 
@@ -93,6 +95,7 @@ impl<'a> IntegrityCheck<'a> {
             }
         }
         create_missing_segments(dir, files, &incomplete)?;
+        let unknown_segments = manifest.unknown_segments(files, &dir.corruption.findings());
         Ok(Self {
             dir,
             manifest,
@@ -100,6 +103,7 @@ impl<'a> IntegrityCheck<'a> {
             durable_end,
             synced_end,
             incomplete,
+            unknown_segments,
             is_active_segment_missing,
         })
     }
@@ -139,23 +143,23 @@ impl<'a> IntegrityCheck<'a> {
         Ok(())
     }
 
-    /// Reports the sealed segments that end too early, among those whose size the manifest does not know. Call this
+    /// Reports the sealed segments that end too early, among those that the manifest does not describe. Call this
     /// after the segments are verified.
     ///
     /// `has_had_gaps` is `false` if the log has never been compacted, and has no other offset gaps either.
     pub(super) fn check_segment_ends(&self, state: &RecoveryState, has_had_gaps: bool) -> Result<()> {
-        let first_base = match self.manifest.contiguous_from() {
-            Some(base) => base,
-            // Reads accept gaps as soon as compaction is enabled, so they would not notice the loss later.
-            None if !has_had_gaps && !state.contiguous => Offset::ZERO,
-            None => return Ok(()),
-        };
+        // Reads accept gaps as soon as compaction is enabled, so they would not notice the loss later.
+        let checks_all = !self.manifest.has_contiguous_tail() && !has_had_gaps && !state.contiguous;
         let known_ranges = self.dir.corruption.findings().ranges;
         for (segment, next) in state.segments.iter().zip(state.segments.iter().skip(1)) {
             let base = segment.base_offset();
             let end = next.base_offset();
-            let is_known = known_ranges.iter().any(|range| range.segment() == Some(base) && range.offsets.end >= end);
-            if base < first_base || is_known || segment.reader().end_offset_before(Offset::MAX)? >= end {
+            if !checks_all && self.unknown_segments.binary_search(&base).is_err() {
+                continue;
+            }
+            let is_reported =
+                known_ranges.iter().any(|range| range.segment() == Some(base) && range.offsets.end >= end);
+            if is_reported || segment.reader().end_offset_before(Offset::MAX)? >= end {
                 continue;
             }
             let range = missing_range(segment, state.log_start, end)?;

@@ -32,6 +32,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::findings::Findings;
 use crate::error::{Error, Result};
 use crate::segment::SegmentReader;
 use crate::state_machine::field_reader::{FieldReader, put_string};
@@ -50,6 +51,8 @@ const MAX_FILE_BYTES: u64 = 64 << 20;
 const MAX_BOOT_ID_BYTES: usize = 1024;
 /// The encoded size of a segment's base offset and size.
 const SEGMENT_ENTRY_BYTES: usize = 16;
+/// The size that is listed for a merged segment while it replaces its sources. No batch is this small.
+const MERGED_SEGMENT_SIZE: u64 = 1;
 
 /// The content of `segments.taffrail`.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -118,10 +121,28 @@ impl Manifest {
         self.segments.last().map(|(base, _)| *base)
     }
 
-    /// Returns the base offset from which every sealed segment must end at the base offset of the next one, even if the
-    /// log has offset gaps elsewhere. Returns `None` if there is no such guarantee.
-    pub(super) fn contiguous_from(&self) -> Option<Offset> {
-        if self.has_contiguous_tail { self.active_base_offset() } else { None }
+    /// Returns whether [`Self::unknown_segments`] covers the segments that were sealed after the file was written.
+    pub(super) const fn has_contiguous_tail(&self) -> bool {
+        self.has_contiguous_tail
+    }
+
+    /// Returns the base offsets of the sealed segments in `files` that are newer than this manifest, or larger than it
+    /// says. Compaction has not produced these files, so each must end at the base offset of the next one.
+    ///
+    /// A segment in `findings` may have grown because it was restored, and is left out.
+    pub(super) fn unknown_segments(&self, files: &[(Offset, u64)], findings: &Findings) -> Vec<Offset> {
+        let Some((_active, sealed)) = files.split_last() else { return Vec::new() };
+        let mut unknown = Vec::new();
+        for &(base, len) in sealed {
+            let is_newer = self.has_contiguous_tail && self.active_base_offset().is_some_and(|active| base >= active);
+            let is_merged = size_of_segment(&self.segments, base) == MERGED_SEGMENT_SIZE;
+            let was_corrupt = findings.ranges.iter().any(|range| range.segment() == Some(base));
+            let is_replaced = self.has_grown(base, len) && !is_merged && !was_corrupt;
+            if is_newer || is_replaced {
+                unknown.push(base);
+            }
+        }
+        unknown
     }
 
     /// Returns the offset ranges of the sealed segments that are absent from `files` or too short. Considers only the
@@ -270,7 +291,7 @@ impl ManifestWriter {
         manifest.has_contiguous_tail = false;
         manifest.segments.retain(|(other, _)| !is_replaced(*other));
         if let Some((_, size)) = manifest.segments.iter_mut().find(|(other, _)| *other == base) {
-            *size = len.min(1);
+            *size = len.min(MERGED_SEGMENT_SIZE);
         }
         self.write_and_sync(&manifest).map_err(|error| Error::io("write", self.path(), error))
     }

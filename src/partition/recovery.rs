@@ -105,8 +105,14 @@ impl LogLoader<'_> {
     }
 
     fn recover(mut self) -> Result<LoadedLog> {
-        let DirectoryContents { mut segment_files, snapshots, has_flags, has_failed_sync, journal_markers } =
-            self.prepare_directory()?;
+        let DirectoryContents {
+            mut segment_files,
+            snapshots,
+            has_flags,
+            has_failed_sync,
+            journal_markers,
+            last_txn_index,
+        } = self.prepare_directory()?;
         let has_lost_journal = self.has_lost_journal(&journal_markers)?;
         let mut checkpoints = self.dir.read_checkpoints()?;
         if segment_files.is_empty() && !has_flags {
@@ -138,7 +144,7 @@ impl LogLoader<'_> {
         }
 
         integrity.prepare(&mut state)?;
-        let verified_from = self.verify_segments(&mut state)?;
+        let verified_from = self.verify_segments(&mut state, last_txn_index)?;
         let has_had_gaps = state.flags.has_gaps || checkpoints.cleaned_offset.is_some();
         integrity.check_segment_ends(&state, has_had_gaps)?;
         if self.has_fatal_data_loss(&state) {
@@ -475,16 +481,19 @@ impl LogLoader<'_> {
     }
 
     /// Verifies the part of the log that needs it. Returns the position from which the log may be unsynced.
-    fn verify_segments(&self, state: &mut RecoveryState) -> Result<LogPosition> {
+    fn verify_segments(&self, state: &mut RecoveryState, last_txn_index: Option<Offset>) -> Result<LogPosition> {
         let last = state.segments.len() - 1;
         let epochs_are_unknown = state.epochs.entries().is_empty() && state.rebuild_epochs;
         if state.report.clean_shutdown && !epochs_are_unknown && state.replay_from.is_none() {
             // The log end offset is read from unverified batch headers, so it must match the offset that was recorded
             // on close.
             let is_recorded = state.durable_end > Offset::ZERO;
-            if let Some(end) = state.segments[last].clean_end_offset()?
+            let active = &state.segments[last];
+            let has_txn_index = last_txn_index == Some(active.base_offset());
+            if let Some(end) = active.clean_end_offset()?
                 && end >= state.recovery_point
                 && (!is_recorded || end == state.durable_end)
+                && !(has_txn_index && has_abort_from(active, end)?)
             {
                 state.end = end;
                 self.rebuild_producers(state, end)?;
@@ -790,5 +799,16 @@ impl LogLoader<'_> {
             producer_files: ProducerFiles { snapshots, txn_checksums },
             report,
         })
+    }
+}
+
+/// Returns whether the segment's transaction index has an abort marker at or after `end`. If the log ends there, the
+/// index is newer than the segment, and would hide the records that get those offsets next.
+fn has_abort_from(segment: &Segment, end: Offset) -> Result<bool> {
+    match segment.reader().txn_index() {
+        Ok(index) => Ok(index.last().is_some_and(|aborted| aborted.last_offset >= end)),
+        // Recovery rebuilds a corrupt index when it loads the producer state.
+        Err(Error::CorruptFile { .. }) => Ok(false),
+        Err(error) => Err(error),
     }
 }

@@ -72,8 +72,8 @@ pub(super) struct StoredState {
     pub(super) is_imported: bool,
     /// Whether the log is known to have no offset gaps between batches.
     pub(super) contiguous: bool,
-    /// The sealed segments from this base offset on have no offset gap at their end, even if the log is not contiguous.
-    pub(super) contiguous_from: Option<Offset>,
+    /// The base offsets of the sealed segments that must not end in an offset gap, even if the log is not contiguous.
+    pub(super) unknown_segments: Vec<Offset>,
     pub(super) topic_id: Option<TopicId>,
     pub(super) epochs: LeaderEpochCache,
     /// The corruption and data loss that were recorded earlier and are still unresolved.
@@ -141,7 +141,7 @@ impl StoredState {
         let mut state = Self {
             segments: BTreeMap::new(),
             contiguous,
-            contiguous_from: if merges.is_empty() { manifest.contiguous_from() } else { None },
+            unknown_segments: Vec::new(),
             merges,
             // A broker syncs its indexes.
             boot_start: if is_imported { Offset::ZERO } else { boot_start.unwrap_or(Offset::MAX) },
@@ -156,6 +156,9 @@ impl StoredState {
             txn_checksums: Problem::record_if_invalid(&mut problems, checksums.map(Some))?.unwrap_or_default(),
             problems,
         };
+        if state.merges.is_empty() {
+            state.unknown_segments = manifest.unknown_segments(&logs, &state.findings);
+        }
         state.list_segments(&entries, &manifest);
         state.check_snapshots(storage, path, &entries)?;
         Ok(state)

@@ -186,9 +186,17 @@ impl PartitionSource {
         let merges = if is_swapping { Vec::new() } else { self.find_merges(&sizes, has_flags, &manifest)? };
         apply_merges(&mut segments, &merges);
         let mut missing = manifest.incomplete_segments(&sizes, checkpointed_start..durable_end);
-        let contiguous_from = if merges.is_empty() { self.contiguous_from(&manifest, &segments)? } else { None };
         let findings = read_findings(storage, &directory)?;
         findings.check_complete()?;
+        let mut unknown_segments = Vec::new();
+        if merges.is_empty() {
+            unknown_segments = manifest.unknown_segments(&sizes, &findings);
+        }
+        if !unknown_segments.is_empty() {
+            // The writer may have compacted these segments after the manifest was read. It has then changed that first.
+            let still_unknown = Manifest::read(storage, &directory)?.unknown_segments(&sizes, &findings);
+            unknown_segments.retain(|base| still_unknown.contains(base));
+        }
         let loss =
             findings.describe_loss().map(|reason| Error::UnacknowledgedLoss { partition: self.name.clone(), reason });
         missing.extend(findings.ranges.into_iter().filter(CorruptRange::is_missing).map(|range| range.offsets));
@@ -223,24 +231,12 @@ impl PartitionSource {
             durable_end,
             high_watermark,
             missing,
-            contiguous_from,
+            unknown_segments,
             loss,
             flags,
             is_imported: !has_flags,
             unsynced_writes_survived: is_from_current_boot && !exists(SYNC_FAILED_FILE),
         })
-    }
-
-    /// Returns [`Manifest::contiguous_from`] if it applies to one of the sealed `segments`, which were listed after
-    /// `manifest` was read.
-    fn contiguous_from(&self, manifest: &Manifest, segments: &[SegmentFile]) -> Result<Option<Offset>> {
-        let Some(first) = manifest.contiguous_from() else { return Ok(None) };
-        if segments.iter().all(|segment| segment.base_offset <= first) {
-            return Ok(None);
-        }
-        // The writer may have rolled and compacted since. It has then changed the manifest first.
-        let latest = Manifest::read(&*self.log.storage, &self.directory())?;
-        if latest.contiguous_from() == Some(first) { Ok(Some(first)) } else { Ok(None) }
     }
 
     /// Returns the highest offset that the checkpoints show to be committed.

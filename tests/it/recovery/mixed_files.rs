@@ -1,11 +1,12 @@
-//! An older copy of a compacted partition is copied over its directory. The segment that was active in the copy is then
-//! too short, which must not pass for an offset gap that compaction has left.
+//! An older copy of a partition, or of one of its files, is copied over its directory. Records that are then missing
+//! must not pass for an offset gap that compaction has left, and newer files must not affect the older records.
 
 use std::ops::Range;
 
 use taffrail::clock::{Clock, SystemClock};
 use taffrail::config::{CleanupPolicy, CorruptionPolicy};
 use taffrail::storage::MemoryStorage;
+use taffrail::types::IsolationLevel;
 use taffrail::verify::Verifier;
 use taffrail::{Error, Log, LogBuilder, Offset, Record, TopicConfig};
 
@@ -103,4 +104,85 @@ fn short_segment_is_reported_without_the_segment_list_if_the_log_was_never_compa
     Damage::Halve.apply(&storage, "data/t-0/00000000000000000000.log");
     Damage::Delete.apply(&storage, "data/t-0/segments.taffrail");
     assert_loss_is_reported(&storage, 2..4);
+}
+
+#[test]
+fn original_of_a_merged_segment_is_reported_as_too_short() {
+    const PATH: &str = "data/t-0/00000000000000000000.log";
+    let storage = MemoryStorage::new(1);
+    let log = create(&storage);
+    for _ in 0..4 {
+        send(&log, 0..2);
+    }
+    roll(&log);
+    let original = storage.contents(PATH).unwrap();
+    send(&log, 0..3);
+    roll(&log);
+    compact(&log);
+    send(&log, 3..4);
+    log.close().unwrap();
+    assert!(storage.contents(PATH).unwrap().len() < original.len());
+    storage.set_contents(PATH, &original).unwrap();
+    assert_loss_is_reported(&storage, 8..11);
+}
+
+/// Writes `count` copies of `value` in a transaction. The value `aborted` is not committed.
+fn write_in_transaction(log: &Log, value: &str, count: usize) {
+    let mut producer = log.transactional_producer("id").open().unwrap();
+    let transaction = producer.begin().unwrap();
+    for _ in 0..count {
+        transaction.send("t", Record::new(value).key("k")).unwrap().wait().unwrap();
+    }
+    if value == "aborted" {
+        transaction.abort().unwrap();
+    } else {
+        transaction.commit().unwrap();
+    }
+    log.partition("t", 0).unwrap().sync().unwrap();
+}
+
+fn committed_values(log: &Log) -> Vec<String> {
+    let mut reader = log.reader().topics(["t"]).isolation_level(IsolationLevel::ReadCommitted).open().unwrap();
+    let mut values = Vec::new();
+    loop {
+        let records = reader.try_poll().unwrap();
+        if records.is_empty() {
+            return values;
+        }
+        values.extend(records.iter().map(|record| record.value_str().unwrap().to_owned()));
+    }
+}
+
+#[test]
+fn newer_transaction_index_hides_no_later_records() {
+    for has_earlier_transaction in [false, true] {
+        for aborts_again in [false, true] {
+            let storage = MemoryStorage::new(1);
+            let log = create(&storage);
+            if has_earlier_transaction {
+                write_in_transaction(&log, "value", 1);
+            } else {
+                send(&log, 0..1);
+            }
+            log.close().unwrap();
+            let copy = storage.snapshot();
+            let log = builder(&storage).open().unwrap();
+            write_in_transaction(&log, "aborted", 3);
+            log.close().unwrap();
+            copy_over(&copy, &storage, "/data");
+
+            let log = builder(&storage).open().unwrap();
+            if aborts_again {
+                write_in_transaction(&log, "aborted", 1);
+            }
+            write_in_transaction(&log, "new", 5);
+            assert_eq!(committed_values(&log), ["value", "new", "new", "new", "new", "new"]);
+            log.close().unwrap();
+
+            let log = builder(&storage).open().unwrap();
+            assert_eq!(committed_values(&log), ["value", "new", "new", "new", "new", "new"]);
+            log.close().unwrap();
+            assert_eq!(Verifier::new("data").storage(storage.shared()).verify().unwrap().problems, []);
+        }
+    }
 }
