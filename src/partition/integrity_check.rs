@@ -154,7 +154,8 @@ impl<'a> IntegrityCheck<'a> {
         for (segment, next) in state.segments.iter().zip(state.segments.iter().skip(1)) {
             let base = segment.base_offset();
             let end = next.base_offset();
-            if !checks_all && self.unknown_segments.binary_search(&base).is_err() {
+            let is_unknown = self.unknown_segments.binary_search(&base).is_ok();
+            if !checks_all && !is_unknown {
                 continue;
             }
             let is_reported =
@@ -164,7 +165,8 @@ impl<'a> IntegrityCheck<'a> {
             }
             let range = missing_range(segment, state.log_start, end)?;
             if !range.offsets.is_empty() {
-                let was_durable = range.offsets.start < state.holes_possible_from;
+                // Without the manifest, an earlier power loss may have dropped these records before they were synced.
+                let was_durable = is_unknown && range.offsets.start < state.holes_possible_from;
                 self.dir.corruption.add(&CorruptRange { was_durable, ..range });
             }
         }

@@ -126,19 +126,19 @@ impl Manifest {
         self.has_contiguous_tail
     }
 
-    /// Returns the base offsets of the sealed segments in `files` that are newer than this manifest, or larger than it
-    /// says. Compaction has not produced these files, so each must end at the base offset of the next one.
+    /// Returns the base offsets of the sealed segments in `files` that are newer than this manifest, or have another
+    /// size than it says. Compaction has not produced these files, so each must end at the base offset of the next one.
     ///
-    /// A segment in `findings` may have grown because it was restored, and is left out.
+    /// A segment in `findings` may have changed because it was restored, and is left out.
     pub(super) fn unknown_segments(&self, files: &[(Offset, u64)], findings: &Findings) -> Vec<Offset> {
         let Some((_active, sealed)) = files.split_last() else { return Vec::new() };
         let mut unknown = Vec::new();
         for &(base, len) in sealed {
             let is_newer = self.has_contiguous_tail && self.active_base_offset().is_some_and(|active| base >= active);
-            let is_merged = size_of_segment(&self.segments, base) == MERGED_SEGMENT_SIZE;
+            let recorded_size = size_of_segment(&self.segments, base);
+            let has_other_size = recorded_size > MERGED_SEGMENT_SIZE && recorded_size != len;
             let was_corrupt = findings.ranges.iter().any(|range| range.segment() == Some(base));
-            let is_replaced = self.has_grown(base, len) && !is_merged && !was_corrupt;
-            if is_newer || is_replaced {
+            if is_newer || (has_other_size && !was_corrupt) {
                 unknown.push(base);
             }
         }
