@@ -296,6 +296,20 @@ impl PartitionModel {
         true
     }
 
+    /// Returns `true` if the only electable replica has corrupt records that were never committed, and that no other
+    /// replica has copied. The nodes cannot tell such records from committed ones that several replicas have lost, so
+    /// the partition waits until an operator acknowledges the corruption.
+    pub(crate) fn awaits_operator(&self) -> bool {
+        let electable: Vec<u32> = self.electable().collect();
+        let [leader] = electable[..] else { return false };
+        let Some(replica) = self.replicas.get(&leader) else { return false };
+        let recovery = replica.partition.recovery();
+        let Some(first_corrupt) = recovery.corrupt_ranges.first() else { return false };
+        let start = first_corrupt.offsets.start;
+        let mut followers = self.replicas.iter().filter(|(node, _)| **node != leader);
+        start >= self.log.end() && followers.all(|(_, follower)| follower.partition.log_end_offset() <= start)
+    }
+
     /// Returns the reason why the partition has not fully recovered, if there is one.
     pub(crate) fn pending_recovery(&self) -> Option<&'static str> {
         let state = self.state();

@@ -21,6 +21,7 @@ use crate::plan::{CLEANED, EVENTS, INTERNAL_TOPICS, Plan, millis};
 use crate::producers::ProducerActor;
 use crate::readers::ReaderActor;
 use crate::reassignments::ReassignmentAdmin;
+use crate::replicas::PartitionModel;
 use crate::rng::Rng;
 use crate::support::cluster::TestCluster;
 use crate::transactions::TransactionActor;
@@ -66,6 +67,11 @@ pub(crate) fn run(plan: Plan, model: &SharedModel) {
     world.cluster.run_for(plan.duration);
     while let Some(reason) = simulation.pending_recovery() {
         if world.cluster.now() >= world.faults_end.after(RECOVERY_TIME) {
+            let awaits_operator = model.lock().partitions.values().any(PartitionModel::awaits_operator);
+            if awaits_operator {
+                world.count("runs that end with the only copy of uncommitted records corrupt");
+                return;
+            }
             world.log(format_args!("{:?}", world.cluster.log(0).describe_group(groups::GROUP)));
             for node in plan.nodes() {
                 let quorum = world.cluster.log(node).describe_cluster().map(|cluster| cluster.quorum);

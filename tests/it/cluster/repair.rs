@@ -261,6 +261,30 @@ fn repair_resumes_once_the_range_that_no_replica_has_is_truncated() {
 }
 
 #[test]
+fn corruption_in_the_only_copy_of_an_uncommitted_record_waits_for_an_acknowledgement() {
+    let (cluster, [leader, second, third]) = start(topic());
+    cluster.kill(second);
+    cluster.kill(third);
+    for _ in 12..15 {
+        let mut batch = BatchBuilder::new();
+        batch.push(&Record::new("xx").key("xx").timestamp(Timestamp(0))).unwrap();
+        let _uncommitted = replica(&cluster, leader).append(&mut batch).unwrap();
+    }
+    cluster.run_until("the leader is alone", || cluster.isr("t", 0) == [leader]);
+    corrupt(&cluster, leader, 13);
+    cluster.restart(second);
+    cluster.restart(third);
+    cluster.run_for(10 * SECOND);
+    assert_eq!(cluster.isr("t", 0), [leader]);
+    assert_eq!(cluster.log(leader).recovery_problems().len(), 1);
+
+    replica(&cluster, leader).acknowledge_corruption().unwrap();
+    cluster.run_until("all replicas are in sync", || cluster.isr("t", 0) == [1, 2, 3]);
+    let uncommitted = vec!["xx".to_owned(); 2];
+    assert_eq!(consume(&cluster, second).unwrap(), [values(), uncommitted].concat());
+}
+
+#[test]
 fn repair_survives_the_loss_of_its_source() {
     let (cluster, [leader, second, third]) = start(topic());
     for offset in [5, 7] {
