@@ -270,10 +270,12 @@ impl PartitionModel {
     ) -> bool {
         let id = self.id;
         let replica = &self.replicas[&node];
+        // A node stops counting as damaged when its last damaged replica is moved away, which it learns only later.
+        let may_be_damaged = damaged.contains_key(&node) || !self.state().replicas.contains(&NodeId(node));
         let entries = match Entry::read(&replica.partition, offsets.clone()) {
             Ok(entries) => entries,
             Err(_) if !replica.is_healthy() => return false,
-            Err(Error::ReplicaUnderRepair { .. }) if damaged.contains_key(&node) => return false,
+            Err(Error::ReplicaUnderRepair { .. }) if may_be_damaged => return false,
             Err(error) => panic!("cannot read {offsets:?} of {id:?} on node {node}: {error}"),
         };
         let is_compacted = self.plan.is_compacted(id.0);
