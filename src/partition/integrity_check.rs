@@ -145,11 +145,9 @@ impl<'a> IntegrityCheck<'a> {
 
     /// Reports the sealed segments that end too early, among those that the manifest does not describe. Call this
     /// after the segments are verified.
-    ///
-    /// `has_had_gaps` is `false` if the log has never been compacted, and has no other offset gaps either.
-    pub(super) fn check_segment_ends(&self, state: &RecoveryState, has_had_gaps: bool) -> Result<()> {
+    pub(super) fn check_segment_ends(&self, state: &RecoveryState) -> Result<()> {
         // Reads accept gaps as soon as compaction is enabled, so they would not notice the loss later.
-        let checks_all = !self.manifest.has_contiguous_tail() && !has_had_gaps && !state.contiguous;
+        let checks_all = !self.manifest.has_contiguous_tail() && !state.has_had_gaps && !state.contiguous;
         let known_ranges = self.dir.corruption.findings().ranges;
         for (segment, next) in state.segments.iter().zip(state.segments.iter().skip(1)) {
             let base = segment.base_offset();

@@ -145,8 +145,7 @@ impl LogLoader<'_> {
 
         integrity.prepare(&mut state)?;
         let verified_from = self.verify_segments(&mut state, last_txn_index)?;
-        let has_had_gaps = state.flags.has_gaps || checkpoints.cleaned_offset.is_some();
-        integrity.check_segment_ends(&state, has_had_gaps)?;
+        integrity.check_segment_ends(&state)?;
         if self.has_fatal_data_loss(&state) {
             return Err(self.data_loss_error(&state));
         }
@@ -376,6 +375,7 @@ impl LogLoader<'_> {
         let epochs = LeaderEpochCache::from_entries(entries.unwrap_or_default()).unwrap_or_default();
         let segments =
             segment_files.iter().map(|(base, len)| self.open_segment(*base, *len)).collect::<Result<Vec<_>>>()?;
+        let has_had_gaps = flags.has_gaps || checkpoints.cleaned_offset.is_some();
         Ok(RecoveryState {
             segments,
             log_start,
@@ -387,9 +387,8 @@ impl LogLoader<'_> {
             holes_possible_from: Offset::ZERO,
             replay_from: None,
             corrupt_tail: None,
-            contiguous: !flags.has_gaps
-                && checkpoints.cleaned_offset.is_none()
-                && !self.config.cleanup_policy.compacts(),
+            contiguous: !has_had_gaps && !self.config.cleanup_policy.compacts(),
+            has_had_gaps,
             epochs,
             rebuild_epochs,
             flags,

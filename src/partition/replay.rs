@@ -43,6 +43,9 @@ pub(super) struct RecoveryState {
     pub(super) high_watermark: Offset,
     /// Whether the log is expected to have no offset gaps between batches.
     pub(super) contiguous: bool,
+    /// Whether the log has ever been compacted, or has had another offset gap. `contiguous` is also `false` if
+    /// compaction is merely enabled.
+    pub(super) has_had_gaps: bool,
     pub(super) epochs: LeaderEpochCache,
     /// Whether epochs missing from the checkpoint are taken from the batches rather than treated as corruption.
     pub(super) rebuild_epochs: bool,
@@ -136,7 +139,8 @@ impl RecoveryState {
             start_position,
             holes_possible_from: self.holes_possible_from,
             synced_offset: if is_last && self.synced_end > self.log_start { self.synced_end } else { Offset::ZERO },
-            contiguous: self.contiguous,
+            // Only its predecessor can show that the base offset of the last unsynced batch is corrupt.
+            contiguous: self.contiguous || (is_last && !self.has_had_gaps),
             next_base_offset,
         };
         let mut replayer = BatchReplayer {

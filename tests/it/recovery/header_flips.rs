@@ -306,3 +306,18 @@ fn flip_in_an_interrupted_compaction_deletes_no_other_segment() {
         assert!(matches!(read_live(&partition, 0).1, Some(Error::Corrupt { .. })), "byte {byte}, bit {bit}");
     }
 }
+
+#[test]
+fn last_unsynced_batch_keeps_its_offsets_if_the_log_was_never_compacted() {
+    let storage = MemoryStorage::new(1);
+    let log = builder(&storage, "data").open().unwrap();
+    let config = TopicConfig::new().durability(Durability::Os).cleanup_policy(CleanupPolicy::Compact);
+    log.create_topic("t", config).unwrap();
+    append(&log.partition("t", 0).unwrap(), 0..2);
+    let storage = storage.kill();
+    storage.flip_bit("data/t-0/00000000000000000000.log", BATCH_BYTES + 4, 0).unwrap();
+
+    let log = builder(&storage, "data").open().unwrap();
+    assert_eq!(log.partition("t", 0).unwrap().log_end_offset(), Offset(2));
+    assert!(log.partition("t", 0).unwrap().recovery().truncated_tail.is_some());
+}
