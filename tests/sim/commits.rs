@@ -25,6 +25,8 @@ impl World {
         let mut definite = Vec::new();
         let mut optional = Vec::new();
         let member = &self.groups[group_index].members[member_index];
+        // A commit leaves out unchanged positions, so it can succeed although a successor has committed other offsets.
+        let may_be_replaced = member.may_be_fenced() || member.may_have_timed_out(self.clock.monotonic());
         for ((topic, partition), assigned) in &member.assignment {
             let topic_exists = self.describe_topic(topic).is_some_and(|description| description.id == assigned.topic);
             if !topic_exists {
@@ -42,7 +44,11 @@ impl World {
             let topic_partition = TopicPartition { topic: topic.clone(), partition: *partition };
             match assigned.position {
                 ExpectedPosition::Offset(offset) if include_unchanged || assigned.committed != Some(offset) => {
-                    if !include_unchanged && self.was_committed_in_txn(member, (assigned.topic, *partition), offset) {
+                    let was_committed_in_txn = self.was_committed_in_txn(member, (assigned.topic, *partition), offset);
+                    let may_be_left_out = was_committed_in_txn
+                        || assigned.committed == Some(offset)
+                        || assigned.possibly_committed == Some(offset);
+                    if (was_committed_in_txn && !include_unchanged) || (may_be_left_out && may_be_replaced) {
                         optional.push((topic_partition, value(offset)));
                     } else {
                         definite.push((topic_partition, value(offset)));
