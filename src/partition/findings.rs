@@ -18,7 +18,6 @@
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use super::manifest::read_offset;
 use super::recovery_report::{CorruptRange, TruncatedTail};
 use crate::error::{Corruption, Error, Result};
 use crate::state_machine::field_reader::{FieldReader, put_string};
@@ -243,4 +242,8 @@ fn decode_location(
         text => Corruption::Malformed(text.to_owned()),
     };
     Ok((path, position, reason))
+}
+
+pub(super) fn read_offset(reader: &mut FieldReader<'_>) -> std::result::Result<Offset, String> {
+    Offset::from_i64(reader.i64("an offset")?).ok_or_else(|| "negative offset".to_owned())
 }

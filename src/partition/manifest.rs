@@ -32,7 +32,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::findings::Findings;
+use super::findings::{Findings, read_offset};
 use crate::error::{Error, Result};
 use crate::segment::SegmentReader;
 use crate::state_machine::field_reader::{FieldReader, put_string};
@@ -373,10 +373,6 @@ impl ManifestWriter {
     fn path(&self) -> PathBuf {
         self.directory.join(FILE_NAME)
     }
-}
-
-pub(super) fn read_offset(reader: &mut FieldReader<'_>) -> std::result::Result<Offset, String> {
-    Offset::from_i64(reader.i64("an offset")?).ok_or_else(|| "negative offset".to_owned())
 }
 
 /// Returns the size that `segments` lists for the segment at `base`, or 0 if it is not listed.

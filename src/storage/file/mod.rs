@@ -21,7 +21,7 @@ use std::io::{self, IoSlice};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use super::mmap::ForkDetector;
 use super::{BootId, DirEntry, LockMode, Storage, StorageFile, StorageLock};
@@ -254,7 +254,9 @@ impl Storage for FileStorage {
     fn set_modified(&self, path: &Path, time: Timestamp) -> io::Result<()> {
         let location = self.resolver.resolve(path)?;
         let file = retry_with_eviction(&self.pool, || location.open_writable())?;
-        let time = to_system_time(time).ok_or(io::ErrorKind::InvalidInput)?;
+        let from_epoch = Duration::from_millis(time.0.unsigned_abs());
+        let time = if time.0 < 0 { UNIX_EPOCH.checked_sub(from_epoch) } else { UNIX_EPOCH.checked_add(from_epoch) };
+        let time = time.ok_or(io::ErrorKind::InvalidInput)?;
         file.set_modified(time)
     }
 
@@ -314,12 +316,6 @@ fn inspect_entry(directory: &Location, name: &Path) -> Option<DirEntry> {
             Some(DirEntry { name, len: 0, is_directory: false })
         }
     }
-}
-
-/// Returns `None` if the operating system cannot represent `time`.
-fn to_system_time(time: Timestamp) -> Option<SystemTime> {
-    let from_epoch = Duration::from_millis(time.0.unsigned_abs());
-    if time.0 < 0 { UNIX_EPOCH.checked_sub(from_epoch) } else { UNIX_EPOCH.checked_add(from_epoch) }
 }
 
 struct OpenedFile {

@@ -271,9 +271,11 @@ fn corruption_in_the_only_copy_of_an_uncommitted_record_waits_for_an_acknowledge
         let _uncommitted = replica(&cluster, leader).append(&mut batch).unwrap();
     }
     cluster.run_until("the leader is alone", || cluster.isr("t", 0) == [leader]);
+    cluster.stop(leader);
     corrupt(&cluster, leader, 13);
-    cluster.restart(second);
-    cluster.restart(third);
+    for node in [second, third, leader] {
+        cluster.restart(node);
+    }
     cluster.run_for(10 * SECOND);
     assert_eq!(cluster.isr("t", 0), [leader]);
     assert_eq!(cluster.log(leader).recovery_problems().len(), 1);
