@@ -186,3 +186,25 @@ fn newer_transaction_index_hides_no_later_records() {
         }
     }
 }
+
+#[test]
+fn compaction_does_not_hide_missing_records_that_were_never_synced() {
+    let storage = MemoryStorage::new(1);
+    let log = create(&storage);
+    send(&log, 0..4);
+    roll(&log);
+    send(&log, 4..6);
+    roll(&log);
+    log.close().unwrap();
+    // Without the segment list, recovery cannot tell that these records were synced.
+    Damage::Halve.apply(&storage, "data/t-0/00000000000000000000.log");
+    Damage::Delete.apply(&storage, "data/t-0/segments.taffrail");
+
+    let log = builder(&storage).open().unwrap();
+    let partition = log.partition("t", 0).unwrap();
+    let error = partition.compact_all(SystemClock.now()).unwrap_err();
+    assert!(matches!(&error, Error::Corrupt { offsets, .. } if *offsets == (Offset(2)..Offset(4))), "{error:?}");
+    partition.acknowledge_corruption().unwrap();
+    compact(&log);
+    assert_eq!(wal::offsets(&partition).unwrap(), [0, 1, 4, 5]);
+}
