@@ -30,8 +30,8 @@ pub(super) struct IntegrityCheck<'a> {
     synced_end: Offset,
     /// The offset ranges of the sealed segments that are missing or too short.
     incomplete: Vec<Range<Offset>>,
-    /// The result of [`Manifest::unknown_segments`].
-    unknown_segments: Vec<Offset>,
+    /// The base offsets of the sealed segments that are newer than the manifest, or have another size than it says.
+    unrecorded_segments: Vec<Offset>,
     is_active_segment_missing: bool,
 }
 
@@ -95,7 +95,7 @@ impl<'a> IntegrityCheck<'a> {
             }
         }
         create_missing_segments(dir, files, &incomplete)?;
-        let unknown_segments = manifest.unknown_segments(files, &dir.corruption.findings());
+        let unrecorded_segments = manifest.unrecorded_segments(files, &dir.corruption.findings());
         Ok(Self {
             dir,
             manifest,
@@ -103,7 +103,7 @@ impl<'a> IntegrityCheck<'a> {
             durable_end,
             synced_end,
             incomplete,
-            unknown_segments,
+            unrecorded_segments,
             is_active_segment_missing,
         })
     }
@@ -146,14 +146,15 @@ impl<'a> IntegrityCheck<'a> {
     /// Reports the sealed segments that end too early, among those that the manifest does not describe. Call this
     /// after the segments are verified.
     pub(super) fn check_segment_ends(&self, state: &RecoveryState) -> Result<()> {
-        // Reads accept gaps as soon as compaction is enabled, so they would not notice the loss later.
+        // If the manifest cannot tell which segments are new, a log that has never had a gap can check all of them.
+        // That is needed only if compaction is enabled, because reads of a contiguous log notice a gap themselves.
         let checks_all = !self.manifest.has_contiguous_tail() && !state.has_had_gaps && !state.contiguous;
         let known_ranges = self.dir.corruption.findings().ranges;
         for (segment, next) in state.segments.iter().zip(state.segments.iter().skip(1)) {
             let base = segment.base_offset();
             let end = next.base_offset();
-            let is_unknown = self.unknown_segments.binary_search(&base).is_ok();
-            if !checks_all && !is_unknown {
+            let is_unrecorded = self.unrecorded_segments.binary_search(&base).is_ok();
+            if !checks_all && !is_unrecorded {
                 continue;
             }
             let is_reported =
@@ -163,8 +164,8 @@ impl<'a> IntegrityCheck<'a> {
             }
             let range = missing_range(segment, state.log_start, end)?;
             if !range.offsets.is_empty() {
-                // Without the manifest, an earlier power loss may have dropped these records before they were synced.
-                let was_durable = is_unknown && range.offsets.start < state.holes_possible_from;
+                // A gap that the manifest does not point to may be unsynced records that an earlier power loss dropped.
+                let was_durable = is_unrecorded && range.offsets.start < state.holes_possible_from;
                 self.dir.corruption.add(&CorruptRange { was_durable, ..range });
             }
         }

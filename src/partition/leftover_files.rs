@@ -45,8 +45,8 @@ pub(super) struct DirectoryContents {
     /// Whether `sync-failed.taffrail` exists.
     pub(super) has_failed_sync: bool,
     pub(super) journal_markers: Vec<Marker>,
-    /// The highest base offset of a segment that has a transaction index.
-    pub(super) last_txn_index: Option<Offset>,
+    /// Whether the last segment has a transaction index.
+    pub(super) has_active_txn_index: bool,
 }
 
 /// Removes leftover files, completes any interrupted swap, and returns the remaining files.
@@ -74,12 +74,13 @@ pub(super) fn clean_up_directory(
     }
     let has_flags = entries.iter().any(|entry| entry.name == FLAGS_FILE);
     let has_failed_sync = entries.iter().any(|entry| entry.name == SYNC_FAILED_FILE);
-    let has_segment = |base: &Offset| segment_files.binary_search_by_key(base, |(base, _)| *base).is_ok();
-    let txn_indexes = file_names(&entries).filter_map(|name| parse_base_offset(name, ".txnindex"));
-    let last_txn_index = txn_indexes.filter(has_segment).max();
+    let has_active_txn_index = match segment_files.last() {
+        Some(&(base, _)) => file_names(&entries).any(|name| parse_base_offset(name, ".txnindex") == Some(base)),
+        None => false,
+    };
     Ok(DirectoryContents {
         segment_files,
-        last_txn_index,
+        has_active_txn_index,
         has_flags,
         has_failed_sync,
         journal_markers: Marker::find(&dir.path, &entries),

@@ -121,7 +121,7 @@ impl Manifest {
         self.segments.last().map(|(base, _)| *base)
     }
 
-    /// Returns whether [`Self::unknown_segments`] covers the segments that were sealed after the file was written.
+    /// Returns whether [`Self::unrecorded_segments`] covers the segments that were sealed after the file was written.
     pub(super) const fn has_contiguous_tail(&self) -> bool {
         self.has_contiguous_tail
     }
@@ -130,19 +130,19 @@ impl Manifest {
     /// size than it says. Compaction has not produced these files, so each must end at the base offset of the next one.
     ///
     /// A segment in `findings` may have changed because it was restored, and is left out.
-    pub(super) fn unknown_segments(&self, files: &[(Offset, u64)], findings: &Findings) -> Vec<Offset> {
+    pub(super) fn unrecorded_segments(&self, files: &[(Offset, u64)], findings: &Findings) -> Vec<Offset> {
         let Some((_active, sealed)) = files.split_last() else { return Vec::new() };
-        let mut unknown = Vec::new();
+        let mut unrecorded = Vec::new();
         for &(base, len) in sealed {
             let is_newer = self.has_contiguous_tail && self.active_base_offset().is_some_and(|active| base >= active);
             let recorded_size = size_of_segment(&self.segments, base);
             let has_other_size = recorded_size > MERGED_SEGMENT_SIZE && recorded_size != len;
             let was_corrupt = findings.ranges.iter().any(|range| range.segment() == Some(base));
             if is_newer || (has_other_size && !was_corrupt) {
-                unknown.push(base);
+                unrecorded.push(base);
             }
         }
-        unknown
+        unrecorded
     }
 
     /// Returns the offset ranges of the sealed segments that are absent from `files` or too short. Considers only the

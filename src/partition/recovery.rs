@@ -111,7 +111,7 @@ impl LogLoader<'_> {
             has_flags,
             has_failed_sync,
             journal_markers,
-            last_txn_index,
+            has_active_txn_index,
         } = self.prepare_directory()?;
         let has_lost_journal = self.has_lost_journal(&journal_markers)?;
         let mut checkpoints = self.dir.read_checkpoints()?;
@@ -144,7 +144,7 @@ impl LogLoader<'_> {
         }
 
         integrity.prepare(&mut state)?;
-        let verified_from = self.verify_segments(&mut state, last_txn_index)?;
+        let verified_from = self.verify_segments(&mut state, has_active_txn_index)?;
         integrity.check_segment_ends(&state)?;
         if self.has_fatal_data_loss(&state) {
             return Err(self.data_loss_error(&state));
@@ -480,7 +480,7 @@ impl LogLoader<'_> {
     }
 
     /// Verifies the part of the log that needs it. Returns the position from which the log may be unsynced.
-    fn verify_segments(&self, state: &mut RecoveryState, last_txn_index: Option<Offset>) -> Result<LogPosition> {
+    fn verify_segments(&self, state: &mut RecoveryState, has_active_txn_index: bool) -> Result<LogPosition> {
         let last = state.segments.len() - 1;
         let epochs_are_unknown = state.epochs.entries().is_empty() && state.rebuild_epochs;
         if state.report.clean_shutdown && !epochs_are_unknown && state.replay_from.is_none() {
@@ -488,11 +488,10 @@ impl LogLoader<'_> {
             // on close.
             let is_recorded = state.durable_end > Offset::ZERO;
             let active = &state.segments[last];
-            let has_txn_index = last_txn_index == Some(active.base_offset());
             if let Some(end) = active.clean_end_offset()?
                 && end >= state.recovery_point
                 && (!is_recorded || end == state.durable_end)
-                && !(has_txn_index && has_abort_from(active, end)?)
+                && (!has_active_txn_index || txn_index_ends_before(active, end)?)
             {
                 state.end = end;
                 self.rebuild_producers(state, end)?;
@@ -801,13 +800,15 @@ impl LogLoader<'_> {
     }
 }
 
-/// Returns whether the segment's transaction index has an abort marker at or after `end`. If the log ends there, the
-/// index is newer than the segment, and would hide the records that get those offsets next.
-fn has_abort_from(segment: &Segment, end: Offset) -> Result<bool> {
-    match segment.reader().txn_index() {
-        Ok(index) => Ok(index.last().is_some_and(|aborted| aborted.last_offset >= end)),
+/// Returns whether all abort markers in the segment's transaction index are below `end`, the log end offset. Otherwise
+/// the index is newer than the segment, and would hide the records that get those offsets next.
+fn txn_index_ends_before(segment: &Segment, end: Offset) -> Result<bool> {
+    let index = match segment.reader().txn_index() {
+        Ok(index) => index,
         // Recovery rebuilds a corrupt index when it loads the producer state.
-        Err(Error::CorruptFile { .. }) => Ok(false),
-        Err(error) => Err(error),
-    }
+        Err(Error::CorruptFile { .. }) => return Ok(true),
+        Err(error) => return Err(error),
+    };
+    let Some(last) = index.last() else { return Ok(true) };
+    Ok(last.last_offset < end)
 }

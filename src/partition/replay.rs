@@ -139,7 +139,8 @@ impl RecoveryState {
             start_position,
             holes_possible_from: self.holes_possible_from,
             synced_offset: if is_last && self.synced_end > self.log_start { self.synced_end } else { Offset::ZERO },
-            // Only its predecessor can show that the base offset of the last unsynced batch is corrupt.
+            // The checksum does not cover a base offset. In the last unsynced batch, a corrupt one looks like a gap, so
+            // the active segment may have gaps only if the log has had one before.
             contiguous: self.contiguous || (is_last && !self.has_had_gaps),
             next_base_offset,
         };

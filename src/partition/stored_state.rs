@@ -73,7 +73,7 @@ pub(super) struct StoredState {
     /// Whether the log is known to have no offset gaps between batches.
     pub(super) contiguous: bool,
     /// The base offsets of the sealed segments that must not end in an offset gap, even if the log is not contiguous.
-    pub(super) unknown_segments: Vec<Offset>,
+    pub(super) unrecorded_segments: Vec<Offset>,
     pub(super) topic_id: Option<TopicId>,
     pub(super) epochs: LeaderEpochCache,
     /// The corruption and data loss that were recorded earlier and are still unresolved.
@@ -141,7 +141,7 @@ impl StoredState {
         let mut state = Self {
             segments: BTreeMap::new(),
             contiguous,
-            unknown_segments: Vec::new(),
+            unrecorded_segments: Vec::new(),
             merges,
             // A broker syncs its indexes.
             boot_start: if is_imported { Offset::ZERO } else { boot_start.unwrap_or(Offset::MAX) },
@@ -157,7 +157,7 @@ impl StoredState {
             problems,
         };
         if state.merges.is_empty() {
-            state.unknown_segments = manifest.unknown_segments(&logs, &state.findings);
+            state.unrecorded_segments = manifest.unrecorded_segments(&logs, &state.findings);
         }
         state.list_segments(&entries, &manifest);
         state.check_snapshots(storage, path, &entries)?;

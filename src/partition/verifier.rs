@@ -125,7 +125,7 @@ impl<'a> Scan<'a> {
             let path = verifier.path.join(format!("{:020}.log", base.0));
             scan.next_offset = base;
             let valid_bytes = scan.scan_segment(&path, is_incomplete, &bounds, on_bytes)?;
-            let must_reach_next = is_incomplete || state.unknown_segments.contains(&base);
+            let must_reach_next = is_incomplete || state.unrecorded_segments.contains(&base);
             if let Some(end) = scan.missing_end(must_reach_next, &bounds) {
                 scan.report_unreadable(ProblemKind::Records, &path, valid_bytes, end, Corruption::Missing.to_string());
             }

@@ -498,8 +498,8 @@ impl Writer {
     /// Rolls like [`Self::roll`] and returns `true`, unless the active segment must be synced first. In that case
     /// returns `false`, and the caller must call [`Flusher::sync_for_roll`](super::flusher::Flusher) and try again.
     pub(super) fn try_roll(&mut self, base: Offset) -> Result<bool> {
-        // Appends notice a removed file only after a delay, and nothing would notice it once it is sealed.
-        self.log.active_mut().check_exists()?;
+        // Fail if the file was removed. Appends notice that only after a delay, and never once the segment is sealed.
+        self.log.active().modified()?;
         if self.active_size() == 0 || self.roll_state == RollState::Synced || !self.roll_requires_sync() {
             self.roll(base)?;
             return Ok(true);

@@ -252,15 +252,6 @@ impl Segment {
         Ok(())
     }
 
-    /// Returns an error if another program has removed the `.log` file.
-    pub(crate) fn check_exists(&self) -> Result<()> {
-        let path = self.reader.path();
-        match self.reader.log.files.storage().modified(&path) {
-            Ok(_) => Ok(()),
-            Err(error) => Err(Error::io("look for", path, error)),
-        }
-    }
-
     /// Creates a `.cleaned` segment to hold the output of compaction. Dropping it deletes its files.
     ///
     /// As in Kafka's `LogCleaner`, [`Self::rename_to_swap`] marks it as complete. [`Self::install_log`] and

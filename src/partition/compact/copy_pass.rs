@@ -130,12 +130,12 @@ impl CopyPass {
             self.group = Some(group);
             return Ok(CopyStatus::InProgress { bytes: skipped_bytes });
         }
-        let batches =
-            source.read_batches_at(group.position, io_buffer_size, group.next_offset, plan.read_bounds(next_base))?;
+        let bounds = plan.read_bounds(next_base);
+        let batches = source.read_batches_at(group.position, io_buffer_size, group.next_offset, bounds)?;
         let mut bytes = skipped_bytes + batches.size_bytes() as u64;
         if batches.is_empty() {
-            // Records that were lost before they were synced must not come to look like records that were compacted.
-            source.check_complete(source.base_offset(), &plan.read_bounds(next_base))?;
+            // Fail if the segment has lost unsynced records. In the output, they would look like compacted ones.
+            source.check_complete(source.base_offset(), &bounds)?;
             group.index += 1;
             group.position = 0;
             group.next_offset = next_base.unwrap_or(group.next_offset);

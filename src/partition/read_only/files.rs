@@ -65,7 +65,7 @@ pub(crate) struct PartitionFiles {
     /// The offset ranges of the segments that are known to be missing or too short.
     pub(super) missing: Vec<Range<Offset>>,
     /// The base offsets of the sealed segments that must not end in an offset gap, even if the log has other gaps.
-    pub(super) unknown_segments: Vec<Offset>,
+    pub(super) unrecorded_segments: Vec<Offset>,
     /// The error for a loss that the writer has recorded, and that has been neither repaired nor acknowledged.
     pub(super) loss: Option<Error>,
     /// The offsets of the producer snapshots, in ascending order.
@@ -201,7 +201,7 @@ impl PartitionFiles {
                 && matches!(reason, Corruption::UnexpectedBaseOffset { found, .. } if found == required_end.to_i64());
             let is_known_missing =
                 self.missing.iter().any(|missing| missing.start < required_end && next < missing.end);
-            let must_reach_next = is_known_missing || self.unknown_segments.contains(&base_offset);
+            let must_reach_next = is_known_missing || self.unrecorded_segments.contains(&base_offset);
             let may_end_early = self.flags.has_gaps && next_segment.is_some() && !must_reach_next;
             let is_gap = may_end_early && (reason == Corruption::Missing || is_replaced);
             let is_complete = next >= required_end

@@ -188,14 +188,14 @@ impl PartitionSource {
         let mut missing = manifest.incomplete_segments(&sizes, checkpointed_start..durable_end);
         let findings = read_findings(storage, &directory)?;
         findings.check_complete()?;
-        let mut unknown_segments = Vec::new();
+        let mut unrecorded_segments = Vec::new();
         if merges.is_empty() {
-            unknown_segments = manifest.unknown_segments(&sizes, &findings);
+            unrecorded_segments = manifest.unrecorded_segments(&sizes, &findings);
         }
-        if !unknown_segments.is_empty() {
+        if !unrecorded_segments.is_empty() {
             // The writer may have compacted these segments after the manifest was read. It has then changed that first.
-            let still_unknown = Manifest::read(storage, &directory)?.unknown_segments(&sizes, &findings);
-            unknown_segments.retain(|base| still_unknown.contains(base));
+            let still_unrecorded = Manifest::read(storage, &directory)?.unrecorded_segments(&sizes, &findings);
+            unrecorded_segments.retain(|base| still_unrecorded.contains(base));
         }
         let loss =
             findings.describe_loss().map(|reason| Error::UnacknowledgedLoss { partition: self.name.clone(), reason });
@@ -231,7 +231,7 @@ impl PartitionSource {
             durable_end,
             high_watermark,
             missing,
-            unknown_segments,
+            unrecorded_segments,
             loss,
             flags,
             is_imported: !has_flags,

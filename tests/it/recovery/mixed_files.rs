@@ -3,7 +3,6 @@
 
 use std::ops::Range;
 
-use taffrail::clock::{Clock, SystemClock};
 use taffrail::config::{CleanupPolicy, CorruptionPolicy};
 use taffrail::storage::MemoryStorage;
 use taffrail::types::IsolationLevel;
@@ -39,7 +38,7 @@ fn roll(log: &Log) {
 }
 
 fn compact(log: &Log) {
-    log.partition("t", 0).unwrap().compact_all(SystemClock.now()).unwrap();
+    log.partition("t", 0).unwrap().compact_all(wal::far_future()).unwrap();
 }
 
 /// Checks that every way to read the log reports the loss of `lost`, before and after the log is opened.
@@ -202,7 +201,7 @@ fn compaction_does_not_hide_missing_records_that_were_never_synced() {
 
     let log = builder(&storage).open().unwrap();
     let partition = log.partition("t", 0).unwrap();
-    let error = partition.compact_all(SystemClock.now()).unwrap_err();
+    let error = partition.compact_all(wal::far_future()).unwrap_err();
     assert!(matches!(&error, Error::Corrupt { offsets, .. } if *offsets == (Offset(2)..Offset(4))), "{error:?}");
     partition.acknowledge_corruption().unwrap();
     compact(&log);
