@@ -1181,7 +1181,6 @@ impl Writer {
         self.flush_flags()?;
         self.producers.sync_snapshots()?;
         let is_synced = self.flush.synced_offset() >= end
-            && !self.log.active_mut().has_rolled_back()
             && self.log.unsynced_sealed().is_empty()
             && self.log.unsynced_directory_version().is_none();
         // A log can have thousands of idle partitions, so skip the fsync if nothing changed.

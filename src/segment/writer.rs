@@ -1,7 +1,7 @@
 //! The write side of a segment.
 //!
 //! An append writes the batches in one call, adds any index entries (see `indexer.rs`), and then publishes the new
-//! size. A failed write is rolled back to the published size before the error is returned.
+//! size. A failed write is durably rolled back to the published size before the error is returned.
 //!
 //! ```text
 //!  .log   | batches ............... | zeros ...... |
@@ -89,8 +89,6 @@ pub struct Segment {
     active_indexes: Option<ActiveIndexes>,
     /// Set by a truncation, which may remove the final time index entry. `seal` must then add that entry again.
     was_truncated: bool,
-    /// Whether a failed write has been rolled back. Its bytes can reappear after a power loss until the next sync.
-    has_rolled_back: bool,
     txn_writer: TxnIndexWriter,
 }
 
@@ -216,11 +214,6 @@ impl Segment {
         Ok(())
     }
 
-    /// Returns whether a failed write has ever been rolled back, which changes the file without adding a batch.
-    pub(crate) const fn has_rolled_back(&self) -> bool {
-        self.has_rolled_back
-    }
-
     /// Syncs the `.log` file and the transaction index to disk.
     ///
     /// A newly created segment survives a power loss only after [`Storage::sync_directory`] has also been called.
@@ -306,7 +299,6 @@ impl Segment {
             file_len,
             active_indexes: None,
             was_truncated: false,
-            has_rolled_back: false,
             txn_writer: TxnIndexWriter::default(),
         }
     }
@@ -332,7 +324,6 @@ impl Segment {
 
     /// Restores the file after a failed write of `size` bytes, and returns the error to report.
     fn roll_back_write(&mut self, position: u64, size: u64, error: io::Error) -> Error {
-        self.has_rolled_back = true;
         let rollback = self.erase_partial_write(position, size);
         let error = self.files().io_error("write", FileKind::Log, error);
         match rollback {
@@ -341,15 +332,20 @@ impl Segment {
         }
     }
 
-    /// Removes whatever a failed write of `size` bytes at `position` left in the file.
+    /// Durably removes whatever a failed write of `size` bytes at `position` left in the file.
+    ///
+    /// The next append reuses the offsets. Without the sync, a power loss could bring back a batch of the failed write,
+    /// with a valid checksum, in place of the one that was acknowledged at its offsets.
     fn erase_partial_write(&self, position: u64, size: u64) -> io::Result<()> {
         if self.file_len <= position {
-            return self.truncate_file(position);
+            self.truncate_file(position)?;
+        } else {
+            // The write started in preallocated space, which must hold zeros again.
+            let zeros_end = self.file_len.min(position + size);
+            self.reader.log.write_zeros(position..zeros_end)?;
+            self.truncate_file(self.file_len)?;
         }
-        // The write started in preallocated space, which must hold zeros again.
-        let zeros_end = self.file_len.min(position + size);
-        self.reader.log.write_zeros(position..zeros_end)?;
-        self.truncate_file(self.file_len)
+        self.reader.log.file().sync()
     }
 
     fn truncate_file(&self, len: u64) -> io::Result<()> {

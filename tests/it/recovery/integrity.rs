@@ -13,7 +13,7 @@ use taffrail::config::{CleanupPolicy, CorruptionPolicy, Durability, Retention};
 use taffrail::partition::TruncateMode;
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
 use taffrail::verify::{RepairMode, Verifier};
-use taffrail::{Error, Log, Offset, Partition, PartitionConfig, ReadOptions, Record, TopicConfig};
+use taffrail::{BatchBuilder, Error, Log, Offset, Partition, PartitionConfig, ReadOptions, Record, TopicConfig};
 
 use crate::support::damage::{Damage, assert_verifies, files_in};
 use crate::support::wal;
@@ -228,6 +228,31 @@ fn failed_append_does_not_reappear_after_a_clean_shutdown() {
     log.close().unwrap();
     for seed in 0..20 {
         assert!(storage.crash(seed).contents(segment_path(0)).unwrap().is_empty(), "seed {seed}");
+    }
+}
+
+#[test]
+fn failed_append_does_not_replace_the_next_one_after_a_power_loss() {
+    const FAILED_VALUE: &[u8] = b"never acknowledged";
+    let storage = MemoryStorage::new(1);
+    let log = open(&storage, CorruptionPolicy::Offline);
+    log.create_topic("t", TopicConfig::new().durability(Durability::Os)).unwrap();
+    let partition = log.partition("t", 0).unwrap();
+    let mut failed_batch = BatchBuilder::new();
+    failed_batch.push(&Record::new(FAILED_VALUE)).unwrap();
+    failed_batch.push(&Record::new("not written")).unwrap();
+    let written_bytes = failed_batch.encode().unwrap().len() as u64 - 1;
+    storage.fail_when(move |operation| {
+        let is_append = operation.kind == OperationKind::Write && operation.path.ends_with(segment_path(0));
+        is_append.then_some(Fault::ShortWrite(written_bytes))
+    });
+    partition.append(&mut failed_batch).unwrap_err();
+    storage.clear_faults();
+    partition.append(&mut wal::batch(1, "v")).unwrap().wait().unwrap();
+    for seed in 0..50 {
+        let contents = storage.crash(seed).contents(segment_path(0)).unwrap_or_default();
+        let has_failed_value = contents.windows(FAILED_VALUE.len()).any(|bytes| bytes == FAILED_VALUE);
+        assert!(!has_failed_value, "seed {seed}");
     }
 }
 
