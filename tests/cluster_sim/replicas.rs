@@ -62,6 +62,10 @@ pub(crate) struct PartitionModel {
     pub(crate) applied_epochs: BTreeMap<u32, u32>,
     /// The damage that each replica has suffered since it was last opened on a working disk, by node id.
     pub(crate) damage_since_open: Damaged,
+    /// Whether the partition was ever offline with only damaged replicas to elect. A replica may rejoin the ISR while it
+    /// is being repaired. If it is then the last candidate, the controller cannot rule out a loss and reports one. The
+    /// committed log must survive all the same.
+    pub(crate) may_report_loss: bool,
     /// Each state that any node has seen, by partition epoch.
     states: BTreeMap<u32, PartitionState>,
     leaders: BTreeMap<LeaderEpoch, Option<NodeId>>,
@@ -70,7 +74,7 @@ pub(crate) struct PartitionModel {
 impl PartitionModel {
     pub(crate) fn new(id: PartitionId, plan: Plan) -> Self {
         let (log, replicas, applied_epochs, damage_since_open, states, leaders) = Default::default();
-        Self { id, plan, log, replicas, applied_epochs, damage_since_open, states, leaders }
+        Self { id, plan, log, replicas, applied_epochs, damage_since_open, may_report_loss: false, states, leaders }
     }
 
     /// Returns the latest state that any node has seen.
@@ -204,9 +208,22 @@ impl PartitionModel {
         }
     }
 
+    /// Returns `true` if the partition is offline, and each of its eligible leaders has lost data.
+    fn has_only_damaged_candidates(&self, damaged: &Damaged) -> bool {
+        let Some(state) = self.states.values().next_back() else { return false };
+        if state.leader.is_some() || state.eligible_leaders.is_empty() {
+            return false;
+        }
+        // Replicas that left a smaller ISR are candidates too, unless one replica suffices for a commit.
+        self.plan.min_isr_of(self.id.0) == 1 && self.electable().all(|node| damaged.contains_key(&node))
+    }
+
     /// Checks the replicas that have changed.
     pub(crate) fn check(&mut self, history: &mut History, damaged: &Damaged) {
         let id = self.id;
+        if self.has_only_damaged_candidates(damaged) {
+            self.may_report_loss = true;
+        }
         for node in self.plan.nodes() {
             // A replica that is still catching up starts over if the leader may have removed tombstones meanwhile.
             let may_start_over = self.plan.is_compacted(id.0) && self.electable().all(|other| other != node);

@@ -175,7 +175,9 @@ fn check_partitions(world: &World) {
     for loss in world.cluster.log(0).describe_cluster().unwrap().possible_loss {
         let name = loss.partition;
         let epoch = loss.leader_epoch;
-        let is_protected = world.plan.partitions().any(|(topic, _)| topic == name.topic);
+        let is_protected = model.partitions.iter().any(|(&(topic, index), partition)| {
+            topic == name.topic && index == name.partition && !partition.may_report_loss
+        });
         assert!(!is_protected, "{name} reports a possible loss in epoch {epoch}");
     }
 }

@@ -57,6 +57,8 @@ pub(super) struct PartitionModel {
     pub(super) log_start_offset: u64,
     /// The highest offset below which deletion was explicitly requested.
     pub(super) requested_start_offset: u64,
+    /// The number of records that had been sent to any partition at the latest request to delete records.
+    pub(super) sent_before_deletion: u64,
     /// The configs in effect when an I/O failure poisoned the partition. Reopening the partition may complete a
     /// deletion that began under these configs.
     pub(super) configs_when_poisoned: Vec<TopicConfig>,

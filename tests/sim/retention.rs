@@ -88,8 +88,7 @@ impl World {
             }
             Err(error) => self.assert_error_allowed(&error, "failed to delete records"),
         }
-        let model = self.model.partition(partition_id);
-        model.requested_start_offset = model.requested_start_offset.max(target);
+        self.model.request_deletion(partition_id, target);
     }
 
     fn advance_log_start_offset(&mut self, name: &str, partition_id: PartitionId, partition: &Partition) {
@@ -111,7 +110,6 @@ impl World {
             }
             Err(error) => self.assert_error_allowed(&error, "failed to advance the log start offset"),
         }
-        let model = self.model.partition(partition_id);
-        model.requested_start_offset = model.requested_start_offset.max(target);
+        self.model.request_deletion(partition_id, target);
     }
 }

@@ -131,6 +131,20 @@ impl Model {
         self.power_loss_serials.get(&partition_id).is_some_and(|serial_limit| serial < *serial_limit)
     }
 
+    /// Notes a request to delete the records of a partition below `offset`.
+    pub(super) fn request_deletion(&mut self, partition_id: PartitionId, offset: u64) {
+        let sent_count = self.sent.len() as u64;
+        let partition = self.partition(partition_id);
+        partition.requested_start_offset = partition.requested_start_offset.max(offset);
+        partition.sent_before_deletion = sent_count;
+    }
+
+    /// Returns whether the record was sent before a request to delete records. Unlike retention, such a request can
+    /// remove the records of an open transaction.
+    fn was_exposed_to_deletion(&self, partition_id: PartitionId, serial: u64) -> bool {
+        self.partitions.get(&partition_id).is_some_and(|partition| serial < partition.sent_before_deletion)
+    }
+
     /// Returns whether the record is transactional and a power loss may have dropped its marker.
     pub(super) fn may_have_lost_marker(&self, partition_id: PartitionId, serial: u64) -> bool {
         let sent = &self.sent[usize::try_from(serial).unwrap()];
@@ -159,7 +173,7 @@ impl Model {
     }
 
     /// Asserts that a full read of the partition found every record of every committed transaction, except for records
-    /// that retention, compaction or a power loss may have removed.
+    /// that retention, deletion, compaction or a power loss may have removed.
     pub(super) fn check_transactions_complete(&self, partition_id: PartitionId) {
         let start = self.partitions.get(&partition_id).map_or(0, |partition| partition.log_start_offset);
         for (txn_index, transaction) in self.transactions.iter().enumerate() {
@@ -171,7 +185,8 @@ impl Model {
             for serial in &transaction.records {
                 let sent = &self.sent[usize::try_from(*serial).unwrap()];
                 let is_expected = (sent.topic, sent.partition) == partition_id
-                    && !self.was_exposed_to_power_loss(partition_id, *serial);
+                    && !self.was_exposed_to_power_loss(partition_id, *serial)
+                    && !self.was_exposed_to_deletion(partition_id, *serial);
                 let is_compacted = self.is_compacted(partition_id.0);
                 let is_valid = sent.offset.is_some() || is_compacted || !is_expected;
                 assert!(is_valid, "committed transaction {txn_index} is missing record {serial}: {transaction:?}");
