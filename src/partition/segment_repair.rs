@@ -32,6 +32,8 @@ pub(crate) struct SegmentRepair {
     unreadable_end: Offset,
     /// Whether the copy so far has an offset gap before any of its batches.
     has_gaps: bool,
+    /// Whether the copy has batches from another replica.
+    is_patched: bool,
     /// Whether the original's transaction index is missing or corrupt, and must be rebuilt after the repair.
     lost_txn_index: bool,
     /// The number of truncations and reopens when the repair started. A later truncation or reopen invalidates the
@@ -111,6 +113,7 @@ impl SegmentRepair {
             remaining: base..end,
             unreadable_end: base,
             has_gaps: false,
+            is_patched: false,
             lost_txn_index: aborted.is_none(),
             rewind_count: writer.rewind_count(),
         }))
@@ -154,6 +157,7 @@ impl SegmentRepair {
     pub(crate) fn fill(&mut self, patch: &Patch) -> Result<()> {
         self.write(&patch.headers, &patch.records)?;
         self.skip_to(patch.next_offset);
+        self.is_patched = true;
         Ok(())
     }
 
@@ -185,6 +189,11 @@ impl SegmentRepair {
             inner.dir.corruption.with_state(|state| state.findings.require_replay(base));
         }
         inner.dir.save_findings()?;
+        if self.is_patched {
+            // The other replica may have records that this one had removed. Compaction must see them again, or it would
+            // keep them and remove their tombstones.
+            writer.mark_dirty_from(base)?;
+        }
         writer.replace_segments(std::slice::from_ref(&self.original), &copies, has_gaps)?;
         forget_segment(&self.partition, base)
     }

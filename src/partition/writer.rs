@@ -1116,6 +1116,11 @@ impl Writer {
         Ok(())
     }
 
+    /// Durably makes compaction treat the segment at `base` and all later ones as not yet compacted.
+    pub(super) fn mark_dirty_from(&mut self, base: Offset) -> Result<()> {
+        self.metadata.truncate_cleaner_checkpoint(&self.published.view(), base)
+    }
+
     /// Durably records that the partition has user metadata. That file must be durable already.
     pub(super) fn record_user_metadata(&mut self) -> Result<()> {
         self.metadata.update_flags(PartitionFlags { has_user_metadata: true, ..self.metadata.flags() })

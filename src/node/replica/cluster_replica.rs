@@ -441,6 +441,13 @@ impl ClusterReplica {
         assignment.state.isr.contains(&node) || assignment.state.eligible_leaders.contains(&node)
     }
 
+    /// Returns `true` if the partition has a leader, on any node.
+    pub(crate) fn has_leader(&self) -> bool {
+        let state = self.state.lock();
+        let Some(assignment) = &state.assignment else { return false };
+        assignment.state.leader.is_some()
+    }
+
     /// Marks the replica as failed, so that it leaves the ISR. [`Self::recover`] then discards the log, which is
     /// fetched from the leader again.
     pub(crate) fn copy_log_again(&self) {

@@ -159,7 +159,8 @@ impl Repairer {
     ///
     /// A compacted log is treated differently. If a source is intact and has all committed records, this starts to copy
     /// the whole log again and returns `NotFound`. A range from any other source is a last resort. It is used only
-    /// after every replica that has all committed records has responded.
+    /// after every replica that has all committed records has responded, and not while an intact source awaits an
+    /// election.
     async fn search(&mut self, replica: &ClusterReplica, base: Offset, wanted: &WantedRange) -> Search {
         let Some(sources) = replica.repair_sources() else { return Search::NotFound };
         let (topic_id, partition) = replica.id();
@@ -193,6 +194,8 @@ impl Repairer {
                             replica.copy_log_again();
                             return Search::NotFound;
                         }
+                        // The election may show that this source has all committed records.
+                        Some(_) if is_intact && !replica.has_leader() => return Search::NotFound,
                         Some(patch) => {
                             last_resort.get_or_insert(patch);
                         }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use taffrail::config::{CleanupPolicy, Durability, Retention};
 use taffrail::consumer::StartOffset;
 use taffrail::storage::Storage;
-use taffrail::{BatchBuilder, Error, Offset, Partition, Record, Timestamp, TopicConfig};
+use taffrail::{BatchBuilder, Error, Offset, Partition, ReadOptions, Record, Timestamp, TopicConfig};
 
 use crate::support::cluster::TestCluster;
 use crate::support::damage::{Damage, files_in};
@@ -361,17 +361,93 @@ fn compaction_starts_a_repair_and_then_resumes() {
     assert_repaired(&cluster);
 }
 
-#[test]
-fn repair_does_not_revive_a_key_whose_tombstone_the_other_replicas_have_removed() {
-    let (cluster, [leader, follower, other]) =
-        start(topic().cleanup_policy(CleanupPolicy::Compact).delete_retention(SECOND));
+/// Deletes the key `00` in a compacted topic, and seals the segment that holds the tombstone on each node.
+fn start_with_deleted_key() -> (TestCluster, [u32; 3]) {
+    let (cluster, nodes) = start(topic().cleanup_policy(CleanupPolicy::Compact).delete_retention(SECOND));
     let producer = cluster.log(0).producer().open().unwrap();
     producer.send("t", Record::tombstone("00").timestamp(Timestamp(20))).unwrap().wait().unwrap();
-    for node in [leader, follower, other] {
+    for node in nodes {
         replica(&cluster, node).roll().unwrap();
         replica(&cluster, node).sync().unwrap();
     }
     producer.send("t", Record::new("12").key("12").timestamp(Timestamp(21))).unwrap().wait().unwrap();
+    drop(producer);
+    (cluster, nodes)
+}
+
+/// Adds a record, waits until tombstones from the previous round have expired, and compacts a node's whole replica.
+fn compact_later(cluster: &TestCluster, node: u32) {
+    let producer = cluster.log(0).producer().open().unwrap();
+    producer.send("t", Record::new("more").key("more").timestamp(Timestamp(22))).unwrap().wait().unwrap();
+    cluster.run_for(2 * SECOND);
+    replica(cluster, node).roll().unwrap();
+    cluster.log(node).compact("t", 0).unwrap();
+}
+
+/// Returns whether a reader of a node's replica ends up with a value for the key of [`start_with_deleted_key`].
+fn is_key_revived(cluster: &TestCluster, node: u32) -> bool {
+    let replica = replica(cluster, node);
+    let mut has_value = false;
+    let mut next = Offset::ZERO;
+    while next < replica.high_watermark() {
+        let data = replica.try_read(next, ReadOptions::new()).unwrap();
+        for record in data.records().filter(|record| record.key() == Some(b"00")) {
+            has_value = record.value().is_some();
+        }
+        next = data.next_offset();
+    }
+    has_value
+}
+
+#[test]
+fn range_from_an_uncompacted_replica_is_compacted_again() {
+    let (cluster, [leader, follower, other]) = start_with_deleted_key();
+    compact_later(&cluster, follower);
+    // No replica is intact, so the follower cannot copy a whole log.
+    for node in [leader, follower, other] {
+        corrupt(&cluster, node, 9);
+        assert_eq!(replica(&cluster, node).verify().unwrap().len(), 1);
+    }
+    // With a corrupt length, the range includes the gap that the deleted record has left before this batch.
+    Damage::Flip(11).apply(&cluster.storage(follower), segment_path(0));
+    assert_eq!(replica(&cluster, follower).verify().unwrap().len(), 2);
+    cluster.run_for(2 * SECOND);
+    replica(&cluster, follower).acknowledge_corruption().unwrap();
+    cluster.run_for(2 * SECOND);
+    compact_later(&cluster, follower);
+    compact_later(&cluster, follower);
+    assert!(!is_key_revived(&cluster, follower));
+}
+
+#[test]
+fn compacted_replica_waits_for_an_election_before_it_copies_a_range() {
+    let (cluster, [leader, follower, other]) = start_with_deleted_key();
+    // The second round removes the tombstone. The other replicas still have the record that it deleted.
+    compact_later(&cluster, follower);
+    compact_later(&cluster, follower);
+    cluster.stop(follower);
+    Damage::Delete.apply(&cluster.storage(follower), segment_path(0));
+    cluster.run_for(SECOND);
+    cluster.kill(leader);
+    cluster.kill(other);
+    cluster.run_for(30 * SECOND);
+    // Both nodes return untrusted, so neither is an eligible leader. The election needs the logs of both.
+    cluster.restart(other);
+    cluster.run_for(SECOND);
+    cluster.stop(other);
+    cluster.restart(leader);
+    cluster.restart(follower);
+    cluster.run_for(30 * SECOND);
+    cluster.restart(other);
+    cluster.run_until("all replicas are in sync", || cluster.isr("t", 0) == [1, 2, 3]);
+    compact_later(&cluster, follower);
+    compact_later(&cluster, follower);
+    assert!(!is_key_revived(&cluster, follower));
+}
+
+#[test]
+fn repair_does_not_revive_a_key_whose_tombstone_the_other_replicas_have_removed() {
+    let (cluster, [leader, follower, other]) = start_with_deleted_key();
     for node in [leader, other, leader, other] {
         cluster.run_for(SECOND);
         cluster.log(node).compact("t", 0).unwrap();
