@@ -292,23 +292,24 @@ impl LogDir {
     }
 
     /// Returns `true` if a partition directory has only empty files, temporary files and indexes.
-    pub(super) fn is_unused_partition(&self, name: &TopicPartition) -> bool {
+    pub(super) fn is_unused_partition(&self, name: &TopicPartition) -> Result<bool> {
         self.has_only_files(name, &[".tmp", ".index", ".timeindex"])
     }
 
     /// Returns `true` if a partition directory has only what an interrupted creation can leave. After a power loss, that
     /// is any subset of the first files, in any state.
-    pub(super) fn is_unfinished_partition(&self, name: &TopicPartition) -> bool {
+    pub(super) fn is_unfinished_partition(&self, name: &TopicPartition) -> Result<bool> {
         self.has_only_files(name, &[".tmp", ".index", ".timeindex", FLAGS_FILE, partition_metadata::NAME])
     }
 
     /// Returns `true` if each of a partition's own files is empty or has one of the `suffixes`.
-    fn has_only_files(&self, name: &TopicPartition, suffixes: &[&str]) -> bool {
+    fn has_only_files(&self, name: &TopicPartition, suffixes: &[&str]) -> Result<bool> {
         let is_unused = |entry: &DirEntry| {
             !is_own_file(entry) || entry.len == 0 || suffixes.iter().any(|suffix| entry.name.ends_with(suffix))
         };
-        let Ok(entries) = self.storage.list(&self.path(&name.to_string())) else { return false };
-        entries.iter().all(is_unused)
+        let path = self.path(&name.to_string());
+        let entries = self.storage.list(&path).map_err(|error| Error::io("list", &path, error))?;
+        Ok(entries.iter().all(is_unused))
     }
 
     /// Reads the topic id from a partition's `partition.metadata`, if there is a valid one.

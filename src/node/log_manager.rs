@@ -307,17 +307,22 @@ impl LogManager {
                     self.checkpoints.remove(&name);
                     strays.push((name, id));
                 }
-                // The replica was moved away after an attempt to create it had failed.
                 Ok(None)
                     if let Some(topic) = image.topic(&name.topic)
-                        && is_stray(topic.id, &name)
-                        && self.log_dir.is_unfinished_partition(&name) =>
+                        && is_stray(topic.id, &name) =>
                 {
-                    strays.push((name, topic.id));
+                    match self.log_dir.is_unfinished_partition(&name) {
+                        // The replica was moved away after an attempt to create it had failed.
+                        Ok(true) => strays.push((name, topic.id)),
+                        Ok(false) => {
+                            let resolved = self.resolve_unknown_topic_id(image, &name, /* assigned */ None);
+                            keep_first_error(&mut result, resolved);
+                        }
+                        Err(error) => keep_first_error(&mut result, Err(error)),
+                    }
                 }
                 Ok(None) => {
-                    let assigned = image.topic(&name.topic).filter(|topic| !is_stray(topic.id, &name));
-                    let resolved = self.resolve_unknown_topic_id(image, &name, assigned);
+                    let resolved = self.resolve_unknown_topic_id(image, &name, image.topic(&name.topic));
                     keep_first_error(&mut result, resolved);
                 }
                 Err(error @ Error::Io { .. }) => result = Err(error),
@@ -375,7 +380,7 @@ impl LogManager {
         name: &TopicPartition,
         assigned: Option<&TopicImage>,
     ) -> Result<()> {
-        let was_replica = self.checkpoints.contains(name) && !self.log_dir.is_unused_partition(name);
+        let was_replica = self.checkpoints.contains(name) && !self.log_dir.is_unused_partition(name)?;
         let set_aside = || self.set_aside(name, self.env.new_topic_id(), "the topic id is missing or corrupt");
         let Some(topic) = assigned else {
             if was_replica {

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use taffrail::admin::ReassignmentPlan;
-use taffrail::storage::{Fault, Storage};
+use taffrail::storage::{Fault, OperationKind, Storage};
 use taffrail::types::NodeId;
 use taffrail::{Error, Log, Offset, Record, Result, TopicConfig};
 
@@ -140,6 +140,27 @@ fn remains_of_an_unfinished_replica_are_removed() {
     cluster.restart(2);
     cluster.run_for(2 * SECOND);
     assert!(cluster.storage(2).list(&directory).is_err());
+}
+
+#[test]
+fn removal_of_an_unfinished_replica_is_retried_if_its_files_cannot_be_listed() {
+    let cluster = cluster_with_records(2, 1);
+    let directory = Path::new(DIRECTORY).join("t-0");
+    let storage = cluster.storage(2);
+    storage.fail_when(|operation| {
+        let is_creation = operation.kind == OperationKind::Rename && operation.path.ends_with("partition.metadata.tmp");
+        let is_listing = operation.kind == OperationKind::List && operation.path.ends_with("t-0");
+        (is_creation || is_listing).then_some(Fault::Io)
+    });
+    storage.create_directory(&directory).unwrap();
+    storage.create(&directory.join("partition.metadata.tmp"), 0).unwrap();
+    cluster.log(0).reassign(&plan(&[2])).unwrap();
+    cluster.run_for(SECOND);
+    cluster.log(0).cancel_reassignments([("t", 0)]).unwrap();
+    cluster.run_for(SECOND);
+
+    storage.clear_faults();
+    cluster.run_until("the directory is removed", || storage.list(&directory).is_err());
 }
 
 #[test]
