@@ -9,7 +9,6 @@
 #![forbid(unsafe_code)]
 
 mod backup;
-mod capacity;
 mod configure;
 mod consume;
 mod create_topic;
@@ -78,7 +77,6 @@ enum Command {
     Restore(restore::Arguments),
     Import(import::Arguments),
     Export(export::Arguments),
-    Capacity(capacity::Arguments),
 }
 
 fn main() -> ExitCode {
@@ -102,7 +100,6 @@ fn main() -> ExitCode {
         Command::Restore(arguments) => restore::run(arguments, out),
         Command::Import(arguments) => import::run(arguments, out),
         Command::Export(arguments) => export::run(arguments, out),
-        Command::Capacity(arguments) => capacity::run(arguments, out),
     };
     result.unwrap_or_else(|error| output::report_error(&*error))
 }

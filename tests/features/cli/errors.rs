@@ -183,8 +183,7 @@ fn closed_pipe_is_not_an_error_and_hides_no_problem() {
         "topics data",
         "verify data",
         "produce data orders",
-        "capacity",
-        "capacity --help",
+        "topics --help",
     ] {
         assert_eq!(run(line, /* closes_stderr */ false), (Some(0), String::new()), "{line}");
     }

@@ -1,7 +1,6 @@
 //! Runs the `taffrail` binary.
 
 mod administration;
-mod capacity;
 mod consume;
 mod dump;
 mod errors;
